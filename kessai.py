@@ -10,6 +10,7 @@ from deploy.signals import both_interrupt
 
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
+@click.version_option(package_name="kessai", message="kessai %(version)s")
 @click.pass_context
 def main(context: click.Context) -> None:
     """Kessai (決済): a payment settlement cluster that proves its own failover."""

@@ -1,0 +1,51 @@
+"""Hidden click options that keep the command lines of earlier releases working."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import click
+
+_Command = TypeVar("_Command", bound=Callable[..., Any])
+
+
+class RemovedError(click.ClickException):
+    """A feature of an earlier release was used. The message names its replacement."""
+
+    exit_code = 2
+
+    def __init__(self, feature: str, replacement: str) -> None:
+        super().__init__(f"{feature} was removed: {replacement} (see docs/upgrading.md)")
+
+
+class RemovedOption(click.Option):
+    """An option that is only accepted in order to raise `RemovedError`."""
+
+
+def alias_option(old: str, parameter: str, **attributes: Any) -> Callable[[_Command], _Command]:
+    """Accepts `old` as another name of the option that fills `parameter`.
+
+    That option converts and validates the value. Repeat its `is_flag` or `multiple` here.
+    """
+    return click.option(old, parameter, hidden=True, expose_value=False, **attributes)
+
+
+def removed_option(
+    old: str, replacement: str, *, is_flag: bool = False
+) -> Callable[[_Command], _Command]:
+    """Rejects `old` with exit status 2, before any other option is processed."""
+
+    def reject(context: click.Context, _: click.Parameter, value: object) -> None:
+        if value not in (None, False) and not context.resilient_parsing:
+            raise RemovedError(old, replacement)
+
+    return click.option(
+        old,
+        cls=RemovedOption,
+        is_flag=is_flag or None,
+        hidden=True,
+        is_eager=True,
+        expose_value=False,
+        callback=reject,
+    )
