@@ -153,10 +153,13 @@ class Driver:
         try:
             return self.replica.step(input, self.now_ms())
         except Exception as problem:
-            words = f"{type(problem).__name__} at {type(input).__name__}: {problem}"
-            with contextlib.suppress(OSError):  # a log without room must not hide the failure
-                traceback.print_exc(file=sys.stderr)
-            return self.replica.fail(words)
+            return self._fail(problem, input)
+
+    def _fail(self, problem: Exception, input: Input) -> Output:
+        """Log an unexpected exception and halt the replica with it as the reason."""
+        with contextlib.suppress(OSError):  # a full log disk must not hide the failure
+            traceback.print_exception(problem, file=sys.stderr)
+        return self.replica.fail(f"{type(problem).__name__} at {type(input).__name__}: {problem}")
 
     def propose(self, ticket: int, payload: bytes) -> None:
         """Hand a batch to the replica; `ticket` comes back with its place, or with a refusal."""
@@ -180,8 +183,12 @@ class Driver:
         self._loop.call_soon_threadsafe(self.feed, StorageFailed(reason))
 
     def _on_applied(self, index: int, receipts: Receipts) -> None:
-        self.on_receipts(receipts)
-        self.feed(Applied(index))
+        applied = Applied(index)
+        try:
+            self.on_receipts(receipts)
+        except Exception as problem:
+            self._perform(self._fail(problem, applied))
+        self.feed(applied)
 
     # -- out ------------------------------------------------------------------------------------
 

@@ -365,6 +365,8 @@ class ReplicatedLedger:
             if edge_ms in (each.start_ms, each.end_ms):
                 word = "begins" if edge_ms == each.start_ms else "ends"
                 self._journal(core.Event("window", f"{each.id} {word}"))
+            elif each.is_open(edge_ms) and edge_ms in each.edges_ms():
+                self._journal(core.Event("window", f"{each.id} starts a scheduled stop"))
 
     def _mark_edge(self) -> None:
         """Have it in the log that a window has begun or ended (node/ledger/windows.py)."""

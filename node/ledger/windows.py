@@ -61,6 +61,10 @@ class Window(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Does it hold at this moment?"""
         return self.start_ms <= at_ms < self.end_ms
 
+    def edges_ms(self) -> tuple[int, ...]:
+        """The times at which the set of refused requests changes."""
+        return (self.start_ms, *(stop.start_ms for stop in self.stops), self.end_ms)
+
     def stops_it(self, act: Act, services: Collection[int], terminal: str, at_ms: int) -> bool:
         """Is this act refused to this terminal, for any of these services?"""
         if not self.is_open(at_ms) or terminal.startswith(self.passes):
@@ -93,8 +97,8 @@ class Windows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return (first, at_ms) if first else None
 
     def last_edge_ms(self, at_ms: int) -> int:
-        """When a window last began or ended; 0: never yet."""
-        edges = (edge for each in self.windows for edge in (each.start_ms, each.end_ms))
+        """The latest edge of any window at or before `at_ms`, or 0 if there is none."""
+        edges = (edge for each in self.windows for edge in each.edges_ms())
         return max((edge for edge in edges if edge <= at_ms), default=0)
 
     def open_at(self, at_ms: int) -> tuple[str, ...]:
@@ -146,18 +150,22 @@ def order(windows: Windows) -> Command:
 
 
 def edge(at_ms: int) -> Command:
-    """The command that marks in the log that a window has begun or ended at `at_ms`: no later entry
-    has an earlier stamp, however slow the next leader's clock is."""
+    """The command that logs the start of a window or stop, or the end of a window, at `at_ms`.
+
+    No later entry has an earlier timestamp, however slow the next leader's clock is.
+    """
     return _command(f"edge.{at_ms}", "")
 
 
 def is_order(receipts: Sequence[Receipt]) -> bool:
-    """Are these the receipts of an entry with an order? It travels alone."""
-    return len(receipts) == 1 and receipts[0].key.startswith(("windows.", "edge."))
+    """Whether these are the receipts of a control entry, which always holds one command.
+
+    A control key has one dot. A terminal's key has three, whatever the terminal is called.
+    """
+    return len(receipts) == 1 and receipts[0].key.count(".") == 1
 
 
 def _command(key: str, text: str) -> Command:
-    # No terminal's key has small letters.
     return Command(key, fingerprint(text), "", "", 0, "", int(Type.ORDER), 0, "", 0, 0, memo=text)
 
 

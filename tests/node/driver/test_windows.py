@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from node.engine import Overloaded
+from node.engine import OutcomeUnknown, Overloaded
 from node.ledger.admission import Refusal, RefusalKind
 from node.ledger.apply import Interim
 from node.ledger.commands import Command, Receipt, Service, Type
@@ -59,12 +59,12 @@ async def topped_up(engine: ReplicatedLedger) -> None:
 
 
 @asynccontextmanager
-async def begun(folder: Path, now_ms: int) -> AsyncIterator[ReplicatedLedger]:
+async def begun(folder: Path, now_ms: int, what: str = "begins") -> AsyncIterator[ReplicatedLedger]:
     """A leader that has marked the beginning of the window in the log."""
     marked = asyncio.Event()
 
     def journal(event: Event) -> None:
-        if event.detail == "renewal-1 begins":
+        if event.detail == f"renewal-1 {what}":
             marked.set()
 
     async with leading(folder, lambda: now_ms, journal) as engine:
@@ -246,3 +246,35 @@ async def test_nonsense_is_refused_with_its_place(tmp_path: Path) -> None:
     async with leading(tmp_path) as engine:
         reply = await engine.order_windows(b'{"revision":1,"windows":[{"id":"a b"}]}')
         assert "$.windows[0].id" in reply.refused
+
+
+async def test_C6_a_stop_that_starts_after_its_window_survives_a_slow_clock(tmp_path):
+    stop_ms = at(29, "03:30:00.0")
+    async with leading(tmp_path, lambda: START - 1) as engine:
+        await put(engine, Window("renewal-1", START, END, (Stop(stop_ms, ALL),)))
+    async with begun(tmp_path, START + 1) as engine:
+        assert code(await engine.submit(asked(1))) == "00"
+    async with begun(tmp_path, stop_ms + 2000, "starts a scheduled stop") as engine:
+        assert isinstance(await engine.interim("T0001", 0), Refusal)
+    async with leading(tmp_path, lambda: stop_ms - 3000) as engine:
+        assert code(await engine.submit(asked(2))) == "91"
+
+
+@pytest.mark.parametrize("terminal", ["edge", "windows"])
+async def test_a_terminal_named_like_a_control_key_is_served(tmp_path, terminal):
+    async with leading(tmp_path) as engine:
+        for stan in (1, 2):
+            assert code(await engine.submit(asked(stan, terminal_id=terminal))) == "00"
+
+
+async def test_an_exception_while_delivering_receipts_is_reported_as_itself(tmp_path):
+    def fail(receipts):
+        raise ValueError("bad receipt")
+
+    resigned = []
+    async with leading(tmp_path, resign=resigned.append) as engine:
+        engine.driver.on_receipts = fail
+        with pytest.raises(OutcomeUnknown):
+            await engine.submit(asked(1))
+        assert "ValueError at Applied: bad receipt" in engine.driver.replica.role.reason
+        assert resigned
