@@ -1,0 +1,1 @@
+"""Parsing of user input, shared by files and command-line options (docs/input.md)."""

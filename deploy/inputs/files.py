@@ -1,0 +1,78 @@
+"""The one reader of users' files. It handles encodings and size limits, and names the file."""
+
+from __future__ import annotations
+
+import codecs
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from deploy.inputs import schema, toml_text
+from deploy.inputs.values import InputError
+
+MAX_BYTES: Final = 1024 * 1024
+
+_T = TypeVar("_T")
+_BOMS: Final = (
+    ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),  # UTF-16 LE's mark is a prefix of it
+    ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
+    ((codecs.BOM_UTF8,), "utf-8-sig"),
+)
+
+
+def load(path: Path, kind: type[_T]) -> _T:
+    """Read a TOML file into the msgspec struct `kind`. Raises `InputError`."""
+    table = read_toml(path)
+    with naming(path):
+        return schema.convert(table, kind)
+
+
+def read_toml(path: Path) -> dict[str, Any]:
+    """Read a TOML file. Raises `InputError`, with the line of a syntax error."""
+    text = read_text(path)
+    with naming(path):
+        return toml_text.parse(text)
+
+
+def read_text(path: Path, max_bytes: int = MAX_BYTES) -> str:
+    """Read a UTF-8, UTF-16 or CP932 file, with line ends as `\\n`. Raises `InputError`."""
+    with naming(path):
+        try:
+            with path.open("rb") as file:
+                data = file.read(max_bytes + 1)
+        except OSError as problem:
+            raise InputError(f"cannot be read: {problem.strerror}") from problem
+        if len(data) > max_bytes:
+            raise InputError(f"is larger than the limit of {max_bytes:,} bytes")
+        return re.sub(r"\r\n?", "\n", _decode(data))
+
+
+@contextmanager
+def naming(where: Path | str) -> Iterator[None]:
+    """Re-raise a `ValueError` as an `InputError` that starts with `where`, a file or a key."""
+    try:
+        yield
+    except ValueError as problem:
+        raise InputError(f"{where}: {problem}") from problem
+
+
+def _decode(data: bytes) -> str:
+    for encoding in _candidates(data):
+        with suppress(UnicodeDecodeError):
+            text = data.decode(encoding)
+            # Python maps the bytes that CP932 leaves undefined to these instead of failing.
+            undefined = encoding == "cp932" and re.search("[\x80\uf8f0-\uf8f3]", text)
+            if "\0" not in text and not undefined:
+                return text
+    raise InputError("is not text in UTF-8, UTF-16 or CP932 (Shift_JIS); save it as UTF-8")
+
+
+def _candidates(data: bytes) -> tuple[str, ...]:
+    for marks, encoding in _BOMS:
+        if data.startswith(marks):
+            return (encoding,)
+    if data.count(0) * 8 > len(data):  # the high bytes of ASCII characters in UTF-16
+        return ("utf-16-be" if data[::2].count(0) > data[1::2].count(0) else "utf-16-le",)
+    return "utf-8", "cp932"

@@ -1,0 +1,210 @@
+"""Converts parsed TOML into msgspec structs, using the parsers of `deploy.inputs.values`.
+
+The struct's annotations select the parser. A number whose key ends in `_s` or `_ms` is a duration.
+`Meta(description=...)` states a string's pattern in words for error messages, and
+`Meta(extra={"parse": function})` gives a string its own parser. msgspec does the final validation.
+"""
+
+from __future__ import annotations
+
+import operator
+import re
+from collections.abc import Callable, Mapping
+from datetime import date, time
+from functools import cache
+from typing import Annotated, Any, Final, TypeVar
+
+import msgspec
+from msgspec import inspect
+
+from deploy.inputs import values
+from deploy.inputs.values import InputError, did_you_mean, quote
+
+ServiceName = Annotated[
+    str,
+    msgspec.Meta(
+        description='a service, such as "credit"',
+        extra={"parse": lambda text: values.parse_service(text).name},
+    ),
+]
+"""A service in any spelling, stored as the name of its `Service` member (`E_MONEY`)."""
+
+_T = TypeVar("_T")
+_type_info: Final[Callable[[Any], inspect.Type]] = cache(inspect.type_info)
+_TIMES: Final[Mapping[type, Callable[[str], object]]] = {
+    inspect.DateTimeType: values.parse_datetime,
+    inspect.DateType: values.parse_date,
+    inspect.TimeType: values.parse_time,
+}
+_BOUNDS: Final = {"ge": "at least", "gt": "more than", "le": "at most", "lt": "less than"}
+_EXPECTED: Final[Mapping[type, str]] = {
+    inspect.BoolType: "true or false",
+    inspect.IntType: "a whole number, such as 3",
+    inspect.FloatType: "a number, such as 2.5",
+    inspect.StrType: 'text in quotes, such as "abc"',
+    inspect.DateTimeType: 'a date and time, such as "2017-05-29 03:00"',
+    inspect.DateType: 'a date, such as "2017-05-29"',
+    inspect.TimeType: 'a time of day, such as "03:30"',
+    inspect.DictType: "a table, such as { key = 1 }",
+}
+
+
+def convert(raw: object, kind: type[_T], key: str = "") -> _T:
+    """Convert `raw`, which the file has at `key`, to `kind`. Raises `InputError` naming the key."""
+    try:
+        return msgspec.convert(_coerce(raw, _type_info(kind), key), kind)
+    except msgspec.ValidationError as problem:
+        reason, _, below = str(problem).partition(" - at `$")
+        raise _error((key + below.rstrip("`")).lstrip("."), reason) from problem
+
+
+def _coerce(raw: object, shape: inspect.Type, key: str) -> object:
+    match shape.type if isinstance(shape, inspect.Metadata) else shape, raw:
+        case inspect.UnionType() as union, _:
+            return _union(raw, union, key)
+        case inspect.StructType() as struct, dict() as table:
+            return _struct(table, struct, key)
+        case inspect.DictType(value_type=item), dict() as table:
+            return {name: _coerce(each, item, _join(key, name)) for name, each in table.items()}
+        case inspect.CollectionType(item_type=item), (list() | tuple()) as items:
+            return [_coerce(each, item, f"{key}[{index}]") for index, each in enumerate(items)]
+        case inspect.CollectionType(item_type=item), str() | dict():  # one item, without brackets
+            return [_coerce(raw, item, key)]
+    try:
+        return _scalar(raw, shape, key)
+    except ValueError as problem:
+        raise _error(key, str(problem)) from problem
+
+
+def _struct(table: dict[str, object], shape: inspect.StructType, key: str) -> dict[str, object]:
+    fields = {field.encode_name: field for field in shape.fields}
+    result = dict(table)
+    for name, raw in table.items():
+        if name in fields:
+            result[name] = _coerce(raw, fields[name].type, _join(key, name))
+        elif shape.forbid_unknown_fields and name != shape.tag_field:
+            hint = did_you_mean(name, fields) or f"; valid keys: {', '.join(fields) or 'none'}"
+            raise _error(key, f"unknown key {quote(name)}{hint}")
+    for name, field in fields.items():
+        if field.required and name not in table:
+            raise _error(key, f"missing key {name!r}: expected {_expected(field.type, name)}")
+    return result
+
+
+def _union(raw: object, shape: inspect.UnionType, key: str) -> object:
+    options = [each for each in shape.types if not isinstance(each, inspect.NoneType)]
+    if raw is None or (isinstance(raw, str) and inspect.StrType() in options):
+        return raw
+    if len(options) == 1:
+        return _coerce(raw, options[0], key)
+    tagged = {str(each.tag): each for each in options if isinstance(each, inspect.StructType)}
+    if len(tagged) > 1 and isinstance(raw, dict):
+        field = str(next(iter(tagged.values())).tag_field)
+        tag = _coerce(raw.get(field, ""), inspect.LiteralType(tuple(tagged)), _join(key, field))
+        return _struct({**raw, field: tag}, tagged[str(tag)], key)
+    for option in sorted(options, key=lambda each: isinstance(each, inspect.CollectionType)):
+        try:
+            return _coerce(raw, option, key)
+        except InputError:
+            continue
+    raise _error(key, _mismatch(raw, shape, key))
+
+
+def _scalar(raw: object, declared: inspect.Type, key: str) -> object:
+    shape = declared
+    if isinstance(shape, inspect.Metadata):
+        if isinstance(raw, str) and shape.extra and "parse" in shape.extra:
+            raw = shape.extra["parse"](raw)
+        shape = shape.type
+    if type(shape) in _TIMES:
+        return _TIMES[type(shape)](raw.isoformat() if isinstance(raw, date | time) else str(raw))
+    match shape:
+        case inspect.IntType() | inspect.FloatType():
+            if isinstance(raw, str | int | float) and not isinstance(raw, bool):
+                return _number(raw, shape, key)
+        case inspect.EnumType() | inspect.LiteralType():
+            choices = _choices(shape)
+            if raw in choices.values():
+                return raw
+            return choices[values.parse_choice(str(raw), choices)]
+        case inspect.StrType(pattern=pattern):
+            # `$` also matches before a final line break.
+            if isinstance(raw, str) and re.search(re.sub(r"\$$", r"\\Z", pattern or ""), raw):
+                return raw
+        case inspect.BoolType():
+            if (word := values.clean(str(raw)).lower()) in ("true", "false"):
+                return word == "true"
+        case inspect.StructType() | inspect.DictType() | inspect.CollectionType():
+            if isinstance(raw, msgspec.Struct):
+                return raw
+        case _:
+            return raw
+    raise InputError(_mismatch(raw, declared, key))
+
+
+def _number(raw: str | float, shape: inspect.IntType | inspect.FloatType, key: str) -> float:
+    whole = isinstance(shape, inspect.IntType)
+    if not isinstance(raw, str):
+        number = raw
+    elif unit := _unit(key):
+        number = values.parse_duration(raw, unit)
+    else:
+        number = values.parse_integer(raw) if whole else values.parse_number(raw)
+    if not abs(number) <= values.INT64_MAX:  # also true for NaN
+        raise InputError(f"expected a number of up to 18 digits, not {quote(raw)}")
+    if whole and number != int(number):
+        of_unit = f" of {_unit(key)}" if _unit(key) else ""
+        raise InputError(f"expected a whole number{of_unit}, such as 3, not {quote(raw)}")
+    for name, words in _BOUNDS.items():
+        bound = getattr(shape, name)
+        if bound is not None and not getattr(operator, name)(number, bound):
+            raise InputError(f"expected {words} {bound}, not {quote(raw)}")
+    return int(number) if whole else number
+
+
+def _unit(key: str) -> values.Unit | None:
+    name = re.sub(r"\[\d+\]$", "", key)
+    if name.endswith(("_per_s", "_per_ms")):
+        return None
+    return "ms" if name.endswith("_ms") else "s" if name.endswith("_s") else None
+
+
+def _choices(shape: inspect.EnumType | inspect.LiteralType) -> dict[str, object]:
+    if isinstance(shape, inspect.LiteralType):
+        return {str(each): each for each in shape.values}
+    return {
+        each.value if isinstance(each.value, str) else each.name: each.value for each in shape.cls
+    }
+
+
+def _expected(shape: inspect.Type, key: str) -> str:
+    match shape:
+        case inspect.Metadata():
+            described = (shape.extra_json_schema or {}).get("description")
+            return described or _expected(shape.type, key)
+        case inspect.UnionType():
+            options = [each for each in shape.types if not isinstance(each, inspect.NoneType)]
+            return ", or ".join(_expected(each, key) for each in options)
+        case inspect.CollectionType():
+            return f"a list in which each item is {_expected(shape.item_type, key)}"
+        case inspect.StructType():
+            fields = [each for each in shape.fields if each.required] or shape.fields[:3]
+            return f"a table with keys such as {', '.join(each.encode_name for each in fields)}"
+        case inspect.EnumType() | inspect.LiteralType():
+            return f"one of {', '.join(_choices(shape))}"
+        case inspect.IntType() | inspect.FloatType() if _unit(key):
+            return 'a duration, such as "30s"'
+    return _EXPECTED.get(type(shape), "a value")
+
+
+def _mismatch(raw: object, shape: inspect.Type, key: str) -> str:
+    found = "a table" if isinstance(raw, dict) else "a list" if isinstance(raw, list) else ""
+    return f"expected {_expected(shape, key)}, not {found or quote(raw)}"
+
+
+def _join(key: str, name: str) -> str:
+    return f"{key}.{name}" if key else name
+
+
+def _error(key: str, reason: str) -> InputError:
+    return InputError(f"{key}: {reason}" if key else reason)

@@ -1,0 +1,104 @@
+"""Parses TOML that was typed with an input method or pasted from a document.
+
+Look-alike characters are replaced outside strings and comments, where valid TOML never has them, so
+a valid document keeps its meaning. Line numbers do not change. `tomllib` does the parsing.
+"""
+
+from __future__ import annotations
+
+import re
+import tomllib
+import unicodedata
+from typing import Any, Final
+
+from deploy.inputs.values import InputError, quote, to_ascii
+
+MAX_DEPTH: Final = 16
+"""Limit for nested brackets and for the parts of a dotted key. `tomllib` recurses on the first and
+takes quadratic time on the second."""
+
+# Closing quotes are optional so that the scan is linear. `tomllib` reports the missing ones.
+_TOKEN: Final = re.compile(
+    r"""
+      (?P<comment> [#＃] [^\n]* )
+    | (?P<string>
+          "{3} (?: [^"\\] | \\[\s\S] | "(?!"") )*+ "{0,5}
+        | '{3} (?: [^'] | '(?!'') )*+ '{0,5}
+        | " (?: [^"\\\n] | \\. )*+ "?
+        | ' [^'\n]* '? )
+    | (?P<long> [“”＂]{3} (?P<long_text> (?: (?![“”＂]{3}) [\s\S] )*+ ) (?P<long_end> .{3} )? )
+    | (?P<double> [“”＂] (?P<double_text> (?: [^“”＂"\\\n] | \\. )*+ ) (?P<double_end> [“”＂"] )? )
+    | (?P<single> [‘’＇] (?P<single_text> [^‘’＇'\n]* ) (?P<single_end> [‘’＇'] )? )
+    | (?P<syntax> [^#＃"'“”＂‘’＇]+ )
+    """,
+    re.VERBOSE,
+)
+_QUOTES: Final = {"long": '"""', "double": '"', "single": "'"}
+_FENCE: Final = re.compile(r"^[ \t]*(?:`{3,}|~{3,})[ \w]*$", re.MULTILINE)
+_HINTS: Final = (
+    (r"= *\d{4}[-/.年]\d\d?[-/.月]", 'put a date in quotes: "2017-05-29" or "2017-05-29 03:00"'),
+    (r"= *\d\d?:\d", 'put a time in quotes, such as "03:30"'),
+    (r"= *\d[\d.]* *(?:ms|s|m|h)\b", 'put a duration in quotes, such as "30s"'),
+    (r"= *\d+,\d", "write a number without commas, such as 1000 or 2.5"),
+    (r"= *(?:True|False|TRUE|FALSE)\b", "write true and false in lower case"),
+    (r'= *"[^"]*\\', "put text with backslashes in single quotes"),
+)
+
+
+def parse(text: str) -> dict[str, Any]:
+    """Parse a TOML document. Raises `InputError` with the offending line."""
+    normal = _normalise(text)
+    _check_depth(normal)
+    try:
+        return tomllib.loads(normal)
+    except tomllib.TOMLDecodeError as problem:
+        raise InputError(f"is not TOML: {_explain(str(problem), normal)}") from problem
+    except ValueError as problem:  # Python's limit on the length of an integer
+        raise InputError("is not TOML: a number has too many digits") from problem
+
+
+def _normalise(text: str) -> str:
+    def replace(token: re.Match[str]) -> str:
+        kind = token.lastgroup or ""
+        if mark := _QUOTES.get(kind):
+            return mark + token[f"{kind}_text"] + (mark if token[f"{kind}_end"] else "")
+        if kind == "syntax":
+            return _FENCE.sub("", to_ascii(token[0]).replace("、", ","))
+        return f"#{token[0][1:]}" if kind == "comment" else token[0]
+
+    return _TOKEN.sub(replace, text)
+
+
+def _syntax(text: str) -> str:
+    """Remove strings and comments, but keep their line breaks."""
+    return _TOKEN.sub(lambda token: token["syntax"] or "\n" * token[0].count("\n"), text)
+
+
+def _check_depth(text: str) -> None:
+    line, brackets, dots = 1, 0, 0
+    for mark in re.findall(r"[][{}.,=\n]", _syntax(text)):
+        line += mark == "\n"
+        brackets += (mark in "[{") - (mark in "]}")
+        dots = dots + 1 if mark == "." else 0
+        if brackets > MAX_DEPTH or dots >= MAX_DEPTH:
+            raise InputError(f"line {line}: nested deeper than the limit of {MAX_DEPTH} levels")
+
+
+def _explain(message: str, text: str) -> str:
+    reason, _, position = message.rpartition(" (at ")
+    found = re.match(r"line (\d+)", position)
+    number = int(found[1]) if found else text.rstrip().count("\n") + 1
+    line = text.split("\n")[number - 1].strip()
+    return f"line {number}: {reason[:200]} in {quote(line)}; {_hint(reason, line[:200])}"
+
+
+def _hint(reason: str, line: str) -> str:
+    if reason.startswith(("Cannot", "Duplicate")):
+        return "define each key and table only once"
+    for pattern, hint in _HINTS:
+        if re.search(pattern, line):
+            return hint
+    if odd := re.search(r"[^\t -~]", _syntax(line)) or re.search("[“”‘’]", line):
+        name = f"U+{ord(odd[0]):04X} {unicodedata.name(odd[0], '')}".strip()
+        return f'{name} is allowed only between straight quotes, as in key = "text"'
+    return 'expected a line such as key = "text", key = [1, 2] or [table]'
