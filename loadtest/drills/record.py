@@ -23,11 +23,11 @@ from loadtest.drills import drill as drills
 from loadtest.drills import survey, verdict
 from loadtest.drills.drill import Drill, Thresholds
 from loadtest.drills.verdict import Course, DrillVerdict, course_of
-from loadtest.evidence import bundle, events
+from loadtest.evidence import bundle, events, format1, metrics
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.events import AnyEvent, Entry
 from loadtest.evidence.ledger import Evidence
-from loadtest.evidence.metrics import NothingMeasured, measure, resumed
+from loadtest.evidence.metrics import NothingMeasured
 
 VERDICT: Final = "verdict.json"
 DRILL: Final = "drill.json"
@@ -137,22 +137,27 @@ def keep_logs(folder: Path, cluster: Cluster) -> None:
             (folder / f"log-{name}.txt").write_bytes(written)
 
 
-def judge(folder: Path, thresholds: Thresholds) -> DrillVerdict:
-    """The verdict by the files of a folder alone."""
+def judge(
+    folder: Path, thresholds: Thresholds, evidence_format: int = bundle.FORMAT
+) -> DrillVerdict:
+    """The verdict from the files of a folder alone, by the rules of `evidence_format`."""
     course = course_of(read_events(folder))
     try:
         course = replace(course, services=survey.fewest(folder))
-        return judge_evidence(thresholds, course, bundle.read(folder))
+        return judge_evidence(thresholds, course, bundle.read(folder), evidence_format)
     except (EvidenceError, HistoryError, NothingMeasured) as problem:
         course = replace(course, unplayed=course.unplayed or str(problem))
         return verdict.judge(thresholds, None, course, ())
 
 
-def judge_evidence(thresholds: Thresholds, course: Course, told: Evidence) -> DrillVerdict:
+def judge_evidence(
+    thresholds: Thresholds, course: Course, told: Evidence, evidence_format: int = bundle.FORMAT
+) -> DrillVerdict:
     """The same by evidence that was read, or never was in a folder. Raises `NothingMeasured`."""
-    figures = measure(told.history, course.steady_ms, course.disturbed)
-    course = replace(course, resumed_ms=resumed(told.history, course.healed_ms))
-    return verdict.judge(thresholds, figures, course, ask_all(told))
+    definitions = format1 if evidence_format == 1 else metrics
+    figures = definitions.measure(told.history, course.steady_ms, course.disturbed)
+    course = replace(course, resumed_ms=definitions.resumed(told.history, course.healed_ms))
+    return verdict.judge(thresholds, figures, course, ask_all(told), evidence_format)
 
 
 def begin(folder: Path, drill: Drill, topology: Topology) -> None:

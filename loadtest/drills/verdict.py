@@ -15,6 +15,7 @@ from typing import Final
 from loadtest.checkers import Finding, Verdict, compose
 from loadtest.client.services import OFFERED
 from loadtest.drills.drill import Thresholds
+from loadtest.evidence.bundle import FORMAT
 from loadtest.evidence.events import (
     LAG_MAX,
     Admitted,
@@ -140,7 +141,11 @@ class DrillVerdict:
 
 
 def judge(
-    thresholds: Thresholds, figures: Figures | None, course: Course, findings: tuple[Finding, ...]
+    thresholds: Thresholds,
+    figures: Figures | None,
+    course: Course,
+    findings: tuple[Finding, ...],
+    evidence_format: int = FORMAT,
 ) -> DrillVerdict:
     """The verdict. Without figures there is nothing to pass."""
     rows = _rows(thresholds, figures, course, findings) if figures else ()

@@ -68,18 +68,30 @@ def verify(folder: Path) -> Verified:
     )
     try:
         sealed = record.read_verdict(folder)
-        again = record.judge(folder, record.read_drill(folder).thresholds)
+        again = record.judge(folder, record.read_drill(folder).thresholds, manifest.format)
     except EvidenceError as problem:
         if not altered:
             raise
         return replace(found, notes=(str(problem),))
+    compared = (
+        map(_without_commentary, (sealed, again)) if manifest.format == 1 else (sealed, again)
+    )
     return replace(
         found,
         notes=() if again.findings else (again.course.unplayed,),
         sealed=sealed.ruling,
         now=again.ruling,
         findings=again.findings,
-        differences=tuple(_differences(sealed, again)),
+        differences=tuple(_differences(*compared)),
+    )
+
+
+def _without_commentary(verdict: DrillVerdict) -> DrillVerdict:
+    """Drop the checkers' notes and the rows without a threshold, whose wording has changed."""
+    return replace(
+        verdict,
+        rows=tuple(row for row in verdict.rows if row.good is not None),
+        findings=tuple(replace(each, notes=()) for each in verdict.findings),
     )
 
 

@@ -37,7 +37,9 @@ from loadtest.evidence.ledger import (
 
 MANIFEST: Final = "manifest.json"
 REPLICAS: Final = "replicas.json"
-FORMAT: Final = 1
+FORMAT: Final = 2
+"""The evidence format that this release writes; docs/evidence.md lists the differences."""
+_LEDGER_FORMAT: Final = 1
 
 
 class EvidenceError(ValueError):
@@ -101,8 +103,8 @@ def to_ledger(lines: Iterable[bytes | str], in_sync: Iterable[str], where: str) 
             rows.append(decode(line))
         except msgspec.MsgspecError as problem:
             raise EvidenceError(f"{where}:{number}: {problem}") from problem
-    if not rows or not isinstance(rows[0], Meta) or rows[0].format != FORMAT:
-        raise EvidenceError(f"{where}: does not begin with a meta line of format {FORMAT}")
+    if not rows or not isinstance(rows[0], Meta) or rows[0].format != _LEDGER_FORMAT:
+        raise EvidenceError(f"{where}: does not begin with a meta line of format {_LEDGER_FORMAT}")
     if not isinstance(rows[-1], End) or rows[-1].lines != len(rows) - 1:
         raise EvidenceError(f"{where}: was cut short")
     meta = rows[0]
@@ -127,9 +129,15 @@ def read_manifest(folder: Path) -> Manifest:
     """The manifest. Raises `EvidenceError`."""
     path = folder / MANIFEST
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Manifest)
+        manifest = msgspec.json.decode(path.read_bytes(), type=Manifest)
     except (OSError, msgspec.MsgspecError) as problem:
         raise EvidenceError(f"{path}: {problem}") from problem
+    if not 1 <= manifest.format <= FORMAT:
+        raise EvidenceError(
+            f"{path}: evidence format {manifest.format} is not supported; "
+            f"this release reads formats 1 to {FORMAT}"
+        )
+    return manifest
 
 
 def altered(folder: Path) -> dict[str, str]:

@@ -1,7 +1,7 @@
-"""What terminals lived through, in figures, from their histories alone.
+"""Downtime, latency, throughput and request counts, computed from terminal histories.
 
-Everything counts from the intended start of a slot. An acknowledgement is a stored answer:
-approved, declined, or a close that differs.
+Counts cover every request. Downtime, latency and throughput cover payments only (`is_payment`), and
+a payment is completed when it is approved or declined. Times run from the scheduled start.
 """
 
 from __future__ import annotations
@@ -9,15 +9,23 @@ from __future__ import annotations
 import math
 import statistics
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from loadtest.client.history import SETTLED, Heard, History, Result
+from loadtest.client.history import SETTLED, Heard, History, Intent, Result
+from loadtest.client.request import Call, Request, Type
 
 SLOW_MS: Final = 1_000.0
 """A customer at a till notices a longer wait than this."""
+
+MAX_REFUSED_PERCENT: Final = 1.0
+"""Default threshold for refused requests. It is above zero because a terminal that timed out may
+send a follow-up, such as a capture, before its original payment has arrived."""
+
+_NOT_PAYMENTS: Final = frozenset({Type.REVERSAL, Type.ADVICE, Type.BALANCE})
+_RESTRICTED: Final = "FAILED_PRECONDITION"
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,13 +48,18 @@ class NothingMeasured(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Figures:
-    """All of a run. `longest_gap_at_ms` is where the gap began, on the histories' clock;
-    `longest_wait_ms` is of the slots that came while the cluster was disturbed.
+    """The metrics of one run. `slots` is the number of scheduled requests; `outcomes` splits it.
 
-    `failed`: asks without a final answer by their deadline; `unknown_resolved` says how each of
-    those was heard after all; `unknown_at_end` never were. `unserved`: slots never served.
-    `generator_stall_ms`: how long the load generator itself stood still at the longest, in which it
-    could neither send nor hear: no gap shorter than that says anything about the cluster.
+    `longest_gap_ms` is the longest downtime and `longest_gap_at_ms` its start. `longest_wait_ms` is
+    the maximum latency while the cluster was disturbed. `payments` is the number of completed
+    payments behind the latencies: if it is 0 they are 0 too, and must not pass a threshold.
+
+    `failed`: requests that timed out; `unknown_resolved` says how they were resolved later, and
+    `unknown_at_end` never were. `unserved`: those plus the requests never sent. `restricted`: the
+    part of `refused` caused by a service window or by a site that lacks the service.
+    `generator_stall_ms`: the load generator's longest pause; shorter downtime may be its own.
+
+    Fields with a default are not stored in evidence format 1.
     """
 
     slots: int
@@ -72,6 +85,105 @@ class Figures:
     generator_stall_ms: float
     began_ms: float
     stopped_ms: float
+    payments: int = 0
+    payments_approved: int = 0
+    payments_per_s: float = 0.0
+    restricted: int = 0
+
+    @property
+    def refused_percent(self) -> float:
+        """Refused requests as a percentage of all scheduled ones."""
+        return 100.0 * self.refused / self.slots if self.slots else 0.0
+
+    @property
+    def outcomes(self) -> dict[str, int]:
+        """Requests by final outcome. The counts add up to `slots`."""
+        responses = {
+            "approved": self.approved,
+            "declined": self.declined,
+            "end-of-day mismatches": self.mismatched,
+            "inquiries": self.read,
+            "refused": self.refused,
+        }
+        return responses | {
+            "reversed after a timeout": self.answered - sum(responses.values()),
+            "unknown": self.unknown_at_end,
+            "never sent": self.unserved - self.unknown_at_end,
+        }
+
+    @property
+    def breakdown(self) -> str:
+        """`outcomes` as text, such as "95 approved, 0 declined, 5 inquiries, 0 refused"."""
+        always = ("approved", "declined", "refused")
+        return ", ".join(
+            f"{count:,} {name}" for name, count in self.outcomes.items() if count or name in always
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Payment:
+    """A payment's scheduled start and outcome. `ended_ms` is infinite while that is unknown."""
+
+    due_ms: float
+    ended_ms: float = math.inf
+    result: Result = Result.UNKNOWN
+
+    @property
+    def completed(self) -> bool:
+        """Whether it was approved or declined."""
+        return self.result in SETTLED
+
+    @property
+    def latency_ms(self) -> float:
+        """Time from the scheduled start to the outcome."""
+        return self.ended_ms - self.due_ms
+
+
+def is_payment(request: Request) -> bool:
+    """Whether a request moves a customer's money or points.
+
+    Reversals, advices, inquiries and closes do not count: they can succeed while nobody can pay.
+    """
+    return request.call is Call.SETTLE and request.type not in _NOT_PAYMENTS
+
+
+def is_new_payment(intent: Intent) -> bool:
+    """Like `is_payment`, but without deliberate repeats, which only replay a stored response."""
+    return is_payment(intent.request) and not intent.again
+
+
+def payments_of(history: History) -> list[Payment]:
+    """Every payment that was sent, with its final outcome."""
+    final = history.final()
+    return [
+        Payment(intent.intended_ms)
+        if (last := final.get(intent.ask)) is None or last.result is Result.UNKNOWN
+        else Payment(intent.intended_ms, last.heard_ms, last.result)
+        for intent in history.intents
+        if is_new_payment(intent)
+    ]
+
+
+def longest_downtime(
+    payments: Iterable[Payment], from_ms: float, to_ms: float
+) -> tuple[float, float]:
+    """The duration and start of the longest downtime between two moments.
+
+    Downtime starts when a payment is waiting, and ends when any payment completes. A refusal does
+    not end it. Idle time after a completed payment is not downtime.
+    """
+    longest = (0.0, from_ms)
+    end_ms, waiting_since_ms = to_ms, math.inf
+    relevant = [each for each in payments if each.ended_ms > from_ms]
+    relevant.append(Payment(from_ms, from_ms, Result.OK))  # bounds the first interval
+    # Going backwards, `waiting_since_ms` is the earliest start of all payments that end later.
+    for each in sorted(relevant, key=lambda each: (each.ended_ms, each.completed), reverse=True):
+        if each.completed and each.ended_ms < end_ms:
+            start_ms = max(each.ended_ms, waiting_since_ms)
+            longest = max(longest, (end_ms - start_ms, start_ms))
+            end_ms = each.ended_ms
+        waiting_since_ms = min(waiting_since_ms, each.due_ms)
+    return longest
 
 
 def measure(
@@ -81,9 +193,9 @@ def measure(
 ) -> Figures:
     """The figures of a run. Raises `NothingMeasured` where no load began.
 
-    Gaps and waits are looked for from `steady_ms` on (the first steady state), where it is given,
-    and the longest wait among the slots meant to start while the cluster was `disturbed`;
-    everything else counts from the first slot.
+    Downtime, latency and throughput are measured from `steady_ms` (the first steady state) if it is
+    given, and the longest wait over the payments scheduled while the cluster was `disturbed`.
+    Counts cover the whole run.
     """
     began_ms, stopped_ms = _window(history)
     from_ms = began_ms if steady_ms is None else steady_ms
@@ -96,16 +208,17 @@ def measure(
     final = {intent.ask: words[intent.ask] for intent in customers if intent.ask in words}
     asked = [intent for intent in customers if intent.intended_ms >= began_ms]
     results = Counter(final[i.ask].result if i.ask in final else Result.UNKNOWN for i in asked)
-    waits = [
-        (intent.intended_ms, final[intent.ask].heard_ms - intent.intended_ms)
-        for intent in asked
-        if intent.ask in final and intent.intended_ms >= from_ms
-    ]
+    payments = payments_of(history)
+    completed = [each for each in payments if each.completed and each.due_ms >= from_ms]
+    in_time = sum(each.completed and from_ms <= each.ended_ms <= stopped_ms for each in payments)
+    # A customer who gave up and paid by another method has waited too.
+    abandoned = [e for e in payments if e.result is Result.REVERSED and e.due_ms >= from_ms]
+    waits = [(each.due_ms, each.latency_ms) for each in (*completed, *abandoned) if completed]
     lengths = [wait for _, wait in waits]
     resolved = Counter(line.resolved for line in final.values() if line.resolved)
     unsent = sum(line.slots for line in history.unsent)
     unknown = results[Result.UNKNOWN]
-    gap_ms, gap_at_ms = longest_gap(acknowledgements(history), from_ms, stopped_ms)
+    gap_ms, gap_at_ms = longest_downtime(payments, from_ms, stopped_ms)
     refused = [line for line in final.values() if line.result is Result.REFUSED]
     return Figures(
         slots=len(asked) + unsent,
@@ -136,6 +249,10 @@ def measure(
         ),
         began_ms=began_ms,
         stopped_ms=stopped_ms,
+        payments=len(completed),
+        payments_approved=sum(each.result is Result.OK for each in completed),
+        payments_per_s=1000.0 * in_time / (stopped_ms - from_ms) if stopped_ms > from_ms else 0.0,
+        restricted=sum(line.code == _RESTRICTED for line in refused),
     )
 
 
@@ -153,17 +270,15 @@ def quantile(values: list[float], share: float) -> float:
 
 
 def resumed(history: History, healed_ms: float | None) -> float | None:
-    """From the first healing to the next stored answer, in milliseconds; None if there was none."""
+    """Milliseconds from the first repair to the next completed payment; None if there was none."""
     if healed_ms is None:
         return None
-    return next((at - healed_ms for at in acknowledgements(history) if at >= healed_ms), None)
+    ended = (each.ended_ms for each in payments_of(history) if each.completed)
+    return min((at_ms - healed_ms for at_ms in ended if at_ms >= healed_ms), default=None)
 
 
 def longest_gap(heard_ms: list[float], began_ms: float, stopped_ms: float) -> tuple[float, float]:
-    """The longest time without an acknowledgement while slots were due, and when it began.
-
-    The time before the first answer and, if none came any more, that until the end count too.
-    """
+    """The duration and start of the longest interval without a response, idle time included."""
     moments = [began_ms, *(at for at in heard_ms if began_ms <= at <= stopped_ms), stopped_ms]
     return max((after - before, before) for before, after in pairwise(moments))
 

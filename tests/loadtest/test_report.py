@@ -182,10 +182,10 @@ def test_a_move_that_was_asked_for_is_not_noticed_but_decided() -> None:
 def test_the_report_tells_the_drill(told: DrillReport) -> None:
     assert told.ruling is Ruling.PASS
     assert told.title == Words("The leader is killed", "リーダーの停止")
-    assert told.outcome.gap_ms == pytest.approx(1_270.0)
+    assert told.outcome.gap_ms == pytest.approx(1_200.0)
     assert (told.outcome.lost, told.outcome.doubled, told.outcome.unknown) == (0, 0, 0)
-    assert "1.27 s" in told.sentence.en
-    assert "1.27 秒" in told.sentence.ja
+    assert "1.20 s" in told.sentence.en
+    assert "1.20 秒" in told.sentence.ja
     assert told.manifest.command == "kessai drill run leader-crash --seed 7"
 
 

@@ -54,12 +54,12 @@ def figures() -> Figures:
     return measure(history_of(*(heard_at(number, 1_010 + number * 100) for number in range(10))))
 
 
-def test_waits_count_from_the_intended_start_and_gaps_from_edge_to_edge() -> None:
+def test_waits_count_from_the_intended_start_and_idle_time_is_no_downtime() -> None:
     found = measure(history_of(*(heard_at(number, 1_010 + number * 100) for number in range(5))))
     assert (found.slots, found.answered, found.approved) == (5, 5, 5)
     assert found.p50_ms == found.longest_wait_ms == 10
     # The last answer came at 1,410, and arrivals went on until 2,000.
-    assert (found.longest_gap_ms, found.longest_gap_at_ms) == (590, 1_410)
+    assert (found.longest_gap_ms, found.longest_gap_at_ms) == (10, 1_400)
 
 
 def test_an_answer_after_the_deadline_is_a_failed_request_that_was_resolved() -> None:
@@ -146,7 +146,7 @@ def bad_rows(verdict: DrillVerdict) -> list[str]:
     [
         (GENEROUS, {}, ""),
         (GENEROUS, {"resumed_ms": None}, "from the repair to the next settlement"),
-        (Thresholds(longest_gap_ms=50), {}, "time terminals could not settle"),
+        (Thresholds(longest_gap_ms=5), {}, "time terminals could not settle"),
         (Thresholds(longest_wait_ms=5), {}, "longest wait while disturbed"),
         (Thresholds(p99_ms=5), {}, "p50 / p99 from the intended start"),
         (Thresholds(new_leader=False), {}, "leader and epoch"),
