@@ -26,6 +26,7 @@ from deploy.cli.options import (
 from deploy.cluster_view import Sight, ask, look
 from deploy.clusters import ClusterError, started
 from deploy.clusters.folder import Folder
+from deploy.clusters.migrations import move_legacy_folder
 from deploy.clusters.ports import PortBusy
 from deploy.clusters.processes import first_configuration
 from deploy.node_client import Control, leader_of
@@ -51,6 +52,8 @@ def up(topology: Topology) -> None:
     The other commands mean this cluster from now on, unless they are told another.
     """
     cluster = cluster_of(topology)
+    with told():
+        move_legacy_folder(cluster.root, click.echo)
     cut_over = (cluster.root / started.CUT_OVER).exists()
     if cut_over and cluster.topology != Folder(cluster.root).topology():
         raise click.ClickException(

@@ -82,7 +82,7 @@ def command(etcd: Path, topology: Topology, member: EtcdMember, data: Path) -> l
 
 def healthy(client: str, tls: Credentials | None = None, timeout_s: float = 1.0) -> bool:
     """Does the member at `client` (`host:port`) have a leader and answer a linearizable read?"""
-    return _ask(client, tls, timeout_s, "GET", "/health").get("health") == "true"
+    return request(client, tls, timeout_s, "GET", "/health").get("health") == "true"
 
 
 def leader(
@@ -92,13 +92,13 @@ def leader(
     does. Each may take `timeout_s` to answer."""
     found = []
     for member in members:
-        said = _ask(member.client, tls, timeout_s, "POST", "/v3/maintenance/status", "{}")
+        said = request(member.client, tls, timeout_s, "POST", "/v3/maintenance/status", "{}")
         if "leader" in said and said["leader"] == said["header"]["member_id"]:
             found.append((int(said["raftTerm"]), member.name))
     return max(found)[1] if found else ""
 
 
-def _ask(
+def request(
     client: str, tls: Credentials | None, timeout_s: float, method: str, path: str, body: str = ""
 ) -> dict[str, Any]:
     """What a member says; nothing, if it says nothing that can be read."""

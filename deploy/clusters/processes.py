@@ -25,6 +25,7 @@ from deploy.cluster_view import Sight
 from deploy.clusters import ClusterError, etcd
 from deploy.clusters.folder import Folder
 from deploy.clusters.interface import SITE, Ability, Cluster
+from deploy.clusters.migrations import EtcdPeerMigration
 from deploy.clusters.ports import check_free
 from deploy.clusters.program import Guardian, Program, ProgramFailed, end_all
 from deploy.node_client import Control, NodeStatus, StatusPoll, leader_of
@@ -356,6 +357,7 @@ class ProcessCluster(Cluster):
             self._launch(name)
 
     def _start_all(self, wait_s: float) -> None:
+        EtcdPeerMigration(self._etcd_binary, self.topology, self._folder).run(self._say)
         self._launch_all("etcd", self._etcd)
         tls = self.topology.credentials()
         self._await(

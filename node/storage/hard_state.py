@@ -27,6 +27,8 @@ _MAGIC: Final = b"KESSAIHW"
 FORMAT_VERSION: Final = 2
 """Raised with every change of a slot."""
 _BODY: Final = struct.Struct(">8sIQ32sQQ32s16s")
+_BODIES: Final = {1: struct.Struct(">8sIQ32sQQ32s"), FORMAT_VERSION: _BODY}
+"""Readable formats. Format 1 has no state and reads as `DOUBTED`; the next writes replace it."""
 _CRC: Final = struct.Struct(">I")
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
@@ -105,8 +107,9 @@ class HighWater:
         slots = [_decode(content[at : at + SLOT_BYTES]) for at in (0, SLOT_BYTES)]
         found = [slot for slot in slots if slot is not None]
         if not found:
-            if content.startswith(_MAGIC) and len(content) == 2 * SLOT_BYTES:
-                check_format(int.from_bytes(content[8:12], "big"), FORMAT_VERSION)
+            is_ours = content.startswith(_MAGIC) and len(content) == 2 * SLOT_BYTES
+            if is_ours and _version(content) not in _BODIES:
+                check_format(_version(content), FORMAT_VERSION)
             raise StoreDamaged("neither slot of the high-water record has a valid checksum")
         sequence, mark, state = max(found, key=lambda slot: slot[0])
         note = (
@@ -139,14 +142,18 @@ def _encode(sequence: int, mark: Mark, state: State) -> bytes:
     return body + _CRC.pack(zlib.crc32(body))
 
 
+def _version(slot: bytes) -> int:
+    return int.from_bytes(slot[8:12], "big")
+
+
 def _decode(slot: bytes) -> tuple[int, Mark, State] | None:
-    """A slot's sequence, mark and state; None when it is not what was written."""
-    if len(slot) < _BODY.size + _CRC.size:
+    """A slot's sequence, mark and state; None if it is corrupt or in an unknown format."""
+    layout = _BODIES.get(_version(slot))
+    if layout is None or len(slot) < layout.size + _CRC.size or not slot.startswith(_MAGIC):
         return None
-    body = slot[: _BODY.size]
-    if zlib.crc32(body) != _CRC.unpack_from(slot, _BODY.size)[0]:
+    body = slot[: layout.size]
+    if zlib.crc32(body) != _CRC.unpack_from(slot, layout.size)[0]:
         return None
-    magic, version, sequence, disk_id, promised, index, chain, state = _BODY.unpack(body)
-    if magic != _MAGIC or version != FORMAT_VERSION:
-        return None
-    return sequence, Mark(disk_id.rstrip(b"\0").decode(), promised, index, chain), state
+    _, _, sequence, disk_id, promised, index, chain, *state = layout.unpack(body)
+    mark = Mark(disk_id.rstrip(b"\0").decode(), promised, index, chain)
+    return sequence, mark, state[0] if state else DOUBTED

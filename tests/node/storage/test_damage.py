@@ -338,18 +338,18 @@ def refusal(file: Path, found: int, known: int) -> str:
     )
 
 
-@pytest.mark.parametrize("step", [-1, 1])
+@pytest.mark.parametrize("found", [0, 99])
 @pytest.mark.parametrize(
     ("file", "known"), [(DATABASE, schema.FORMAT_VERSION), (HIGH_WATER, hard_state.FORMAT_VERSION)]
 )
 def test_a_disk_in_another_format_is_refused_and_left_as_it_is(
-    stopped: Path, file: str, known: int, step: int
+    stopped: Path, file: str, known: int, found: int
 ) -> None:
-    mark(stopped / file, known + step)
+    mark(stopped / file, found)
     before = {each: each.read_bytes() for each in (stopped / "disk").iterdir() if each.is_file()}
     with pytest.raises(StoreRefused) as refused:
         Store.open(stopped, node="a1")
-    assert str(refused.value) == refusal(stopped / file, known + step, known)
+    assert str(refused.value) == refusal(stopped / file, found, known)
     assert before == {each: each.read_bytes() for each in (stopped / "disk").iterdir()}
     set_aside(stopped)  # as `kessai new-disk` does
     assert reopened(stopped).entries == ()
