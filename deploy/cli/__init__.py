@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from deploy.cli import audit, certificates, cluster, docker, site, windows
+from deploy.cli import audit, certificates, cluster, docker, lab, site, windows
 
 commands: list[click.Command] = [
     cluster.init,
@@ -22,4 +22,5 @@ commands: list[click.Command] = [
     docker.compose,
     cluster.events,
     cluster.new_disk,
+    lab.lab,
 ]

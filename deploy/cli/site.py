@@ -5,12 +5,16 @@ from __future__ import annotations
 import getpass
 import os
 import socket
+import sys
 
 import click
 
 from coordinator.configuration import SwitchRefused
 from deploy import site_switch
+from deploy.cli import cluster
+from deploy.cli.json_output import print_json
 from deploy.cli.options import cluster_of, told, topology_option
+from deploy.cluster_view import look
 from deploy.forced_promotion import Promotion
 from deploy.site_switch import Moved
 from deploy.topology import Topology
@@ -29,16 +33,45 @@ def site() -> None:
     is_flag=True,
     help="Promote a site that is not in sync, and give up what it lacks. Shows it first.",
 )
-def switch(topology: Topology, to: str, allow_data_loss: bool) -> None:
+@click.option(
+    "--confirm", metavar="SITE", help="For scripts: confirm the data loss by repeating --to."
+)
+@click.option(
+    "--confirm-off", metavar="SITE", help="For scripts: confirm that this site is powered off."
+)
+def switch(
+    topology: Topology, to: str, allow_data_loss: bool, confirm: str | None, confirm_off: str | None
+) -> None:
     """Make another site the active one, as planned: no request fails, nothing is lost.
 
     If no leader answers and the standby is in sync, the switch is sent to etcd directly.
     """
+    if not allow_data_loss and (confirm or confirm_off):
+        raise click.UsageError("--confirm and --confirm-off need --allow-data-loss")
     with told():
         if allow_data_loss:
-            _promote(topology, to)
+            _promote(topology, to, confirm, confirm_off)
         else:
             _tell(site_switch.switch(topology, to, by=operator(), say=click.echo))
+
+
+@site.command("switch-back", hidden=True)
+@topology_option
+def switch_back(topology: Topology) -> None:
+    """Same as `kessai site switch --to` the topology's `active_site`."""
+    click.get_current_context().invoke(switch, topology=topology, to=topology.active_site)
+
+
+@site.command(hidden=True)
+@topology_option
+@click.option("--json", "as_json", is_flag=True, help="Print only the sites, as JSON.")
+def status(topology: Topology, as_json: bool) -> None:
+    """Same as `kessai status`."""
+    if as_json:
+        found = look(topology)
+        print_json(found.sites())
+        sys.exit(0 if found.leader else 1)
+    click.get_current_context().invoke(cluster.status, topology=topology)
 
 
 def operator() -> str:
@@ -50,15 +83,15 @@ def operator() -> str:
     return f"{user}@{socket.gethostname()}".replace("/", "-")
 
 
-def _confirmed(question: str, site: str) -> bool:
-    typed: str = click.prompt(f"{question} ({site})", default="", show_default=False)
-    return typed.strip() == site
-
-
-def _promote(topology: Topology, to: str) -> None:
+def _promote(topology: Topology, to: str, confirm: str | None, confirm_off: str | None) -> None:
+    def confirmed(question: str, site: str) -> bool:
+        answer = confirm if site == to else confirm_off
+        if answer is None and confirm is None:  # a script that passes --confirm is never prompted
+            answer = click.prompt(f"{question} ({site})", default="", show_default=False)
+        return (answer or "").strip() == site
 
     keep = cluster_of(topology).root / "given-up"
-    done = Promotion(topology, to, operator(), _confirmed, keep, say=click.echo).run()
+    done = Promotion(topology, to, operator(), confirmed, keep, say=click.echo).run()
     click.echo(
         f"site {done.to_site} is active since revision {done.revision}, with "
         f"{', '.join(done.survivors)}; site {done.from_site} is given up"

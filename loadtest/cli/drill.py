@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import inspect
+import shlex
+import statistics
 import sys
 import textwrap
 from collections.abc import Iterator, Sequence
@@ -15,16 +17,19 @@ import msgspec
 from rich.console import Console
 from rich.markup import escape
 
+from deploy.cli.json_output import print_json
 from deploy.cli.options import told
 from deploy.clusters import ClusterError
+from deploy.clusters.interface import NETWORK
 from deploy.clusters.open import Kind, choose, enter
 from deploy.state import STATE
 from deploy.topology import TopologyError
 from deploy.topology import find as find_topology
 from loadtest.cli.console import keep_open, open_beside, watch_option
 from loadtest.cli.output import show, show_repeats
+from loadtest.compat.options import planted_drills
 from loadtest.drills import record, targets
-from loadtest.drills.drill import STEPS, Drill, DrillError, catalogue, find, path_of
+from loadtest.drills.drill import FOLDER, STEPS, Drill, DrillError, catalogue, find, path_of
 from loadtest.drills.faults import FAULTS
 from loadtest.drills.runner import Doing, Played, Teller, Wanted, play
 from loadtest.drills.verdict import Ruling, worst
@@ -37,17 +42,31 @@ from loadtest.reports.compare import compare
 
 def of_played(drill: Drill, played: Sequence[Played], ruling: Ruling) -> str:
     """One drill, played once or more often; `ruling` is that of all of them together."""
+    figures = [each.verdict.figures for each in played if each.verdict.figures]
     document = {
         "drill": drill.name,
         "title": drill.title,
         "topology": drill.topology,
         "ruling": ruling,
         "runs": [
-            {**msgspec.to_builtins(each.verdict), "evidence": str(each.folder.resolve())}
+            {
+                **msgspec.to_builtins(each.verdict),
+                "broken": each.verdict.course.broken,
+                "unplayed": each.verdict.course.unplayed,
+                "evidence": str(each.folder.resolve()),
+            }
             for each in played
         ],
+        "longest_gap_ms": _spread([each.longest_gap_ms for each in figures]),
+        "longest_wait_ms": _spread([each.longest_wait_ms for each in figures]),
     }
     return msgspec.json.format(msgspec.json.encode(document), indent=2).decode()
+
+
+def _spread(values: Sequence[float]) -> dict[str, float] | None:
+    if not values:
+        return None
+    return {"min": min(values), "median": statistics.median(values), "max": max(values)}
 
 
 @contextmanager
@@ -167,14 +186,48 @@ def drill() -> None:
 
 
 @drill.command("list")
-def list_() -> None:
-    """What there is to play."""
+@click.option("--json", "as_json", is_flag=True, help="Print the list as JSON.")
+def list_(as_json: bool) -> None:
+    """List the built-in drills."""
+    if as_json:
+        print_json([_describe(each) for each in catalogue()])
+        return
     for each in catalogue():
         click.echo(
             f"{each.name:24} {each.titles}\n"
             f"{'':24} {each.about}\n"
             f"{'':24} {each.topology}, {_KINDS[choose(each.name, each.needs, each.on)]}\n"
         )
+
+
+def _describe(drill: Drill) -> dict[str, object]:
+    kind = choose(drill.name, drill.needs, drill.on)
+    return {
+        **msgspec.structs.asdict(drill),
+        "on": kind,
+        "needs": sorted({"network" if need in NETWORK else need for need in drill.needs}),
+        # The first release's names of `on` and `thresholds`.
+        "ground": kind,
+        "limits": drill.thresholds,
+    }
+
+
+@drill.command()
+@click.argument("file", required=False, type=click.Path(path_type=Path, dir_okay=False))
+def new(file: Path | None) -> None:
+    """Write a runnable example drill to FILE, or to standard output."""
+    template = FOLDER.with_name("template.toml").read_bytes()
+    if file is None:
+        click.echo(template, nl=False)
+        return
+    if file.suffix != ".toml":
+        raise click.ClickException(f"{file}: expected a name that ends in .toml")
+    try:
+        with file.open("xb") as output:
+            output.write(template)
+    except OSError as problem:
+        raise click.ClickException(f"{file}: {problem.strerror}") from problem
+    click.echo(f"Wrote {file}. Run it with: kessai drill run {shlex.quote(str(file))}")
 
 
 @drill.command("show")
@@ -207,7 +260,7 @@ def _key(field: msgspec.structs.FieldInfo) -> str:
 
 
 @drill.command(cls=Playing)
-@click.argument("name")
+@click.argument("name", default="", metavar="NAME")  # omitted only with --planted
 @click.option("--repeat", default=1, show_default=True, type=click.IntRange(1, 100))
 @click.option(
     "--rate",
@@ -227,6 +280,7 @@ def _key(field: msgspec.structs.FieldInfo) -> str:
     "--json", "as_json", is_flag=True, help="The verdict as one JSON document, and nothing else."
 )
 @watch_option
+@planted_drills
 def run(
     name: str,
     repeat: int,
@@ -249,6 +303,8 @@ def run(
       3    it was not played: no such drill, not possible here, or a wrong command line
       130  it was interrupted (Ctrl-C, SIGTERM): everything is healed and stopped
     """
+    if not name:
+        raise click.UsageError("Missing argument 'NAME'.")
     console = Console(highlight=False, stderr=as_json)
     wanted = find(name, topology)
     if on is not None:

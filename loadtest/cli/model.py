@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from dataclasses import asdict
 from pathlib import Path
 
 import click
 
+from deploy.cli.json_output import print_json
 from deploy.tools.tool import ToolMissing
 from loadtest.cli.output import markdown, show_markdown
 from loadtest.model import spin as spin_binary
 from loadtest.model.instances import INSTANCES, PLANTED, Instance, find
 from loadtest.model.spin import Explored, SpinFailed, explore
+
+_Results = tuple[list[dict[str, object]], list[str]]
+"""The results as JSON objects, and as Markdown lines."""
 
 
 @click.command("model")
@@ -25,7 +30,8 @@ from loadtest.model.spin import Explored, SpinFailed, explore
     type=click.Choice([each.name for each in INSTANCES]),
     help="Only this one; may be given again.",
 )
-def model(quick: bool, planted: bool, names: Sequence[str]) -> None:
+@click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")
+def model(quick: bool, planted: bool, names: Sequence[str], as_json: bool) -> None:
     """Explore the model of the protocol: every state of a few small clusters.
 
     Needs gcc; fetches Spin with apt where there is none. Exit status 0: every invariant holds in
@@ -34,10 +40,16 @@ def model(quick: bool, planted: bool, names: Sequence[str]) -> None:
     try:
         spin = spin_binary.find(say=_say)
         _say(f"spin {spin_binary.version(spin)}, one instance after the other")
-        good = _planted(spin, quick, names) if planted else _instances(spin, quick, names)
+        results, table = (_planted if planted else _instances)(spin, quick, names)
     except (ToolMissing, SpinFailed) as problem:
         raise click.ClickException(str(problem)) from problem
-    sys.exit(0 if good else 1)
+    if not results:
+        raise click.UsageError("no broken rule matches these options")
+    if as_json:
+        print_json(results)
+    else:
+        show_markdown(table)
+    sys.exit(0 if all(each["good"] for each in results) else 1)
 
 
 def verdict(instance: Instance, found: Explored) -> str:
@@ -50,37 +62,38 @@ def verdict(instance: Instance, found: Explored) -> str:
     return f"proves nothing, never seen: {'; '.join(missing)}" if missing else "holds"
 
 
-def _instances(spin: Path, quick: bool, names: Sequence[str]) -> bool:
-    rows = []
+def _instances(spin: Path, quick: bool, names: Sequence[str]) -> _Results:
+    rows, results = [], []
     for instance in [find(name) for name in names] or [
         i for i in INSTANCES if i.quick or not quick
     ]:
         _say(f"{instance.name}: {instance.about}; {' '.join(instance.definitions())}")
         found = explore(instance, spin)
         for number, step in enumerate(found.trail, 1):
-            click.echo(f"  {number:3} {step}")
+            click.echo(f"  {number:3} {step}", err=True)
         figures = (found.states, found.transitions, found.depth, found.seconds, found.memory_mb)
-        rows.append((instance.name, *(f"{n:,.0f}" for n in figures), verdict(instance, found)))
+        outcome = verdict(instance, found)
+        summary = {"instance": instance.name, "verdict": outcome, "good": outcome == "holds"}
+        results.append(summary | asdict(found))
+        rows.append((instance.name, *(f"{n:,.0f}" for n in figures), outcome))
     heads = ("instance", "states", "transitions", "depth", "s", "MB", "verdict")
-    show_markdown(markdown(heads, rows))
-    return all(row[-1] == "holds" for row in rows)
+    return results, markdown(heads, rows)
 
 
-def _planted(spin: Path, quick: bool, names: Sequence[str]) -> bool:
-    rows, good = [], True
+def _planted(spin: Path, quick: bool, names: Sequence[str]) -> _Results:
+    rows, results = [], []
     for bug in PLANTED:
         if (quick and not bug.quick) or (names and bug.instance.name not in names):
             continue
         _say(f"{bug.rule}: {bug.about}")
         found = explore(bug.instance, spin, bug.macro)
         noticed = found.violated == bug.caught_by
-        good = good and noticed
+        results.append({"planted": bug.macro, "rule": bug.rule, "good": noticed, **asdict(found)})
         words = found.violated if noticed else f"{found.violated} (expected: {bug.caught_by})"
         figures = f"{found.states:,}", f"{found.depth:,}"
         rows.append((bug.rule, bug.about, bug.instance.name, *figures, words))
     heads = ("rule", "broken", "instance", "states", "depth", "noticed by")
-    show_markdown(markdown(heads, rows))
-    return good
+    return results, markdown(heads, rows)
 
 
 def _say(line: str) -> None:

@@ -11,6 +11,7 @@ from typing import Final
 
 import click
 
+from deploy.cli.json_output import print_json
 from deploy.state import PROJECT, STATE
 from loadtest.cli.output import Markers, show_markdown
 from loadtest.drills.runner import Teller
@@ -30,8 +31,15 @@ EVIDENCE: Final = PROJECT / "docs" / "evidence.md"
 @click.option("--days", default=300, show_default=True, help="Simulated for each, at most.")
 @click.option("--jobs", type=click.IntRange(min=1), default=os.cpu_count() or 1, help="Processes.")
 @click.option("--write", is_flag=True, help="Put the table of all of them into the documents.")
+@click.option("--json", "as_json", is_flag=True, help="Print the simulator's results as JSON.")
 def mutants(
-    names: tuple[str, ...], drills: bool, seed: int, days: int, jobs: int, write: bool
+    names: tuple[str, ...],
+    drills: bool,
+    seed: int,
+    days: int,
+    jobs: int,
+    write: bool,
+    as_json: bool,
 ) -> None:
     """Put known bugs into the product, one at a time, all or those named, and look whether the
     simulator finds each.
@@ -46,18 +54,25 @@ def mutants(
         raise click.UsageError(f"no mutant {', '.join(unknown)}; there are {there}")
     if write and names:
         raise click.UsageError("--write is for the table of all mutants")
+    if drills and as_json:
+        raise click.UsageError("--json cannot be combined with --drills")
     chosen = [each for each in known if not names or each.name in names]
     if drills:
         sys.exit(_convicted(chosen, seed, write=write))
-    sys.exit(_found(chosen, seed, days, jobs, write=write))
+    sys.exit(_found(chosen, seed, days, jobs, write=write, as_json=as_json))
 
 
-def _found(chosen: Sequence[Mutant], first: int, days: int, jobs: int, *, write: bool) -> int:
+def _found(
+    chosen: Sequence[Mutant], first: int, days: int, jobs: int, *, write: bool, as_json: bool
+) -> int:
     rows = []
     for row in seeds.search([each.name for each in chosen], first=first, budget=days, jobs=jobs):
         click.echo("  ".join(row.cells), err=True)
         rows.append(row)
-    show_markdown(seeds.table(rows))
+    if as_json:
+        print_json(rows)
+    else:
+        show_markdown(seeds.table(rows))
     if write:
         _write(SIMULATOR, seeds.MARKERS, seeds.table(rows))
     return 0 if all(row.invariant for row in rows) else 1

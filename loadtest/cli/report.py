@@ -60,7 +60,8 @@ def verify(folder: str, as_json: bool) -> None:
     show_default=True,
     help="The page; the JSON of the same is written beside it.",
 )
-def report(folders: tuple[str, ...], out: Path) -> None:
+@click.option("--by-topology", is_flag=True, help="Show one column per topology.")
+def report(folders: tuple[str, ...], out: Path, by_topology: bool) -> None:
     """Write one page (and one JSON) of the drills in the folders EVIDENCE: paths, names in
     .kessai/evidence, or `latest`. Repeats of a drill stand together.
 
@@ -74,7 +75,8 @@ def report(folders: tuple[str, ...], out: Path) -> None:
         except EvidenceError as problem:
             click.echo(f"cannot be read: {problem}", err=True)
             sys.exit(_UNREADABLE)
-    page.write(compare(reports), out)
+    columns = tuple(dict.fromkeys(each.system for each in reports)) if by_topology else ()
+    page.write(compare(reports, columns), out)
     click.echo(f"{out}, {out.with_suffix('.json')}: {len(reports)} drills")
 
 

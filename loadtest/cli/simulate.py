@@ -9,13 +9,17 @@ import textwrap
 import time
 from collections import Counter
 from collections.abc import Iterable
+from dataclasses import asdict
 from typing import Final
 
 import click
 
+from deploy.cli.json_output import print_json
+from loadtest.compat.options import planted_simulations
 from loadtest.simulator import run
 from loadtest.simulator.generator import draw
-from loadtest.simulator.plan import tell_plan
+from loadtest.simulator.nemesis import Met
+from loadtest.simulator.plan import Moment, tell_plan
 from loadtest.simulator.run import Outcome, play
 from loadtest.simulator.shrink import smaller
 from loadtest.simulator.story import story
@@ -35,6 +39,10 @@ _SEEDS: Final = 100
 @click.option("--minutes", type=click.FloatRange(min=0), help="Begin no day after so long.")
 @click.option("--seed", "only", type=int, help="Play this one day, and print its log.")
 @click.option("--shrink", is_flag=True, help="With --seed: as small as it still goes wrong.")
+@click.option("--coverage", is_flag=True, help="Count the faults injected at each protocol phase.")
+@click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")
+@click.option("--story", is_flag=True, hidden=True, expose_value=False)  # --seed implies it
+@planted_simulations
 def sim(
     seeds: int | None,
     first: int,
@@ -42,6 +50,8 @@ def sim(
     minutes: float | None,
     only: int | None,
     shrink: bool,
+    coverage: bool,
+    as_json: bool,
 ) -> None:
     """Play bad days from their seeds: the real programs in a world that loses, delays, repeats,
     crashes and forgets, judged after every step. The same seed is the same day, event by event.
@@ -50,25 +60,32 @@ def sim(
     """
     if only is None and shrink:
         raise click.UsageError("--shrink is about one day: name it with --seed")
-    if only is not None and (seeds is not None or minutes is not None):
+    if only is not None and (seeds is not None or minutes is not None or coverage):
         raise click.UsageError("--seed plays one day by itself")
     if only is not None:
-        sys.exit(_play_one(only, shrink=shrink))
-    if seeds is None and minutes is not None:
-        sys.exit(_play_many(itertools.count(first), jobs, minutes))
-    sys.exit(_play_many(range(first, first + (seeds or _SEEDS)), jobs, minutes))
+        sys.exit(_play_one(only, shrink=shrink, as_json=as_json))
+    unbounded = seeds is None and minutes is not None
+    chosen = itertools.count(first) if unbounded else range(first, first + (seeds or _SEEDS))
+    sys.exit(_play_many(chosen, jobs, minutes, coverage=coverage, as_json=as_json))
 
 
-def _play_many(seeds: Iterable[int], jobs: int, minutes: float | None) -> int:
+def _play_many(
+    seeds: Iterable[int], jobs: int, minutes: float | None, *, coverage: bool, as_json: bool
+) -> int:
     """Returns the exit status."""
     counts: Counter[str] = Counter()
-    days = excused = 0
+    injected: Counter[Met] = Counter()
+    virtual_ms = 0.0
+    days = excused = events = 0
     bad: list[Outcome] = []
     began_s = said_s = time.monotonic()
     for day in run.play_many(seeds, jobs=jobs, minutes=minutes):
         days += 1
         excused += bool(day.excused)
+        events += day.events
+        virtual_ms += day.virtual_ms
         counts.update(day.counts)
+        injected.update(day.met)
         if day.violation is not None:
             bad.append(day)
             click.echo(_end(day), err=True)
@@ -77,8 +94,27 @@ def _play_many(seeds: Iterable[int], jobs: int, minutes: float | None) -> int:
             said_s = now_s
             words = f"{now_s - began_s:6.0f} s  {days:6,} days  {len(bad):3} violated"
             click.echo(words, err=True)
+    by_phase = _by_phase(injected)
+    if as_json:
+        unreached = [phase for phase, faults in by_phase.items() if not faults]
+        print_json(
+            {
+                "days": days,
+                "excused": excused,
+                "events": events,
+                "virtual_ms": virtual_ms,
+                "elapsed_s": time.monotonic() - began_s,
+                "tally": _sums(counts).replace("\n", " "),
+                "coverage": {"pairs": by_phase, "unreached": unreached},
+                "violations": [_violation(day) for day in bad],
+            }
+        )
+        return 1 if bad else 0
+    if coverage:
+        for phase, faults in by_phase.items():
+            click.echo(f"{phase}: {_sums(faults) or 'no fault injected'}")
     for day in bad:
-        click.echo(f"{_end(day)}\n    again: kessai sim --seed {day.plan.seed} --shrink")
+        click.echo(f"{_end(day)}\n    again: {_replay_command(day)}")
     click.echo(_sums(counts))
     click.echo(f"{excused:,} days ended with too few disks to come right again")
     if bad:
@@ -88,13 +124,48 @@ def _play_many(seeds: Iterable[int], jobs: int, minutes: float | None) -> int:
     return 1 if bad else 0
 
 
-def _play_one(seed: int, *, shrink: bool) -> int:
+def _by_phase(injected: Counter[Met]) -> dict[str, Counter[str]]:
+    phases: dict[str, Counter[str]] = {moment.name.lower(): Counter() for moment in Moment}
+    for (moment, fault), count in injected.items():
+        phases[moment.name.lower()][fault.name.lower()] = count
+    return phases
+
+
+def _violation(outcome: Outcome) -> dict[str, object]:
+    assert outcome.violation is not None
+    return {
+        "seed": outcome.plan.seed,
+        **asdict(outcome.violation),
+        "plan": list(tell_plan(outcome.plan)),
+        "again": _replay_command(outcome),
+    }
+
+
+def _replay_command(outcome: Outcome) -> str:
+    return f"kessai sim --seed {outcome.plan.seed} --shrink"
+
+
+def _play_one(seed: int, *, shrink: bool, as_json: bool) -> int:
     """Returns the exit status."""
     plan = draw(seed)
     if shrink and (violation := play(plan).violation):
         plan = smaller(plan, violation.invariant, _DAYS_TO_SHRINK)
     log: list[str] = []
     outcome = play(plan, [lambda told: log.extend(story(told))])
+    if as_json:
+        print_json(
+            {
+                "seed": seed,
+                "plan": list(tell_plan(plan)),
+                "trace": outcome.trace,
+                "violation": outcome.violation,
+                "excused": outcome.excused,
+                "events": outcome.events,
+                "virtual_ms": outcome.virtual_ms,
+                "story": log,
+            }
+        )
+        return 1 if outcome.violation is not None else 0
     for line in (*tell_plan(plan), *log, _sums(outcome.counts)):
         click.echo(line)
     click.echo(

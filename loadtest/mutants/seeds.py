@@ -42,6 +42,7 @@ class Row:
     seed: int = 0
     invariant: str = ""
     at_ms: float = 0.0
+    words: str = ""
 
     @property
     def cells(self) -> tuple[str, ...]:
@@ -64,7 +65,7 @@ def seek(name: str, first: int, budget: int) -> Row:
         with planted(mutant):
             violation = run.play_seed(seed).violation
         if violation is not None and run.play_seed(seed).violation is None:
-            found = violation.invariant, violation.at_ms
+            found = violation.invariant, violation.at_ms, violation.words
             return Row(name, mutant.rule, mutant.wrong, days, seed, *found)
     return Row(name, mutant.rule, mutant.wrong, budget)
 

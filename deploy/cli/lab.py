@@ -1,0 +1,39 @@
+"""`kessai lab clean`: removes what drills and benchmarks left in the state folder."""
+
+from __future__ import annotations
+
+import click
+
+from deploy.cli.options import told
+from deploy.clusters import ClusterError
+from deploy.clusters.folder import Folder
+from deploy.clusters.program import end_all
+from deploy.state import STATE
+
+RUNS = STATE / "runs"
+
+
+@click.group(hidden=True)
+def lab() -> None:
+    """Manage the temporary clusters of drills and benchmarks."""
+
+
+@lab.command()
+def clean() -> None:
+    """Kill leftover processes of finished or killed runs, and delete their data.
+
+    Runs in progress, evidence and clusters started with `kessai up` are kept.
+    """
+    folders = [Folder(path.parent) for path in sorted(RUNS.glob("*/topology.json"))]
+    if not folders:
+        click.echo("nothing to clean")
+    for folder in folders:
+        try:
+            lock = folder.lock("lab clean")
+        except ClusterError as problem:
+            click.echo(f"skipped: {problem}")
+            continue
+        with lock, told():
+            end_all(folder.root)
+            folder.clear()
+        click.echo(f"cleaned {folder.root}")
