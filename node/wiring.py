@@ -16,7 +16,7 @@ from coordinator.configuration import ReplicaId
 from node import settings as node_settings
 from node.batcher import Batcher, Stamps
 from node.driver import Driver, FetchFile
-from node.ledger.admission import offered_only
+from node.ledger.admission import offered_only, supported_only
 from node.ledger.windows import within_hours
 from node.replicated_ledger import ReplicatedLedger
 from node.replication import Identity, Log, Replica, Timings
@@ -128,9 +128,10 @@ def make_engine(
     driver.on_clock = stamps.told
     # A later stamp must not be less than the newest there (C3).
     stamps.seen(newest_stamp(reversed(recovered.entries), recovered.meta.prune_stamp_ms))
+    admit = supported_only(lambda: replica.state.log_format, store.admit)
     batcher = Batcher(
         admit=within_hours(
-            lambda: engine.windows, offered_only(settings.site, settings.services, store.admit)
+            lambda: engine.windows, offered_only(settings.site, settings.services, admit)
         ),
         propose=driver.propose,
         may_propose=lambda: replica.accepting,

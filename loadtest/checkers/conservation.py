@@ -48,6 +48,8 @@ def check(evidence: Evidence) -> Doubts:
             *_totals(ledger, by_key),
             *_originals(ledger, by_key),
             *_strangers(ledger, by_key),
+            *_merchants(ledger, by_key),
+            *_receipts(ledger),
             *_holders(ledger, by_key),
             *_accounts(ledger, by_key),
             *_coupons(ledger, by_key),
@@ -117,7 +119,7 @@ def _originals(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
     undone: set[str] = set()
     reversals: set[str] = set()
     for record in ledger.records:
-        if record.outcome != APPROVED or not record.original_key:
+        if record.outcome != APPROVED or not record.original_key or record.type == Type.EARN:
             continue
         if record.type == Type.REVERSAL:
             reversals.add(record.original_key)
@@ -153,7 +155,7 @@ def _strangers(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
     unknown: set[str] = set()
     for record in sorted(ledger.records, key=lambda record: record.rrn):
         original = by_key.get(record.original_key)
-        if record.outcome != APPROVED or original is None:
+        if record.outcome != APPROVED or original is None or record.type == Type.EARN:
             continue
         if record.merchant != original.merchant and record.original_key not in unknown:
             yield f"{record.key} of {record.merchant} is of {original.key} of {original.merchant}"
@@ -163,12 +165,38 @@ def _strangers(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
                 unknown.add(record.original_key)
 
 
+def _merchants(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
+    """A close holds only the transactions of the merchant that requested it."""
+    closes = {
+        (row.terminal, row.service, row.close_number): by_key.get(row.close_key)
+        for row in ledger.closings
+    }
+    for record in ledger.records:
+        close = closes.get((_booked_at(record), record.service, record.close_number))
+        booked = by_key.get(record.original_key, record) if record.type == Type.ADVICE else record
+        if close is not None and close.merchant != booked.merchant:
+            yield f"{record.key} of {booked.merchant} was closed by {close.merchant}"
+
+
+def _receipts(ledger: Ledger) -> Iterator[str]:
+    """Points are awarded once per receipt. An EARN that names no receipt is its own."""
+    awarded: dict[tuple[str, str], str] = {}
+    for record in ledger.records:
+        if record.type == Type.EARN and record.state in CHARGES:
+            receipt = record.original_key or record.key
+            first = awarded.setdefault((record.merchant, receipt), record.key)
+            if first != record.key:
+                yield f"points for receipt {receipt} were awarded by {first} and by {record.key}"
+
+
 def _holders(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
     """In the holder's currency, too, nothing is taken or given back beyond what was agreed to."""
     sums: dict[tuple[str, int], int] = defaultdict(int)
     for record in ledger.records:
         original = by_key.get(record.original_key)
         if record.outcome != APPROVED or original is None or not original.card_rate:
+            continue
+        if record.type == Type.EARN:  # refers to a receipt, and moves no money on the card
             continue
         offer = original.card_currency, original.card_rate
         if (record.card_currency, record.card_rate) != offer:

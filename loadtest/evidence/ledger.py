@@ -115,6 +115,7 @@ class Closing(msgspec.Struct, frozen=True, tag="closing", tag_field="kind"):
     captured_minor: int
     voided_minor: int
     refunded_minor: int
+    close_key: str = ""
 
 
 class Meta(msgspec.Struct, frozen=True, tag="meta", tag_field="kind"):

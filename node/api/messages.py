@@ -115,10 +115,10 @@ def close_reply(receipt: Receipt) -> pb.CloseReply:
     )
 
 
-def interim_reply(interim: Interim) -> pb.InterimReply:
-    """The reply that carries totals since the last close."""
+def interim_reply(interim: Interim, merchant: str) -> pb.InterimReply:
+    """The reply with the totals since the last close, or none if another merchant owns them."""
     return pb.InterimReply(
-        totals=_totals_out(interim.totals),
+        totals=_totals_out(interim.totals if interim.merchant in ("", merchant) else ()),
         commit_index=interim.index,
         as_of_ms=interim.as_of_ms,
     )

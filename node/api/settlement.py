@@ -215,7 +215,7 @@ class SettlementService:
         found = await self._engine.interim(request.terminal_id, request.service)
         if isinstance(found, Refusal):
             raise Refused(of_refusal(found))
-        return messages.interim_reply(found)
+        return messages.interim_reply(found, request.merchant_id)
 
     async def _settled(
         self,

@@ -8,7 +8,16 @@ from typing import Final
 
 import msgspec
 
-from node.ledger.commands import CardWrite, Command, Dcc, Receipt, Service, State, Type
+from node.ledger.commands import (
+    CardWrite,
+    Command,
+    Dcc,
+    Receipt,
+    Service,
+    State,
+    Type,
+    newest_format,
+)
 from node.ledger.services import (
     BAD_INPUT,
     INVALID_AMOUNT,
@@ -21,6 +30,7 @@ from node.ledger.services import (
     ORIGINAL_NOT_FOUND,
     OVER_LIMIT,
     PAIRS,
+    WITHDRAWN_CURRENCIES,
     WORDINGS,
 )
 from node.ledger.tables import (
@@ -125,7 +135,9 @@ _CHARGES_NOTHING: Final = frozenset(
 _REVERSIBLE_CLASSES: Final = (".0100", ".0200")
 
 
-def examine_original(command: Command, original: Record | None) -> Refusal | None:
+def examine_original(
+    command: Command, original: Record | None, log_format: int = newest_format()
+) -> Refusal | None:
     """What is wrong with `command` acting on `original`; None when nothing is.
 
     The command's type is one that names an original and is allowed for its service. Whether an
@@ -133,10 +145,10 @@ def examine_original(command: Command, original: Record | None) -> Refusal | Non
     """
     if original is None:
         return _examine_absent(command)
-    refused = examine_identity(command, original)
+    refused = examine_identity(command, original, log_format)
     if refused is not None or (command.type == Type.REVERSAL and charges_nothing(original)):
         return refused
-    return _examine_state(command, original) or _examine_amount(command, original)
+    return _examine_state(command, original, log_format) or _examine_amount(command, original)
 
 
 def charges_nothing(original: Record) -> bool:
@@ -154,7 +166,7 @@ def _examine_absent(command: Command) -> Refusal | None:
     return _not_found(command)
 
 
-def examine_identity(command: Command, original: Record) -> Refusal | None:
+def examine_identity(command: Command, original: Record, log_format: int) -> Refusal | None:
     """What is wrong with `command` being of `original`, whatever became of that."""
     if original.merchant != command.merchant and command.type != Type.ADVICE:
         return _not_found(command)
@@ -184,10 +196,10 @@ def examine_identity(command: Command, original: Record) -> Refusal | None:
         return Refusal(
             RefusalKind.ORIGINAL_DIFFERS, "card_token", "the original is of another card token"
         )
-    return _examine_offer(command.dcc, original.dcc)
+    return _examine_offer(command.dcc, original.dcc, log_format)
 
 
-def _examine_offer(stated: Dcc | None, offered: Dcc | None) -> Refusal | None:
+def _examine_offer(stated: Dcc | None, offered: Dcc | None, log_format: int) -> Refusal | None:
     """The holder has agreed to one currency and one rate: every act is in them."""
     if stated is None or offered is None:
         return None
@@ -197,7 +209,7 @@ def _examine_offer(stated: Dcc | None, offered: Dcc | None) -> Refusal | None:
             "dcc.card_currency",
             f"the original was offered in {offered.card_currency}",
         )
-    if stated.rate != offered.rate:
+    if log_format >= 2 and stated.rate != offered.rate:
         return Refusal(
             RefusalKind.ORIGINAL_DIFFERS,
             "dcc.rate",
@@ -206,7 +218,7 @@ def _examine_offer(stated: Dcc | None, offered: Dcc | None) -> Refusal | None:
     return None
 
 
-def _examine_state(command: Command, original: Record) -> Refusal | None:
+def _examine_state(command: Command, original: Record, log_format: int) -> Refusal | None:
     state = original.state
     if state not in _STATES[command.type]:
         return wrong_state(original)
@@ -219,7 +231,7 @@ def _examine_state(command: Command, original: Record) -> Refusal | None:
     if command.type == Type.ADVICE:
         if command.card_write not in _CARD_WRITES:
             return Refusal(RefusalKind.NOT_ALLOWED, "card_write", "an advice says what was written")
-        if state != State.UNKNOWN and not _is_sender(command, original):
+        if log_format >= 2 and state != State.UNKNOWN and not _is_sender(command, original):
             return Refusal(
                 RefusalKind.WRONG_STATE,
                 "original_key",
@@ -284,7 +296,8 @@ def admit(storage: LedgerStorage, commands: Sequence[Command]) -> list[Receipt |
 
     A `Receipt`: the key is settled, this is its first answer (`replayed` set). A `Refusal`: it
     cannot be, nothing of it goes in the log. None: propose it; apply judges again, and there it is
-    final. Funds, coupons, test tokens and expiry are apply's alone: they are stored declines.
+    final. Only apply checks funds, coupons, receipts, terminal ownership, test tokens and expiry;
+    it stores a decline.
     """
     keys = {command.key for command in commands}
     keys.update(command.original_key for command in commands if command.original_key)
@@ -305,6 +318,10 @@ def _admit(command: Command, records: dict[str, bytes]) -> Receipt | Refusal | N
             RefusalKind.NOT_ALLOWED, "type", "the service does not have this transaction type"
         )
     if command.type not in NAMES_ORIGINAL:
+        # Checked here and not in validation, so that a retry of an earlier sale is still replayed.
+        if command.dcc is not None and command.dcc.card_currency in WITHDRAWN_CURRENCIES:
+            withdrawn = f"{command.dcc.card_currency} has been withdrawn from ISO 4217"
+            return Refusal(RefusalKind.NOT_ALLOWED, "dcc.card_currency", withdrawn)
         return None
     original = records.get(command.original_key)
     return examine_original(command, None if original is None else decode_record(original))
@@ -316,6 +333,26 @@ ALWAYS: Final = frozenset({Type.REVERSAL, Type.ADVICE, Type.ORDER, Type.CLOSE})
 
 Answer = Receipt | Refusal | None
 Admit = Callable[[Sequence[Command]], list[Answer]]
+
+
+def supported_only(log_format: Callable[[], int], admit: Admit) -> Admit:
+    """Wrap `admit` to refuse commands that the cluster's log format does not support yet (E6)."""
+    too_new = Refusal(
+        RefusalKind.NOT_ALLOWED,
+        "original_key",
+        "points against a receipt need log format 4: run `kessai upgrade finish`",
+    )
+
+    def admit_supported(commands: Sequence[Command]) -> list[Answer]:
+        answers = admit(commands)
+        if log_format() >= 4:
+            return answers
+        return [
+            answer or (too_new if command.type == Type.EARN and command.original_key else None)
+            for command, answer in zip(commands, answers, strict=True)
+        ]
+
+    return admit_supported
 
 
 def offered_only(site: str, services: Sequence[str], admit: Admit) -> Admit:

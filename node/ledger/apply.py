@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from node.ledger.commands import Command, Outcome, Receipt, ServiceTotal, State, Type, decode_batch
-from node.ledger.rules import RULES, declined
+from node.ledger.rules import FOREIGN_TERMINAL, RULES, declined
 from node.ledger.services import (
     AMOUNT_MAX_MINOR,
     APPROVED,
@@ -27,6 +27,7 @@ from node.ledger.tables import (
     answer_again,
     decode_record,
     decode_till,
+    read_texts,
 )
 
 
@@ -144,13 +145,15 @@ def approval_code(index: int, position: int) -> str:
 
 
 def _settle(sheet: WorkingSet, command: Command, position: int) -> Receipt:
-    if command.type == _CLOSE:
+    if command.type == _CLOSE and not sheet.is_foreign(command.terminal, command.merchant):
         return close(sheet, command, approval_code(sheet.index, position))
     if command.type == _ORDER:
         return obey(sheet, command)
     rule = RULES.get((command.service, command.type))
-    # The front has checked both; an entry that slipped through must not stop every replica.
-    if rule is None:
+    if command.type == _CLOSE:
+        verdict = FOREIGN_TERMINAL
+    # The API validates type and amount, but an entry that slipped through must not stop replicas.
+    elif rule is None:
         verdict = _NOT_PERMITTED
     elif not 0 < command.amount_minor <= AMOUNT_MAX_MINOR and not (
         command.amount_minor == 0 and command.type in _MAY_BE_ZERO
@@ -185,7 +188,8 @@ def _settle(sheet: WorkingSet, command: Command, position: int) -> Receipt:
         command.card_token,
         command.original_key,
         command.card_write if approved and command.type == _ADVICE else 0,
-        verdict.dcc,
+        # Format 1 stores the card amount that the terminal stated.
+        command.dcc if approved and sheet.log_format == 1 else verdict.dcc,
         command.brand,
     )
     sheet.keep(record)
@@ -231,12 +235,18 @@ class Interim(msgspec.Struct, frozen=True):
     """A terminal's totals since its last close, of all that was settled up to `index`.
 
     `as_of_ms` is the leader's time of the newest settlement, or earlier where a snapshot was
-    installed since.
+    installed since. `merchant` owns the totals; it is empty if the ledger does not record that.
     """
 
     totals: tuple[ServiceTotal, ...]
     index: int
     as_of_ms: int
+    merchant: str = ""
+
+
+def owner(storage: LedgerStorage, terminal: str) -> str:
+    """The merchant that last booked at a terminal, or "" if none has since log format 4."""
+    return read_texts(storage, Table.OWNER, (terminal,)).get(terminal, "")
 
 
 def interim(storage: LedgerStorage, terminal: str, service: int) -> tuple[ServiceTotal, ...]:

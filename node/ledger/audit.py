@@ -27,10 +27,12 @@ from node.ledger.tables import (
     Record,
     Table,
     account_key,
+    claim_key,
     closing_key,
     decode_account,
     decode_closing,
     decode_record,
+    decode_text,
     decode_till,
     terminal_of,
 )
@@ -64,6 +66,7 @@ class _Books(msgspec.Struct):
     live_minor: dict[int, int] = msgspec.field(default_factory=dict)
     balances: dict[str, int] = msgspec.field(default_factory=dict)
     coupons: dict[str, str] = msgspec.field(default_factory=dict)
+    claims: dict[str, str] = msgspec.field(default_factory=dict)
     closes: dict[str, tuple[ServiceTotal, ...]] = msgspec.field(default_factory=dict)
     problems: list[str] = msgspec.field(default_factory=list)
 
@@ -79,7 +82,8 @@ def verify(storage: LedgerStorage) -> list[str]:
     void or reversal at most undid it; every act is in exactly one close or open line, and each
     closed or open total is the sum of its acts; captured - voided - refunded is what is still
     live, a service at a time; closes are numbered without gaps; balances are what records make
-    them, never negative; a coupon is held by the one record that redeemed it.
+    them, never negative; a coupon is held by the one record that redeemed it, and a receipt by the
+    one that awarded its points.
     """
     books = _Books()
     for key, record in _rows(storage, Table.RECORD, decode_record, books):
@@ -91,8 +95,11 @@ def verify(storage: LedgerStorage) -> list[str]:
             books.say(f"{key}: acted on, but not in the ledger")
     for _ in _rows(storage, Table.WINDOWS, decode_windows, books):
         pass  # read, which is all that there is to check
+    for _ in _rows(storage, Table.OWNER, decode_text, books):
+        pass  # totals opened before log format 4 may hold several merchants' records
     _compare_totals(storage, books)
     _compare_balances(storage, books)
+    _compare_claims(storage, books)
     return books.problems
 
 
@@ -119,7 +126,12 @@ def _gather(books: _Books, key: str, record: Record) -> None:
     if record.close_number:
         terminal = terminal_of(record.original_key if record.type == Type.ADVICE else key)
         _add_record(books, (terminal, record.service, record.close_number), record)
-    if record.original_key:
+    if record.type == Type.EARN:
+        if record.original_key and record.state == State.CAPTURED:
+            receipt = claim_key(record.merchant, record.original_key)
+            if books.claims.setdefault(receipt, key) != key:
+                books.say(f"claim {receipt}: awarded by {books.claims[receipt]} and by {key}")
+    elif record.original_key:
         acts = books.acts.setdefault(record.original_key, _Acts())
         acts.reversed |= record.type == Type.REVERSAL
         if record.type == Type.CAPTURE:
@@ -231,6 +243,15 @@ def _compare_balances(storage: LedgerStorage, books: _Books) -> None:
             books.say(f"coupon {key}: used by {account.used_by!r}, its records say {holder!r}")
     for key in [*(key for key, left in books.balances.items() if left), *books.coupons]:
         books.say(f"balance {key}: has records, but no row")
+
+
+def _compare_claims(storage: LedgerStorage, books: _Books) -> None:
+    for key, holder in _rows(storage, Table.CLAIM, decode_text, books):
+        recorded = books.claims.pop(key, "")
+        if holder != recorded:
+            books.say(f"claim {key}: held by {holder!r}, its records say {recorded!r}")
+    for key in books.claims:
+        books.say(f"claim {key}: has a record, but no row")
 
 
 def digest(storage: LedgerStorage) -> bytes:

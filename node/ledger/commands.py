@@ -18,13 +18,17 @@ import msgspec
 
 LOG_FORMATS: Final[dict[int, str]] = {
     1: "batches of commands, stamped by the leader",
-    2: "orders of the centre: service windows",
+    2: "service windows; the centre computes DCC card amounts; advices are tied to their terminal",
     3: "a reversal of what charges nothing is approved; points are given for 30 days",
+    4: "points against a receipt; a terminal's open totals belong to one merchant",
 }
 """The formats of log entries, and what each one brought.
 
 A node reads all that its release knows. A leader writes the one of its cluster (E6), which may
 have older nodes: what a later format brought is refused until `kessai upgrade finish`.
+
+Applying an entry must always produce the same rows, so any rule change that alters a row, even the
+wording of a stored decline, needs a new format (tests/node/ledger/test_log_formats.py).
 """
 
 
@@ -203,7 +207,9 @@ def fingerprint(*content: object) -> bytes:
     return hashlib.sha256(_encoder.encode(content)).digest()[:16]
 
 
-def encode_batch(stamp_ms: int, commands: tuple[Command, ...], log_format: int = 3) -> bytes:
+def encode_batch(
+    stamp_ms: int, commands: tuple[Command, ...], log_format: int = newest_format()
+) -> bytes:
     """The payload of one entry. `stamp_ms` is Unix time in milliseconds, the leader's (C3)."""
     return _encoder.encode(Batch(log_format, stamp_ms, commands))
 

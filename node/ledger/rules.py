@@ -16,6 +16,7 @@ from node.ledger.admission import (
     wrong_state,
 )
 from node.ledger.commands import CardWrite, Command, Dcc, Outcome, Receipt, Service, State, Type
+from node.ledger.receipts import check_receipt
 from node.ledger.services import (
     ALLOWED,
     AMOUNT_MAX_MINOR,
@@ -30,8 +31,9 @@ from node.ledger.services import (
     SUM_MAX_MINOR,
     TEST_DECLINES,
     TEST_ENDINGS,
+    WRONG_TERMINAL,
 )
-from node.ledger.tables import Account, Line, Record, WorkingSet, terminal_of
+from node.ledger.tables import Account, Line, Record, WorkingSet, business_date_of, terminal_of
 from node.ledger.validation import part
 
 
@@ -76,6 +78,8 @@ def begin(sheet: WorkingSet, command: Command) -> Verdict:
     if command.card_token.endswith(TEST_ENDINGS):
         return _test_decline(command)
     amount = command.amount_minor
+    if sheet.is_foreign(command.terminal, command.merchant):
+        return FOREIGN_TERMINAL
     line = _line(sheet, command.terminal, command.service)
     captured = line.captured_minor + amount
     if captured > SUM_MAX_MINOR:
@@ -87,8 +91,9 @@ def begin(sheet: WorkingSet, command: Command) -> Verdict:
             return moved
         balance = moved
     number = line.close_number
-    sheet.keep_line(
+    sheet.book(
         command.terminal,
+        command.merchant,
         Line(
             command.service,
             number,
@@ -102,12 +107,20 @@ def begin(sheet: WorkingSet, command: Command) -> Verdict:
 
 
 def earn(sheet: WorkingSet, command: Command) -> Verdict:
-    """EARN: at once, or later against the receipt, whose date and number are those of its key."""
+    """EARN: award points with the purchase or later against its receipt, once per receipt."""
+    if sheet.log_format < 3:
+        return begin(sheet, command)
+    receipt_key = command.original_key if sheet.log_format >= 4 else ""
+    purchased = business_date_of(receipt_key) if receipt_key else command.business_date
     now = datetime.fromtimestamp(sheet.stamp_ms // 1000, _JAPAN)
-    oldest = int((now - RECEIPT_LIFE).strftime("%Y%m%d"))
-    if sheet.log_format >= 3 and command.business_date < oldest:
+    if purchased < int((now - RECEIPT_LIFE).strftime("%Y%m%d")):
         return declined(NOT_PERMITTED, f"points are given for {RECEIPT_LIFE.days} days")
-    return begin(sheet, command)
+    if sheet.log_format >= 4 and (problem := check_receipt(sheet, command)):
+        return declined(*problem)
+    verdict = begin(sheet, command)
+    if receipt_key and verdict.code == APPROVED:
+        sheet.keep_claim(command.merchant, receipt_key, command.key)
+    return verdict
 
 
 def authorise(sheet: WorkingSet, command: Command) -> Verdict:
@@ -133,11 +146,14 @@ def capture(sheet: WorkingSet, command: Command) -> Verdict:
     if _expire(sheet, original):
         return _EXPIRED
     amount = command.amount_minor
+    if sheet.is_foreign(command.terminal, command.merchant):
+        return FOREIGN_TERMINAL
     line = _line(sheet, command.terminal, command.service)
     if line.captured_minor + amount > SUM_MAX_MINOR:
         return _FULL
-    sheet.keep_line(
+    sheet.book(
         command.terminal,
+        command.merchant,
         _replace(line, count=line.count + 1, captured_minor=line.captured_minor + amount),
     )
     sheet.keep(_replace(original, state=_CAPTURED, captured_minor=amount))
@@ -159,14 +175,17 @@ def refund(sheet: WorkingSet, command: Command) -> Verdict:
     if isinstance(original, Verdict):
         return original
     amount = command.amount_minor
+    if sheet.is_foreign(command.terminal, command.merchant):
+        return FOREIGN_TERMINAL
     line = _line(sheet, command.terminal, command.service)
     if line.refunded_minor + amount > SUM_MAX_MINOR:
         return _FULL
     left = _move(sheet, command, 1, amount, "")
     if isinstance(left, Verdict):
         return left
-    sheet.keep_line(
+    sheet.book(
         command.terminal,
+        command.merchant,
         _replace(line, count=line.count + 1, refunded_minor=line.refunded_minor + amount),
     )
     sheet.keep(
@@ -186,9 +205,9 @@ def reverse(sheet: WorkingSet, command: Command) -> Verdict:
     """
     original = sheet.records.get(command.original_key)
     old = sheet.log_format < 3
-    refused = examine_original(command, original)
+    refused = examine_original(command, original, sheet.log_format)
     if old and original is not None and original.state not in (_AUTHORISED, _CAPTURED):
-        refused = examine_identity(command, original) or wrong_state(original)
+        refused = examine_identity(command, original, sheet.log_format) or wrong_state(original)
     if refused is not None:
         return declined(DECLINE_CODE[refused.kind], refused.message)
     if original is None:
@@ -232,6 +251,8 @@ def _undo(
     sheet: WorkingSet, command: Command, original: Record, state: State, terminal: str
 ) -> Verdict:
     amount = original.captured_minor
+    if sheet.is_foreign(terminal, original.merchant):
+        return FOREIGN_TERMINAL
     line = _line(sheet, terminal, command.service)
     if line.voided_minor + amount > SUM_MAX_MINOR:
         return _FULL
@@ -239,8 +260,11 @@ def _undo(
     left = _move(sheet, command, sign, amount, "")
     if isinstance(left, Verdict):
         return left
-    sheet.keep_line(
+    if sheet.log_format >= 4 and original.type == Type.EARN and original.original_key:
+        sheet.keep_claim(original.merchant, original.original_key, "")
+    sheet.book(
         terminal,
+        original.merchant,
         _replace(line, count=line.count + 1, voided_minor=line.voided_minor + amount),
     )
     sheet.keep(
@@ -277,7 +301,7 @@ def _move(
 
 def _original(sheet: WorkingSet, command: Command) -> Record | Verdict:
     original = sheet.records.get(command.original_key)
-    refused = examine_original(command, original)
+    refused = examine_original(command, original, sheet.log_format)
     if refused is not None:
         return declined(DECLINE_CODE[refused.kind], refused.message)
     assert original is not None, "examine lets only a reversal pass without its original"
@@ -321,6 +345,9 @@ def _test_decline(command: Command) -> Verdict:
 
 _replace = msgspec.structs.replace
 _EXPIRED: Final = declined(NO_ACTION, "the authorisation has expired")
+FOREIGN_TERMINAL: Final = declined(
+    WRONG_TERMINAL, "another merchant has open totals under this terminal id"
+)
 _FULL: Final = declined(OVER_LIMIT, "the open total of the terminal is full: close it first")
 
 _BY_TYPE: Final[dict[Type, Rule]] = {

@@ -24,6 +24,9 @@ RECEIPT_LIFE: Final = timedelta(days=30)
 SETTLEMENT_CURRENCY: Final = "JPY"
 """What merchants settle in, for all seven services."""
 
+WITHDRAWN_CURRENCIES: Final = frozenset({"BGN"})
+"""Removed from ISO 4217. New DCC payments are refused; earlier ones can still be refunded."""
+
 # ISO 8583 field 39.
 APPROVED: Final = "00"
 KEY_REUSED: Final = "12"
@@ -33,8 +36,10 @@ ORIGINAL_NOT_FOUND: Final = "25"
 BAD_INPUT: Final = "30"
 NO_FUNDS: Final = "51"
 NOT_PERMITTED: Final = "57"
+WRONG_TERMINAL: Final = "58"
 OVER_LIMIT: Final = "61"
 NOT_OFFERED: Final = "91"
+DUPLICATE: Final = "94"
 TOTALS_DIFFER: Final = "95"
 
 TEST_DECLINES: Final[dict[str, tuple[str, str]]] = {

@@ -18,6 +18,11 @@ class Table(enum.StrEnum):
     RECORD: one row an idempotency key. BALANCE: one row an account or coupon. TOTAL: one row a
     terminal, what is open since its last closes. CLOSING: one row a close of a service. WINDOWS:
     one row, the service windows.
+
+    Since log format 4, OWNER: the merchant that last booked at each terminal. CLAIM: the key of the
+    EARN that awarded each receipt's points, or "" after it was undone.
+
+    Storage numbers the tables by position, so add new ones at the end.
     """
 
     RECORD = "record"
@@ -25,6 +30,8 @@ class Table(enum.StrEnum):
     TOTAL = "total"
     CLOSING = "closing"
     WINDOWS = "windows"
+    OWNER = "owner"
+    CLAIM = "claim"
 
 
 class LedgerStorage(Protocol):
@@ -119,6 +126,7 @@ decode_record = msgspec.msgpack.Decoder(Record).decode
 decode_account = msgspec.msgpack.Decoder(Account).decode
 decode_till = msgspec.msgpack.Decoder(Till).decode
 decode_closing = msgspec.msgpack.Decoder(Closing).decode
+decode_text = msgspec.msgpack.Decoder(str).decode
 
 
 def account_key(service: int, card_token: str) -> str:
@@ -129,6 +137,17 @@ def account_key(service: int, card_token: str) -> str:
 def closing_key(terminal: str, service: int, close_number: int) -> str:
     """The row of one close of one service in table CLOSING."""
     return f"{terminal}.{service}.{close_number:08d}"
+
+
+def claim_key(merchant: str, receipt_key: str) -> str:
+    """The row of a merchant's receipt in table CLAIM."""
+    return f"{merchant}/{receipt_key}"
+
+
+def business_date_of(key: str) -> int:
+    """The business date in an idempotency key, as YYYYMMDD, or 0 if it has none."""
+    digits = key.partition(".")[2][:8]
+    return int(digits) if digits.isdecimal() else 0
 
 
 def terminal_of(key: str) -> str:
@@ -168,6 +187,13 @@ class MemoryStorage:
 
 
 _ADVICE: Final = int(Type.ADVICE)
+_EARN: Final = int(Type.EARN)
+
+
+def read_texts(storage: LedgerStorage, table: Table, keys: Collection[str]) -> dict[str, str]:
+    """The rows of table OWNER or CLAIM that exist among `keys`."""
+    rows = storage.get(table, keys) if keys else {}
+    return {key: decode_text(row) for key, row in rows.items()}
 
 
 class WorkingSet:
@@ -182,6 +208,7 @@ class WorkingSet:
         keys: set[str] = set()
         tills: set[str] = set()
         accounts: set[str] = set()
+        claims: set[str] = set()
         for command in batch.commands:
             keys.add(command.key)
             tills.add(command.terminal)
@@ -191,6 +218,8 @@ class WorkingSet:
                     tills.add(terminal_of(command.original_key))
             if command.service in KEEPS_ACCOUNT:
                 accounts.add(account_key(command.service, command.card_token))
+                if command.type == _EARN:
+                    claims.add(claim_key(command.merchant, command.original_key or command.key))
         self.records: dict[str, Record] = {
             key: decode_record(row) for key, row in storage.get(Table.RECORD, keys).items()
         }
@@ -201,6 +230,10 @@ class WorkingSet:
         if accounts:
             for key, row in storage.get(Table.BALANCE, accounts).items():
                 self._accounts[key] = decode_account(row)
+        self._owners = read_texts(storage, Table.OWNER, tills if batch.log_format >= 4 else ())
+        self._claims = read_texts(storage, Table.CLAIM, claims)
+        self._changed_owners: set[str] = set()
+        self._changed_claims: set[str] = set()
         self._changed_records: set[str] = set()
         self._changed_accounts: set[str] = set()
         self._changed_tills: set[str] = set()
@@ -229,6 +262,29 @@ class WorkingSet:
         self.till(terminal)[line.service] = line
         self._changed_tills.add(terminal)
 
+    def is_foreign(self, terminal: str, merchant: str) -> bool:
+        """Whether another merchant has open totals at this terminal."""
+        return self._owners.get(terminal, merchant) != merchant and any(
+            line.count for line in self.till(terminal).values()
+        )
+
+    def book(self, terminal: str, merchant: str, line: Line) -> None:
+        """Write a line that `merchant` has added to. Requires that `is_foreign` is false."""
+        self.keep_line(terminal, line)
+        if self.log_format >= 4 and self._owners.get(terminal) != merchant:
+            self._owners[terminal] = merchant
+            self._changed_owners.add(terminal)
+
+    def claim(self, merchant: str, receipt_key: str) -> str:
+        """The key of the EARN that awarded a receipt's points afterwards, or ""."""
+        return self._claims.get(claim_key(merchant, receipt_key), "")
+
+    def keep_claim(self, merchant: str, receipt_key: str, earn_key: str) -> None:
+        """Mark a receipt as used by `earn_key`, or release it if that is empty."""
+        key = claim_key(merchant, receipt_key)
+        self._claims[key] = earn_key
+        self._changed_claims.add(key)
+
     def account(self, service: int, card_token: str) -> Account:
         """The account or coupon of a card token; a new one is empty."""
         return self._accounts.get(account_key(service, card_token), _EMPTY)
@@ -250,6 +306,8 @@ class WorkingSet:
             (Table.RECORD, self.records, self._changed_records),
             (Table.TOTAL, self._tills, self._changed_tills),
             (Table.BALANCE, self._accounts, self._changed_accounts),
+            (Table.OWNER, self._owners, self._changed_owners),
+            (Table.CLAIM, self._claims, self._changed_claims),
         )
         for table, rows, changed in changes:
             if changed:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from datetime import date
 from typing import Final, NamedTuple
 
-from node.ledger.commands import CardWrite, Dcc, Service, ServiceTotal, Type
+from node.ledger.commands import CardWrite, Dcc, Service, ServiceTotal, Type, idempotency_key
 from node.ledger.services import (
     ALLOWED,
     AMOUNT_MAX_MINOR,
@@ -18,12 +18,17 @@ from node.ledger.services import (
     SETTLEMENT_CURRENCY,
     SUM_MAX_MINOR,
 )
+from node.ledger.tables import business_date_of
 
 DIGITS_MIN: Final = 12
 DIGITS_MAX: Final = 19
 
-# Space, hyphen, and what a Japanese keyboard or a word processor makes of them.
-_BETWEEN: Final = r"[ \-\t\u00a0\u2010-\u2015\u2212\u3000\uff0d]"
+# Space, hyphen, and what a Japanese input method, a word processor or a web page makes of them.
+_BETWEEN: Final = (
+    r"[\s\-\u2010-\u2015\u2043\u2212\ufe58\ufe63\uff0d"  # spaces and dashes
+    r"\u30fc\uff70\u2500\u2501\u301c\uff5e\u30fb\uff65"  # kana length marks, lines, waves, dots
+    r"\u00ad\u200b-\u200f\u2060\ufeff]"  # invisible characters
+)
 _LONG_RUN: Final = re.compile(rf"\d(?:{_BETWEEN}{{0,3}}\d){{{DIGITS_MIN - 1},}}")
 _GROUP: Final = re.compile(r"\d+")
 
@@ -194,6 +199,10 @@ def check_settle(
             problems.append(
                 FieldProblem("original_key", "the idempotency key of the original transaction")
             )
+    elif original_key and kind == Type.EARN:
+        own_key = idempotency_key(terminal_id, business_date, stan, Type.EARN)
+        if original_key == own_key or not _is_receipt(original_key, business_date):
+            problems.append(FieldProblem("original_key", "the key on an earlier receipt"))
     elif original_key:
         problems.append(FieldProblem("original_key", "only where another transaction is acted on"))
     if dcc is not None or service == _DCC:
@@ -279,6 +288,11 @@ def _check_place(
         problems.append(FieldProblem("business_date", "a date as YYYYMMDD, from 2000 to 2099"))
     if not 0 < stan <= STAN_MAX:
         problems.append(FieldProblem("stan", f"from 1 to {STAN_MAX}"))
+
+
+def _is_receipt(key: str, latest_date: int) -> bool:
+    purchased = business_date_of(key)
+    return bool(_KEY(key)) and _is_date(purchased) and purchased <= latest_date
 
 
 def _is_date(yyyymmdd: int) -> bool:

@@ -36,7 +36,7 @@ _TALLIES: Final = "SELECT count(*), {} FROM ledger NOT INDEXED".format(
     )
 )
 _CHUNK: Final = 128
-_CACHED: Final = (Table.BALANCE, Table.TOTAL)
+_CACHED: Final = (Table.BALANCE, Table.TOTAL, Table.OWNER)
 _CACHE_ROWS: Final = 50_000
 
 _decode = msgspec.json.Decoder(list[tuple[str, str, int]]).decode

@@ -22,7 +22,10 @@ from node.storage.errors import StoreDamaged, check_format
 APPLICATION_ID: Final = 0x4B455353  # "KESS"
 SNAPSHOT_APPLICATION_ID: Final = 0x4B45534E  # "KESN": never taken for a disk
 FORMAT_VERSION: Final = 1
-"""Of the tables and what is in their rows, also in a snapshot: raised with every change of them."""
+"""Of the tables and what is in their rows, also in a snapshot: raised with every change of them.
+
+A new `Table` is versioned by the log format that first writes to it.
+"""
 
 WAL_BYTES_KEPT: Final = 64 * 1024 * 1024
 """How large the file of the write-ahead log stays once its content is in the database."""

@@ -17,7 +17,7 @@ import apsw
 
 from node.ledger import admission
 from node.ledger.admission import Refusal
-from node.ledger.apply import Interim, inquire, interim
+from node.ledger.apply import Interim, inquire, interim, owner
 from node.ledger.commands import Command, Receipt
 from node.ledger.tables import LedgerStorage, Record
 from node.ledger.windows import Act, Windows, refused, stored
@@ -161,7 +161,9 @@ class Storage(ABC):
         with rounds.changing, self._reading() as rows:
             as_of_ms = rounds.stamp_ms
             stopped = refused(stored(rows), Act.INTERIM, service, terminal, as_of_ms)
-            return stopped or Interim(interim(rows, terminal, service), rounds.applied, as_of_ms)
+            return stopped or Interim(
+                interim(rows, terminal, service), rounds.applied, as_of_ms, owner(rows, terminal)
+            )
 
     def windows(self) -> Windows:
         """The service windows in force."""

@@ -28,7 +28,7 @@ from tests.node.ledger.desk import DATE, START_MS, Desk
 
 TERMINALS: Final = ("T1", "T2")
 MERCHANTS: Final = ("SHOP-1", "SHOP-2")
-"""Both terminals are the first one's; now and then the other acts on what it did."""
+"""Both terminals are the first one's; now and then the other uses them too."""
 BEGINNINGS: Final = [
     (service, kind)
     for service, kinds in ALLOWED.items()
@@ -60,7 +60,11 @@ class _Day:
         elif chance < 0.69:
             expected = self.random.choice((None, None, (ServiceTotal(1, 1, 3),)))
             service = self.random.choice((0, 0, self.random.randint(1, 7)))
-            command = self.make(self.terminal(), service, Type.CLOSE, token="", expected=expected)
+            fields = {"token": "", "expected": expected, "merchant": self.merchant(0.2)}
+            command = self.make(self.terminal(), service, Type.CLOSE, **fields)
+        elif self.begun and chance < 0.73:
+            fields = {"of": self.random.choice(self.begun[-3:]).key, "token": "tok-a"}
+            command = self.make(self.terminal(), Service.POINT, Type.EARN, 2, **fields)
         else:
             command = self.begin()
         self.commands.append(command)
@@ -71,11 +75,21 @@ class _Day:
     def terminal(self) -> str:
         return self.random.choice(TERMINALS)
 
+    def merchant(self, share_of_second):
+        return MERCHANTS[self.random.random() < share_of_second]
+
     def begin(self) -> Command:
         service, kind = self.random.choice(BEGINNINGS)
         most = 12 if kind in (Type.TOP_UP, Type.EARN) else 4
         amount = 0 if kind == Type.BALANCE else self.random.randint(1, most)
-        return self.make(self.terminal(), service, kind, amount, token=self.token(service))
+        return self.make(
+            self.terminal(),
+            service,
+            kind,
+            amount,
+            token=self.token(service),
+            merchant=self.merchant(0.03),
+        )
 
     def act(self, original: Command) -> Command:
         service = Service(original.service or 1)
@@ -84,7 +98,7 @@ class _Day:
         token = original.card_token if self.random.random() < 0.95 else self.token(service)
         exact = self.random.random() < 0.8 and kind != Type.REFUND
         amount = original.amount_minor if exact else self.random.randint(1, 3)
-        merchant = MERCHANTS[self.random.random() < 0.1]
+        merchant = self.merchant(0.1)
         named = {"of": original.key, "token": token, "merchant": merchant}
         return self.make(terminal, service, kind, max(1, amount), **named)
 

@@ -20,6 +20,7 @@ from node.ledger.commands import (
     encode_batch,
     fingerprint,
     idempotency_key,
+    newest_format,
 )
 from node.ledger.tables import MemoryStorage, Record
 
@@ -83,7 +84,7 @@ class Desk:
             expected=expected,
         )
 
-    def apply(self, *commands: Command, log_format: int = 3) -> tuple[Receipt, ...]:
+    def apply(self, *commands: Command, log_format: int = newest_format()) -> tuple[Receipt, ...]:
         """Put the commands in one entry of the log and apply it."""
         self.index += 1
         self.now_ms += 1

@@ -199,6 +199,7 @@ def test_an_offer_rounded_either_way_passes(
         "card4111111111111111.",
         "ＶＩＳＡ４１１１１１１１１１１１１１１１",
         "４１１１－１１１１－１１１１－１１１１",
+        *(dash.join(["４１１１", *["１１１１"] * 3]) for dash in "\u30fc\uff70\u30fb\u2009\u200b"),
         "2 x 4111111111111111 1",
         "tel 03 1234 / 4111111111111111",
         "1 2 3 4111 1111 1111 1111 9 9",
@@ -320,3 +321,13 @@ def test_an_inquiry_names_a_whole_key() -> None:
     assert check_key(ORIGINAL) == []
     for key in ("", "T0001", PAN, ORIGINAL + "\n"):
         assert [problem.field for problem in check_key(key)] == ["idempotency_key"]
+
+
+def test_a_withdrawn_currency_is_refused_for_new_payments_only(desk):
+    lev = Dcc(1100, "BGN", "0.011")
+    earlier = desk.command(Service.DCC, Type.SALE, dcc=lev)
+    desk.apply(earlier, log_format=3)
+    for kind in (Type.SALE, Type.AUTHORISE):
+        assert desk.admit(desk.command(Service.DCC, kind, dcc=lev)).field == "dcc.card_currency"
+    assert desk.admit(earlier).replayed
+    assert desk.admit(desk.command(Service.DCC, Type.REFUND, of=earlier.key, dcc=lev)) is None

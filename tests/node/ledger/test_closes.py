@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from node.api.messages import interim_reply
 from node.ledger.admission import admit
-from node.ledger.commands import Outcome, Receipt, Service, ServiceTotal, Type
+from node.ledger.commands import CardWrite, Outcome, Receipt, Service, ServiceTotal, Type
 from node.ledger.tables import Table
-from tests.node.ledger.desk import Desk, approved
+from tests.node.driver.alone import leading
+from tests.node.driver.test_under_way import asked
+from tests.node.ledger.desk import Desk, approved, declined
 
 CREDIT, POINT = Service.CREDIT, Service.POINT
 
@@ -88,3 +91,39 @@ def test_totals_that_differ_are_a_mismatch_with_both_and_no_reset(
     assert isinstance(again, Receipt)
     assert (again.replayed, again.totals, again.expected) == (True, receipt.totals, expected)
     assert approved(close(desk)).totals == receipt.totals, "a new key closes what is there"
+
+
+def test_a_terminal_id_changes_merchant_only_after_its_totals_are_closed(desk):
+    sale = approved(desk.do(CREDIT, Type.SALE, 50_000, merchant="M42"))
+    assert declined(desk.do(0, Type.CLOSE, merchant="M43"), "58").totals == ()
+    foreign = declined(desk.do(POINT, Type.EARN, merchant="M43"), "58")
+    approved(desk.do(POINT, Type.REVERSAL, of=foreign.key, merchant="M43"))
+    assert desk.do(0, Type.CLOSE, merchant="M42").totals == (ServiceTotal(CREDIT, 1, 50_000),)
+
+    approved(desk.do(CREDIT, Type.SALE, 700, merchant="M43"))
+    for kind in (Type.REFUND, Type.VOID, Type.REVERSAL):
+        declined(desk.do(CREDIT, kind, 50_000, of=sale.key, merchant="M42"), "58")
+    approved(desk.do(CREDIT, Type.VOID, 50_000, of=sale.key, merchant="M42", terminal="T2"))
+    assert desk.do(0, Type.CLOSE, merchant="M43").totals == (ServiceTotal(CREDIT, 1, 700),)
+
+
+def test_a_shared_terminal_authorises_for_any_merchant(desk):
+    approved(desk.do(CREDIT, Type.SALE, merchant="M42"))
+    hold = approved(desk.do(CREDIT, Type.AUTHORISE, merchant="M43"))
+    declined(desk.do(CREDIT, Type.CAPTURE, of=hold.key, merchant="M43"), "58")
+    approved(desk.do(CREDIT, Type.CAPTURE, of=hold.key, merchant="M43", terminal="T2"))
+
+
+def test_another_merchants_advice_does_not_take_over_the_terminal(desk):
+    key = approved(desk.do(Service.E_MONEY, Type.TOP_UP)).key
+    approved(desk.do(Service.E_MONEY, Type.ADVICE, of=key, write=CardWrite.UNKNOWN))
+    elsewhere = {"merchant": "M43", "terminal": "T2", "write": CardWrite.NOT_WRITTEN}
+    approved(desk.do(Service.E_MONEY, Type.ADVICE, of=key, **elsewhere))
+    assert desk.do(0, Type.CLOSE).totals == (ServiceTotal(Service.E_MONEY, 2, 1000, 1000),)
+
+
+async def test_interim_totals_are_hidden_from_another_merchant(tmp_path):
+    async with leading(tmp_path) as engine:
+        await engine.submit(asked(1, merchant_id="M42", terminal_id="T7"))
+        found = await engine.interim("T7", 0)
+    assert [len(interim_reply(found, each).totals) for each in ("M42", "M43")] == [1, 0]

@@ -24,7 +24,14 @@ from node.ledger.commands import (
     encode_batch,
 )
 from node.ledger.services import ALLOWED
-from node.ledger.tables import MemoryStorage, Table, decode_record
+from node.ledger.tables import (
+    MemoryStorage,
+    Table,
+    closing_key,
+    decode_closing,
+    decode_record,
+    terminal_of,
+)
 from tests.node.ledger.days import TERMINALS, Batches, day, days, run
 
 
@@ -50,7 +57,7 @@ def test_drawn_days_reach_every_rule() -> None:
     for service, kinds in ALLOWED.items():
         assert all(approvals[service, kind] >= 3 for kind in kinds), service.name
     assert approvals[0, Type.CLOSE] >= 3
-    assert {"00", "12", "13", "21", "25", "51", "57", "61", "95"} <= codes.keys()
+    assert {"00", "12", "13", "21", "25", "51", "57", "58", "61", "94", "95"} <= codes.keys()
     assert set(State) <= states.keys()
 
 
@@ -90,6 +97,17 @@ def test_what_was_heard_as_captured_voided_and_refunded_is_closed_or_open(
         for total in interim(storage, terminal, 0):
             sums[total.service] -= _net(total)
     assert not any(sums.values()), dict(sums)
+
+
+@given(days())
+def test_a_close_holds_only_its_own_merchants_transactions(batches):
+    storage, _ = run(batches)
+    records = {key: decode_record(row) for key, row in storage.scan(Table.RECORD)}
+    closes = {key: records[decode_closing(row).key] for key, row in storage.scan(Table.CLOSING)}
+    for key, record in records.items():
+        booked = record.original_key if record.type == Type.ADVICE else key
+        close = closes.get(closing_key(terminal_of(booked), record.service, record.close_number))
+        assert close is None or close.merchant == records[booked].merchant
 
 
 def _net(total: ServiceTotal) -> int:
@@ -132,7 +150,7 @@ def test_a_shop_acts_on_anothers_payment_only_while_its_result_is_unknown(
     unknown: set[str] = set()
     for command, _ in new_approvals(heard):
         original = begun.get(command.original_key)
-        if original is None:
+        if original is None or command.type == Type.EARN:
             begun[command.key] = command
         elif original.merchant != command.merchant:
             assert command.type == Type.ADVICE
@@ -198,14 +216,14 @@ def test_admission_and_apply_agree(batches: Batches) -> None:
                 assert receipt.outcome == Outcome.DECLINED
                 assert receipt.response_code == DECLINE_CODE[answer.kind]
                 assert _money(storage) == money
-            else:
+            elif command.type != Type.EARN:  # only apply checks receipts
                 # What is left to apply: funds, coupons, expiry; never what admission could see.
                 assert not receipt.replayed
-                assert receipt.response_code in {"00", "51", "57", "21", "95"}
+                assert receipt.response_code in {"00", "51", "57", "58", "21", "95"}
                 if receipt.response_code == "21":
                     assert "expired" in receipt.reason
                 if receipt.response_code == "57":
-                    assert "coupon" in receipt.reason or "for 30 days" in receipt.reason
+                    assert "coupon" in receipt.reason
 
 
 def _money(storage: MemoryStorage) -> list[list[tuple[str, bytes]]]:

@@ -1,0 +1,67 @@
+"""Entries of each log format produce exactly the rows that the format's release produced.
+
+A fixture holds logs and the resulting rows. Release 2f9998f applied format 1, and a6be0eb formats 2
+and 3. Never regenerate one. After adding a format, record its fixture with
+`python -m tests.node.ledger.test_log_formats`.
+"""
+
+import lzma
+import random
+from pathlib import Path
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from node.ledger.apply import apply_payload
+from node.ledger.audit import verify
+from node.ledger.commands import LOG_FORMATS, Dcc, Service, Type, encode_batch, newest_format
+from node.ledger.tables import MemoryStorage, Table
+from tests.node.ledger.days import day
+from tests.node.ledger.desk import OFFER
+
+
+def fixture_path(log_format):
+    return Path(__file__).parent / "fixtures" / f"log-format-{log_format}.msgpack.xz"
+
+
+def replay(log):
+    storage = MemoryStorage()
+    for index, payload in enumerate(log, 1):
+        apply_payload(storage, index, payload)
+    return storage
+
+
+def rows_of(storage):
+    return {f"{table} {key}": row for table in Table for key, row in storage.scan(table)}
+
+
+@pytest.mark.parametrize("log_format", list(LOG_FORMATS))
+def test_a_log_produces_the_rows_that_its_release_stored(log_format):
+    cases = msgspec.msgpack.decode(lzma.decompress(fixture_path(log_format).read_bytes()))
+    assert cases
+    for log, rows in cases:
+        storage = replay(log)
+        assert rows_of(storage) == rows
+        assert verify(storage) == []
+
+
+def generate_log(log_format, seed):
+    rng = random.Random(seed)
+    offers = (None, OFFER, OFFER, Dcc(3, "USD", "0.007"), Dcc(3, "EUR", "0.006"))
+
+    def vary(command):
+        command = replace(command, fingerprint=command.fingerprint[:1])  # keeps the file small
+        if command.type == Type.EARN and log_format < 4:
+            return replace(command, original_key="")
+        if command.service == Service.DCC and command.original_key:
+            return replace(command, dcc=rng.choice(offers))
+        return command
+
+    return [encode_batch(ms, tuple(map(vary, batch)), log_format) for ms, batch in day(seed, 100)]
+
+
+if __name__ == "__main__":
+    logs = [generate_log(newest_format(), seed) for seed in range(25)]
+    with lzma.open(fixture_path(newest_format()), "xb") as file:
+        file.write(msgspec.msgpack.encode([(log, rows_of(replay(log))) for log in logs]))

@@ -1,0 +1,97 @@
+"""Points awarded after the purchase, against its receipt."""
+
+import pytest
+
+from node.api.messages import settle_command
+from node.ledger.audit import verify
+from node.ledger.commands import Service, Type
+from node.ledger.tables import MemoryStorage, Table, claim_key, encode
+from tests.node.api.front import sale
+from tests.node.driver.alone import leading
+from tests.node.ledger.desk import DATE, START_MS, approved, declined
+
+CREDIT, POINT = Service.CREDIT, Service.POINT
+
+
+def earn(desk, receipt_key, **fields):
+    return desk.do(POINT, Type.EARN, 10, of=receipt_key, **fields)
+
+
+def test_a_sales_receipt_earns_points_once_from_any_terminal_of_the_merchant(desk):
+    receipt = approved(desk.do(CREDIT, Type.SALE, token="tok-card")).key
+    declined(earn(desk, receipt, merchant="SHOP-2", terminal="T9"), "25")
+    first, second = (desk.command(POINT, Type.EARN, 10, of=receipt, terminal="T2") for _ in "12")
+    assert desk.admit(first) is None
+    assert [each.response_code for each in desk.apply(first, second)] == ["00", "94"]
+    assert desk.admit(first).replayed
+    assert first.key in declined(earn(desk, receipt, token="tok-other"), "94").reason
+    assert desk.balance(POINT) == 10
+
+
+def test_the_receipt_of_a_reversed_earn_can_still_be_used(desk):
+    refused = desk.command(POINT, Type.EARN, 10)
+    approved(desk.do(POINT, Type.REVERSAL, 10, of=refused.key))
+    approved(earn(desk, refused.key))
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_an_earn_of_unknown_outcome_and_its_receipt_award_points_once(desk, order):
+    delayed = desk.command(POINT, Type.EARN, 10)
+    later = desk.command(POINT, Type.EARN, 10, of=delayed.key)
+    assert [desk.apply(each)[0].response_code for each in (delayed, later)[::order]] == ["00", "94"]
+
+
+@pytest.mark.parametrize("undo", [Type.CANCEL, Type.REVERSAL])
+def test_a_declined_or_undone_earn_leaves_the_receipt_free(desk, undo):
+    receipt = approved(desk.do(CREDIT, Type.SALE)).key
+    declined(earn(desk, receipt, token="tok-LOST41"), "41")
+    mistake = approved(earn(desk, receipt)).key
+    approved(desk.do(POINT, undo, 10, of=mistake))
+    declined(earn(desk, mistake), "57")
+    approved(earn(desk, receipt))
+
+
+@pytest.mark.parametrize(
+    ("kind", "amount", "code"),
+    [
+        (Type.VOID, 1000, "21"),
+        (Type.REFUND, 1000, "21"),
+        (Type.REFUND, 1, "00"),
+        (Type.REVERSAL, 1000, "00"),
+    ],
+)
+def test_a_returned_purchase_earns_no_points(desk, kind, amount, code):
+    receipt = approved(desk.do(CREDIT, Type.SALE)).key
+    approved(desk.do(CREDIT, kind, amount, of=receipt))
+    assert earn(desk, receipt).response_code == code
+
+
+def test_a_receipt_expires_30_days_after_its_own_date(desk):
+    approved(earn(desk, "T1.20261024.000001.0200"))
+    declined(earn(desk, "T1.20261023.000001.0200"), "57")
+
+
+def test_the_audit_finds_a_wrong_claim(desk):
+    receipt = approved(desk.do(CREDIT, Type.SALE)).key
+    approved(earn(desk, receipt))
+    damaged = MemoryStorage(desk.storage)
+    damaged.put(Table.CLAIM, [(claim_key("SHOP-1", receipt), encode(""))])
+    assert any(receipt in problem for problem in verify(damaged))
+
+
+def validated(receipt_key):
+    fields = {"terminal_id": "T1", "business_date": DATE, "stan": 5, "original_key": receipt_key}
+    return settle_command(sale(service=int(POINT), type=int(Type.EARN), **fields))
+
+
+@pytest.mark.parametrize(
+    "key", ["99", "T1.20261123.000005.0200", "T1.20261124.000001.0200", "T1.20261099.000001.0200"]
+)
+def test_a_receipt_must_be_an_earlier_key(key):
+    assert [problem.field for problem in validated(key)] == ["original_key"]
+
+
+@pytest.mark.parametrize(("log_format", "code"), [(3, "30"), (4, "00")])
+async def test_receipts_are_refused_until_the_upgrade_is_finished(tmp_path, log_format, code):
+    async with leading(tmp_path, lambda: START_MS, log_format=log_format) as engine:
+        assert (await engine.submit(validated("T2.20261122.000099.0200"))).response_code == code
