@@ -1,1 +1,7 @@
-"""Terminals, load, drills and doubt: what uses the cluster, breaks it, and judges it."""
+"""The client, load generator, drills, checkers and simulator."""
+
+import sys
+
+from loadtest.compat.modules import OldModuleFinder
+
+sys.meta_path.append(OldModuleFinder())

@@ -17,9 +17,10 @@ import click
 from deploy.cli.json_output import print_json
 from loadtest.compat.options import planted_simulations
 from loadtest.simulator import run
+from loadtest.simulator.events import Moment
 from loadtest.simulator.generator import draw
 from loadtest.simulator.nemesis import Met
-from loadtest.simulator.plan import Moment, tell_plan
+from loadtest.simulator.plan import tell_plan
 from loadtest.simulator.run import Outcome, play
 from loadtest.simulator.shrink import smaller
 from loadtest.simulator.story import story

@@ -75,7 +75,7 @@ def read(folder: Path) -> Evidence:
     """Everything the checkers need. Raises `EvidenceError` where a file is missing or broken."""
     try:
         told = history_file.read(sorted(folder.glob("history-*.ndjson")))
-        replicas = msgspec.json.decode((folder / REPLICAS).read_bytes(), type=Replicas)
+        replicas = _read_replicas(folder / REPLICAS)
         in_sync = {replica.partition("/")[0] for replica in replicas.counted}
         ledgers = tuple(
             read_ledger(path, in_sync) for path in sorted(folder.glob("ledger-*.ndjson"))
@@ -85,6 +85,14 @@ def read(folder: Path) -> Evidence:
     there = {each.replica for each in ledgers}
     missing = tuple(replica for replica in replicas.counted if replica not in there)
     return Evidence(told, ledgers, replicas.audits, missing, frozenset(replicas.given_up))
+
+
+def _read_replicas(path: Path) -> Replicas:
+    content = msgspec.json.decode(path.read_bytes(), type=dict[str, Any])
+    if isinstance(content.get("states"), list):  # the first release's layout
+        states = msgspec.convert(content["states"], list[dict[str, Any]])
+        content["states"] = {str(state.get("node")): state for state in states}
+    return msgspec.convert(content, Replicas)
 
 
 def read_ledger(path: Path, in_sync: Iterable[str]) -> Ledger:

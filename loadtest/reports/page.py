@@ -12,6 +12,7 @@ from markupsafe import Markup, escape
 
 from deploy.state import PROJECT
 from loadtest.checkers import Finding, checkers
+from loadtest.compat.report_keys import add_old_keys
 from loadtest.drills.verdict import Ruling, worst
 from loadtest.reports import charts, compare
 from loadtest.reports.model import Comparison, DrillReport
@@ -44,7 +45,8 @@ def html(comparison: Comparison) -> str:
 
 def document(comparison: Comparison) -> bytes:
     """The model as JSON; times and names as in `loadtest.reports.model`."""
-    whole = {"format": FORMAT, "kind": "kessai drill report", "comparison": comparison}
+    content = add_old_keys(msgspec.to_builtins(comparison))
+    whole = {"format": FORMAT, "kind": "kessai drill report", "comparison": content}
     return msgspec.json.format(msgspec.json.encode(whole), indent=2)
 
 

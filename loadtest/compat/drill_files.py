@@ -1,0 +1,41 @@
+"""Migrates drill files of the first release, and the `drill.json` in its evidence."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+_RENAMED_KEYS: Final = {"limits": "thresholds", "ground": "on"}
+_SWITCH: Final = re.compile(r"(standby-)?(switch-\d+|all-switches)|switch:.+")
+
+
+def migrate(drill: dict[str, Any]) -> dict[str, Any]:
+    """Returns the drill in the current layout. Invalid values are left for the reader to report.
+
+    The first release required a top-level `limits` table and later ones have none, so that key
+    identifies the layout.
+    """
+    is_old = "limits" in drill and not drill.keys() & _RENAMED_KEYS.values()
+    if not is_old or not isinstance(drill.get("steps"), list):
+        return drill
+    migrated = {_RENAMED_KEYS.get(key, key): value for key, value in drill.items()}
+    migrated.setdefault("load", {})  # network faults did not lower the default rate
+    migrated["steps"] = [_migrate_step(step) for step in drill["steps"]]
+    return migrated
+
+
+def _migrate_step(step: object) -> object:
+    match step:
+        case {"do": "on-duty", **rest}:
+            return {"do": "operators", **rest}
+        case {"do": "heal", "all": bool(everything), **rest}:
+            return {"do": "heal", "latest": not everything, **rest}
+        case {"do": "heal", **rest}:
+            return {"do": "heal", "latest": True, **rest}
+        case {"do": "start" | "resume", "target": target, **rest}:
+            return {"do": "heal", "target": target, **rest}
+        case {"do": "whole", **rest}:
+            return {"do": "whole", "all_nodes": True, **rest}
+        case {"do": "lossy", "target": str(target), **rest} if _SWITCH.fullmatch(target):
+            return {"do": "lossy-switch", "target": target, **rest}
+    return step

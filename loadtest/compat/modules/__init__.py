@@ -1,0 +1,49 @@
+"""Makes the first release's module names importable, without files in the current packages."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Final
+
+ALIASES: Final = {
+    "loadtest.checkers.evidence": "loadtest.evidence.ledger",
+    "loadtest.checkers.finding": f"{__name__}.checkers",
+    "loadtest.checkers.panel": f"{__name__}.checkers",
+}
+REPLACED: Final = {
+    "loadtest.compass": "loadtest.client.routing",
+    "loadtest.drill": "loadtest.drills",
+    "loadtest.faults": "loadtest.drills.faults",
+    "loadtest.history": "loadtest.client.history",
+    "loadtest.history_file": "loadtest.client.history_file",
+    "loadtest.locustfile": "loadtest.load.locustfile",
+    "loadtest.measure": "loadtest.evidence.metrics",
+    "loadtest.request": "loadtest.client.request",
+    "loadtest.wire": "loadtest.client.wire",
+}
+"""Internal modules whose interface changed when they moved."""
+
+
+class OldModuleFinder(MetaPathFinder, Loader):
+    """Goes last in `sys.meta_path`, so it only sees imports that would otherwise fail."""
+
+    def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
+        if name in REPLACED:
+            raise ImportError(f"{name} was removed: use {REPLACED[name]} (see docs/upgrading.md)")
+        return ModuleSpec(name, self) if name in ALIASES else None
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = importlib.import_module(ALIASES[module.__name__])
+
+
+def evidence_attribute(name: str) -> object:
+    """The `__getattr__` of `loadtest.evidence`, which used to be a single module."""
+    # `from loadtest.evidence import bundle` also arrives here, and must not import the adapter.
+    functions = ("altered", "digest", "read", "read_ledger", "seal", "to_ledger")
+    if name[:1].isupper() or name in functions:
+        return getattr(importlib.import_module(f"{__name__}.evidence"), name)
+    raise AttributeError(f"module 'loadtest.evidence' has no attribute {name!r}")

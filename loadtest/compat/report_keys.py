@@ -1,0 +1,136 @@
+"""Adds the first release's keys to a report's JSON. Each repeats data from a current key."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from loadtest.checkers import checkers
+from loadtest.evidence.metrics import Spread
+
+_Json = dict[str, Any]
+
+_COUNTS: Final = (
+    "slots",
+    "approved",
+    "declined",
+    "mismatched",
+    "read",
+    "refused",
+    "retried",
+    "repeats",
+    "slips",
+    "unserved",
+    "unknown_end",
+)
+_RENAMED_COUNTS: Final = {"slips": "failed", "unknown_end": "unknown_at_end"}
+_BESIDE: Final = {
+    ("pass", "pass"): "as_well",
+    ("fail", "pass"): "only_after",
+    ("pass", "fail"): "only_before",
+    ("fail", "fail"): "neither",
+}
+
+
+def add_old_keys(comparison: _Json) -> _Json:
+    """Extends `msgspec.to_builtins` of a `Comparison` in place, and returns it."""
+    for line in comparison["lines"]:
+        line["beside"] = _beside(*line["cells"]) if len(line["cells"]) == 2 else None
+        for cell in line["cells"]:
+            if gap := cell["gap_ms"]:
+                gap.update(middle=gap["median"], most=gap["greatest"])
+            figures = [report["figures"] for report in cell["reports"] if report["figures"]]
+            cell["wait_ms"] = _spread([each["longest_wait_ms"] for each in figures])
+            for report in cell["reports"]:
+                _extend_report(report, cell["absent"])
+    return comparison
+
+
+def _beside(before: _Json, after: _Json) -> str:
+    if before["absent"] or after["absent"]:
+        return "no_equipment"
+    return _BESIDE.get((before["ruling"], after["ruling"]), "not_known")
+
+
+def _spread(values: list[float]) -> _Json | None:
+    if not values:
+        return None
+    spread = Spread.of(values)
+    return {"least": spread.least, "middle": spread.median, "most": spread.greatest}
+
+
+def _extend_report(report: _Json, absent: str) -> None:
+    figures, manifest = report["figures"], report["manifest"]
+    report["outcome"].update(wait_ms=figures and figures["longest_wait_ms"], absent=absent)
+    report["heard"] = figures and _responses(figures)
+    report["invariants"] = [_invariant(finding) for finding in report["findings"]]
+    report["grounds"] = _topology(report["system"], report["topology"])
+    report["judged"] = [
+        {
+            "what": _bilingual(row["what"], row["what_ja"]),
+            "value": _bilingual(row["value"]),
+            "limit": _bilingual(row["limit"]),
+            "good": row["good"],
+        }
+        for row in report["rows"]
+    ]
+    report["origin"] = {
+        **{key: report[key] for key in ("folder", "rate", "terminals", "seal", "altered")},
+        **{key: manifest[key] for key in ("started_at", "command", "seed")},
+        "ground": f"ground_{report['on']}",
+        "versions": list(manifest["versions"].items()),
+        "files": len(manifest["files"]),
+    }
+    if timeline := report["timeline"]:
+        timeline["happenings"] = [
+            {"at_s": at_s, "what": text.partition(": ")[0], "detail": text.partition(": ")[2]}
+            for at_s, text in timeline["events"]
+        ]
+
+
+def _bilingual(english: str, japanese: str = "") -> _Json:
+    return {"en": english, "ja": japanese or english}
+
+
+def _responses(figures: _Json) -> _Json:
+    counts = {name: figures[_RENAMED_COUNTS.get(name, name)] for name in _COUNTS}
+    return {
+        "counts": [
+            {"name": name, "value": value, "good": value == 0 if name == "unknown_end" else None}
+            for name, value in counts.items()
+        ],
+        "resolved": list(figures["unknown_resolved"].items()),
+        "refused": sorted(figures["refused_why"].items(), key=lambda pair: -pair[1]),
+    }
+
+
+def _invariant(finding: _Json) -> _Json:
+    checker = checkers().get(finding["checker"])
+    if checker is None:
+        return finding | {"question": _bilingual(finding["question"]), "how": _bilingual("")}
+    return finding | {"question": _bilingual(*checker.question), "how": _bilingual(*checker.how)}
+
+
+def _topology(name: str, topology: _Json) -> _Json:
+    sites = {site["name"]: site for site in topology["sites"]}
+    others = {each["place"]: None for each in (*topology["etcd"], *topology["coordinators"])}
+    return {
+        "topology": name,
+        "copies_min": topology["copies_min"],
+        "places": [_place(each, sites.get(each, {}), topology) for each in sites | others],
+        "timings": list(topology["timings"].items()),
+    }
+
+
+def _place(name: str, site: _Json, topology: _Json) -> _Json:
+    return {
+        "name": name,
+        "active": name == topology["active_site"],
+        "nodes": [node["name"] for node in site.get("nodes", ())],
+        **{
+            key: [each["name"] for each in topology[key] if each["place"] == name]
+            for key in ("etcd", "coordinators")
+        },
+        "switches": site.get("switches", 0),
+        "batch_s": site.get("batch_every_ms", 0) / 1000,
+        "services": site.get("services", ()),
+    }

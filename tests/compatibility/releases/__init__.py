@@ -1,0 +1,29 @@
+"""Files that each release wrote or shipped. They are never regenerated.
+
+surface.txt      the output of tests/compatibility/surface.py
+json-keys.txt    the keys of each command's JSON output
+removed.txt      lines of those two files that no longer hold; docs/upgrading.md gives the reasons
+drills.tar.xz    the built-in drills
+evidence*.tar.xz the evidence of one drill each
+"""
+
+import tarfile
+from pathlib import Path
+
+FOLDER = Path(__file__).parent
+FIRST = "2f9998f"
+RELEASES = sorted(path.parent.name for path in FOLDER.glob("*/surface.txt"))
+
+
+def lines(release, name):
+    text = (FOLDER / release / name).read_text(encoding="utf-8")
+    return {line for line in text.splitlines() if line and not line.startswith("#")}
+
+
+def unpack(release, name, target):
+    """Extracts an archive's files directly into `target`."""
+    target.mkdir(exist_ok=True)
+    with tarfile.open(FOLDER / release / f"{name}.tar.xz") as archive:
+        for member in filter(tarfile.TarInfo.isfile, archive):
+            (target / Path(member.name).name).write_bytes(archive.extractfile(member).read())
+    return target

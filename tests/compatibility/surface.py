@@ -1,0 +1,207 @@
+"""Prints the public interface, one sorted line per item.
+
+    python -m tests.compatibility.surface > tests/compatibility/releases/NAME/surface.txt
+
+It runs in its own process because importing Locust monkey-patches the standard library.
+`--reexports` also lists names that a module only imports, since moving a definition is no break.
+"""
+
+import ast
+import importlib
+import inspect
+import pkgutil
+import re
+import sys
+from enum import Enum
+from pathlib import Path
+
+import click
+import msgspec
+from google.protobuf.descriptor_pb2 import FieldDescriptorProto
+
+PUBLIC_MODULES = (
+    "kessai",
+    "deploy.clusters.interface",
+    "deploy.topology",
+    "loadtest.checkers",
+    "loadtest.client",
+    "loadtest.drills.faults",
+    "loadtest.evidence",
+    "loadtest.load",
+)
+
+
+def command_lines(command, path="kessai"):
+    yield f"command {path}"
+    arguments = [each for each in command.params if isinstance(each, click.Argument)]
+    for position in range(1, len(arguments) + 1):
+        yield f"argument {path} {position}"
+    for option in command.params:
+        if isinstance(option, click.Option):
+            for name in (*option.opts, *option.secondary_opts):
+                yield f"option {path} {name}" + ("" if option.is_flag else " VALUE")
+            for choice in getattr(option.type, "choices", ()):
+                yield f"choice {path} {max(option.opts, key=len)} {choice}"
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in {*command.commands, *command.list_commands(context)}:
+            yield from command_lines(command.get_command(context, name), f"{path} {name}")
+
+
+def launcher_lines():
+    for name in re.findall(r"^    ([a-z]+)\)", Path("kessai").read_text("utf-8"), re.MULTILINE):
+        yield f"command kessai {name}"
+
+
+def message_lines(messages, enums):
+    for enum in enums:
+        for value in enum.values:
+            yield f"enum {enum.full_name}.{value.name} = {value.number}"
+    for message in messages:
+        for field in message.fields:
+            named = field.message_type or field.enum_type
+            scalar = FieldDescriptorProto.Type.Name(field.type).removeprefix("TYPE_").lower()
+            kind = "repeated " * field.is_repeated + (named.name if named else scalar)
+            yield f"field {field.full_name} = {field.number} {kind}"
+        yield from message_lines(message.nested_types, message.enum_types)
+
+
+def protocol_lines(package="kessai_wire"):
+    for name in ("control", "settlement"):
+        file = importlib.import_module(f"{package}.{name}_pb2").DESCRIPTOR
+        yield from message_lines(
+            file.message_types_by_name.values(), file.enum_types_by_name.values()
+        )
+        for service in file.services_by_name.values():
+            for rpc in service.methods:
+                request = "stream " * rpc.client_streaming + rpc.input_type.name
+                reply = "stream " * rpc.server_streaming + rpc.output_type.name
+                yield f"rpc {rpc.full_name}({request}) returns ({reply})"
+
+
+def metric_lines():
+    from kessai_wire.control_pb2 import NodeStatus
+    from node.metrics import Metrics
+
+    status = NodeStatus(role="leader", peers=[{"node": "a2", "site": "a"}])
+    for family in Metrics(lambda: status, lambda: (0, 0.0)).collect():
+        yield f"metric {family.name} {family.type}"
+        for sample in family.samples:
+            yield from (f"label {family.name} {label}" for label in sample.labels)
+
+
+def route_lines():
+    from deploy.topology import find
+    from loadtest.cli.console import application
+
+    for route in application(find("one-site-3node")).routes:
+        for method in set(getattr(route, "methods", None) or {"GET"}) - {"HEAD"}:
+            yield f"route {method} {route.path}"
+
+
+def key_lines(path, kind):
+    """The keys and enumerated values of a file that is read into the struct `kind`."""
+    shape = kind if isinstance(kind, msgspec.inspect.Type) else msgspec.inspect.type_info(kind)
+    match shape:
+        case msgspec.inspect.StructType():
+            for field in shape.fields:
+                yield f"key {path}.{field.encode_name}"
+                yield from key_lines(f"{path}.{field.encode_name}", field.type)
+        case msgspec.inspect.Metadata(type=inner) | msgspec.inspect.CollectionType(item_type=inner):
+            yield from key_lines(path, inner)
+        case msgspec.inspect.UnionType():
+            for option in shape.types:
+                yield from key_lines(path, option)
+        case msgspec.inspect.LiteralType(values=values) | msgspec.inspect.EnumType(cls=values):
+            yield from (f"value {path} {value}" for value in values)
+
+
+def file_lines():
+    from deploy import service_windows
+    from deploy.topology import Topology
+    from loadtest.drills.drill import STEPS, Drill, Usual
+    from loadtest.drills.faults import FAULTS
+    from loadtest.load.plan import LoadPlan
+
+    yield from key_lines("topology", Topology)
+    yield from key_lines("windows", service_windows.File)
+    yield from key_lines("load-plan", LoadPlan)
+    yield from key_lines("drill", Drill)
+    yield from key_lines("drill", Usual)
+    for name, kind in {**STEPS, **FAULTS}.items():
+        yield f"value drill.steps.do {name}"
+        yield from key_lines(f"drill.steps.{name}", kind)
+
+
+def signature(value):
+    """Such as `(a, b=, *, c)`, where `=` marks a default. Empty for constants."""
+    if not (inspect.isroutine(value) or inspect.isclass(value)) or isinstance(value, type(Enum)):
+        return ""
+    try:
+        found = inspect.signature(value)
+    except ValueError:  # a built-in constructor
+        return ""
+    plain = [
+        each.replace(annotation=each.empty, default=each.empty if each.default is each.empty else 0)
+        for each in found.parameters.values()
+    ]
+    return str(inspect.Signature(plain)).replace("=0", "=")
+
+
+def defined_names(module):
+    for node in ast.parse(Path(module.__file__).read_bytes()).body:
+        match node:
+            case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name):
+                yield name
+            case ast.AnnAssign(ast.Name(name)) | ast.Assign([ast.Name(name)]):
+                yield name
+
+
+def python_lines(path, owner, names):
+    for name in names:
+        if name.startswith("_"):
+            continue
+        value = getattr(owner, name)
+        yield f"python {path}.{name}{signature(value)}"
+        if inspect.ismodule(owner) and inspect.isclass(value):
+            for base in value.__mro__:
+                if base.__module__.startswith(("coordinator", "deploy", "loadtest", "node")):
+                    yield from python_lines(f"{path}.{name}", value, vars(base))
+
+
+def module_lines(modules, names_of):
+    for name in modules:
+        module = importlib.import_module(name)
+        yield from python_lines(name, module, names_of(module))
+        children = pkgutil.iter_modules(getattr(module, "__path__", []), f"{name}.")
+        yield from module_lines([child.name for child in children], names_of)
+
+
+def reexported_lines():
+    import loadtest.evidence
+    from loadtest.compat.modules import ALIASES, evidence
+
+    yield from module_lines([*PUBLIC_MODULES, *ALIASES], dir)
+    yield from python_lines("loadtest.evidence", loadtest.evidence, evidence.__all__)
+
+
+def main():
+    importlib.import_module("locust")  # must come before anything imports ssl
+    lines = {
+        *(
+            reexported_lines()
+            if "--reexports" in sys.argv
+            else module_lines(PUBLIC_MODULES, defined_names)
+        ),
+        *command_lines(importlib.import_module("kessai").main),
+        *launcher_lines(),
+        *protocol_lines(),
+        *metric_lines(),
+        *route_lines(),
+        *file_lines(),
+    }
+    print("\n".join(sorted(lines)))
+
+
+if __name__ == "__main__":
+    main()

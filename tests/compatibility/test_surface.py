@@ -1,0 +1,94 @@
+"""Every release's commands, options, RPCs, metrics, routes, file keys and Python names exist."""
+
+import inspect
+import re
+import subprocess
+import sys
+
+import pytest
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
+
+from deploy.state import PROJECT
+from kessai_wire import control_pb2
+from tests.compatibility.releases import FIRST, RELEASES, lines
+
+
+@pytest.fixture(scope="module")
+def current():
+    command = [sys.executable, "-m", "tests.compatibility.surface", "--reexports"]
+    return set(subprocess.check_output(command, cwd=PROJECT, text=True).splitlines())
+
+
+def parse_signature(line):
+    parameters = line.partition("(")[2].removesuffix(")").replace("=", "=None")
+    return inspect.signature(eval(f"lambda {parameters}: None"))
+
+
+def accepts_old_calls(old, new):
+    """Whether every call that is valid for the signature `old` means the same for `new`."""
+    for position, was in enumerate(old.parameters.values()):
+        now = new.parameters.get(was.name)
+        if now is None or now.kind not in (was.kind, now.POSITIONAL_OR_KEYWORD):
+            return False
+        if was.kind < was.KEYWORD_ONLY and list(new.parameters).index(was.name) != position:
+            return False
+    return required(new) <= required(old)
+
+
+def required(signature):
+    return {
+        name
+        for name, each in signature.parameters.items()
+        if each.default is each.empty and each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
+    }
+
+
+def breaks(released, current):
+    callables = {line.partition("(")[0]: line for line in current if re.match(r"python .*\(", line)}
+    return {
+        line
+        for line in released - current
+        if not (now := callables.get(line.partition("(")[0]))
+        or "(" not in line
+        or not accepts_old_calls(parse_signature(line), parse_signature(now))
+    }
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_public_interface_is_kept(release, current):
+    broken = breaks(lines(release, "surface.txt") - lines(release, "removed.txt"), current)
+    assert not broken, "\n".join(sorted(broken))
+
+
+@pytest.mark.parametrize(
+    ("now", "compatible"),
+    [
+        ("f(a, b=, c=)", True),
+        ("f(a=, b=, *, c=)", True),
+        ("g(a, b=)", False),
+        ("f", False),
+        ("f(a)", False),
+        ("f(a, b)", False),
+        ("f(x, b=)", False),
+        ("f(a, c=, b=)", False),
+        ("f(a, *, b=)", False),
+        ("f(a, b=, *, c)", False),
+    ],
+)
+def test_an_incompatible_signature_is_detected(now, compatible):
+    assert (not breaks({"python f(a, b=)"}, {f"python {now}"})) is compatible
+
+
+def test_removed_field_numbers_are_reserved(current):
+    file = FileDescriptorProto.FromString(control_pb2.DESCRIPTOR.serialized_pb)
+    reserved = {
+        (message.name, str(number))
+        for message in file.message_type
+        for span in message.reserved_range
+        for number in range(span.start, span.end)
+    }
+    missing = "\n".join(lines(FIRST, "surface.txt") - current)
+    removed = re.findall(r"field kessai\.control\.v1\.(\w+)\.\w+ = (\d+)", missing)
+    renamed = ("HandoverReply", "SwitchSiteReply")
+    assert ("NodeStatus", "11") in removed
+    assert {each for each in removed if each[0] not in renamed} <= reserved
