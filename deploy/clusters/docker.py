@@ -26,7 +26,7 @@ from deploy.clusters.processes import ProcessCluster, coordinator_command, node_
 from deploy.clusters.program import Program, ProgramFailed
 from deploy.docker import engine
 from deploy.docker.compose import ETCD, PYTHON, addresses, mounts
-from deploy.network.network import part, ruleset
+from deploy.network.network import has_dropped, part, ruleset
 from deploy.tools import nft
 from deploy.topology import Topology, readdressed
 
@@ -121,13 +121,12 @@ class DockerCluster(ProcessCluster):
 
     def harm(self, name: str) -> None:
         """Have a host lose what it is to lose now; one that does not run is told when it starts."""
-        pid = None if name == TERMINALS else self.pid(name)
-        if pid is None and name != TERMINALS:
+        where = self._enter(name)
+        if where is None:
             return
-        where = [] if pid is None else ["nsenter", f"--net=/proc/{pid}/ns/net", "--"]
         done = subprocess.run(
             [*where, *nft.command(nft.find()), "-f", "-"],
-            input=ruleset(self._drops(name)),
+            input=ruleset(self._drops(name, self._wrong)),
             capture_output=True,
             text=True,
             check=False,
@@ -135,8 +134,22 @@ class DockerCluster(ProcessCluster):
         if done.returncode:
             raise ClusterError(f"the network of {name} cannot be changed: {done.stderr}")
 
-    def _drops(self, host: str) -> Iterator[str]:
-        for each in self._wrong:
+    def impairment_hit(self, impairment: Impairment) -> bool:
+        return any(
+            has_dropped(where, self._drops(name, self._wrong), [*self._drops(name, [impairment])])
+            for name in self._members(impairment)
+            if (where := self._enter(name)) is not None
+        )
+
+    def _enter(self, host: str) -> list[str] | None:
+        """The command prefix that enters a host's network namespace; None if it is not running."""
+        if host == TERMINALS:
+            return []
+        pid = self.pid(host)
+        return None if pid is None else ["nsenter", f"--net=/proc/{pid}/ns/net", "--"]
+
+    def _drops(self, host: str, impairments: Collection[Impairment]) -> Iterator[str]:
+        for each in impairments:
             if isinstance(each, Cut | Loss) and host in self._members(each):
                 sources = ", ".join(self.addresses[name] for name in self._hosts(each.src))
                 share = part(each.share) + " " if isinstance(each, Loss) else ""

@@ -236,5 +236,27 @@ class Cluster(ABC):
         for each in wrong:
             self._lacks(each.needs)
 
+    # Observing the effect of faults. None means that this kind of cluster cannot tell ------------
+
+    def is_paused(self, name: str) -> bool | None:
+        """Whether a process is suspended."""
+        return None
+
+    def has_empty_disk(self, node: str) -> bool | None:
+        """Whether a stopped node has no data."""
+        return None
+
+    def disk_fault_hit(self, node: str) -> bool | None:
+        """Whether the current `set_disk` fault has delayed or failed any of the node's I/O."""
+        return None
+
+    def clock_is_offset(self, node: str, offset_s: int) -> bool | None:
+        """Whether the wall clock that a node reads is off by `offset_s`."""
+        return None
+
+    def impairment_hit(self, impairment: Impairment) -> bool | None:
+        """Whether a current impairment has dropped or delayed a packet, or holds its links down."""
+        return None
+
     def _lacks(self, ability: Ability) -> NoReturn:
         raise NotAble(f"{self.topology.cluster} runs where there is no {ability}")

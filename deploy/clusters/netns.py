@@ -38,3 +38,6 @@ class NetnsCluster(ProcessCluster):
 
     def set_network(self, wrong: Collection[Impairment]) -> None:
         self._network.set(wrong)
+
+    def impairment_hit(self, impairment: Impairment) -> bool:
+        return self._network.hit(impairment)

@@ -22,7 +22,7 @@ from coordinator.bootstrap import Plan, initialise
 from coordinator.configuration import Configuration
 from deploy import cluster_view
 from deploy.cluster_view import Sight
-from deploy.clusters import ClusterError, etcd
+from deploy.clusters import ClusterError, etcd, observe
 from deploy.clusters.folder import Folder
 from deploy.clusters.interface import SITE, Ability, Cluster
 from deploy.clusters.migrations import EtcdPeerMigration
@@ -35,6 +35,7 @@ from deploy.topology import Topology, with_certificates
 from kessai_wire.control_pb2 import MoveReply
 from node.storage import StoreRefused, set_aside
 from node.storage.faults import DiskFault
+from node.storage.recovery import DISK
 
 _LOOK_EVERY_S: Final = 0.05
 
@@ -276,7 +277,7 @@ class ProcessCluster(Cluster):
         """Through a file that the node's store looks at (node/storage/faults.py)."""
         if Ability.DISK_FAULTS not in self.abilities:
             self._lacks(Ability.DISK_FAULTS)
-        file = self._folder.disk_fault(self._program(node).name)
+        file = self._folder.disk_fault(self._node(node))
         if fault is None:
             file.unlink(missing_ok=True)
         else:
@@ -286,9 +287,20 @@ class ProcessCluster(Cluster):
         """Through a file that libfaketime looks at, within two seconds."""
         if Ability.CLOCK not in self.abilities:
             self._lacks(Ability.CLOCK)
-        self._folder.write(
-            self._folder.clock(self._program(node).name), faketime.moved_by(offset_s)
-        )
+        self._folder.write(self._folder.clock(self._node(node)), faketime.moved_by(offset_s))
+
+    def is_paused(self, name: str) -> bool:
+        pid = self.pid(name)
+        return pid is not None and observe.is_suspended(pid)
+
+    def has_empty_disk(self, node: str) -> bool:
+        return not (self._folder.data(node) / DISK).exists()
+
+    def disk_fault_hit(self, node: str) -> bool:
+        return observe.disk_fault_hit(self._folder.disk_fault(node), self.read_log(node))
+
+    def clock_is_offset(self, node: str, offset_s: int) -> bool:
+        return observe.clock_is_offset(self.topology.control_endpoints[node], offset_s)
 
     # How ----------------------------------------------------------------------------------------
 
@@ -305,6 +317,11 @@ class ProcessCluster(Cluster):
 
     def _program(self, name: str) -> Program:
         return self._programs[self._chosen([name])[0]]
+
+    def _node(self, name: str) -> str:
+        if name not in self._nodes:
+            raise ClusterError(f"{name!r} is not a node; expected one of {', '.join(self._nodes)}")
+        return name
 
     def _chosen(self, names: Iterable[str]) -> list[str]:
         """The programs of these names, "site:a" being all that stands there."""

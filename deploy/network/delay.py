@@ -44,7 +44,7 @@ def main(interface: str, delay_ms: str) -> None:
             _nft(
                 f"table netdev {into} {{ chain leaving {{\n"
                 f"type filter hook egress device {interface} priority 0\n"
-                f"meta mark != {_MARK} fwd to {into}\n}}\n}}"
+                f"meta mark != {_MARK} counter fwd to {into}\n}}\n}}"
             )
             print(READY, flush=True)
             pass_on(source, target, float(delay_ms) / 1000, sys.stdin.fileno())

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import re
 import subprocess
 import sys
 from collections import defaultdict
@@ -134,6 +136,18 @@ class Network:
         _run(scripts)
         self._wrong = wanted
 
+    def hit(self, impairment: Impairment) -> bool:
+        """Whether the kernel shows an effect of this impairment: links down, or packets counted."""
+        own = translated(self.layout, [impairment])
+        for host, rules in own.drops.items():
+            if has_dropped(command_on(host, ()), self._wrong.drops.get(host, ()), rules):
+                return True
+        for host, link in own.slow:
+            if any(_packet_counts(command_on(host, ()), "netdev", f"w{link.label}")):
+                return True
+        up = {host: _links_up(host) for host in {host for host, _ in own.down}}
+        return bool(own.down) and not any(link.label in up[host] for host, link in own.down)
+
     # How ----------------------------------------------------------------------------------------
 
     def _cables(self) -> Iterator[str]:
@@ -241,6 +255,30 @@ def _run(scripts: Sequence[Script]) -> None:
         raise ClusterError(f"the network cannot be changed: {failed[0]}")
 
 
+def has_dropped(enter: Sequence[str], installed: Iterable[str], rules: Collection[str]) -> bool:
+    """Whether any of `rules` has dropped a packet. `installed` is the host's whole `ruleset`, and
+    `enter` the command prefix that enters its network namespace."""
+    counts = _packet_counts(enter, "ip", "kessai")
+    return any(count for rule, count in zip(installed, counts, strict=False) if rule in rules)
+
+
+def _packet_counts(enter: Sequence[str], family: str, table: str) -> list[int]:
+    listing = _output([*enter, *nft.command(nft.find()), "list", "table", family, table])
+    return [int(count) for count in re.findall(r"counter packets (\d+)", listing)]
+
+
+def _links_up(host: str) -> set[str]:
+    links = json.loads(_output(command_on(host, ("ip", "-json", "link", "show"))))
+    return {link["ifname"] for link in links if "UP" in link["flags"]}
+
+
+def _output(command: Sequence[str]) -> str:
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise ClusterError(f"cannot inspect the network: {done.stderr.strip() or done.returncode}")
+    return done.stdout
+
+
 # What is wrong, as the kernel is told -------------------------------------------------------------
 
 
@@ -272,7 +310,7 @@ def translated(layout: Layout, impairments: Iterable[Impairment]) -> Wrong:
 
 def ruleset(drops: Iterable[str]) -> str:
     """For `nft -f`: from one moment on a host loses what these rules say, and nothing else."""
-    rules = "\n".join(drops)
+    rules = "\n".join(f"{rule.removesuffix('drop')}counter drop" for rule in drops)
     return f"""
 table ip kessai
 delete table ip kessai

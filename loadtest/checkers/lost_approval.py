@@ -66,20 +66,7 @@ def check(evidence: Evidence) -> Doubts:
                 found.append(f"expired within {held_ms / 1000:.0f} s")
             for words in found:
                 problems[f"{line.key} on {ledger.name}: {words}"] = line.key
-    gone = _gone(evidence, told)
-    notes = (f"approvals heard that no ledger that counts holds: {gone:,}",) if gone else ()
-    return Doubts(len(told), tuple(problems), len(set(problems.values())), notes)
-
-
-def _gone(evidence: Evidence, told: list[Heard]) -> int:
-    """How many approvals are in no ledger that counts, whatever became of the others."""
-    held = {
-        record.key
-        for ledger in evidence.counting()
-        for record in ledger.records
-        if record.outcome == APPROVED
-    }
-    return len({line.key for line in told if line.result is Result.OK} - held)
+    return Doubts(len(told), tuple(problems), len(set(problems.values())))
 
 
 def _doubts(record: Record | None, line: Heard, reply: Reply, request: Request) -> list[str]:

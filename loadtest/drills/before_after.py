@@ -40,7 +40,7 @@ QUICK: Final = (
 _TRIAL: Final = Drill(
     title="What this machine serves",
     title_ja="処理能力の確認",
-    steps=(Steady(0.0),),
+    steps=(Steady(1.0),),
     name="capacity",
 )
 
@@ -48,7 +48,7 @@ _TRIAL: Final = Drill(
 @dataclass(frozen=True, slots=True)
 class Plan:
     """A whole comparison of two topologies, at `rate` payments a second. `files`: of drills that
-    are not in the catalogue, by name."""
+    are not in the catalogue, by name. `exact`: the user chose the rate, so it is never reduced."""
 
     drills: tuple[Drill, ...]
     before: str
@@ -57,6 +57,7 @@ class Plan:
     repeat: int = 1
     rate: float = 150.0
     files: Mapping[str, str] = field(default_factory=dict)
+    exact: bool = False
 
     def playings(self) -> list[tuple[Drill, int]]:
         """Each drill with its seed: first on the old system, then on the new one, and again."""
@@ -151,6 +152,8 @@ class Real:
 
         Raises `NotPlayed`.
         """
+        if self.plan.exact:
+            return self.plan.rate
         rates = []
         for system in (self.plan.before, self.plan.after):
             with _as_not_played():
@@ -159,11 +162,13 @@ class Real:
             if course.fit is None:
                 raise NotPlayed(f"{system}: {course.unplayed}")
             rates.append(course.fit.played)
-        return min(rates)
+        return min(self.plan.rate, float(round(min(rates))))
 
     def _play(self, drill: Drill, seed: int, *, fitted: bool) -> Path:
         """The folder of its evidence."""
-        wanted = Wanted(seed, self.evidence, self.plan.command([drill.name], seed, 1), fitted)
+        wanted = Wanted(
+            seed, self.evidence, self.plan.command([drill.name], seed, 1), fitted, self.plan.exact
+        )
         topology = drill.changed(find_topology(drill.topology))
         return play(drill, topology, self.root, wanted, Teller(self.say)).folder
 

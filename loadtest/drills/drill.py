@@ -16,7 +16,7 @@ import difflib
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 
@@ -27,6 +27,7 @@ from deploy.cutover import as_before
 from deploy.topology import Topology, TopologyError
 from deploy.topology import find as find_topology
 from loadtest.drills.faults import FAULTS, Fault
+from loadtest.drills.load_control import HEADROOM, LEAST
 from loadtest.drills.steps import (
     Await,
     Frozen,
@@ -41,6 +42,7 @@ from loadtest.drills.steps import (
     in_file_words,
 )
 from loadtest.drills.targets import missing
+from loadtest.evidence.metrics import MAX_REFUSED_PERCENT
 from node.settings import Limits as NodeLimits
 from node.settings import Timings
 
@@ -61,20 +63,24 @@ class DrillError(ValueError):
 
 
 class Load(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Payments a second of all terminals together, and how many terminals."""
+    """`rate`: requests/s of all `terminals` together. Without `--rate` it is reduced until the
+    machine's measured capacity is `headroom` times the rate, but never below `min_rate`."""
 
     rate: float = 300.0
     terminals: int = 100
+    headroom: Annotated[float, msgspec.Meta(ge=HEADROOM, le=100)] = HEADROOM
+    min_rate: Annotated[float, msgspec.Meta(gt=0)] = LEAST
 
 
 class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What must hold besides the checkers' answers. A bound that is absent is not judged.
+    """Pass criteria in addition to the checkers. Only `refused_percent` applies by default.
 
-    `longest_gap_ms`: between two acknowledgements of anything, anywhere. `longest_wait_ms`: of a
-    payment that was due from the first fault to the next steady state. `failed`: payments without a
-    final answer by their deadline. `unserved`: payments never served. `new_leader`: whether there
-    must, or must not, be a new epoch. `resumed_ms`: from the end of the first healing to the next
-    acknowledgement. `services`: so many of the seven must be offered whenever they are asked for.
+    `longest_gap_ms`: downtime. `p99_ms`: payment latency. `longest_wait_ms`: maximum latency from
+    the first fault to the last steady state. `failed`: requests that timed out. `unserved`:
+    requests without a response. `new_leader`: whether there must, or must not, be a new epoch.
+    `resumed_ms`: from the first repair to the next completed payment. `services`: the minimum
+    number of services on offer. `refused_percent`: refused requests; if `services` allows some
+    services to stop, refusals for a stopped service are expected and not counted.
     """
 
     longest_gap_ms: float | None = None
@@ -85,6 +91,7 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     new_leader: bool | None = None
     resumed_ms: float | None = None
     services: int | None = None
+    refused_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] = MAX_REFUSED_PERCENT
 
 
 class Overrides(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -274,7 +281,11 @@ def _absent(step: Step | Fault, topology: Topology) -> str:
             return "" if known else f"no site is called {site!r}; there are: {', '.join(sites)}"
         case Fault():
             found = [missing(step.targets, topology, site) for site in sites]
-            return step.missing(topology) or (found[0] if all(found) else "")
+            return (
+                step.unsupported(topology)
+                or step.missing(topology)
+                or (found[0] if all(found) else "")
+            )
     return ""
 
 

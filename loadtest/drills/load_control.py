@@ -5,25 +5,32 @@ from __future__ import annotations
 import math
 import threading
 from collections import deque
+from collections.abc import Callable
 from typing import Final, Protocol
 
 from deploy.clusters.interface import Cluster
 from loadtest.client.request import following
 from loadtest.drills.watch import DrillFailed, NotReached
 from loadtest.evidence.events import EventLog, Fitted, Steady
-from loadtest.evidence.metrics import SLOW_MS
+from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, SLOW_MS
 from loadtest.load.plan import Progress
 
 STEADY_SHARE: Final = 0.8
 """Two seconds in a row at this share of the full rate, few terminals waiting: a steady state."""
 
 LEAST: Final = 20.0
-"""Payments a second: a machine that serves less says nothing about a cluster."""
+"""Default for the lowest rate, in requests/s, to which a drill's load may be reduced."""
+
+_EXACT_SHARE: Final = 0.95
+"""Replaces `STEADY_SHARE` when checking that a rate chosen by the user is reached."""
+
+_MIN_HEADROOM: Final = 2.0
+"""At its minimum rate, a drill may use half of the measured capacity."""
 
 _FEW: Final = 120.0
 """A machine that seems to serve less is tried again: at first connections were new."""
 
-_SPARE: Final = 3.0
+HEADROOM: Final = 3.0
 """A drill takes a third of what a slow machine serves: what is broken and mended takes the rest,
 and so do the customers that have waited meanwhile."""
 
@@ -54,7 +61,8 @@ class LoadControl:
     and listens to it. `business_date` is that of the terminals.
 
     `greatest`: the drill's greatest multiple of its rate. `fitted`: the rate is known to suit this
-    machine. `first`: so many payments a second are due at the beginning.
+    machine. `first`: so many payments a second are due at the beginning. `exact`: never reduce
+    the rate. `min_rate`: never reduce it below this.
     """
 
     generator: Load
@@ -69,13 +77,17 @@ class LoadControl:
         *,
         greatest: float = 1.0,
         fitted: bool = False,
+        exact: bool = False,
+        min_rate: float = LEAST,
     ) -> None:
         self._cluster = cluster
         self.business_date = business_date
         self.asked = rate
         self.first = rate if fitted else min(LEAST, rate)
         self._fitted = fitted
-        self._spare = max(_SPARE, greatest)
+        self._exact = exact
+        self._min_rate = min(min_rate, rate)
+        self._spare = max(HEADROOM, greatest)
         self._full = rate
         self._rate = rate
         self._terminals = terminals
@@ -102,33 +114,58 @@ class LoadControl:
         return self.business_date
 
     def fit(self) -> None:
-        """Find out what this machine serves, and go on at a rate that leaves it something to spare.
+        """Reach the drill's rate, or a lower one that leaves this machine enough headroom.
 
-        Raises `DrillFailed` where that is too little for any drill.
+        Raises `DrillFailed` if an exact rate, or the minimum rate, is not sustained.
         """
         self._next_second()
-        served = played = self.asked
         if not self._fitted:
+            self._meant(self.first)
+            self._steady_within(_TO_BEGIN_S)  # opening connections takes a slow machine long
+        if self._exact:
+            self._reach_exactly()
+            return
+        served = played = self.asked
+        if not self._fitted and self.asked > self._min_rate:
             served = self._climb()
+            if served < _MIN_HEADROOM * self._min_rate:
+                raise self._too_slow(f"its capacity is {served:.0f} requests/s")
             if served < STEADY_SHARE * self._spare * self.asked:
-                played = min(self.asked, served / self._spare)
-        while played >= LEAST / 2:
+                played = max(self._min_rate, served / self._spare)
+        while True:
             self._full = played
             self.change_rate(1.0)
-            if self._steady_within(_TO_SETTLE_S):
+            if self._steady_within(_TO_BEGIN_S if self._fitted else _TO_SETTLE_S):
                 self._log.add(Fitted(self.asked, played, served))
                 return
-            served, played = min(served, played), played / 2
-        raise DrillFailed(
-            f"this machine is too busy or slow: it serves {served:.0f} settlements a second, "
-            f"and a drill needs {LEAST:.0f}; end other programs, then try again"
+            if played <= self._min_rate:
+                raise self._too_slow(self._last_second())
+            served, played = min(served, played), max(self._min_rate, played / 2)
+
+    def _reach_exactly(self) -> None:
+        def reached(second: Progress) -> bool:
+            return self._is_steady(second, _EXACT_SHARE) and second.p50_ms <= SLOW_MS
+
+        self.change_rate(1.0)
+        if not self._steady_within(_TO_BEGIN_S, reached):
+            raise DrillFailed(
+                f"the requested {self.asked:g} requests/s were not reached "
+                f"({self._last_second()}); lower --rate, or omit it to fit the load to this machine"
+            )
+        self._log.add(Fitted(self.asked, self.asked, self.asked))
+
+    def _too_slow(self, measured: str) -> DrillFailed:
+        return DrillFailed(
+            f"this machine is too busy or slow ({measured}): a drill needs {self._min_rate:g} "
+            "requests/s and as much again in reserve; stop other programs, or set a lower --rate"
         )
 
+    def _last_second(self) -> str:
+        last = self._next_second()
+        return f"{last.rate:.0f} served and {last.refused} refused in the last second"
+
     def _climb(self) -> float:
-        """From the first rate to as much as the machine ever will have to serve, with something to
-        spare."""
-        self._meant(self.first)
-        self._steady_within(_TO_BEGIN_S)  # connections are made, which takes a slow machine long
+        """Measure capacity, ramping up to the drill's rate times its headroom at most."""
         top = self._spare * self.asked
         times = (top / self.first) ** (1 / _CLIMB_S)
         served = self._most(self.first, times, top)
@@ -149,6 +186,7 @@ class LoadControl:
             self._meant(rate)
             second = self._next_second()
             in_time = second.p99_ms <= SLOW_MS and second.waiting < self._terminals / 2
+            in_time = in_time and not _is_refusing(second)
             best = max(best, second.rate) if in_time else best
             bad = 0 if in_time else bad + 1
             rate = min(top, rate * times)
@@ -174,7 +212,9 @@ class LoadControl:
             raise NotReached(f"terminals were not served {rate} within {within_s:.0f} s")
         self._log.add(Steady(self._rate))
 
-    def _steady_within(self, within_s: float) -> bool:
+    def _steady_within(
+        self, within_s: float, is_steady: Callable[[Progress], bool] | None = None
+    ) -> bool:
         """Are two seconds in a row steady before this time is over?"""
         with self._lock:
             self._recent.clear()
@@ -183,7 +223,8 @@ class LoadControl:
             self.hold(_LOOK_EVERY_S)
             with self._lock:
                 last = list(self._recent)[-2:]
-            if len(last) == 2 and all(self._is_steady(each) for each in last):
+            served = any(each.rate for each in last)
+            if len(last) == 2 and served and all(map(is_steady or self._is_steady, last)):
                 return True
         return False
 
@@ -193,10 +234,13 @@ class LoadControl:
             self.hold(_LOOK_EVERY_S)
         return self._recent[-1]
 
-    def _is_steady(self, progress: Progress) -> bool:
+    def _is_steady(self, progress: Progress, share: float = STEADY_SHARE) -> bool:
         # With most terminals waiting the cluster is not keeping up, whatever it answers.
         # Arrivals are drawn at random: of few there may be fewer by chance.
-        enough = progress.rate >= STEADY_SHARE * self._rate - math.sqrt(self._rate)
+        # A site with limited services refuses the others by design; the verdict counts those.
+        limited = any(site.services for site in self._cluster.topology.sites)
+        handled = progress.rate + (progress.refused if limited else 0)
+        enough = handled >= share * self._rate - math.sqrt(self._rate)
         return enough and progress.waiting < self._terminals / 2
 
     @property
@@ -204,3 +248,7 @@ class LoadControl:
         """Was nothing answered in the latest second?"""
         with self._lock:
             return bool(self._recent) and self._recent[-1].rate == 0
+
+
+def _is_refusing(second: Progress) -> bool:
+    return second.refused > max(1.0, second.rate * MAX_REFUSED_PERCENT / 100)

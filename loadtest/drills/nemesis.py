@@ -7,14 +7,15 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from deploy.clusters import ClusterError
-from deploy.clusters.interface import Ability, Cluster
+from deploy.clusters.interface import NETWORK, Ability, Cluster
 from loadtest.drills import targets
 from loadtest.drills.faults import Fault
 from loadtest.drills.targets import Moment, NoTarget, within
 from loadtest.drills.watch import LOOK_EVERY_S, DrillFailed, Lookout
-from loadtest.evidence.events import EventLog, Healed, Injected
+from loadtest.evidence.events import EventLog, Healed, Injected, Observed
 
 _LEADER_WITHIN_MS: Final = 5_000.0  # a busy machine may not answer at the first look
+_CONFIRM_WITHIN_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +41,7 @@ class Nemesis:
         self._active = cluster.topology.active_site  # as the last leader said that was seen
         self._touched: frozenset[str] = frozenset()
         self._lasting: list[_Lasting] = []
+        self._unconfirmed: list[tuple[Fault, str]] = []
         self.done: list[Fault] = []
         self.absent_index = 0
         self.returned = ("", 0)
@@ -48,9 +50,10 @@ class Nemesis:
         """Do it now. Raises `NoTarget` where the topology does not have what it takes, also when
         all is well, and `DrillFailed`, `ClusterError`."""
         topology = self._cluster.topology
-        if absent := fault.missing(topology):
+        if absent := fault.unsupported(topology) or fault.missing(topology):
             raise NoTarget(absent)
         names = self.find(fault.targets)
+        self._observe()  # the new fault may hide the effect of earlier ones
         number, part = len(self.done), ", ".join(fault.targets)
         tag = str(fault.__struct_config__.tag)
         self._log.add(Injected(number, tag, names, part, fault.lasts))
@@ -65,6 +68,44 @@ class Nemesis:
             self._lasting.append(_Lasting(number, fault, names))
         fault.inject(self._cluster, names)
         self._set_network(self._lasting)
+        injected = [(fault, name) for name in names]
+        self._unconfirmed += injected
+        if not fault.lasts:
+            self._confirm(injected)
+        elif not fault.needs & NETWORK:  # reading packet counters now would slow the failover
+            self._observe()
+
+    def confirm_all(self) -> None:
+        """Record whether each fault that is still unconfirmed took effect."""
+        self._confirm(tuple(self._unconfirmed))
+
+    def _confirm(self, due: Sequence[tuple[Fault, str]]) -> None:
+        """Wait briefly for the effect of these faults, then record those that had none."""
+
+        def confirmed() -> bool:
+            self._observe()
+            return not any(each in due for each in self._unconfirmed)
+
+        self._cluster.wait(confirmed, _CONFIRM_WITHIN_S, LOOK_EVERY_S)
+        for fault, name in due:
+            if (fault, name) in self._unconfirmed:
+                self._record(fault, name, False)
+
+    def _observe(self) -> None:
+        """Check every unconfirmed fault once, without waiting."""
+        for fault, name in tuple(self._unconfirmed):
+            try:
+                took_effect = fault.took_effect(self._cluster, name)
+            except ClusterError as problem:
+                self._log.note(f"cannot observe {name}", str(problem))
+                self._record(fault, name, False)
+                continue
+            if took_effect or took_effect is None:
+                self._record(fault, name, True if took_effect else None)
+
+    def _record(self, fault: Fault, name: str, took_effect: bool | None) -> None:
+        self._unconfirmed.remove((fault, name))
+        self._log.add(Observed(str(fault.__struct_config__.tag), name, took_effect))
 
     def heal(self, target: str = "", *, everything: bool = False) -> None:
         """Heal the latest fault, or all of them, or whatever is wrong with `target` alone. Raises
@@ -84,6 +125,7 @@ class Nemesis:
 
         An interrupt leaves what is not healed yet to the next call.
         """
+        self._unconfirmed.clear()  # only left after an interrupt, which must not wait for them
         while self._lasting:
             lasting = self._lasting[-1]
             try:
@@ -116,6 +158,7 @@ class Nemesis:
     # How ----------------------------------------------------------------------------------------
 
     def _heal(self, lasting: _Lasting, names: tuple[str, ...]) -> None:
+        self._confirm([(lasting.fault, name) for name in names])
         if names[0] in self._cluster.topology.control_endpoints:
             self.returned = (names[0], len(self._cluster.read_log(names[0])))
         lasting.fault.heal(self._cluster, names)

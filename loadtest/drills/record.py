@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import importlib.metadata
+import math
 import os
 import platform
 import sys
@@ -155,7 +156,10 @@ def judge_evidence(
 ) -> DrillVerdict:
     """The same by evidence that was read, or never was in a folder. Raises `NothingMeasured`."""
     definitions = format1 if evidence_format == 1 else metrics
-    figures = definitions.measure(told.history, course.steady_ms, course.disturbed)
+    disturbed = course.disturbed
+    if course.disturbed_from_ms is None and evidence_format > 1:
+        disturbed = (-math.inf, math.inf)  # without a fault, the longest wait is that of the run
+    figures = definitions.measure(told.history, course.steady_ms, disturbed)
     course = replace(course, resumed_ms=definitions.resumed(told.history, course.healed_ms))
     return verdict.judge(thresholds, figures, course, ask_all(told), evidence_format)
 

@@ -31,11 +31,21 @@ from loadtest.drills.steps import Stage, Step, in_file_words
 from loadtest.drills.survey import offered, one_of_each, sold
 from loadtest.drills.targets import NoTarget
 from loadtest.drills.verdict import DrillVerdict
-from loadtest.drills.watch import DrillFailed, Lookout, PromiseBroken
-from loadtest.evidence.events import ENDED, Broken, EventLog, Led, Stopped, Surveyed
+from loadtest.drills.watch import LOOK_EVERY_S, DrillFailed, Lookout, NotReached, PromiseBroken
+from loadtest.evidence.events import (
+    ENDED,
+    Broken,
+    EventLog,
+    Injected,
+    Led,
+    RateChanged,
+    Stopped,
+    Surveyed,
+)
 from loadtest.load.generator import Generator
 from loadtest.load.plan import LoadPlan, Progress
 
+_LEADER_WITHIN_S: Final = 10.0
 _AGAIN_S: Final = 5.0  # a library may have swallowed the first one
 
 
@@ -84,6 +94,18 @@ def play_steps(
     now. Raises `GeneratorFailed` if the load ends.
     """
     try:
+        _run_steps(steps, stage, within_s, tell)
+        stage.nemesis.confirm_all()
+    finally:
+        tell(Doing("heal", len(steps) + 1, len(steps)))
+        stage.nemesis.heal_whatever_happened()
+    _tell_who_leads(stage)
+
+
+def _run_steps(
+    steps: Sequence[Step | Fault], stage: Stage, within_s: float, tell: Callable[[Doing], None]
+) -> None:
+    try:
         with at_most(within_s):
             stage.load.fit()
             _tell_who_leads(stage)
@@ -96,16 +118,16 @@ def play_steps(
                     stage.nemesis.inject(step)
     except PromiseBroken as broken:
         stage.log.add(Broken(str(broken)))
+    except NotReached as timeout:
+        # Before the first fault this is a missing precondition; after it, a failure to recover.
+        disturbed = any(isinstance(each, Injected | RateChanged) for each in stage.log.events)
+        stage.log.add(Broken(str(timeout)) if disturbed else Stopped(str(timeout)))
     except (NoTarget, DrillFailed, ClusterError) as problem:
         stage.log.add(Stopped(str(problem)))
-    finally:
-        tell(Doing("heal", len(steps) + 1, len(steps)))
-        stage.nemesis.heal_whatever_happened()
-    _tell_who_leads(stage)
 
 
 def _tell_who_leads(stage: Stage) -> None:
-    leader = stage.lookout.leader()
+    leader = stage.cluster.wait(stage.lookout.leader, _LEADER_WITHIN_S, LOOK_EVERY_S)
     epoch = leader.epoch if leader else stage.lookout.epoch()
     stage.log.add(Led(leader.node if leader else "", epoch))
 
@@ -136,12 +158,14 @@ class Wanted:
     it.
 
     `fitted`: the rate is known to suit this machine, so the load need not climb first.
+    `exact`: the user chose the rate, so the drill is inconclusive if it is not reached.
     """
 
     seed: int
     evidence: Path
     command: str
     fitted: bool = False
+    exact: bool = False
 
 
 class Run:
@@ -161,8 +185,10 @@ class Run:
             drill.load.terminals,
             date_of(self._started),
             self._log,
-            greatest=drill.greatest_load,
+            greatest=max(drill.greatest_load, drill.load.headroom),
             fitted=wanted.fitted,
+            exact=wanted.exact,
+            min_rate=drill.load.min_rate,
         )
         self._nodes = directory(cluster.topology)
         self._rounds = itertools.count(1)

@@ -35,6 +35,7 @@ from loadtest.evidence.events import (
     EventLog,
     Healed,
     Injected,
+    Observed,
     RateChanged,
     Surveyed,
     journal,
@@ -244,6 +245,7 @@ class Busy(Step, frozen=True, tag="busy"):
         stage.log.add(Injected(number, "busy", (target,)))
         until_ms = stage.cluster.now_ms() + self.for_s * 1000
         draw = random.Random(0)
+        paused: bool | None = False
         while stage.cluster.now_ms() < until_ms:
             # As many short times as long ones, as busy machines have them.
             for_ms = _SHORTEST_MS * (self.longest_ms / _SHORTEST_MS) ** draw.random()
@@ -251,9 +253,11 @@ class Busy(Step, frozen=True, tag="busy"):
             try:
                 stage.cluster.pause(running)
                 stage.cluster.sleep(for_ms / 1000)
+                paused = paused or stage.cluster.is_paused(running[-1])
             finally:
                 stage.cluster.resume(running)
             stage.cluster.sleep(for_ms / 1000)
+        stage.log.add(Observed("busy", target, paused))
         stage.log.add(Healed(number, target))
 
 
@@ -271,7 +275,7 @@ class Stalled(Step, frozen=True, tag="stalled"):
                 words = "; ".join(f"{node}: {reason}" for node, reason in reasons.items())
                 stage.log.note("settling has stopped", words)
                 return
-        raise DrillFailed(f"settling did not stop with a reason within {self.within_s:.0f} s")
+        raise NotReached(f"settling did not stop with a reason within {self.within_s:.0f} s")
 
 
 class Alarm(Step, frozen=True, tag="alarm"):
@@ -356,7 +360,10 @@ class Pruned(Step, frozen=True, tag="pruned"):
             begins = f"the log of {leader.node}, which begins after {leader.prune_index},"
             return "" if leader.prune_index > last else f"{begins} to begin after {last}"
 
-        leader = stage.lookout.await_leader(self.within_s, lacks)
+        try:
+            leader = stage.lookout.await_leader(self.within_s, lacks)
+        except NotReached as problem:  # too little load, which is not the cluster's failure
+            raise DrillFailed(str(problem)) from problem
         stage.log.note("pruned", f"{leader.node} has nothing before {leader.prune_index + 1}")
 
 

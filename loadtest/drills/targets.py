@@ -11,6 +11,7 @@ Links and switches have names of their own, too: terminals-link:SITE and switch:
 from __future__ import annotations
 
 import difflib
+import enum
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
@@ -46,6 +47,21 @@ _PARTS: Final = (
 )
 
 
+class TargetKind(enum.StrEnum):
+    """What a target can be. The values are written for error messages."""
+
+    NODE = 'a node (such as "leader")'
+    ETCD = 'an etcd member (such as "etcd-leader")'
+    COORDINATOR = 'a coordinator ("coordinator")'
+    SITE = 'a site (such as "standby-site")'
+    LINK = 'a link (such as "between-sites")'
+    SWITCH = 'a network switch (such as "switch-1")'
+
+
+PROCESSES: Final = (TargetKind.NODE, TargetKind.ETCD, TargetKind.COORDINATOR, TargetKind.SITE)
+"""The kinds of target that consist of processes."""
+
+
 class NoTarget(LookupError):
     """Nobody plays the part; the message says which."""
 
@@ -76,12 +92,33 @@ def find(parts: Iterable[str], moment: Moment) -> tuple[str, ...]:
 def missing(parts: Iterable[str], topology: Topology, active: str) -> str:
     """What these parts take that a topology does not have, also when all is well there and the site
     `active` settles; empty where it has everything."""
-    leader, etcd = topology.site(active).nodes[0].name, topology.etcd[0].name
     try:
-        find(parts, Moment(topology, leader, active, etcd))
+        find(parts, _healthy(topology, active))
     except NoTarget as problem:
         return str(problem)
     return ""
+
+
+def kind_of(part: str, topology: Topology) -> TargetKind | None:
+    """What a role or name refers to; None if the topology has no such target."""
+    active = next((s.name for s in topology.sites if not missing([part], topology, s.name)), None)
+    if active is None:
+        return None
+    name = find([part], _healthy(topology, active))[0]
+    for kind, members in (
+        (TargetKind.NODE, topology.nodes),
+        (TargetKind.ETCD, topology.etcd),
+        (TargetKind.COORDINATOR, topology.coordinators),
+    ):
+        if any(member.name == name for member in members):
+            return kind
+    if name.startswith(SITE):
+        return TargetKind.SITE
+    return TargetKind.SWITCH if name.startswith(SWITCH) else TargetKind.LINK
+
+
+def _healthy(topology: Topology, active: str) -> Moment:
+    return Moment(topology, topology.site(active).nodes[0].name, active, topology.etcd[0].name)
 
 
 def within(name: str, topology: Topology) -> frozenset[str]:

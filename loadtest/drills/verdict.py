@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import enum
 import math
+import textwrap
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from loadtest.checkers import Finding, Verdict, compose
@@ -26,6 +27,7 @@ from loadtest.evidence.events import (
     Healed,
     Injected,
     Led,
+    Observed,
     Steady,
     Stopped,
     Typed,
@@ -33,6 +35,8 @@ from loadtest.evidence.events import (
 )
 from loadtest.evidence.metrics import Figures
 
+_REASON_WIDTH: Final = 70
+_NOBODY: Final = "nobody"
 _ON_THE_WAY_MS: Final = 200.0  # payments due so long before a fault may be under way
 
 
@@ -85,6 +89,7 @@ class Course:
     operator_steps: int = 0
     fit: Fitted | None = None
     carried: tuple[Carried, ...] = ()
+    observed: tuple[Observed, ...] = ()
 
     @property
     def disturbed(self) -> tuple[float, float]:
@@ -109,22 +114,25 @@ def course_of(events: Sequence[AnyEvent]) -> Course:
         for event in events
         if isinstance(event, Admitted) and event.lag > LAG_MAX
     ]
+    observed = tuple(event for event in events if isinstance(event, Observed))
+    ineffective = [event for event in observed if event.took_effect is False]
     first_ms, last_ms = min(faults, default=math.inf), max(faults, default=math.inf)
     return Course(
-        leader_before=led[0].leader or "nobody",
+        leader_before=led[0].leader or _NOBODY,
         epoch_before=led[0].epoch,
-        leader_after=led[-1].leader or "nobody",
+        leader_after=led[-1].leader or _NOBODY,
         epoch_after=led[-1].epoch,
         # An outage before any steady state must not be left out of the figures.
         steady_ms=next((at_ms for at_ms in steady if at_ms < first_ms), None),
         healed_ms=min(healed, default=None),
         disturbed_from_ms=first_ms - _ON_THE_WAY_MS if faults else None,
         disturbed_to_ms=next((at_ms for at_ms in reversed(steady) if at_ms > last_ms), None),
-        unplayed="; ".join(event.why for event in stopped),
+        unplayed="; ".join([*map(sentence, ineffective), *(event.why for event in stopped)]),
         broken="; ".join(broken),
         operator_steps=sum(isinstance(event, Typed) for event in events),
         fit=next((event for event in events if isinstance(event, Fitted)), None),
         carried=tuple(event for event in events if isinstance(event, Carried)),
+        observed=observed,
     )
 
 
@@ -147,10 +155,12 @@ def judge(
     findings: tuple[Finding, ...],
     evidence_format: int = FORMAT,
 ) -> DrillVerdict:
-    """The verdict. Without figures there is nothing to pass."""
-    rows = _rows(thresholds, figures, course, findings) if figures else ()
+    """The verdict by the rules of `evidence_format`. Without figures there is nothing to pass."""
+    rows = _rows(thresholds, figures, course, findings, evidence_format > 1) if figures else ()
     proven = compose(findings)
-    if proven is Verdict.FAIL or course.broken:
+    # A cluster cannot be blamed for not reacting to a fault that had no effect.
+    ineffective = any(each.took_effect is False for each in course.observed)
+    if proven is Verdict.FAIL or (course.broken and not ineffective):
         ruling = Ruling.FAIL
     elif proven is Verdict.UNKNOWN or course.unplayed or figures is None:
         ruling = Ruling.INCONCLUSIVE  # limits mean little where the fault was not the one meant
@@ -162,19 +172,34 @@ def judge(
 
 
 def _rows(
-    thresholds: Thresholds, figures: Figures, course: Course, findings: tuple[Finding, ...]
+    thresholds: Thresholds,
+    figures: Figures,
+    course: Course,
+    findings: tuple[Finding, ...],
+    strict: bool,
 ) -> tuple[Row, ...]:
+    """`strict` is false for evidence format 1, which did not check refusals or missing data."""
+
+    def measured(row: Row, has_data: bool) -> Row:
+        if has_data or not strict:
+            return row
+        return replace(row, value="no data", good=None if row.good is None else False)
+
+    has_leader = course.leader_after != _NOBODY or not strict
     found = {finding.checker: finding for finding in findings}
     changed = course.epoch_before != course.epoch_after
     led = f"{course.leader_after}, epoch {course.epoch_after}"
     if changed:
         led += f" (before: {course.leader_before}, epoch {course.epoch_before})"
     rows = [
-        _bounded(
-            "time terminals could not settle",
-            "決済できなかった時間",
-            figures.longest_gap_ms,
-            thresholds.longest_gap_ms,
+        measured(
+            _bounded(
+                "time terminals could not settle",
+                "決済できなかった時間",
+                figures.longest_gap_ms,
+                thresholds.longest_gap_ms,
+            ),
+            figures.payments > 0 or figures.longest_gap_ms > 0,
         ),
         _counted("approvals lost", "失われた承認", found.get("lost_approval")),
         _counted("double effects", "二重計上", found.get("double_effect")),
@@ -198,18 +223,25 @@ def _rows(
         ),
         *_of_the_machine(course),
         Row("answered", "応答件数", _answered(figures)),
-        Row("refused", "エラー応答", _refused(figures)),
-        Row(
-            "p50 / p99 from the intended start",
-            "応答時間 p50 / p99",
-            f"{figures.p50_ms:,.0f} ms / {figures.p99_ms:,.0f} ms",
-            *_within(figures.p99_ms, thresholds.p99_ms, " ms"),
+        *(_of_payments(thresholds, figures) if strict else ()),
+        *_of_faults(course.observed),
+        measured(
+            Row(
+                "p50 / p99 from the intended start",
+                "応答時間 p50 / p99",
+                f"{figures.p50_ms:,.0f} ms / {figures.p99_ms:,.0f} ms",
+                *_within(figures.p99_ms, thresholds.p99_ms, " ms"),
+            ),
+            figures.payments > 0,
         ),
-        _bounded(
-            "longest wait while disturbed",
-            "障害中の端末の最長待ち時間",
-            figures.longest_wait_ms,
-            thresholds.longest_wait_ms,
+        measured(
+            _bounded(
+                "longest wait while disturbed",
+                "障害中の端末の最長待ち時間",
+                figures.longest_wait_ms,
+                thresholds.longest_wait_ms,
+            ),
+            figures.longest_wait_ms > 0,
         ),
         Row(
             "longest stall of the load generator",
@@ -221,7 +253,9 @@ def _rows(
             "リーダーとエポック",
             led,
             "" if thresholds.new_leader is None else "new" if thresholds.new_leader else "the same",
-            None if thresholds.new_leader is None else changed is thresholds.new_leader,
+            None
+            if thresholds.new_leader is None
+            else has_leader and changed is thresholds.new_leader,
         ),
     ]
     if thresholds.resumed_ms is not None:
@@ -234,6 +268,37 @@ def _rows(
             )
         )
     return (*rows, *_of_people(thresholds, course))
+
+
+def _of_payments(thresholds: Thresholds, figures: Figures) -> Iterator[Row]:
+    """Payments must be approved, and few requests refused other than for an expected reason."""
+    approved = figures.payments_approved
+    yield Row(
+        "payment throughput",
+        "決済スループット",
+        f"{figures.payments_per_s:,.1f}/s" if approved else "no payment was approved",
+        "> 0",
+        approved > 0,
+    )
+    limited = thresholds.services is not None and thresholds.services < len(OFFERED)
+    expected = figures.restricted if limited else 0
+    unexpected = figures.refused - expected
+    percent = 100.0 * unexpected / max(1, figures.slots)
+    value = f"{unexpected:,} ({percent:.1f}%)" if unexpected else "0"
+    if expected:
+        value += f", and {expected:,} expected"
+    if figures.refused_why:
+        reason = max(figures.refused_why, key=figures.refused_why.__getitem__)
+        value += f"; most often {textwrap.shorten(reason, _REASON_WIDTH, placeholder='...')}"
+    limit = thresholds.refused_percent
+    yield Row("refused", "エラー応答", value, f"<= {limit:g}%", percent <= limit)
+
+
+def _of_faults(observed: Sequence[Observed]) -> Iterator[Row]:
+    if observed:
+        others = [each for each in observed if not each.took_effect]
+        count = f"{len(observed) - len(others)} of {len(observed)}"
+        yield Row("faults confirmed", "障害の発生確認", "; ".join([count, *map(sentence, others)]))
 
 
 def _of_the_machine(course: Course) -> Iterator[Row]:
@@ -293,15 +358,6 @@ def _unknown(figures: Figures) -> str:
 
 def _answered(figures: Figures) -> str:
     return (
-        f"{figures.answered:,}: {figures.approved:,} approved, {figures.declined:,} declined, "
-        f"{figures.mismatched:,} closes with other totals, "
-        f"{figures.read:,} inquiries; {figures.retried:,} were sent more than once, "
-        f"{figures.repeats:,} asked again on purpose"
+        f"{figures.answered:,} of {figures.slots:,}: {figures.breakdown}; of these, "
+        f"{figures.retried:,} were retried and {figures.repeats:,} were deliberate repeats"
     )
-
-
-def _refused(figures: Figures) -> str:
-    if not figures.refused:
-        return "0"
-    why = sorted(figures.refused_why.items(), key=lambda pair: -pair[1])[:3]
-    return f"{figures.refused:,}: " + "; ".join(f"{count} {words[:60]}" for words, count in why)

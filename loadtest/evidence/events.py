@@ -64,6 +64,14 @@ class Injected(Event, frozen=True, tag="injected"):
     lasts: bool = True
 
 
+class Observed(Event, frozen=True, tag="observed"):
+    """Whether a fault took effect on a target; None if the fault or cluster has no way to tell."""
+
+    fault: str
+    target: str
+    took_effect: bool | None
+
+
 class Healed(Event, frozen=True, tag="healed"):
     """A fault is over for one of its targets."""
 
@@ -142,6 +150,7 @@ AnyEvent = (
     | Led
     | Steady
     | Injected
+    | Observed
     | Healed
     | RateChanged
     | DateEnded
@@ -171,6 +180,9 @@ def sentence(event: AnyEvent) -> str:
         case Injected(fault=fault, targets=targets, part=part):
             names = ", ".join(targets)
             return f"{fault} {names}" + (f" ({part})" if part not in ("", names) else "")
+        case Observed(fault, target, took_effect):
+            result = {True: "confirmed", False: "no effect observed", None: "not checked"}
+            return f"{fault} {target}: {result[took_effect]}"
         case Healed(target=target):
             return f"{target} is healed"
         case RateChanged(rate):

@@ -70,6 +70,7 @@ class SimulatedCluster(Cluster):
         self._etcd_up = set(self._etcd)
         self._etcd_paused: set[str] = set()
         self._etcd_leader = self._etcd[0]
+        self._commits_before: dict[str, int] = {}
         self._wrong: tuple[Impairment, ...] = ()
         self._cut: set[tuple[str, str]] = set()
         """Which hosts of the topology are not heard by which others."""
@@ -236,11 +237,28 @@ class SimulatedCluster(Cluster):
         elif fault.io_error:
             raise NotAble("a simulated disk does not fail for good")
         else:
+            self._commits_before[node] = disk.commits
             disk.fill(fault.full)
             disk.slow(fault.slow_sync_ms)
 
     def set_clock(self, node: str, offset_s: int) -> None:
         self.world.nodes[node].clock_error_ms = offset_s * 1000.0
+
+    def is_paused(self, name: str) -> bool:
+        if name in self._etcd:
+            return name in self._etcd_paused
+        loop = self._programs[name].loop
+        return loop is not None and loop.paused
+
+    def has_empty_disk(self, node: str) -> bool:
+        return not self.world.nodes[node].disk.entries
+
+    def disk_fault_hit(self, node: str) -> bool:
+        disk = self.world.nodes[node].disk
+        return (disk.is_full or disk.slow_ms > 0) and disk.commits > self._commits_before[node]
+
+    def clock_is_offset(self, node: str, offset_s: int) -> bool:
+        return round((self.world.nodes[node].wall_ms() - self.world.wall_ms()) / 1000) == offset_s
 
     # The network --------------------------------------------------------------------------------
 
@@ -266,6 +284,15 @@ class SimulatedCluster(Cluster):
             if isinstance(each, Delay):
                 links = self._links(product(self._at(each.src), self._at(each.dst)))
                 network.worsen(links, least_ms=each.delay_ms, most_ms=each.delay_ms + 2)
+
+    def impairment_hit(self, impairment: Impairment) -> bool | None:
+        """Switches and the links to single etcd members are not simulated, so cannot be seen."""
+        if not isinstance(impairment, Cut | Delay):
+            return None
+        links = self._links(product(self._at(impairment.src), self._at(impairment.dst)))
+        network = self.world.network
+        impaired = network.cut if isinstance(impairment, Cut) else set(network.special)
+        return links <= impaired if links else None
 
     def _at(self, name: str) -> Collection[str]:
         return (name,) if name == TERMINALS else self._chosen([name])

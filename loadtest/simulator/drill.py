@@ -114,11 +114,13 @@ class Shops:
         self._look_later()
         lines, self._heard = self._world.lines[self._heard :], len(self._world.lines)
         heard = [each for each in lines if isinstance(each, Heard)]
-        waits = [each.heard_ms - each.intended_ms for each in heard]
+        served = [each for each in heard if each.result not in (Result.UNKNOWN, Result.REFUSED)]
+        waits = [each.heard_ms - each.intended_ms for each in served]
         self._load.hear(
             Progress(
                 at_s=self._cluster.now_ms() / 1000,
-                rate=sum(each.result is not Result.UNKNOWN for each in heard),
+                rate=len(served),
+                refused=sum(each.result is Result.REFUSED for each in heard),
                 p50_ms=quantile(waits, 0.50),
                 p99_ms=quantile(waits, 0.99),
                 heard=len(heard),

@@ -18,6 +18,7 @@ import apsw
 import msgspec
 
 CHECK_MS: Final = 100
+_STDERR: Final = 2
 
 
 class DiskFault(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -33,6 +34,11 @@ class DiskFault(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     read_error: bool = False
 
 
+def hit_marker(modified_ns: int) -> str:
+    """The text that a node logs when the fault file with this mtime first affects its I/O."""
+    return f"injected disk fault {modified_ns} took effect"
+
+
 class DiskFaults:
     """The fault now in force. Without a file, or while it is absent or empty, there is none."""
 
@@ -40,28 +46,43 @@ class DiskFaults:
         self._file = file
         self._fault = DiskFault()
         self._stamp: tuple[int, int] | None = None
+        self._reported: tuple[int, int] | None = None
         self._next_check = 0.0
 
     def before_read(self) -> None:
         """Raises `OSError` where a read must fail."""
         if self._now().read_error:
+            self._report_hit()
             raise OSError(errno.EIO, "injected: the disk cannot be read")
 
     def before_write(self) -> None:
         """Raises `OSError` where a write must fail."""
         fault = self._now()
         if fault.full:
+            self._report_hit()
             raise OSError(errno.ENOSPC, "injected: no space left on the disk")
         if fault.io_error:
+            self._report_hit()
             raise OSError(errno.EIO, "injected: the disk cannot be written")
 
     def before_sync(self) -> None:
         """Waits as long as a slow disk would; raises `OSError` where a sync must fail."""
         fault = self._now()
         if fault.slow_sync_ms:
+            self._report_hit()
             time.sleep(fault.slow_sync_ms / 1000)
         if fault.io_error:
+            self._report_hit()
             raise OSError(errno.EIO, "injected: the disk cannot be synced")
+
+    def _report_hit(self) -> None:
+        """Log each fault once, so that a drill can confirm it."""
+        stamp = self._stamp
+        if stamp is not None and stamp != self._reported:
+            self._reported = stamp
+            at_ms = time.time_ns() // 1_000_000
+            line = {"at_ms": at_ms, "event": "disk-fault", "detail": hit_marker(stamp[0])}
+            os.write(_STDERR, msgspec.json.encode(line) + b"\n")
 
     def _now(self) -> DiskFault:
         """The fault in force, from a look at the file at most `CHECK_MS` old."""

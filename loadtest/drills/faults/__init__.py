@@ -11,6 +11,7 @@ import msgspec
 
 from deploy.clusters.interface import Ability, Cluster, Impairment
 from deploy.topology import Topology
+from loadtest.drills.targets import TargetKind, kind_of
 
 
 class Fault(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=True):
@@ -26,6 +27,9 @@ class Fault(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=T
     needs: ClassVar[frozenset[Ability]] = frozenset()
     """What the cluster must be able to do."""
 
+    target_kinds: ClassVar[tuple[TargetKind, ...]] = tuple(TargetKind)
+    """The targets it supports. A drill that names another kind is rejected on loading."""
+
     words: ClassVar[tuple[str, str]]
     """What a report calls it, in English and Japanese; {} is whom it is done to."""
 
@@ -40,6 +44,28 @@ class Fault(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=T
     def missing(self, topology: Topology) -> str:
         """What it takes beside its targets that this topology does not have; empty: nothing."""
         return ""
+
+    def unsupported(self, topology: Topology) -> str:
+        """Why one of its targets is of the wrong kind; empty if all are supported."""
+        for part in self.targets:
+            if kind_of(part, topology) not in (None, *self.target_kinds):
+                expected = " or ".join(self.target_kinds)
+                return f"target {part!r} is not supported by this fault; expected {expected}"
+        return ""
+
+    def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        """Whether the fault's effect on one target can be observed now. Must not wait.
+
+        It is polled until it is true or the fault is healed; if it stays false, the drill cannot
+        pass. None means that there is no way to observe it. By default, one of the fault's
+        `impairments` must have affected the network.
+        """
+        seen = set()
+        for impairment in self.impairments(cluster.topology, [name]):
+            if hit := cluster.impairment_hit(impairment):
+                return True
+            seen.add(hit)
+        return False if seen == {False} else None
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
         """Do it. Raises `ClusterError`."""

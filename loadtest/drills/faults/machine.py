@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from deploy.clusters.interface import Ability, Cluster
 from loadtest.drills.faults import Fault
+from loadtest.drills.targets import TargetKind
 from node.storage.faults import DiskFault
 
 
@@ -15,6 +16,7 @@ class SlowDisk(Fault, frozen=True, tag="slow-disk"):
     delay_ms: int
 
     needs = frozenset({Ability.DISK_FAULTS})
+    target_kinds = (TargetKind.NODE,)
     words = ("disk of {} slow", "{} ディスク遅延")
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
@@ -24,11 +26,15 @@ class SlowDisk(Fault, frozen=True, tag="slow-disk"):
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
         _mend(cluster, names)
 
+    def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        return cluster.disk_fault_hit(name)
+
 
 class FullDisk(Fault, frozen=True, tag="full-disk"):
     """No room is left on a node's disk: every write is refused (ENOSPC)."""
 
     needs = frozenset({Ability.DISK_FAULTS})
+    target_kinds = (TargetKind.NODE,)
     words = ("disk of {} full", "{} ディスク満杯")
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
@@ -38,11 +44,15 @@ class FullDisk(Fault, frozen=True, tag="full-disk"):
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
         _mend(cluster, names)
 
+    def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        return cluster.disk_fault_hit(name)
+
 
 class FailingDisk(Fault, frozen=True, tag="failing-disk"):
     """A node's disk fails every write and sync (EIO)."""
 
     needs = frozenset({Ability.DISK_FAULTS, Ability.NEW_DISK})
+    target_kinds = (TargetKind.NODE,)
     words = ("disk of {} fails", "{} ディスク障害")
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
@@ -57,6 +67,9 @@ class FailingDisk(Fault, frozen=True, tag="failing-disk"):
             cluster.replace_disk(name)
         _mend(cluster, names)
 
+    def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        return cluster.disk_fault_hit(name)
+
 
 class WrongClock(Fault, frozen=True, tag="wrong-clock"):
     """A node's wall clock jumps by `offset_s` (its monotonic clock does not)."""
@@ -64,6 +77,7 @@ class WrongClock(Fault, frozen=True, tag="wrong-clock"):
     offset_s: int
 
     needs = frozenset({Ability.CLOCK})
+    target_kinds = (TargetKind.NODE,)
     words = ("clock of {} wrong", "{} 時刻ずれ")
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
@@ -73,6 +87,9 @@ class WrongClock(Fault, frozen=True, tag="wrong-clock"):
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
         for name in names:
             cluster.set_clock(name, 0)
+
+    def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        return self.offset_s != 0 and cluster.clock_is_offset(name, self.offset_s)
 
 
 def _mend(cluster: Cluster, names: Sequence[str]) -> None:

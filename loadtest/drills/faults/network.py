@@ -11,7 +11,7 @@ from deploy.clusters import interface
 from deploy.clusters.interface import SITE, SWITCH, TERMINALS, Ability, Impairment
 from deploy.topology import Topology
 from loadtest.drills.faults import Fault
-from loadtest.drills.targets import BETWEEN_SITES, TERMINALS_LINK
+from loadtest.drills.targets import BETWEEN_SITES, PROCESSES, TERMINALS_LINK, TargetKind
 
 Way = Literal["both", "to", "from"]
 """Which packets vanish, seen from whoever suffers: those it sends there ("to"), those that come
@@ -26,6 +26,7 @@ class Cut(Fault, frozen=True, tag="cut"):
     way: Way = "both"
 
     needs = frozenset({Ability.CUT})
+    target_kinds = (TargetKind.LINK,)
     words = ("{} cut", "{} 切断")
 
     def impairments(self, topology: Topology, names: Sequence[str]) -> Iterable[Impairment]:
@@ -37,6 +38,7 @@ class Isolate(Fault, frozen=True, tag="isolate"):
     """A site is cut from everything but itself: the other site, the witness, the terminals."""
 
     needs = frozenset({Ability.CUT})
+    target_kinds = PROCESSES
     words = ("{} cut off", "{} ネットワーク孤立")
 
     def impairments(self, topology: Topology, names: Sequence[str]) -> Iterable[Impairment]:
@@ -55,6 +57,7 @@ class CutOff(Fault, frozen=True, tag="cut-off"):
     way: Way = "both"
 
     needs = frozenset({Ability.CUT})
+    target_kinds = PROCESSES
     words = ("{} cut off from others", "{} 一部との通信断")
 
     def impairments(self, topology: Topology, names: Sequence[str]) -> Iterable[Impairment]:
@@ -77,6 +80,7 @@ class SwitchDown(Fault, frozen=True, tag="switch-down"):
     """
 
     needs = frozenset({Ability.SWITCHES})
+    target_kinds = (TargetKind.SWITCH,)
     words = ("{} down", "{} 停止")
 
     def impairments(self, topology: Topology, names: Sequence[str]) -> Iterable[Impairment]:
@@ -89,6 +93,7 @@ class PortDown(Fault, frozen=True, tag="port-down"):
     switch: Annotated[int, Meta(ge=1)] = 1
 
     needs = frozenset({Ability.SWITCHES})
+    target_kinds = (TargetKind.NODE,)
     words = ("port of {} down", "{} のポート断")
 
     def missing(self, topology: Topology) -> str:
@@ -107,6 +112,7 @@ class Lossy(Fault, frozen=True, tag="lossy"):
     share: Annotated[float, Meta(gt=0, le=1)]
 
     needs = frozenset({Ability.LOSS})
+    target_kinds = (TargetKind.LINK,)
     words = ("{} loses packets", "{} パケット損失")
 
     def impairments(self, topology: Topology, names: Sequence[str]) -> Iterable[Impairment]:
@@ -122,6 +128,7 @@ class LossySwitch(Fault, frozen=True, tag="lossy-switch"):
     share: Annotated[float, Meta(gt=0, le=1)]
 
     needs = frozenset({Ability.SWITCHES})
+    target_kinds = (TargetKind.SWITCH,)
     words = ("{} loses packets", "{} パケット損失")
 
     def impairments(self, topology: Topology, names: Sequence[str]) -> Iterable[Impairment]:
@@ -134,6 +141,7 @@ class Slow(Fault, frozen=True, tag="slow"):
     delay_ms: Annotated[float, Meta(gt=0)]
 
     needs = frozenset({Ability.DELAY})
+    target_kinds = (TargetKind.LINK,)
     words = ("{} slow", "{} 遅延")
 
     def impairments(self, topology: Topology, names: Sequence[str]) -> Iterable[Impairment]:

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import SITE, Cluster
 from deploy.node_client import leader_of
 from loadtest.drills.faults import Fault
+from loadtest.drills.targets import TargetKind
+from loadtest.drills.watch import PromiseBroken
 
+_HANDOVER_S: Final = 10.0
 _ATTEMPTS: Final = 3
 _WITHIN_S: Final = 10.0 / _ATTEMPTS
 _LOOK_EVERY_S: Final = 0.25
@@ -18,6 +22,7 @@ _LOOK_EVERY_S: Final = 0.25
 class HandOver(Fault, frozen=True, tag="handover"):
     """Ask the leader (the target) to pass the lead on."""
 
+    target_kinds = (TargetKind.NODE,)
     words = ("{} hands over", "{} からリーダー交代")
     lasts = False
 
@@ -26,11 +31,19 @@ class HandOver(Fault, frozen=True, tag="handover"):
             answer = cluster.handover(name)
             if not answer.started:
                 raise ClusterError(f"{name} refused to hand over: {answer.reason}")
+            moved = partial(self.took_effect, cluster, name)
+            if not cluster.wait(moved, _HANDOVER_S, _LOOK_EVERY_S):
+                raise PromiseBroken(f"no node took over from {name} within {_HANDOVER_S:.0f} s")
+
+    def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        leader = leader_of(cluster.statuses())
+        return leader is not None and leader.node != name
 
 
 class Switch(Fault, frozen=True, tag="switch"):
     """Ask the leader to switch to the site that is the target, as planned."""
 
+    target_kinds = (TargetKind.SITE,)
     words = ("switch to {}", "{} へ切替")
     lasts = False
 
@@ -39,15 +52,17 @@ class Switch(Fault, frozen=True, tag="switch"):
         refused: then it is asked for again, as an operator would."""
         (to,) = (name.removeprefix(SITE) for name in names)
         reason = "nobody leads"
-
-        def switched() -> bool:
-            leader = leader_of(cluster.statuses())
-            return leader is not None and leader.active_site == to == leader.site
-
+        switched = partial(self.took_effect, cluster, SITE + to)
+        if switched():
+            raise ClusterError(f"site {to} is already active, so there is nothing to switch")
         for _ in range(_ATTEMPTS):
             leader = leader_of(cluster.statuses())
             if leader is not None:
                 reason = cluster.switch_site(leader.node, to).reason
             if cluster.wait(switched, _WITHIN_S, _LOOK_EVERY_S):
                 return
-        raise ClusterError(f"{to} did not become active in {_ATTEMPTS} attempts: {reason}")
+        raise PromiseBroken(f"{to} did not become active in {_ATTEMPTS} attempts: {reason}")
+
+    def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        leader = leader_of(cluster.statuses())
+        return leader is not None and leader.active_site == name.removeprefix(SITE) == leader.site

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from deploy.clusters.interface import Ability, Cluster
 from loadtest.drills.faults import Fault
+from loadtest.drills.targets import PROCESSES, TargetKind, within
 
 
 class Kill(Fault, frozen=True, tag="kill"):
@@ -17,6 +18,7 @@ class Kill(Fault, frozen=True, tag="kill"):
     also: tuple[str, ...] = ()
 
     needs = frozenset({Ability.KILL})
+    target_kinds = PROCESSES
     words = ("{} killed", "{} 強制停止")
 
     @property
@@ -29,11 +31,15 @@ class Kill(Fault, frozen=True, tag="kill"):
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
         cluster.start(names)
 
+    def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        return not _running(cluster, name)
+
 
 class Pause(Fault, frozen=True, tag="pause"):
     """SIGSTOP: the process is there, holds its connections, and says nothing."""
 
     needs = frozenset({Ability.PAUSE})
+    target_kinds = PROCESSES
     words = ("{} paused", "{} 一時停止（応答なし）")
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
@@ -42,10 +48,15 @@ class Pause(Fault, frozen=True, tag="pause"):
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
         cluster.resume(names)
 
+    def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        paused = {cluster.is_paused(each) for each in _running(cluster, name)}
+        return None if paused == {None} else paused == {True}
+
 
 class Stop(Fault, frozen=True, tag="stop"):
     """SIGTERM, as for maintenance: the process takes its leave."""
 
+    target_kinds = PROCESSES
     words = ("{} stopped", "{} 停止")
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
@@ -54,11 +65,15 @@ class Stop(Fault, frozen=True, tag="stop"):
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
         cluster.start(names)
 
+    def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        return not _running(cluster, name)
+
 
 class LoseDisk(Fault, frozen=True, tag="lose-disk"):
     """SIGKILL to a node, and its data is gone: it returns with an empty disk."""
 
     needs = frozenset({Ability.KILL, Ability.NEW_DISK})
+    target_kinds = (TargetKind.NODE,)
     words = ("{} loses its disk", "{} ディスク喪失")
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
@@ -68,3 +83,10 @@ class LoseDisk(Fault, frozen=True, tag="lose-disk"):
 
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
         cluster.start(names)
+
+    def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        return not _running(cluster, name) and cluster.has_empty_disk(name)
+
+
+def _running(cluster: Cluster, name: str) -> frozenset[str]:
+    return within(name, cluster.topology).intersection(cluster.running())
