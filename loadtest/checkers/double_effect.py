@@ -2,7 +2,8 @@
 
 One key, one record, made by the first log entry that holds the key and with that entry's content;
 one reference number, one record; one void, capture or reversal an original; and no effect under a
-key that no terminal wrote down before it sent it.
+key that no terminal wrote down before it sent it. A request that was only ever refused must not
+be charged: its customer has paid by another method.
 
 Where the log was pruned the records alone are judged, which are never pruned; the answer says so.
 """
@@ -14,8 +15,9 @@ from collections.abc import Iterator
 from typing import Final
 
 from loadtest.checkers import Doubts
+from loadtest.client.history import History, Result
 from loadtest.client.request import Type
-from loadtest.evidence.ledger import APPROVED, Command, Evidence, Ledger, Record
+from loadtest.evidence.ledger import APPROVED, CHARGES, Command, Evidence, Ledger, Record
 
 QUESTION: Final = (
     "Did every key take effect at most once, and only if a terminal asked?",
@@ -23,9 +25,10 @@ QUESTION: Final = (
 )
 HOW: Final = (
     "One record a key, made by the first log entry that holds it; one record a reference number; "
-    "one undoing an original; no effect that no terminal wrote down beforehand.",
+    "one undoing an original; no effect that no terminal wrote down beforehand; "
+    "no charge for a refused request.",
     "取引キーごとに記録は 1 件で、最初のログから作られたこと、照会番号の重複や二重取消、端末の記録"
-    "にない計上がないことを確かめます。",
+    "にない計上、エラー応答した取引の計上がないことを確かめます。",
 )
 _ONCE: Final = frozenset({Type.CAPTURE, Type.VOID, Type.REVERSAL, Type.CANCEL})
 _TOMBSTONE: Final = 0
@@ -35,6 +38,7 @@ def check(evidence: Evidence) -> Doubts:
     """Problems name the replica and the key."""
     intended = {intent.key for intent in evidence.history.intents if intent.key}
     terminals = {intent.request.terminal for intent in evidence.history.intents}
+    refused = _only_refused(evidence.history)
     problems: list[str] = []
     distinct: set[str] = set()
     looked_at = 0
@@ -44,9 +48,29 @@ def check(evidence: Evidence) -> Doubts:
         for record in ledger.records:
             if record.terminal in terminals and record.key not in intended:
                 found.append(f"{record.key} is settled, but no terminal wrote it down")
+            if record.key in refused and record.outcome == APPROVED and record.state in CHARGES:
+                found.append(f"{record.key} was refused at the terminal, but is charged")
         problems += [f"{ledger.name}: {words}" for words in found]
         distinct.update(found)
     return Doubts(looked_at, tuple(problems), len(distinct), _unseen(evidence))
+
+
+def _only_refused(history: History) -> set[str]:
+    """Keys whose every request was refused, unless a reversal of the key is still in flight."""
+    final = history.final()
+    refused, others = set(), set()
+    for intent in history.intents:
+        last = final.get(intent.ask)
+        if last is None or last.result is Result.UNKNOWN:
+            others.add(intent.key)
+            if intent.request.type == Type.REVERSAL:
+                others.add(intent.request.original_key)
+        # ALREADY_EXISTS means that the key's record belongs to another request.
+        elif last.result is Result.REFUSED and last.code != "ALREADY_EXISTS":
+            refused.add(intent.key)
+        else:
+            others.add(intent.key)
+    return refused - others
 
 
 def _unseen(evidence: Evidence) -> tuple[str, ...]:

@@ -47,6 +47,7 @@ class Progress(msgspec.Struct, frozen=True):
     heard: int
     unknown: int
     waiting: int
+    refused: int = 0
 
 
 def load_plan(path: Path) -> LoadPlan:

@@ -14,6 +14,7 @@ from deploy.clusters.interface import Ability, Cluster, Impairment
 from deploy.node_client import NodeStatus, PeerStatus
 from deploy.topology import Topology
 from kessai_wire.control_pb2 import MoveReply
+from loadtest.drills.targets import within
 from node.storage.faults import DiskFault
 from tests.deploy.small import status, two_sites
 
@@ -57,6 +58,7 @@ class FakeCluster(Cluster):
         self.broken: dict[str, BaseException] = {}
         self.wrong: set[Impairment] = set()
         self._now_ms = 0.0
+        self._down = set()
 
     def act(self, *words: object) -> None:
         """Note it, or fail."""
@@ -79,7 +81,10 @@ class FakeCluster(Cluster):
         return Sight(self.topology, self.statuses())
 
     def running(self) -> tuple[str, ...]:
-        return self.up
+        return tuple(name for name in self.up if name not in self._down)
+
+    def _expand(self, names):
+        return {each for name in names for each in within(name, self.topology)}
 
     def etcd_leader(self) -> str:
         return "e1"
@@ -95,12 +100,15 @@ class FakeCluster(Cluster):
 
     def start(self, names: Sequence[str] = (), *, wait_s: float = 60.0) -> None:
         self.act("start", *names)
+        self._down -= self._expand(names)
 
     def stop(self, names: Sequence[str] = (), *, grace_s: float = 10.0) -> None:
         self.act("stop", *names)
+        self._down |= self._expand(names)
 
     def handover(self, leader: str) -> MoveReply:
         self.act("handover", leader)
+        self.looks = [replace(WHOLE, node="a2")]
         return MoveReply(started=True, target="a2")
 
     def switch_site(self, leader: str, site: str) -> MoveReply:
@@ -110,6 +118,7 @@ class FakeCluster(Cluster):
 
     def kill(self, names: Iterable[str]) -> None:
         self.act("kill", *names)
+        self._down |= self._expand(names)
 
     def pause(self, names: Iterable[str]) -> None:
         self.act("pause", *names)

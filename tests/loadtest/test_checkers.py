@@ -126,7 +126,7 @@ def test_a_sale_lost_everywhere_is_lost_though_the_replicas_agree(folder: Path) 
     assert found["divergence"].verdict is Verdict.PASS
     assert found["lost_approval"].affected == 1
     assert {words.split(":")[0][-2:] for words in found["lost_approval"].problems} == set(NODES)
-    assert found["lost_approval"].notes == ("approvals heard that no ledger that counts holds: 1",)
+    assert found["lost_approval"].notes == ()  # `affected` is the only count of lost payments
     assert found["double_effect"].verdict is Verdict.FAIL  # logged, and no record
 
 
@@ -138,7 +138,7 @@ def test_what_a_promotion_with_loss_gave_up_is_lost_and_counted(folder: Path) ->
     given = replace(one, ledgers=left, given_up=given_up)
     found = judged(given)["lost_approval"]
     assert (found.verdict, found.affected) == (Verdict.FAIL, 1)
-    assert found.notes == ("approvals heard that no ledger that counts holds: 1",)
+    assert found.affected == 1
 
 
 @pytest.mark.parametrize(

@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import msgspec
 import pytest
 
-from loadtest.checkers import Finding, Verdict
+from loadtest.checkers import Finding, Verdict, ask_all
 from loadtest.client.history import (
     Heard,
     History,
@@ -19,11 +20,13 @@ from loadtest.client.history import (
     Unsent,
     gathered,
 )
-from loadtest.client.request import Request
+from loadtest.client.request import Request, Type
 from loadtest.drills.drill import Thresholds
 from loadtest.drills.verdict import Course, DrillVerdict, Ruling, course_of, judge, worst
+from loadtest.evidence import bundle
 from loadtest.evidence.events import AnyEvent, Carried, Healed, Injected, Steady
 from loadtest.evidence.metrics import Figures, measure
+from tests.loadtest import small_town
 
 
 def history_of(*heard: Heard, unsent: int = 0, asks: int | None = None) -> History:
@@ -233,3 +236,67 @@ def test_a_system_that_does_not_carry_the_planned_peak_fails(rate: float, ruling
     (row,) = [row for row in found.rows if row.what == "carries, a site is away"]
     assert (row.limit, row.good) == (">= 150", ruling is Ruling.PASS)
     assert found.ruling is ruling
+
+
+# --- no data, errors only, refusals ---------------------------------------------------------------
+
+
+@pytest.mark.parametrize("result", [None, Result.REFUSED, Result.UNKNOWN])
+@pytest.mark.parametrize(
+    ("thresholds", "row"),
+    [
+        (Thresholds(), "payment throughput"),
+        (Thresholds(failed=99, unserved=99, refused_percent=100), "payment throughput"),
+        (Thresholds(longest_gap_ms=500), "time terminals could not settle"),
+        (Thresholds(p99_ms=9e9), "p50 / p99 from the intended start"),
+        (Thresholds(longest_wait_ms=9e9), "longest wait while disturbed"),
+    ],
+)
+def test_no_data_and_errors_only_meet_no_threshold(result, thresholds, row):
+    heard = [heard_at(number, 1_010 + number * 100, result) for number in range(10) if result]
+    verdict = ruling(thresholds, told=measure(history_of(*heard)))
+    assert verdict.ruling is Ruling.FAIL
+    assert row in bad_rows(verdict)
+
+
+def test_a_run_in_which_every_payment_is_declined_fails():
+    declined = measure(history_of(heard_at(0, 1_010, Result.DECLINED)))
+    assert bad_rows(ruling(Thresholds(), told=declined)) == ["payment throughput"]
+
+
+@pytest.mark.parametrize(
+    ("thresholds", "code", "passes"),
+    [
+        (Thresholds(), "PERMISSION_DENIED", False),
+        (Thresholds(), "FAILED_PRECONDITION", False),
+        (Thresholds(services=7), "FAILED_PRECONDITION", False),
+        (Thresholds(services=1), "FAILED_PRECONDITION", True),
+        (Thresholds(services=1), "PERMISSION_DENIED", False),
+        (Thresholds(refused_percent=90), "PERMISSION_DENIED", True),
+        (Thresholds(refused_percent=89), "PERMISSION_DENIED", False),
+    ],
+)
+def test_refusals_fail_a_drill_unless_it_expects_them(thresholds, code, passes):
+    refused = [
+        msgspec.structs.replace(heard_at(number, 1_010 + number * 100, Result.REFUSED), code=code)
+        for number in range(1, 10)
+    ]
+    verdict = ruling(thresholds, told=measure(history_of(heard_at(0, 1_010), *refused)), services=7)
+    assert bad_rows(verdict) == ([] if passes else ["refused"])
+
+
+def test_a_new_epoch_without_a_leader_is_not_a_new_leader():
+    assert bad_rows(ruling(GENEROUS, leader_after="nobody")) == ["leader and epoch"]
+
+
+def test_a_sale_that_was_refused_but_charged_is_a_duplicate_charge(tmp_path):
+    town = small_town.live(actions=20)
+    sales = {e.key for e in town.history if isinstance(e, Intent) and e.request.type == Type.SALE}
+    town.history[:] = [
+        msgspec.structs.replace(line, result=Result.REFUSED, reply=None)
+        if isinstance(line, Heard) and line.key in sales
+        else line
+        for line in town.history
+    ]
+    verdict = ruling(Thresholds(), findings=ask_all(bundle.read(town.write(tmp_path))))
+    assert (verdict.ruling, bad_rows(verdict)) == (Ruling.FAIL, ["double effects"])
