@@ -7,6 +7,7 @@ stands is kept in etcd: whoever killed a command goes on there, and of two peopl
 
 from __future__ import annotations
 
+import math
 from enum import StrEnum
 from typing import Final
 
@@ -15,7 +16,8 @@ import msgspec
 from deploy.clusters import ClusterError
 from deploy.service_windows import local
 from deploy.topology import Topology
-from node.ledger.windows import Window
+from node.ledger.commands import Service
+from node.ledger.windows import Act, Window
 
 
 class Step(StrEnum):
@@ -52,6 +54,9 @@ TRIAL_MS: Final = 14 * 24 * 3600 * 1000
 
 ROUNDS: Final = 3
 """How often all replicas are compared."""
+
+VERIFY_TERMINALS: Final = "TEST"
+"""The prefix of the terminal ids from which the verify step pays."""
 
 
 class Taken(msgspec.Struct, frozen=True):
@@ -149,3 +154,40 @@ def check(now: Topology, new: Topology, active: str) -> None:
     for node in now.site(active).nodes:
         if there.get(node.name) != node:
             raise ClusterError(f"{node.name} settles, and is not the same in the new system")
+    # The copy step restarts the live nodes with the new settings, and `back` does not undo that.
+    if dropped := _services(now, active) - _services(new, active):
+        raise ClusterError(
+            f"site {active} would stop offering {', '.join(sorted(dropped))} at the copy step: "
+            "add them to its `services` in the new topology"
+        )
+    gateways = {each.name: each for each in new.gateways}
+    for before in now.gateways:
+        after = gateways.get(before.name, before)
+        slower = (after.calls_s or math.inf) < (before.calls_s or math.inf)
+        if slower or not set(before.terminals) <= set(after.terminals):
+            raise ClusterError(
+                f"gateway {before.name} would be restricted at the copy step: keep its `terminals` "
+                "and `calls_s` in the new topology, or omit the gateway to carry it over"
+            )
+
+
+def _services(topology: Topology, site: str) -> set[str]:
+    return set(topology.site(site).services or Service.__members__)
+
+
+def check_window(window: Window) -> None:
+    """Raises `ClusterError` if `window` would refuse the payments of the verify step."""
+    # Every stop lasts until the end of its window.
+    if window.stops_it(Act.PAY, (), VERIFY_TERMINALS, window.end_ms - 1):
+        raise ClusterError(
+            f"{window.id} would refuse the payments of the verify step: "
+            f'add "{VERIFY_TERMINALS}" to its `passes`'
+        )
+
+
+def carry_over(now: Topology, new: Topology) -> Topology:
+    """Return `new` with the running cluster's name, certificates and any gateways it omits."""
+    gateways = {each.name: each for each in (*now.gateways, *new.gateways)}
+    return msgspec.structs.replace(
+        new, cluster=now.cluster, tls=now.tls, gateways=tuple(gateways.values())
+    )

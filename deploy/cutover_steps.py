@@ -18,7 +18,18 @@ from deploy import cluster_view, service_windows, site_switch
 from deploy.audit import ClusterAudit, audit
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Cluster
-from deploy.cutover import ROUNDS, STEPS, TRIAL_MS, WORDS, Cutover, Step, Taken, check
+from deploy.cutover import (
+    ROUNDS,
+    STEPS,
+    TRIAL_MS,
+    WORDS,
+    Cutover,
+    Step,
+    Taken,
+    carry_over,
+    check,
+    check_window,
+)
 from deploy.node_client import Control, NodeStatus, leader_of
 from deploy.service_windows import local
 from deploy.topology import Topology
@@ -69,10 +80,11 @@ class Operator:
         if before is not None and before.begun:
             raise ClusterError(f"{before.begun} is taking a step: go on with it, or go back first")
         check(now, new, leader.active_site)
+        check_window(window)
         if away := set(settle) - set(_nodes(leader.in_sync)):
             raise ClusterError(f"{', '.join(sorted(away))} not in sync: mend that first")
         cutover = Cutover(
-            msgspec.structs.replace(new, cluster=now.cluster, tls=now.tls),
+            carry_over(now, new),
             leader.active_site,
             next(site.name for site in new.sites if site.name != leader.active_site),
             leader.in_sync,

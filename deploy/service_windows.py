@@ -1,100 +1,117 @@
-"""A file of service windows (利用制限), in Japan's times, to what the ledger holds."""
+"""Reads files of service windows (利用制限), applies them and formats their notices."""
 
 from __future__ import annotations
 
-import tomllib
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from datetime import date, datetime, time, timedelta
 from pathlib import Path
-from typing import Final
-from zoneinfo import ZoneInfo
+from typing import Annotated, Final
 
 import msgspec
 
 from deploy.clusters import ClusterError
+from deploy.inputs import files, schema
+from deploy.inputs.values import JST, InputError
 from deploy.node_client import Control
 from kessai_wire import control_pb2
 from node.ledger.commands import Service
 from node.ledger.services import WORDINGS
 from node.ledger.windows import Act, Stop, Window, Windows, decode_windows, encode_windows
 
-ZONE: Final = ZoneInfo("Asia/Tokyo")
+Name = Annotated[
+    str,
+    msgspec.Meta(
+        pattern="^[A-Za-z0-9-]{1,40}$",
+        description='1 to 40 ASCII letters, digits and hyphens in quotes, such as "night-1"',
+    ),
+]
 
 
 class FileStop(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What a window stops; `from` is a time of day at which that begins, else the window's."""
+    """What a window stops. `from` is a time of day; the default is the start of the window."""
 
     what: tuple[Act, ...]
-    services: tuple[str, ...] = ()
-    passes: tuple[str, ...] = ()
+    services: tuple[schema.ServiceName, ...] = ()
+    passes: tuple[Name, ...] = ()
     since: time | None = msgspec.field(default=None, name="from")
 
 
 class FileWindow(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One window as people write it."""
+    """One `[[window]]` table."""
 
-    id: str
+    id: Name
     start: datetime
     end: datetime
     stop: tuple[FileStop, ...]
     reserve: date | None = None
-    passes: tuple[str, ...] = ()
+    passes: tuple[Name, ...] = ()
 
 
 class File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """All of them."""
+    """A window file. An empty file (`None`) is a mistake; `window = []` is deliberate."""
 
-    window: tuple[FileWindow, ...] = ()
+    window: tuple[FileWindow, ...] | None = None
 
 
-def read(path: Path, revision: int) -> Windows:
-    """The windows of the file at `path`, as the next `revision`. Raises `ClusterError`."""
+def read(path: Path, revision: int, in_force: Collection[Window] = ()) -> Windows:
+    """Read and check a window file, as the next `revision`. Raises `ClusterError`.
+
+    A window that differs from one `in_force` only in its end is not checked again: an earlier
+    release may have accepted it, and while it is open nothing else about it can be changed.
+    """
+    windows: dict[str, Window] = {}
     try:
-        found = msgspec.convert(tomllib.loads(path.read_text()), File)
-        return Windows(revision, tuple(map(_window, found.window)))
-    except OSError as problem:
-        raise ClusterError(f"{path}: {problem.strerror}") from problem
-    except (tomllib.TOMLDecodeError, msgspec.ValidationError, ValueError) as problem:
-        raise ClusterError(f"{path}: {problem}") from problem
+        tables = files.load(path, File).window
+        if tables is None:
+            raise InputError(f"{path}: has no [[window]]; to remove all windows, write window = []")
+        for table in tables:
+            with files.naming(f"{path}: {table.id}"):
+                if table.id in windows:
+                    raise InputError("two windows have this id")
+                window = windows[table.id] = _window(table)
+                if all(
+                    msgspec.structs.replace(each, end_ms=window.end_ms) != window
+                    for each in in_force
+                ):
+                    _check(table)
+    except InputError as problem:
+        raise ClusterError(str(problem)) from problem
+    return Windows(revision, tuple(windows.values()))
 
 
-def _window(each: FileWindow) -> Window:
-    start_ms, end_ms = _in_utc(each.start), _in_utc(each.end)
+def _check(table: FileWindow) -> None:
+    if not table.stop or not all(stop.what for stop in table.stop):
+        raise InputError('stop: expected something to stop, such as [{ what = ["PAY"] }]')
+    if table.reserve and table.reserve < table.start.date():
+        raise InputError(f"reserve: expected {table.start.date()} or later, not {table.reserve}")
+
+
+def _window(table: FileWindow) -> Window:
+    start_ms, end_ms = _epoch_ms(table.start), _epoch_ms(table.end)
+    if end_ms <= start_ms:
+        raise InputError(f"end: expected a time after {local(start_ms)}, not {local(end_ms)}")
     stops = []
-    for stop in each.stop:
-        unknown = [name for name in stop.services if name not in Service.__members__]
-        if unknown:
-            known = ", ".join(Service.__members__)
-            raise ValueError(f"{each.id}: no service {unknown[0]!r}; there are {known}")
-        begins_ms = start_ms
-        if stop.since is not None:
-            begins_ms = _in_utc(_next(each.start, stop.since))
-            if begins_ms >= end_ms:
-                raise ValueError(f"{each.id}: it is over before its stop from {stop.since}")
+    for stop in table.stop:
+        from_ms = start_ms if stop.since is None else _epoch_ms(_next(table.start, stop.since))
+        if from_ms >= end_ms:
+            hours = f"{local(start_ms)} to {local(end_ms)}"
+            raise InputError(f"from: expected a time within the window ({hours}), not {stop.since}")
         services = tuple(Service[name] for name in stop.services)
-        stops.append(Stop(begins_ms, stop.what, services, stop.passes))
-    reserve = datetime.combine(each.reserve, each.start.time()) if each.reserve else None
-    return Window(
-        each.id,
-        start_ms,
-        end_ms,
-        tuple(stops),
-        _in_utc(reserve) if reserve else 0,
-        each.passes,
-    )
+        stops.append(Stop(from_ms, stop.what, services, stop.passes))
+    reserve_ms = 0
+    if table.reserve:
+        reserve_ms = _epoch_ms(datetime.combine(table.reserve, table.start.timetz()))
+    return Window(table.id, start_ms, end_ms, tuple(stops), reserve_ms, table.passes)
 
 
 def _next(after: datetime, clock: time) -> datetime:
-    """The first moment from `after` on at which the clock shows this."""
-    found = datetime.combine(after.date(), clock)
+    """The first moment, at or after `after`, with this time of day."""
+    found = datetime.combine(after.date(), clock, JST)
     return found if found >= after else found + timedelta(days=1)
 
 
-def _in_utc(local: datetime) -> int:
-    """Milliseconds since 1970."""
-    if local.tzinfo is not None:
-        raise ValueError(f"{local}: times are Japan's, without an offset")
-    return round(local.replace(tzinfo=ZONE).timestamp() * 1000)
+def _epoch_ms(moment: datetime) -> int:
+    return round(moment.timestamp() * 1000)
 
 
 def order(
@@ -113,7 +130,7 @@ def order(
 
 def local(at_ms: int, form: str = "%Y-%m-%d %H:%M") -> str:
     """A time for people, in Japan."""
-    return datetime.fromtimestamp(at_ms / 1000, ZONE).strftime(form)
+    return datetime.fromtimestamp(at_ms / 1000, JST).strftime(form)
 
 
 _ACTS: Final = {

@@ -10,7 +10,7 @@ from deploy import service_windows
 from deploy.cli.options import leaders_control, told, topology_option
 from deploy.topology import Topology
 from kessai_wire.control_pb2 import WindowsReply
-from node.ledger.windows import Window, decode_windows
+from node.ledger.windows import Window, Windows, decode_windows
 
 
 @click.group()
@@ -30,14 +30,20 @@ def show(topology: Topology) -> None:
 @topology_option
 @click.argument("file", type=click.Path(path_type=Path, exists=True, dir_okay=False))
 def apply(topology: Topology, file: Path) -> None:
-    """Put the windows of FILE into force, in place of all before. Of one that holds, only the end
-    may differ."""
+    """Replace all windows with those in FILE. Only the end of an open window can change."""
+    removed: list[Window] = []
+
+    def change(current: Windows, _: int) -> tuple[Window, ...]:
+        wanted = service_windows.read(file, current.revision + 1, current.windows).windows
+        kept = {each.id for each in wanted}
+        removed.extend(each for each in current.windows if each.id not in kept)
+        return wanted
+
     with told(), leaders_control(topology, "be asked") as control:
-        _show(
-            service_windows.order(
-                control, lambda now, _: service_windows.read(file, now.revision + 1).windows
-            )
-        )
+        reply = service_windows.order(control, change)
+    for each in removed:
+        click.echo(f"removed {line(each, reply.now_ms)}", err=True)
+    _show(reply)
 
 
 def _show(reply: WindowsReply) -> None:

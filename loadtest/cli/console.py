@@ -19,6 +19,7 @@ from typing import Any, Final
 import click
 from starlette.routing import Route
 
+from deploy.cli import params
 from deploy.cli.options import CLUSTERS, topology_or_none
 from deploy.clusters import ClusterError
 from deploy.clusters.folder import Folder
@@ -43,7 +44,13 @@ _LOOKS_S: Final = 30.0  # a picture shows what was seen until then
 
 @click.command()
 @topology_or_none
-@click.option("--port", default=PORT, show_default=True, help=f"On {HOST}, for this machine only.")
+@click.option(
+    "--port",
+    type=params.Integer(1, 65535),
+    default=PORT,
+    show_default=True,
+    help=f"On {HOST}, for this machine only.",
+)
 @click.option("--write", is_flag=True, help="Take the pictures of both pages in docs/, and end.")
 def console(topology: Topology | None, port: int, write: bool) -> None:
     """Pages that are live: the cluster that is up (運用画面), and the drill that plays (訓練)."""

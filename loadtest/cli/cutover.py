@@ -14,11 +14,13 @@ import click
 import msgspec
 from rich.console import Console
 
+from deploy.cli import params
 from deploy.cli.options import cluster_of, told, topology_option
 from deploy.cli.site import operator
 from deploy.clusters import ClusterError, started
 from deploy.cutover import STEPS, WORDS, Cutover, Step
 from deploy.cutover_steps import Operator
+from deploy.inputs.values import did_you_mean
 from deploy.service_windows import local, read
 from deploy.state import STATE
 from deploy.topology import Topology, TopologyError, find
@@ -51,8 +53,14 @@ def cutover() -> None:
 
 @cutover.command(cls=Playing)
 @click.option("--to", default="renewed-3node", show_default=True, help="The new system's topology.")
-@click.option("--rate", type=float, help="Payments a second; else the drill's own.")
-@click.option("--seed", default=1, show_default=True, help="The same seed asks the same.")
+@click.option(
+    "--rate",
+    type=params.Number(min=0, min_open=True),
+    help="Payments a second; else the drill's own.",
+)
+@click.option(
+    "--seed", type=params.INTEGER, default=1, show_default=True, help="The same seed asks the same."
+)
 def rehearse(to: str, rate: float | None, seed: int) -> None:
     """Play every step, and the way back, under load, on a cluster of its own.
 
@@ -72,14 +80,22 @@ def rehearse(to: str, rate: float | None, seed: int) -> None:
 @topology_option
 @click.option("--to", required=True, help="The new system's topology: a file, or a name.")
 @click.option("--windows", required=True, type=click.Path(path_type=Path, exists=True))
-@click.option("--window", "name", required=True, metavar="ID", help="The night of the switch.")
+@click.option(
+    "--window",
+    "name",
+    type=params.IDENTIFIER,
+    required=True,
+    metavar="ID",
+    help="The night of the switch.",
+)
 def plan(topology: Topology, to: str, windows: Path, name: str) -> None:
     """Check whether the cluster that is up can become the new system, and in which service window.
     Starts nothing."""
     with told():
-        chosen = [each for each in read(windows, 1).windows if each.id == name]
-        if not chosen:
-            raise ClusterError(f"{windows} has no window {name!r}")
+        by_id = {each.id: each for each in read(windows, 1).windows}
+        if name not in by_id:
+            hint = did_you_mean(name, by_id) or f"; it has {', '.join(by_id) or 'none'}"
+            raise ClusterError(f"{windows} has no window {name!r}{hint}")
         try:
             new = find(to)
         except TopologyError as problem:
@@ -88,7 +104,7 @@ def plan(topology: Topology, to: str, windows: Path, name: str) -> None:
         if REHEARSED.exists():
             done = msgspec.json.decode(REHEARSED.read_bytes(), type=Rehearsed)
             way_back_ms = done.way_back_ms if done.topology == new.cluster else 0
-        _show(_operator(topology).plan(new, chosen[0], way_back_ms))
+        _show(_operator(topology).plan(new, by_id[name], way_back_ms))
 
 
 @cutover.command("next")

@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from deploy.cutover import VERIFY_TERMINALS
 from loadtest.client import history_file
 from loadtest.client.history import Heard, Result
 from loadtest.client.request import Dcc, Request, Type
@@ -26,7 +27,7 @@ def one_of_each(round_: int, business_date: int) -> tuple[Request, ...]:
     return tuple(
         Request(
             "SHOP-SEVEN",
-            f"TEST{round_:03d}{service}",
+            f"{VERIFY_TERMINALS}{round_:03d}{service}",
             business_date,
             stan=1,
             service=service,

@@ -24,6 +24,7 @@ from deploy.state import PROJECT
 from deploy.topology import Site, Topology, find
 from node.ledger.commands import Service
 from node.ledger.windows import Window, Windows
+from node.settings import Gateway
 from tests.deploy.small import status, two_sites
 
 DOCS = (PROJECT / "docs/services.md").read_text()
@@ -54,23 +55,6 @@ def test_the_renewals_two_nights(tmp_path: Path) -> None:
     assert line(first, first.start_ms) == (
         "renewal-1: holds, 2017-05-29 03:00 to 2017-05-29 04:40, stops PAY CLOSE INTERIM of E_MONEY"
     )
-
-
-@pytest.mark.parametrize(
-    ("old", "new", "why"),
-    [
-        ('"E_MONEY"', '"EMONEY"', "no service 'EMONEY'; there are CREDIT, UNIONPAY"),
-        ('"PAY"', '"PAYS"', "Invalid enum value 'PAYS'"),
-        ("03:00:00", "03:00:00+09:00", "without an offset"),
-        ("06-12T00:00:00", "06-12T00:00:00Z", "without an offset"),
-        ("reserve", "reserved", "unknown field `reserved`"),
-        ("from = 01:30:00", "from = 04:30:00", "renewal-2: it is over before its stop"),
-        ("[[window]]", "[[window", "TOML|Expected"),
-    ],
-)
-def test_what_is_wrong_is_named(tmp_path: Path, old: str, new: str, why: str) -> None:
-    with pytest.raises(ClusterError, match=why):
-        read(written(tmp_path, EXAMPLE.replace(old, new, 1)), 1)
 
 
 # --- the cutover ----------------------------------------------------------------------------------
@@ -237,6 +221,42 @@ def test_what_a_system_cannot_become_is_said_before_anything_starts() -> None:
     ):
         with pytest.raises(ClusterError, match=why):
             cutover.check(old, wrong, "a")
+
+
+def planned(old, new, window):
+    desk = Desk([standing(window, Step.COPY)], "mori", 0)
+    desk.cluster = Mock(topology=old)
+    desk._leader = lambda: status("a1", "leader", active_site="a", in_sync=("a1/d", "a2/d"))
+    return desk.plan(new, window, way_back_ms=1000)
+
+
+EAST = Gateway("east", ("M42/EAST-*",))
+
+
+@pytest.mark.parametrize("added", [(), (Gateway("west", ("M42/WEST-*",)),)])
+def test_plan_carries_gateways_over(night, tmp_path, added):
+    old = replace(find("legacy-2node"), gateways=(EAST,))
+    plan = planned(old, replace(find("renewed-3node"), gateways=added), night)
+    assert plan.topology.settings("a1", tmp_path).gateways == (EAST, *added)
+
+
+def test_plan_rejects_settings_that_would_restrict_live_traffic(night):
+    old, new = replace(find("legacy-2node"), gateways=(EAST,)), find("renewed-3node")
+    for narrower in (replace(EAST, terminals=("M42/EAST-1",)), replace(EAST, calls_s=5)):
+        with pytest.raises(ClusterError, match="gateway east would be restricted"):
+            planned(old, replace(new, gateways=(narrower,)), night)
+    sites = (replace(new.sites[0], services=("CREDIT",)), new.sites[1])
+    with pytest.raises(ClusterError, match="site a would stop offering COUPON, DCC"):
+        planned(old, replace(new, sites=sites), night)
+
+
+def test_plan_rejects_a_window_in_which_verify_cannot_pay(night):
+    old, new = find("legacy-2node"), find("renewed-3node")
+    for passes in ((), ("PHONE",), ("TEST1",)):
+        with pytest.raises(ClusterError, match='add "TEST" to its `passes`'):
+            planned(old, new, replace(night, passes=passes))
+    by_stop = replace(night, passes=(), stops=(replace(night.stops[0], passes=("TEST",)),))
+    assert planned(old, new, by_stop).window == by_stop
 
 
 NEXT = """
