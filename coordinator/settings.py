@@ -8,6 +8,8 @@ from typing import Annotated, TypeVar
 
 import msgspec
 
+from coordinator.addresses import join_address, split_address
+
 Positive = Annotated[int, msgspec.Meta(ge=1)]
 Settings = TypeVar("Settings", bound=msgspec.Struct)
 
@@ -34,5 +36,4 @@ def dump(settings: msgspec.Struct) -> bytes:
 def over_each(address: str, paths: Iterable[str]) -> tuple[str, ...]:
     """`host:port`, then the same port at each of the host's other IP addresses: a host may be wired
     to more than one network."""
-    port = address.rpartition(":")[2]
-    return (address, *(f"{path}:{port}" for path in paths))
+    return (address, *(join_address(path, split_address(address)[1]) for path in paths))

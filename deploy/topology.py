@@ -5,19 +5,25 @@ The file is checked whole before anything is started. Everything read is frozen.
 
 from __future__ import annotations
 
-import tomllib
-from collections.abc import Mapping, Sequence
+import logging
+import os
+from collections.abc import Container, Mapping, Sequence
+from contextlib import suppress
 from itertools import zip_longest
 from pathlib import Path
 from typing import Annotated, Final
 
 import msgspec
 
+from coordinator.addresses import join_address, split_address
 from coordinator.monitor.settings import CoordinatorSettings, Switching, Watched
 from coordinator.settings import over_each
 from coordinator.tls import Credentials, Role, credentials
 from deploy import topology_rules
+from deploy.inputs import files, schema
+from deploy.inputs.values import InputError, did_you_mean
 from deploy.node_client import Endpoint
+from deploy.topology_values import TLS_OFF, Address, IpAddress, Name, Tls
 from node.settings import Gateway, Limits, Peer, Settings, Timings
 
 FOLDER: Final = Path(__file__).resolve().parent / "topologies"
@@ -25,10 +31,13 @@ DEFAULT: Final = FOLDER / "renewed-3node.toml"
 
 REPLICATION_ABOVE: Final = 400
 
-PLAIN: Final = "off"
+PLAIN: Final = TLS_OFF
 """As `tls`: anybody on this machine may do anything with the cluster."""
 
-Name = Annotated[str, msgspec.Meta(pattern=r"^[a-z][a-z0-9-]{0,30}$")]
+_SLOW_TIMINGS: Final = Timings(suspicion_ms=500, eviction_ms=1500)
+"""Fallback defaults. They were the first release's defaults, so its files keep their timings."""
+
+_log: Final = logging.getLogger(__name__)
 
 
 class TopologyError(ValueError):
@@ -44,17 +53,18 @@ class Node(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     name: Name
-    terminals: str
-    peers: str
-    metrics: str
-    paths: tuple[str, ...] = ()
-    replication: str = ""
+    terminals: Address
+    peers: Address
+    metrics: Address
+    paths: tuple[IpAddress, ...] = ()
+    replication: Address = ""
 
     def __post_init__(self) -> None:
-        host, _, port = self.peers.rpartition(":")
-        if not self.replication and port.isdecimal():
-            beside = f"{host}:{int(port) + REPLICATION_ABOVE}"
-            msgspec.structs.force_setattr(self, "replication", beside)
+        if not self.replication:
+            with suppress(ValueError):  # `check` reports an invalid `peers`
+                host, port = split_address(self.peers)
+                default = join_address(host, port + REPLICATION_ABOVE)
+                msgspec.structs.force_setattr(self, "replication", default)
 
     def addresses(self) -> tuple[tuple[str, str], ...]:
         """Each address after whose it is, in words."""
@@ -78,7 +88,7 @@ class Site(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     nodes: tuple[Node, ...]
     switches: Annotated[int, msgspec.Meta(ge=1, le=2)] = 2
     batch_every_ms: Annotated[int, msgspec.Meta(ge=0)] = 0
-    services: tuple[str, ...] = ()
+    services: tuple[schema.ServiceName, ...] = ()
 
 
 class Operators(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -99,9 +109,9 @@ class EtcdMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     name: Name
     place: Name
-    client: str
-    peers: str
-    paths: tuple[str, ...] = ()
+    client: Address
+    peers: Address
+    paths: tuple[IpAddress, ...] = ()
 
     def addresses(self) -> tuple[tuple[str, str], ...]:
         """Each address after whose it is, in words."""
@@ -131,7 +141,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     timings: Timings = Timings()
     limits: Limits = Limits()
     gateways: tuple[Gateway, ...] = ()
-    tls: str = ""
+    tls: Tls = ""
 
     @property
     def nodes(self) -> tuple[Node, ...]:
@@ -267,26 +277,56 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def load(path: Path) -> Topology:
-    """Read and check a topology file. Raises `TopologyError`."""
+    """Read and check a topology file (docs/topology.md). Raises `TopologyError`."""
     try:
-        text = path.read_text(encoding="utf-8")
-        raw = tomllib.loads(text)
-    except OSError as problem:
-        raise TopologyError(f"{path}: cannot be read: {problem.strerror}") from problem
-    except (UnicodeDecodeError, tomllib.TOMLDecodeError) as problem:
-        raise TopologyError(f"{path}: is not TOML: {problem}") from problem
-    try:
-        topology = msgspec.convert(raw, Topology)
-    except msgspec.ValidationError as problem:
-        raise TopologyError(f"{path}: {problem}") from problem
+        raw = files.read_toml(path)
+        if _drop_obsolete_key(raw):
+            _log.warning("%s: switching.move_leader_ms is obsolete and ignored; remove it", path)
+        with files.naming(path):
+            topology = schema.convert(raw, Topology)
+            if topology.secured:
+                with files.naming("tls"):
+                    folder = files.resolve(topology.tls, path.parent)
+                topology = msgspec.structs.replace(topology, tls=str(folder))
+    except InputError as problem:
+        raise TopologyError(str(problem)) from problem
+    timings = _fit_defaults(topology.timings, raw.get("timings", ()))
+    topology = msgspec.structs.replace(topology, timings=timings)
     check(topology, path)
     return topology
 
 
+def decode(data: bytes) -> Topology:
+    """Decode a `topology.json` stored by any release. Raises `msgspec.MsgspecError`."""
+    raw = msgspec.json.decode(data, type=dict[str, object])
+    _drop_obsolete_key(raw)
+    return msgspec.convert(raw, Topology)
+
+
+def _drop_obsolete_key(raw: Mapping[str, object]) -> bool:
+    """Remove `switching.move_leader_ms`, and return whether it was present."""
+    switching = raw.get("switching")
+    return isinstance(switching, dict) and switching.pop("move_leader_ms", None) is not None
+
+
+def _fit_defaults(timings: Timings, given: Container[str]) -> Timings:
+    """Raise the default of an omitted timeout if it is too short for the `given` keys."""
+    suspicion_ms, eviction_ms = timings.suspicion_ms, timings.eviction_ms
+    if "suspicion_ms" not in given and suspicion_ms < 3 * timings.heartbeat_ms:
+        suspicion_ms = _SLOW_TIMINGS.suspicion_ms
+    if "eviction_ms" not in given and eviction_ms <= suspicion_ms:
+        eviction_ms = _SLOW_TIMINGS.eviction_ms
+    return msgspec.structs.replace(timings, suspicion_ms=suspicion_ms, eviction_ms=eviction_ms)
+
+
 def find(name: str) -> Topology:
-    """The topology that `FOLDER` has under this name, or that of a file. Raises `TopologyError`."""
-    named = FOLDER / f"{name}.toml"
-    return load(named if named.exists() else Path(name))
+    """Load the built-in topology `name`, or the file at that path. Raises `TopologyError`."""
+    for path in (FOLDER / f"{name}.toml", Path(os.path.expanduser(name))):
+        if os.path.exists(path):
+            return load(path)
+    known = sorted(each.stem for each in FOLDER.glob("*.toml"))
+    hint = did_you_mean(name, known) or f" ({', '.join(known)})"
+    raise TopologyError(f"{name}: cannot be read: No such file or built-in topology{hint}")
 
 
 def with_certificates(topology: Topology, root: Path) -> Topology:
@@ -302,7 +342,7 @@ def readdressed(topology: Topology, hosts: Mapping[str, Sequence[str]]) -> Topol
 
     def moved(shape: msgspec.Struct, name: str, *fields: str) -> dict[str, object]:
         main, *paths = hosts[name]
-        new = {each: f"{main}:{getattr(shape, each).rpartition(':')[2]}" for each in fields}
+        new = {each: join_address(main, split_address(getattr(shape, each))[1]) for each in fields}
         return {**new, "paths": tuple(paths)}
 
     replace = msgspec.structs.replace

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
+from coordinator.addresses import split_address
 from coordinator.configuration import majority
 from coordinator.settings import over_each
 from coordinator.tls import Role
@@ -42,7 +43,9 @@ def _names(topology: Topology) -> Iterator[str]:
             f"expected 1, 3 or 5 etcd members, so that one side of a split is a majority, "
             f"not {len(topology.etcd)}"
         )
-    programs = [name for place in topology.places() for name in topology.at(place)]
+    programs = [each.name for each in topology.nodes]
+    programs += [each.name for each in topology.etcd]
+    programs += [each.name for each in topology.coordinators]
     for what, names in (
         ("site", [*sites, WITNESS]),
         ("program", [*Role, *programs]),  # certificates lie side by side
@@ -97,19 +100,21 @@ def _addresses(topology: Topology) -> Iterator[str]:
     hosts: tuple[Node | EtcdMember, ...] = (*topology.nodes, *topology.etcd)
     for host in hosts:
         for whose, address in host.addresses():
-            for each in over_each(address, host.paths):
-                try:
+            try:
+                for each in over_each(address, host.paths):
                     _check(each, topology.secured)
-                except ValueError as problem:
-                    yield f"{whose}: {problem}"
-                if each in seen:
-                    yield f"{whose}: {each} is there already, for {seen[each]}"
-                seen[each] = whose
+                    if each in seen:
+                        yield f"{whose}: {each} is already used for {seen[each]}"
+                    seen[each] = whose
+            except ValueError as problem:
+                yield f"{whose}: {problem}"
 
 
 def _check(address: str, certified: bool) -> None:
     """Nothing that is not `certified` leaves this machine and its own network namespaces."""
-    host, port = split(address)
+    host, port = split_address(address)
+    if port < 1024:
+        raise ValueError(f"expected a port from 1024 to 65535, not {port}")
     try:
         found = ipaddress.ip_address(host)
     except ValueError as problem:
@@ -119,16 +124,6 @@ def _check(address: str, certified: bool) -> None:
             f"expected a loopback address (127.0.0.1:{port}) or, in network namespaces, one of "
             f"{NAMESPACES}, not {address!r}; others need certificates: `tls`"
         )
-
-
-def split(address: str) -> tuple[str, int]:
-    """`host:port` as a pair. Raises `ValueError` saying what was expected."""
-    host, _, port = address.rpartition(":")
-    if not host or not re.fullmatch(r"[0-9]{1,5}", port):
-        raise ValueError(f"expected host:port, such as 127.0.0.1:7101, not {address!r}")
-    if not 1024 <= int(port) <= 65535:
-        raise ValueError(f"expected a port from 1024 to 65535, not {port}")
-    return host, int(port)
 
 
 def _standby(topology: Topology) -> Iterator[str]:
@@ -149,7 +144,10 @@ def _standby(topology: Topology) -> Iterator[str]:
 def _times(topology: Topology) -> Iterator[str]:
     timings, switching = topology.timings, topology.switching
     if timings.suspicion_ms < 3 * timings.heartbeat_ms:
-        yield "suspicion_ms: expected at least three heartbeats: one late message is no crash"
+        yield (
+            f"suspicion_ms: expected at least three heartbeats ({3 * timings.heartbeat_ms}), "
+            "so that one late message does not cause a failover"
+        )
     if timings.eviction_ms <= timings.suspicion_ms:
         yield f"eviction_ms: expected more than suspicion_ms ({timings.suspicion_ms})"
     if timings.lease_ms % 1000 or timings.lease_ms < 2000:

@@ -80,6 +80,9 @@ def judge(
         return Decision(f"{evidence}; no switch: {refusal}", event="switch-blocked")
     if switching.mode is Mode.AUTOMATIC:
         return Decision(evidence, to=standby)
+    if switching.mode is Mode.OBSERVE_ONLY:
+        why = f"would have switched to site {standby}: {evidence}"
+        return Decision(why, event="would-have-switched")
     return Decision(f"{evidence}: kessai site switch --to {standby}", event="switch-proposed")
 
 

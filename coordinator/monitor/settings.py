@@ -16,6 +16,7 @@ class Mode(StrEnum):
 
     AUTOMATIC = "automatic"
     MANUAL = "manual"  # they propose the switch to the operator
+    OBSERVE_ONLY = "observe-only"  # they record the switch that they would have made
 
 
 class Switching(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

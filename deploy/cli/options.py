@@ -10,6 +10,7 @@ from typing import Final
 
 import click
 
+from coordinator.addresses import split_address
 from coordinator.bootstrap import InitialiseError
 from coordinator.configuration import SwitchRefused
 from coordinator.keyvalue import RegistryError
@@ -101,9 +102,8 @@ def leaders_control(topology: Topology, to: str) -> Iterator[Control]:
 def knock(topology: Topology) -> None:
     """Raises `NotUp` where nobody listens for terminals at any node's address."""
     for endpoint in topology.terminal_endpoints.values():
-        host, _, port = endpoint.rpartition(":")
         with suppress(OSError):
-            socket.create_connection((host, int(port)), timeout=_KNOCK_S).close()
+            socket.create_connection(split_address(endpoint), timeout=_KNOCK_S).close()
             return
     raise NotUp(f"nobody answers for {topology.cluster}: `kessai up` starts it again")
 

@@ -23,7 +23,7 @@ import msgspec
 from coordinator.settings import dump
 from deploy import certificates
 from deploy.clusters import ClusterError
-from deploy.topology import Topology
+from deploy.topology import Topology, decode
 
 
 class Folder:
@@ -52,7 +52,7 @@ class Folder:
         """The topology written here. Raises `ClusterError` if there is none that can be read."""
         path = self.root / "topology.json"
         try:
-            return msgspec.json.decode(path.read_bytes(), type=Topology)
+            return decode(path.read_bytes())
         except FileNotFoundError as problem:
             raise ClusterError(
                 f"no cluster was started in {self.root}: `kessai up` starts one"

@@ -10,9 +10,9 @@ from typing import Final
 import msgspec
 import psutil
 
+from coordinator.addresses import split_address
 from deploy.clusters import ClusterError
 from deploy.topology import Topology
-from deploy.topology_rules import split
 
 _SHOWN: Final = 3
 
@@ -28,7 +28,7 @@ def check_free(addresses: Iterable[tuple[str, str]]) -> None:
     """
     busy = []
     for whose, address in addresses:
-        host, port = split(address)
+        host, port = split_address(address)
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         with socket.socket(family) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -47,6 +48,14 @@ def read_text(path: Path, max_bytes: int = MAX_BYTES) -> str:
         if len(data) > max_bytes:
             raise InputError(f"is larger than the limit of {max_bytes:,} bytes")
         return re.sub(r"\r\n?", "\n", _decode(data))
+
+
+def resolve(name: str, base: Path) -> Path:
+    """Make a path absolute: expand `~`, and start a relative one at `base`. Raises `InputError`."""
+    try:
+        return Path(os.path.abspath(base.resolve() / Path(name).expanduser()))
+    except RuntimeError as problem:
+        raise InputError(f"cannot find the home folder in {name!r}") from problem
 
 
 @contextmanager

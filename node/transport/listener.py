@@ -9,6 +9,7 @@ import time
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from typing import Final, cast
 
+from coordinator.addresses import split_address
 from coordinator.configuration import ReplicaId
 from coordinator.tls import Credentials
 from node.replication.messages import Message
@@ -76,10 +77,10 @@ class Listener:
         """Take connections at `host:port` (port 0: any) and say which port it became. Raises
         `OSError`.
         """
-        host, _, port = address.rpartition(":")
+        host, port = split_address(address)
         tls = self.tls
         server = await asyncio.get_running_loop().create_server(
-            lambda: _Caller(self), host, int(port), ssl=tls.to_listen() if tls else None
+            lambda: _Caller(self), host, port, ssl=tls.to_listen() if tls else None
         )
         self._servers.append(server)
         return int(server.sockets[0].getsockname()[1])

@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, cast
 
+from coordinator.addresses import split_address
 from coordinator.tls import Credentials
 from node.replication.messages import Message
 from node.transport.frames import MESSAGES, PREFACE, QUESTION, FrameError, FrameReader, OtherFormat
@@ -237,10 +238,10 @@ class Connection(asyncio.Protocol):
         self._frames = FrameReader(OPENING_BYTES)
         self._answered.clear()
         self._ended.clear()
-        host, _, port = self.address.rpartition(":")
+        host, port = split_address(self.address)
         async with asyncio.timeout(CONNECT_S):
             await asyncio.get_running_loop().create_connection(
-                lambda: self, host, int(port), ssl=self._tls.to_connect() if self._tls else None
+                lambda: self, host, port, ssl=self._tls.to_connect() if self._tls else None
             )
         async with asyncio.timeout(WELCOME_S):
             await self._answered.wait()

@@ -17,6 +17,7 @@ from typing import Final
 
 import msgspec
 
+from coordinator.addresses import split_address
 from coordinator.tls import Credentials
 from node.replication.log import Count
 from node.storage.errors import check_room
@@ -140,10 +141,10 @@ async def _fetch(
     on_received: Callable[[int], None],
     tls: Credentials | None,
 ) -> None:
-    host, _, port = address.rpartition(":")
+    host, port = split_address(address)
     secured = tls.to_connect() if tls else None
     async with asyncio.timeout(STALLED_S):
-        reader, writer = await asyncio.open_connection(host, int(port), ssl=secured)
+        reader, writer = await asyncio.open_connection(host, port, ssl=secured)
     try:
         with await asyncio.to_thread(part.open, "ab") as file:
             here = file.tell()

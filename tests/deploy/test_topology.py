@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from coordinator.monitor import settings as monitor_settings
 from coordinator.monitor.settings import Switching
 from coordinator.settings import dump
 from deploy import topology
+from deploy.clusters.folder import Folder
 from node import settings
 
 ONE_SITE = topology.FOLDER / "one-site-3node.toml"
 LEGACY = topology.FOLDER / "legacy-2node.toml"
+RELEASED = Path(__file__).parent / "topologies-2f9998f"
 
 
 @pytest.fixture
@@ -65,20 +68,32 @@ def test_programs_read_the_settings_that_were_made_for_them(tmp_path: Path) -> N
 MISTAKES = {
     ONE_SITE: [
         ("copies_min = 2", "copies_min = 3", "copies_min: expected 1 to 2"),
-        ("copies_min = 2", 'copies_min = "2"', "Expected `int`, got `str` - at `$.copies_min`"),
-        ("copies_min = 2", "copies_mni = 2", "Object contains unknown field `copies_mni`"),
+        ("copies_min = 2", 'copies_min = "two"', "copies_min: expected a whole number"),
+        ('"a1"', '"A1"', "sites[0].nodes[0].name: expected a name of up to 31 lower-case"),
+        ('"a1"', r'"a1\n"', "sites[0].nodes[0].name: expected a name"),
+        ("127.0.0.1:7203", "::1:7203", "sites[0].nodes[2].peers: expected host:port"),
+        ("127.0.0.1:7203", "", "peers of a3: expected host:port"),
+        (":7203", ":65500", "replication of a3: expected a port up to 65535"),
+        ("copies_min =", 'tls = "false"\ncopies_min =', 'tls: expected "off" or a certificate'),
+        ("copies_min =", "tls = false\ncopies_min =", 'tls: expected "off" or a certificate'),
+        ("copies_min =", 'tls = "~no-such-user/x"\ncopies_min =', "tls: cannot find the home"),
+        (
+            "copies_min = 2",
+            "copies_mni = 2",
+            "unknown key 'copies_mni' (did you mean 'copies_min'?)",
+        ),
         ('active_site = "a"', 'active_site = "b"', "active_site: expected one of the sites (a)"),
-        ("127.0.0.1:7102", "127.0.0.1:7101", "terminals of a2: 127.0.0.1:7101 is there already"),
+        ("127.0.0.1:7102", "127.0.0.1:7101", "terminals of a2: 127.0.0.1:7101 is already used"),
         ('name = "e2"', 'name = "a1"', "the name 'a1' is taken: expected another"),
         (":7203", ":80", "peers of a3: expected a port from 1024 to 65535, not 80"),
-        ("127.0.0.1:7203", "7203", "peers of a3: expected host:port"),
-        ("127.0.0.1:7203", "nodes:7203", "peers of a3: expected an IP address"),
+        ("127.0.0.1:7203", "7203", "sites[0].nodes[2].peers: expected host:port"),
+        ("127.0.0.1:7203", "nodes:7203", "sites[0].nodes[2].peers: expected an IP address"),
         ("127.0.0.1:7203", "192.0.2.1:7203", "peers of a3: expected a loopback"),
         ('place = "a"', 'place = "b"', "place of e1: expected a site or the witness (a,"),
         (
             'metrics = "127.0.0.1:7303"',
             "",
-            "Object missing required field `metrics` - at `$.sites[",
+            "sites[0].nodes[2]: missing key 'metrics': expected host:port",
         ),
         ("copies_min", "copies min", "is not TOML"),
         (
@@ -104,13 +119,13 @@ MISTAKES = {
         ("suspicion_ms = 200", "suspicion_ms = 100", "suspicion_ms: expected at least"),
         ("eviction_ms = 500 ", "eviction_ms = 200 ", "eviction_ms: expected more than"),
         ("lease_ms = 5000", "lease_ms = 2500", "lease_ms: expected whole seconds"),
-        ("probe_ms = 250", "probe_ms = 0", "Expected `int` >= 1 - at `$.switching.probe_ms`"),
+        ("probe_ms = 250", "probe_ms = 0", "switching.probe_ms: expected at least 1"),
         ("fresh_ms = 1500", "fresh_ms = 700", "fresh_ms: expected at least probe_ms"),
         ("[switching]", "[[sites]]\nname='c'\nnodes=[]\n[switching]", "expected one or two sites"),
     ],
     LEGACY: [
         ('active_site = "a"', 'active_site = "b"', "batch_every_ms: expected none"),
-        ('["CREDIT"]', '["CREDIT", "CHEQUES"]', "services: expected some of CREDIT"),
+        ('["CREDIT"]', '["CREDIT", "CHEQUES"]', "sites[1].services[1]: expected one of credit"),
         ("copies_min = 1", "copies_min = 3", "copies_min: expected 1 to 2, the copies that"),
         (
             'metrics = "127.0.0.1:7301"',
@@ -120,7 +135,7 @@ MISTAKES = {
         (
             'peers = "127.0.0.1:7503"',
             'peers = "127.0.0.1:7503"\npaths = ["198.18.2.1", "198.18.2.1"]',
-            "clients of e3: 198.18.2.1:7403 is there already",
+            "clients of e3: 198.18.2.1:7403 is already used",
         ),
     ],
 }
@@ -199,3 +214,70 @@ def test_programs_are_told_how_the_standby_is_fed_what_is_offered_and_the_paths(
     assert {peer.node: peer.paths for peer in a1.others} == {"a2": (), "b1": ("198.18.2.1",)}
     assert (a1.services, a1.batch_every_ms, a1.paths) == ((), 0, ())
     assert (b1.services, b1.batch_every_ms, b1.paths) == (("CREDIT",), 5000, ("198.18.2.1",))
+
+
+@pytest.mark.parametrize(
+    ("written", "meant"),
+    [
+        ("OFF", "off"),
+        (" ｏｆｆ", "off"),
+        ("certificates", "{}/certificates"),
+        ("./off", "{}/off"),
+        ("~/証明書　１", "{}/home/証明書　１"),
+    ],
+)
+def test_tls_is_off_or_an_absolute_folder(mine, monkeypatch, written, meant):
+    monkeypatch.setenv("HOME", str(mine.parent / "home"))
+    monkeypatch.chdir(mine.parents[1])
+    mine.write_text(f'tls = "{written}"\n{ONE_SITE.read_text()}')
+    assert topology.load(mine.relative_to(Path.cwd())).tls == meant.format(mine.parent)
+
+
+def test_ipv6_addresses_are_canonical_and_keep_their_brackets(mine):
+    mine.write_text(ONE_SITE.read_text().replace("127.0.0.1", "[0:0::1]"))
+    node = topology.load(mine).nodes[0]
+    assert (node.terminals, node.replication) == ("[::1]:7101", "[::1]:7601")
+
+
+def test_a_misspelt_built_in_topology_gets_a_suggestion():
+    with pytest.raises(topology.TopologyError, match="did you mean 'renewed-3node'"):
+        topology.find("renewed3node")
+
+
+@pytest.mark.parametrize("name", ["renewed-3node", "legacy-2node", "one-site-3node"])
+def test_topologies_of_the_first_release_load(name, caplog):
+    loaded = topology.load(RELEASED / f"{name}.toml")
+    assert loaded.sites == topology.find(name).sites
+    assert ("move_leader_ms is obsolete" in caplog.text) == (name == "renewed-3node")
+
+
+def test_observe_only_and_explicit_timings_of_the_first_release_are_kept(mine):
+    text = (RELEASED / "renewed-3node.toml").read_text()
+    mine.write_text(text.replace('"automatic"', '"observe-only"'))
+    switching = topology.load(mine).coordinator_settings("ca").switching
+    assert (switching.mode, switching.agree_ms) == ("observe-only", 1200)
+
+
+def test_a_stored_topology_with_the_obsolete_key_opens(tmp_path):
+    current = topology.load(topology.DEFAULT)
+    stored = msgspec.to_builtins(current)
+    stored["switching"]["move_leader_ms"] = 700
+    (tmp_path / "topology.json").write_bytes(msgspec.json.encode(stored))
+    assert Folder(tmp_path).topology() == current
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ("suspicion_ms = 300", (300, 500)),
+        ("suspicion_ms = 800", (800, 1500)),
+        ("heartbeat_ms = 150", (500, 1500)),
+        ("heartbeat_ms = 100\neviction_ms = 600", (500, 600)),
+    ],
+)
+def test_omitted_timeouts_fit_the_given_ones(mine, given, expected):
+    text = topology.DEFAULT.read_text()
+    before, after = text[: text.index("heartbeat_ms")], text[text.index("[limits]") :]
+    mine.write_text(f"{before}{given}\n{after}")
+    timings = topology.load(mine).timings
+    assert (timings.suspicion_ms, timings.eviction_ms) == expected

@@ -171,6 +171,13 @@ def test_a_cluster_of_one_site_has_nowhere_to_go() -> None:
     assert judged(lost("b"), lost("witness"), configuration=None).to == ""
 
 
+def test_observe_only_records_the_switch_without_making_or_proposing_it():
+    observing = replace(SWITCHING, mode=Mode.OBSERVE_ONLY)
+    decision = judged(lost("b"), lost("witness"), switching=observing)
+    assert (decision.to, decision.event) == ("", "would-have-switched")
+    assert decision.why.startswith("would have switched to site b: site a serves no terminals")
+
+
 def test_where_it_may_not_switch_it_says_what_to_do() -> None:
     decision = judged(lost("b"), lost("witness"), switching=replace(SWITCHING, mode=Mode.MANUAL))
     assert (decision.to, decision.event) == ("", "switch-proposed")

@@ -1,0 +1,57 @@
+"""The types of a topology's text values, with their parsers (see `deploy.inputs.schema`)."""
+
+from __future__ import annotations
+
+import ipaddress
+from contextlib import suppress
+from typing import Annotated, Final
+
+from msgspec import Meta
+
+from coordinator.addresses import join_address, split_address
+from deploy.inputs.values import InputError, clean, quote
+
+TLS_OFF: Final = "off"
+
+_TLS: Final = '"off" or a certificate folder, such as "./certificates"'
+_SWITCH_WORDS: Final = ("on", "true", "yes", "enabled", "false", "no", "none", "disabled")
+
+
+def _parse_ip(text: str) -> str:
+    if "%" not in text:  # an IPv6 zone is meaningful on one host only
+        with suppress(ValueError):
+            return str(ipaddress.ip_address(clean(text).removeprefix("[").removesuffix("]")))
+    raise InputError(f"expected an IP address, such as 127.0.0.1 or ::1, not {quote(text)}")
+
+
+def _parse_address(text: str) -> str:
+    """Return the canonical spelling, so that duplicate addresses compare equal."""
+    if not text:  # selects the default of `replication`; the topology rules refuse it elsewhere
+        return text
+    host, port = split_address(clean(text))
+    return join_address(_parse_ip(host), port)
+
+
+def _parse_tls(text: str) -> str:
+    word = clean(text).lower()
+    # Taken as a folder, a word such as "false" would receive private keys.
+    if word in _SWITCH_WORDS or any(each < " " for each in text):
+        raise InputError(f"expected {_TLS}, not {quote(text)}; TLS is on if the key is omitted")
+    return word if word in (TLS_OFF, "") else text
+
+
+Name = Annotated[
+    str,
+    Meta(
+        pattern=r"^[a-z][a-z0-9-]{0,30}$",
+        description="a name of up to 31 lower-case ASCII letters, digits and hyphens that starts "
+        'with a letter, such as "a1"',
+    ),
+]
+Address = Annotated[
+    str, Meta(description='host:port, such as "127.0.0.1:7101"', extra={"parse": _parse_address})
+]
+IpAddress = Annotated[
+    str, Meta(description='an IP address, such as "127.0.0.1"', extra={"parse": _parse_ip})
+]
+Tls = Annotated[str, Meta(description=_TLS, extra={"parse": _parse_tls})]
