@@ -112,9 +112,7 @@ def _addresses(topology: Topology) -> Iterator[str]:
 
 def _check(address: str, certified: bool) -> None:
     """Nothing that is not `certified` leaves this machine and its own network namespaces."""
-    host, port = split_address(address)
-    if port < 1024:
-        raise ValueError(f"expected a port from 1024 to 65535, not {port}")
+    host, port = split(address)
     try:
         found = ipaddress.ip_address(host)
     except ValueError as problem:
@@ -124,6 +122,14 @@ def _check(address: str, certified: bool) -> None:
             f"expected a loopback address (127.0.0.1:{port}) or, in network namespaces, one of "
             f"{NAMESPACES}, not {address!r}; others need certificates: `tls`"
         )
+
+
+def split(address: str) -> tuple[str, int]:
+    """Split a listening address, whose port must be unprivileged. Raises `ValueError`."""
+    host, port = split_address(address)
+    if port < 1024:
+        raise ValueError(f"expected a port from 1024 to 65535, not {port}")
+    return host, port
 
 
 def _standby(topology: Topology) -> Iterator[str]:

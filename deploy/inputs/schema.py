@@ -36,6 +36,8 @@ _TIMES: Final[Mapping[type, Callable[[str], object]]] = {
     inspect.DateType: values.parse_date,
     inspect.TimeType: values.parse_time,
 }
+_RATES: Final = ("_per_s", "bytes_s", "calls_s")
+"""Key endings in which `_s` means "per second": "32M" must not be read as 32 minutes there."""
 _BOUNDS: Final = {"ge": "at least", "gt": "more than", "le": "at most", "lt": "less than"}
 _EXPECTED: Final[Mapping[type, str]] = {
     inspect.BoolType: "true or false",
@@ -164,7 +166,7 @@ def _number(raw: str | float, shape: inspect.IntType | inspect.FloatType, key: s
 
 def _unit(key: str) -> values.Unit | None:
     name = re.sub(r"\[\d+\]$", "", key)
-    if name.endswith(("_per_s", "_per_ms")):
+    if name.endswith(_RATES):
         return None
     return "ms" if name.endswith("_ms") else "s" if name.endswith("_s") else None
 

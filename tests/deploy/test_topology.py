@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import msgspec
@@ -12,6 +13,7 @@ from coordinator.monitor.settings import Switching
 from coordinator.settings import dump
 from deploy import topology
 from deploy.clusters.folder import Folder
+from deploy.state import PROJECT
 from node import settings
 
 ONE_SITE = topology.FOLDER / "one-site-3node.toml"
@@ -118,6 +120,7 @@ MISTAKES = {
         ),
         ("suspicion_ms = 200", "suspicion_ms = 100", "suspicion_ms: expected at least"),
         ("eviction_ms = 500 ", "eviction_ms = 200 ", "eviction_ms: expected more than"),
+        ("33554432", '"32M"', "limits.snapshot_bytes_s: expected a whole number"),
         ("lease_ms = 5000", "lease_ms = 2500", "lease_ms: expected whole seconds"),
         ("probe_ms = 250", "probe_ms = 0", "switching.probe_ms: expected at least 1"),
         ("fresh_ms = 1500", "fresh_ms = 700", "fresh_ms: expected at least probe_ms"),
@@ -281,3 +284,26 @@ def test_omitted_timeouts_fit_the_given_ones(mine, given, expected):
     mine.write_text(f"{before}{given}\n{after}")
     timings = topology.load(mine).timings
     assert (timings.suspicion_ms, timings.eviction_ms) == expected
+
+
+def test_the_reference_page_has_every_key_with_its_default(mine):
+    page = (PROJECT / "docs/topology.md").read_text()
+    sections = {part.split("\n")[0].strip("`[]"): part for part in page.split("\n## ")}
+
+    def check(struct, *path):
+        section = sections[".".join(path) or "Top level"]
+        rows = dict(re.findall(r"^\| `(\w+)` \| (.*?) \|", section, re.MULTILINE))
+        for field in struct.fields:
+            inner = getattr(field.type, "item_type", field.type)
+            if isinstance(inner, msgspec.inspect.StructType):
+                check(inner, *path, field.name)
+                continue
+            documented = rows.pop(field.name)
+            assert (documented == "required") == field.required, field.name
+            if isinstance(field.default, int | float):
+                assert msgspec.json.decode(documented) == field.default, field.name
+        assert not rows
+
+    check(msgspec.inspect.type_info(topology.Topology))
+    mine.write_text(page.partition("```toml")[2].partition("```")[0])
+    assert topology.load(mine).cluster == "tiny"

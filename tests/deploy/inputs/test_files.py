@@ -1,0 +1,123 @@
+"""Reading users' TOML files: encodings, look-alike characters, limits and error messages."""
+
+import json
+import re
+import tomllib
+from contextlib import suppress
+from typing import Annotated, Literal
+
+import msgspec
+import pytest
+from hypothesis import given, seed, settings
+from hypothesis import strategies as st
+
+from deploy.inputs import files, schema, toml_text
+from deploy.inputs.values import InputError
+
+
+class Step(msgspec.Struct, forbid_unknown_fields=True):
+    for_s: Annotated[float, msgspec.Meta(ge=0)]
+    delay_ms: int | None = None
+    mode: Literal["in sync", "degraded"] = "degraded"
+
+
+class Plan(msgspec.Struct, forbid_unknown_fields=True):
+    title: str = ""
+    steps: tuple[Step, ...] = ()
+
+
+TITLE = "表示　１＃ー、"
+TEXT = f'# 更改\ntitle = "{TITLE}"\n[[steps]]\nfor_s = 30\ndelay_ms = 1500\nmode = "in sync"\n'
+PLAN = Plan(TITLE, (Step(30, 1500, "in sync"),))
+
+
+@pytest.fixture
+def load(tmp_path):
+    def load(content):
+        file = tmp_path / "plan.toml"
+        file.write_bytes(content.encode() if isinstance(content, str) else content)
+        return files.load(file, Plan)
+
+    return load
+
+
+@pytest.mark.parametrize(
+    "encoding", ["utf-8-sig", "cp932", "utf-16", "utf-16-le", "utf-16-be", "utf-32"]
+)
+def test_every_encoding_gives_the_same_result(load, encoding):
+    assert load(TEXT.replace("\n", "\r\n").encode(encoding)) == PLAN
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (" = ", "\u3000＝\xa0"),
+        ("30", "３０\u200b"),
+        ("#", "＃"),
+        (f'"{TITLE}"', f"“{TITLE}”"),
+        (f'"{TITLE}"', f"‘{TITLE}’"),
+        (f'"{TITLE}"', f"“““{TITLE}”””"),
+        (TEXT, f"```toml\n{TEXT}```\n"),
+        ("30", '"30s"'),
+        ("1500", '"1.5s"'),
+        ("in sync", "IN-SYNC"),
+    ],
+)
+def test_typed_and_pasted_variants_give_the_same_result(load, old, new):
+    assert load(TEXT.replace(old, new)) == PLAN
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ("30", "30s", "put a duration in quotes"),
+        ("30", "「30」", "U+300C LEFT CORNER BRACKET"),
+        ("30", "", "line 4"),
+        ("30", "-3", "steps[0].for_s: expected at least 0"),
+        ("30", "nan", "steps[0].for_s: expected a number"),
+        ("30", "true", 'steps[0].for_s: expected a duration, such as "30s"'),
+        ("1500", '"0.5ms"', "steps[0].delay_ms: expected a whole number of ms"),
+        ("for_s", "for", "steps[0]: unknown key 'for' (did you mean 'for_s'?)"),
+        ("for_s = 30", "", "steps[0]: missing key 'for_s'"),
+    ],
+)
+def test_an_error_names_the_file_and_the_cause(load, old, new, message):
+    with pytest.raises(InputError, match=rf"plan\.toml: .*{re.escape(message)}"):
+        load(TEXT.replace(old, new))
+
+
+def test_oversized_and_binary_files_are_refused_in_one_short_line(load):
+    assert load("#" * files.MAX_BYTES) == Plan()
+    for content, message in [
+        ("#" * (files.MAX_BYTES + 1), "larger than the limit of 1,048,576 bytes"),
+        ("a = " + "[" * 1000 + "]" * 1000, "limit of 16 levels"),
+        ('"a".' * 30_000 + "a = 1", "limit of 16 levels"),
+        ("a = " + "9" * 5000, "too many digits"),
+        ('a = "' + '\\"' * 50_000, "line 1"),
+        (b"PK\3\4\0\0\0\0\xff", "save it as UTF-8"),
+    ]:
+        with pytest.raises(InputError, match=rf"plan\.toml: .{{0,80}}{message}.{{0,220}}\Z"):
+            load(content)
+
+
+@seed(1)
+@settings(max_examples=300)
+@given(st.lists(st.sampled_from([*"\"'\\#＃“”‘’　１[.\n", "\n```\n", '""', "''"])).map("".join))
+def test_valid_toml_keeps_its_meaning(text):
+    assert toml_text.parse(f"a = {json.dumps(text, ensure_ascii=False)}") == {"a": text}
+    for mark in ('"', "'", '"""', "'''"):
+        document = f'a = {mark}{text}{mark}\nb = "１"'
+        try:
+            expected = tomllib.loads(document)
+        except tomllib.TOMLDecodeError:
+            continue
+        assert toml_text.parse(document) == expected
+
+
+@seed(1)
+@settings(max_examples=300)
+@given(st.integers(0, len(TEXT)), st.integers(0, 9), st.text("\"'“[]{}=.,\\\n\r1a", max_size=4))
+def test_a_damaged_document_gives_a_result_or_an_input_error(at, removed, inserted):
+    with suppress(InputError):
+        table = toml_text.parse(TEXT[:at] + inserted + TEXT[at + removed :])
+        assert isinstance(schema.convert(table, Plan), Plan)
