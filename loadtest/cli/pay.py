@@ -1,7 +1,7 @@
-"""`kessai pay` and `kessai inquire`: one terminal on the command line.
+"""`kessai pay`, `reverse` and `inquire`: a terminal on the command line.
 
-It keeps its own memory below `.kessai/terminals`, as any terminal does: every attempt is written
-down before it is sent, and the next STAN follows the last one used.
+Each terminal has a journal in `.kessai/terminals`. A request is validated before it is journaled,
+so a card number typed by mistake is never stored or sent.
 """
 
 from __future__ import annotations
@@ -9,264 +9,433 @@ from __future__ import annotations
 import datetime
 import random
 import sys
-import time
-from pathlib import Path
-from typing import Final
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
 
 import click
 import msgspec
+from click.core import ParameterSource
+from msgspec.structs import replace
 
+from deploy.cli import params
 from deploy.cli.options import knock, topology_option
+from deploy.inputs import values
 from deploy.state import STATE
 from deploy.topology import Topology
 from kessai_wire import settlement_pb2 as pb
-from loadtest.client import history_file
+from loadtest.client import wire
 from loadtest.client.directory import directory
 from loadtest.client.exchange import Manner
-from loadtest.client.history import Heard, Result
-from loadtest.client.history_file import Recorder
+from loadtest.client.history import SETTLED, Heard, Intent, Line, Result
+from loadtest.client.journal import JournalError, TerminalJournal
 from loadtest.client.receipt import money, receipt
 from loadtest.client.recorded import Asking, Surroundings
-from loadtest.client.request import JST, REVERSIBLE, Call, CardWrite, Dcc, Request, Type, date_of
+from loadtest.client.request import (
+    JST,
+    REVERSIBLE,
+    STAN_MAX,
+    Call,
+    CardWrite,
+    Dcc,
+    Request,
+    Total,
+    Type,
+    date_of,
+)
 from loadtest.client.services import Service
 from loadtest.client.transport import Lines, carry, monotonic_ms
-from loadtest.load.traffic import STAN_MAX
+from node.api import errors, messages
+from node.ledger.tables import terminal_of
+from node.ledger.validation import FieldProblem, check_inquiry, check_key
 
-_EXIT: Final = {Result.OK: 0, Result.READ: 0, Result.DECLINED: 1, Result.MISMATCH: 1}
-_EXIT_REFUSED: Final = 2
-_EXIT_UNKNOWN: Final = 3
-_PATIENCE_S: Final = 24 * 3600.0
-"""How long a reversal is asked for: until somebody interrupts it."""
+_EXIT: Final = {
+    Result.OK: 0,
+    Result.READ: 0,
+    Result.DECLINED: 1,
+    Result.MISMATCH: 1,
+    Result.REFUSED: 2,
+    Result.UNKNOWN: 3,
+}
+_DEADLINE_S: Final = 10.0
+_REVERSAL_DEADLINE_S: Final = 24 * 3600.0
+_PAYMENT_ONLY: Final = frozenset(
+    {"kind", "amount", "brand", "card", "last4", "original", "dcc", "card_write", "memo"}
+)
 
 
-def _names(kind: type[Service] | type[Type] | type[CardWrite]) -> click.Choice[str]:
-    return click.Choice([each.name.lower().replace("_", "-") for each in kind if each])
+class _NotSent(click.ClickException):
+    exit_code = _EXIT[Result.REFUSED]
 
 
-def _value(kind: type[Service] | type[Type] | type[CardWrite], name: str) -> int:
-    return int(kind[name.upper().replace("-", "_")])
+def _names(kind: type[Service | Type | CardWrite]) -> list[str]:
+    return [each.name.lower().replace("_", "-") for each in kind if each]
+
+
+def _parse_dcc(text: str) -> Dcc | None:
+    if not text:
+        return None
+    parts = [part.strip() for part in values.clean(text).rsplit(",", 2)]
+    if len(parts) != 3 or not "".join(parts).isascii():
+        raise values.InputError("expected AMOUNT,CURRENCY,RATE, such as 800,USD,0.00667")
+    return Dcc(values.parse_amount(parts[0]), parts[1].upper(), parts[2])
+
+
+_json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON document.")
 
 
 @click.command()
 @topology_option
-@click.option("--service", "-s", type=_names(Service), default="credit", show_default=True)
-@click.option("--type", "-y", "kind", type=_names(Type), default="sale", show_default=True)
-@click.option("--close", is_flag=True, help="Instead of a payment: the daily close (日計).")
-@click.option("--amount", "-a", default=1000, show_default=True, help="In minor units (JPY: yen).")
-@click.option("--brand", default="", help="Scheme or issuer.")
-@click.option("--card", default="tok-counter-0001", show_default=True, help="The card's token.")
-@click.option("--last4", default="", help="The last four digits.")
-@click.option("--original", default="", metavar="KEY", help="For void, refund, capture, ...")
-@click.option("--dcc", default="", metavar="AMOUNT,CUR,RATE", help="For dcc: 800,USD,0.00667")
-@click.option("--card-write", type=_names(CardWrite), help="For advice.")
-@click.option("--memo", default="")
-@click.option("--merchant", default="SHOP-0001", show_default=True)
-@click.option("--terminal", default="T0001", show_default=True)
-@click.option("--stan", type=int, help="Repeat an earlier request with its number; else the next.")
-@click.option("--date", type=int, help="Business date, YYYYMMDD; else today in Japan.")
-@click.option("--deadline", default=10.0, show_default=True, help="Seconds until the fault slip.")
-@click.option("--json", "as_json", is_flag=True, help="For programs: one JSON document.")
+@click.option(
+    "--service",
+    "-s",
+    type=params.SERVICE,
+    help=f"{', '.join(_names(Service))}. Default: credit, or all services with --close.",
+)
+@click.option(
+    "--type", "-y", "kind", type=params.Choice(_names(Type)), default="sale", show_default=True
+)
+@click.option("--close", is_flag=True, help="Run the daily close (日計) instead of a payment.")
+@click.option(
+    "--amount",
+    "-a",
+    type=params.AMOUNT,
+    help="Yen or points. Default: 1000, or 0 for balance and advice.",
+)
+@click.option("--brand", type=params.IDENTIFIER, default="", help="Card scheme or issuer.")
+@click.option(
+    "--card",
+    type=params.IDENTIFIER,
+    default="tok-counter-0001",
+    show_default=True,
+    help="Card token, never the card number.",
+)
+@click.option("--last4", type=params.IDENTIFIER, default="", help="The card's last four digits.")
+@click.option(
+    "--original",
+    type=params.IDENTIFIER,
+    default="",
+    metavar="KEY",
+    help="The transaction to capture, void, refund, etc. For earn: the key on the receipt.",
+)
+@click.option(
+    "--dcc", type=params.Parsed("AMOUNT,CUR,RATE", _parse_dcc), help="For dcc: 800,USD,0.00667"
+)
+@click.option("--card-write", type=params.Choice(_names(CardWrite)), help="For advice.")
+@click.option("--memo", type=params.TEXT, default="", help="Free text of up to 64 characters.")
+@click.option("--merchant", type=params.IDENTIFIER, default="SHOP-0001", show_default=True)
+@click.option("--terminal", type=params.IDENTIFIER, default="T0001", show_default=True)
+@click.option(
+    "--stan",
+    type=params.Integer(1, STAN_MAX),
+    help="Retry the request with this STAN. Default: the next free one.",
+)
+@click.option("--date", type=params.DATE, help="Business date. Default: today in Japan.")
+@click.option(
+    "--deadline",
+    type=params.Duration("s"),
+    default=_DEADLINE_S,
+    show_default=True,
+    help="Seconds to retry before printing a fault slip.",
+)
+@_json_option
 def pay(
     topology: Topology,
-    service: str,
+    service: int | None,
     kind: str,
     close: bool,
-    amount: int,
+    amount: int | None,
     brand: str,
     card: str,
     last4: str,
     original: str,
-    dcc: str,
+    dcc: Dcc | None,
     card_write: str | None,
     memo: str,
     merchant: str,
     terminal: str,
     stan: int | None,
-    date: int | None,
+    date: datetime.date | None,
     deadline: float,
     as_json: bool,
 ) -> None:
     """Settle one payment and print its slip.
 
-    Exit status 0: approved, 1: declined, 2: refused, or no cluster is up, 3: unknown.
+    Exit status 0: approved, 1: declined, 2: refused or not sent, 3: outcome unknown.
     """
-    memory = STATE / "terminals" / f"{Path(terminal).name}.ndjson"
-    today = date if date is not None else date_of(datetime.datetime.now(JST))
-    number = _next_stan(memory, today) if stan is None else stan
-    asks_nothing = kind in ("balance", "advice")
-    request = Request(
-        merchant,
-        terminal,
-        today,
-        stan=number,
-        call=Call.CLOSE if close else Call.SETTLE,
-        service=0 if close else _value(Service, service),
-        type=0 if close else _value(Type, kind),
-        brand=brand,
-        amount_minor=0 if close or asks_nothing else amount,
-        card_token="" if close else card,
-        card_last4=last4,
-        original_key=original,
-        dcc=_dcc(dcc) if dcc else None,
-        card_write=_value(CardWrite, card_write) if card_write else 0,
-        memo=memo,
-    )
-    asking = _ask(topology, request, memory, deadline)
-    heard = asking.last
-    assert heard is not None, "every asking ends with a line on record"
-    if as_json:
-        _print_json(heard)
+    day = date or datetime.datetime.now(JST)
+    request = Request(merchant, terminal, date_of(day), stan or 0)
+    if close:
+        _reject_payment_options()
+        request = replace(request, call=Call.CLOSE, service=int(service or Service.ALL))
     else:
-        totals = asking.word.answer.totals if isinstance(asking.word.answer, pb.CloseReply) else ()
-        _print_slip([*receipt(request, heard), *_totals(list(totals))])
+        if amount is None:
+            amount = 0 if kind in ("balance", "advice") else 1000
+        request = replace(
+            request,
+            service=int(service or Service.CREDIT),
+            type=values.parse_enum(kind, Type),
+            brand=brand,
+            amount_minor=amount,
+            card_token=card,
+            card_last4=last4,
+            original_key=original,
+            dcc=dcc,
+            card_write=values.parse_enum(card_write, CardWrite) if card_write else 0,
+            memo=memo,
+        )
+    _exit_if_invalid(_validate(request), as_json)
+    knock(topology)
+    with _journal(terminal) as journal:
+        if stan and not date:
+            request = _with_original_date(journal, request, day)
+        intent = journal.begin(request) if stan else journal.begin_new(request)
+    request = intent.request
+    try:
+        heard, call = _send(topology, journal, intent, deadline)
+    except KeyboardInterrupt:
+        click.echo(f"Interrupted: the outcome is unknown.\n{_retry_advice(request)}", err=True)
+        sys.exit(_EXIT[Result.UNKNOWN])
+    if as_json:
+        _print_json(heard, call.word.answer)
+    else:
+        _print_slip([*receipt(request, heard), *_total_lines(call.word.answer)])
         if heard.result is Result.UNKNOWN:
-            click.echo(
-                f"Ask what became of it: kessai inquire {request.key}\n"
-                f"Ask for it again under the same key: the same command with --stan {number}"
-            )
-        if request.type in REVERSIBLE and (heard.result is Result.UNKNOWN or asking.take_back):
-            click.echo(f"Paid otherwise 別手段で支払済: kessai reverse {request.key}")
-    sys.exit(_exit_status(heard))
+            click.echo(_retry_advice(request))
+        if request.type in REVERSIBLE and (heard.result is Result.UNKNOWN or call.take_back):
+            click.echo(f"Paid by other means 別手段で支払済: kessai reverse {request.key}")
+    sys.exit(_EXIT[heard.result])
 
 
 @click.command()
 @topology_option
-@click.argument("key")
+@click.argument("key", type=params.IDENTIFIER)
 def reverse(topology: Topology, key: str) -> None:
-    """The customer has paid otherwise (別手段で支払済): KEY must charge nothing.
+    """Reverse a payment so that the customer is not charged.
 
-    Asks until it is answered, also where nobody knows if KEY was settled, or it arrives after this.
-    Once begun it cannot be taken back; interrupted, the same command goes on with it.
+    Use it when the customer has paid by other means (別手段で支払済). It works whether KEY was
+    settled, was lost or is still in flight, and retries until it gets a response. It cannot be
+    undone. If it is interrupted, run the same command again.
 
-    Exit status 0: nothing is charged, 1: declined, 2: refused, or no cluster is up.
+    Exit status 0: nothing is charged, 1: declined or not this terminal's payment, 2: refused or
+    not sent.
     """
-    memory = STATE / "terminals" / f"{Path(key.partition('.')[0]).name}.ndjson"
-    told = history_file.read([memory] if memory.exists() else ())
-    original = next((each.request for each in told.intents if each.key == key), None)
-    if original is None or original.type not in REVERSIBLE:
-        raise click.ClickException(f"this terminal has never asked for a payment {key}")
-    declined = {line.key for line in told.heard if line.result is Result.DECLINED}
-    begun = next(
-        (
-            each.request
-            for each in told.intents
-            if (each.request.type, each.request.original_key) == (Type.REVERSAL, key)
-            and each.key not in declined
-        ),
-        None,
-    )
-    request = begun or msgspec.structs.replace(
-        original,
-        type=Type.REVERSAL,
-        stan=_next_stan(memory, original.business_date),
-        original_key=key,
-        memo="",
-    )
-    asking = _ask(topology, request, memory, _PATIENCE_S)
-    assert asking.last is not None, "every asking ends with a line on record"
-    _print_slip(list(receipt(request, asking.last)))
-    sys.exit(_exit_status(asking.last))
+    _exit_if_invalid(check_key(key), as_json=False)
+    with _journal(terminal_of(key)) as journal:
+        payments = journal.reversible(key) if journal.path.exists() else []
+        # Earlier releases also journaled invalid requests, which cannot have been settled.
+        payments = [each for each in payments if _is_reversible(each)]
+        if not payments:
+            raise click.ClickException(f"this terminal has never asked for a payment {key}")
+        knock(topology)
+        for payment in payments:
+            intent = journal.begin_reversal(payment)
+            heard, _ = _send(topology, journal, intent, _REVERSAL_DEADLINE_S)
+            if heard.result in (Result.OK, Result.UNKNOWN):
+                break
+    _print_slip(receipt(intent.request, heard))
+    sys.exit(_EXIT[heard.result])
 
 
 @click.command()
 @topology_option
-@click.argument("key")
-@click.option("--json", "as_json", is_flag=True, help="For programs: one JSON document.")
-def inquire(topology: Topology, key: str, as_json: bool) -> None:
-    """What became of KEY (terminal.date.stan.class).
+@click.argument("key", type=params.IDENTIFIER)
+@click.option(
+    "--merchant",
+    type=params.IDENTIFIER,
+    default="",
+    help="Search only this merchant's transactions. Required with a named gateway's certificate.",
+)
+@_json_option
+def inquire(topology: Topology, key: str, merchant: str, as_json: bool) -> None:
+    """Look up a transaction by its idempotency key.
 
-    Exit status 0: it is in the ledger, 1: it is not, 2: refused, or no cluster is up, 3: unknown.
+    KEY is TERMINAL.DATE.STAN.CLASS, as printed on the slip.
+
+    Exit status 0: found, 1: not in the ledger, 2: refused or not sent, 3: no response.
     """
-    request = Request("", "", 0, call=Call.INQUIRE, target=key)
-    asking = _ask(topology, request, STATE / "terminals" / "inquiries.ndjson", 10.0)
-    heard, answer = asking.last, asking.word.answer
-    assert heard is not None, "every asking ends with a line on record"
+    _exit_if_invalid(check_inquiry(key, merchant), as_json)
+    knock(topology)
+    with _journal("inquiries") as journal:
+        intent = journal.begin(Request(merchant, "", 0, call=Call.INQUIRE, target=key))
+    heard, call = _send(topology, journal, intent, _DEADLINE_S)
+    answer = call.word.answer
+    if as_json:
+        _print_json(heard, answer)
     if not isinstance(answer, pb.InquireReply):
         click.echo(f"Error: {heard.result}: {heard.code} {heard.detail}".rstrip(), err=True)
-        sys.exit(_exit_status(heard))
-    if as_json:
-        _print_json(heard)
-    elif not answer.found:
-        click.echo(f"{key} is not in the ledger, as of entry {answer.commit_index}")
-    else:
-        reply = answer.reply
-        state = pb.TransactionState.Name(answer.state_now).removeprefix("TRANSACTION_STATE_")
-        outcome = pb.Outcome.Name(reply.outcome).removeprefix("OUTCOME_")
-        lines = [
-            f"{outcome.lower()}, now {state.lower()}, as of entry {answer.commit_index}",
-            f"response 応答コード {reply.response_code}",
-            f"reference 照会番号 {reply.rrn}  approval 承認番号 {reply.approval_code or '-'}",
-            f"captured 売上 {money(answer.captured_minor, 'JPY')}"
-            f"  refunded 返品 {money(answer.refunded_minor, 'JPY')}",
-            f"key 取引キー {key}",
-        ]
-        _print_slip(lines)
+        sys.exit(_EXIT[heard.result])
+    if not as_json:
+        _print_inquiry(key, answer)
     sys.exit(0 if answer.found else 1)
 
 
-def _ask(topology: Topology, request: Request, memory: Path, deadline_s: float) -> Asking:
-    knock(topology)
-    nodes = directory(topology)
-    with Recorder(memory) as recorder, Lines(nodes.tls) as lines:
-        around = Surroundings(monotonic_ms, random.SystemRandom().random, recorder.write)
-        asking = Asking(
-            f"{request.terminal}/{time.time_ns()}",
-            request,
-            intended_ms=around.clock(),
-            compass=nodes.compass(),
-            manner=Manner(deadline_ms=deadline_s * 1000.0),
-            around=around,
-        )
-        carry(asking, lines, within_ms=deadline_s * 1000.0)
-    return asking
+def _reject_payment_options() -> None:
+    context = click.get_current_context()
+    given = [
+        option.opts[0]
+        for option in context.command.params
+        if option.name in _PAYMENT_ONLY
+        and context.get_parameter_source(option.name) is ParameterSource.COMMANDLINE
+    ]
+    if given:
+        raise click.UsageError(f"--close cannot be combined with {', '.join(given)}")
 
 
-def _next_stan(memory: Path, date: int) -> int:
-    """The number after the latest new one that this terminal wrote down, or the next one that is
-    free on this business date; after 999,999 comes 1."""
-    used: set[tuple[int, int]] = set()
-    last = 0
-    for intent in history_file.read([memory]).intents if memory.exists() else ():
-        number = (intent.request.business_date, intent.request.stan)
-        if number not in used:  # else it was repeated
-            used.add(number)
-            last = intent.request.stan
-    for after in range(last, last + STAN_MAX):
-        if (date, after % STAN_MAX + 1) not in used:
-            return after % STAN_MAX + 1
-    raise click.ClickException(f"this terminal has used every number of {date}")
+def _validate(request: Request) -> list[FieldProblem]:
+    """Run the server's validation on a payment or close, which may not have a STAN yet."""
+    placeholder = 2 if replace(request, stan=1).key == request.original_key else 1
+    message = wire.encode(replace(request, stan=request.stan or placeholder))
+    if isinstance(message, pb.CloseRequest):
+        checked = messages.close_command(message)
+    else:
+        assert isinstance(message, pb.SettleRequest)
+        checked = messages.settle_command(message)
+    return checked if isinstance(checked, list) else []
 
 
-def _dcc(text: str) -> Dcc:
+def _is_reversible(payment: Request) -> bool:
     try:
-        amount, currency, rate = text.split(",")
-        return Dcc(int(amount), currency, rate)
-    except ValueError as problem:
-        raise click.BadParameter("expected AMOUNT,CURRENCY,RATE", param_hint="--dcc") from problem
+        return not _validate(replace(payment, memo=""))  # a reversal carries no memo
+    except ValueError:  # a number that does not fit its protobuf field
+        return False
 
 
-def _totals(totals: list[pb.ServiceTotal]) -> list[str]:
+def _exit_if_invalid(problems: list[FieldProblem], as_json: bool) -> None:
+    """Report invalid fields as the server would, without repeating their values."""
+    if not problems:
+        return
+    rejection = errors.of_fields(problems)
+    code, detail = rejection.code.name, rejection.message
+    if as_json:
+        _print_json(Heard("", "", Result.REFUSED, 0.0, 0.0, 0.0, 0, "", code=code, detail=detail))
+    else:
+        _print_slip(["REFUSED エラー", f"{code}: {detail}"])
+    sys.exit(_EXIT[Result.REFUSED])
+
+
+@contextmanager
+def _journal(name: str) -> Iterator[TerminalJournal]:
+    try:
+        yield TerminalJournal(STATE / "terminals" / f"{name}.ndjson")
+    except JournalError as problem:
+        raise _NotSent(f"the request was not sent: {problem}") from problem
+
+
+def _with_original_date(
+    journal: TerminalJournal, request: Request, today: datetime.date
+) -> Request:
+    """Give `--stan` without `--date` the date of the timed-out request that it retries, if any.
+
+    That request has the same STAN and content, and is unresolved or from yesterday. Anything else
+    is a new payment, since scripts may use the same STANs every day.
+    """
+    sent = [each for each in journal.requests() if each[0].stan == request.stan]
+    if not sent:
+        return request
+    retry = replace(request, business_date=sent[0][0].business_date)
+    results = {
+        result
+        for earlier, result in sent
+        if replace(earlier, memo=retry.memo, card_last4=retry.card_last4) == retry
+    }
+    recent = retry.business_date == date_of(today - datetime.timedelta(days=1))
+    is_retry = Result.UNKNOWN in results and (recent or results.isdisjoint(SETTLED))
+    return retry if is_retry else request
+
+
+def _send(
+    topology: Topology, journal: TerminalJournal, intent: Intent, deadline_s: float
+) -> tuple[Heard, Asking]:
+    """Send a journaled request, and retry until it gets a response or the deadline passes."""
+
+    def record(line: Line) -> None:
+        try:
+            journal.record(line)
+        except JournalError as problem:  # must not hide an approval from the operator
+            click.echo(f"Warning: the result was not journaled: {problem}", err=True)
+
+    nodes = directory(topology)
+    call = Asking(
+        intent.ask,
+        intent.request,
+        intended_ms=intent.intended_ms,
+        compass=nodes.compass(),
+        manner=Manner(deadline_ms=deadline_s * 1000.0),
+        around=Surroundings(monotonic_ms, random.SystemRandom().random, record),
+    )
+    with Lines(nodes.tls) as lines:
+        carry(call, lines, within_ms=deadline_s * 1000.0)
+    assert call.last is not None, "every call ends with a result"
+    return call.last, call
+
+
+def _retry_advice(request: Request) -> str:
+    return (
+        f"Check the outcome: kessai inquire {request.key}\n"
+        "Retry under the same key: the same command with "
+        f"--date {request.business_date} --stan {request.stan}"
+    )
+
+
+def _total_lines(answer: wire.Answer | None) -> list[str]:
     return [
-        f"{Service(total.service).name}  {total.count} acts  "
+        f"{Service(total.service).name}  count {total.count}  "
         f"captured {money(total.captured_minor, 'JPY')}  "
         f"voided {money(total.voided_minor, 'JPY')}  "
         f"refunded {money(total.refunded_minor, 'JPY')}"
-        for total in totals
+        for total in (answer.totals if isinstance(answer, pb.CloseReply) else ())
     ]
 
 
-def _print_slip(lines: list[str]) -> None:
+def _print_inquiry(key: str, answer: pb.InquireReply) -> None:
+    if not answer.found:
+        click.echo(f"{key} is not in the ledger, as of entry {answer.commit_index}")
+        return
+    reply = answer.reply
+    outcome, state = _outcome_name(reply.outcome), _state_name(answer.state_now)
+    lines = [
+        f"{outcome.lower()}, now {state.lower()}, as of entry {answer.commit_index}",
+        f"response 応答コード {reply.response_code}",
+        f"reference 照会番号 {reply.rrn}  approval 承認番号 {reply.approval_code or '-'}",
+        f"captured 売上 {money(answer.captured_minor, 'JPY')}"
+        f"  refunded 返品 {money(answer.refunded_minor, 'JPY')}",
+        f"key 取引キー {key}",
+    ]
+    _print_slip(lines)
+
+
+def _print_slip(lines: Iterable[str]) -> None:
     click.echo("-" * 48)
     for line in lines:
         click.echo(f"  {line}")
     click.echo("-" * 48)
 
 
-def _print_json(heard: Heard) -> None:
-    click.echo(msgspec.json.format(msgspec.json.encode(heard), indent=2).decode())
+def _print_json(heard: Heard, answer: wire.Answer | None = None) -> None:
+    document: dict[str, Any] = msgspec.to_builtins(heard)
+    if heard.reply is not None:
+        document["reply"]["outcome_name"] = _outcome_name(heard.reply.outcome)
+        document["reply"]["state_name"] = _state_name(heard.reply.state)
+    if isinstance(answer, pb.CloseReply):
+        document["totals"] = [
+            {name: getattr(total, name) for name in Total.__struct_fields__}
+            | {"service_name": Service(total.service).name}
+            for total in answer.totals
+        ]
+    elif isinstance(answer, pb.InquireReply):
+        document["found"] = answer.found
+        if answer.found:
+            document["state_now"] = answer.state_now
+            document["state_now_name"] = _state_name(answer.state_now)
+            document["captured_minor"] = answer.captured_minor
+            document["refunded_minor"] = answer.refunded_minor
+    click.echo(msgspec.json.format(msgspec.json.encode(document), indent=2).decode())
 
 
-def _exit_status(heard: Heard) -> int:
-    if heard.result is Result.UNKNOWN:
-        return _EXIT_UNKNOWN
-    return _EXIT.get(heard.result, _EXIT_REFUSED)
+def _outcome_name(outcome: int) -> str:
+    return pb.Outcome.Name(outcome).removeprefix("OUTCOME_")
+
+
+def _state_name(state: int) -> str:
+    return pb.TransactionState.Name(state).removeprefix("TRANSACTION_STATE_")

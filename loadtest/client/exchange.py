@@ -70,13 +70,15 @@ class NoAnswer:
     """Anything else: a broken connection, a node that cannot settle now (and may name the leader).
 
     `silent`: the attempt's time ran out, so the endpoint is better left alone for a while. `cut`:
-    the connection could not be made, or broke.
+    the connection could not be made, or broke. `outcome_unknown`: false only if a node confirmed
+    that this attempt had no effect.
     """
 
     silent: bool = False
     leader_endpoint: str = ""
     retry_after_ms: float = 0.0
     cut: bool = False
+    outcome_unknown: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +142,7 @@ class Exchange:
         "_compass",
         "_endpoint",
         "_hinted",
+        "_in_doubt",
         "_manner",
         "_patient",
         "_relay",
@@ -157,6 +160,7 @@ class Exchange:
         self._attempts = 0
         self._began_ms = 0.0
         self._hinted = False
+        self._in_doubt = False  # an attempt has had an unknown outcome
         self._patient = False
         self._relay = False
         self._sent_ms = 0.0
@@ -179,11 +183,12 @@ class Exchange:
             case Answered():
                 self._answered(now_ms)
             case Refused(for_now):
-                self.take_back = for_now and self._attempts > 1
+                self.take_back = for_now and self._in_doubt
             case Woke():
                 self._slip_if_due(now_ms)
                 return self._send(now_ms)
             case NoAnswer():
+                self._in_doubt |= given.outcome_unknown
                 self._slip_if_due(now_ms)
                 return self._again(given, now_ms, random)
         self.over = True

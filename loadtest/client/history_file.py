@@ -6,30 +6,59 @@ import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import TracebackType
-from typing import Self
+from typing import Final, Self
 
 import msgspec
 
 from loadtest.client.history import History, Line, gathered
+
+_TAIL_BYTES: Final = 4096
 
 
 class HistoryError(ValueError):
     """A history that cannot be read; the message names file, line and what is wrong."""
 
 
+def open_for_append(path: Path) -> int:
+    """Open a file of lines as its only writer, and remove a last line that a crash left torn."""
+    file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o644)
+    try:
+        _drop_torn_line(file)
+    except OSError:
+        os.close(file)
+        raise
+    return file
+
+
+def append_line(file: int, data: bytes) -> None:
+    """Append `data` and a newline, or nothing. Raises `OSError`."""
+    if os.write(file, data + b"\n") <= len(data):
+        _drop_torn_line(file)
+        raise OSError("a line could not be written completely: is the disk full?")
+
+
+def _drop_torn_line(file: int) -> None:
+    size = end = os.fstat(file).st_size
+    while end:
+        start = max(0, end - _TAIL_BYTES)
+        end = start + os.pread(file, end - start, start).rfind(b"\n") + 1
+        if end > start:
+            break
+    if end < size:
+        os.ftruncate(file, end)
+
+
 class Recorder:
-    """Appends lines to one file. One writer a file; every line is handed to the system at once."""
+    """Appends to a history as its only writer. Lines are unbuffered, but not synced."""
 
     def __init__(self, path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
-        self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+        self._file = open_for_append(path)
         self._encode = msgspec.json.Encoder(decimal_format="number").encode
 
     def write(self, line: Line) -> None:
         """Put one line on record. Raises `OSError` when the disk will not take it whole."""
-        data = self._encode(line) + b"\n"
-        if os.write(self._file, data) != len(data):
-            raise OSError("history line was written only in part: is the disk full?")
+        append_line(self._file, self._encode(line))
 
     def close(self) -> None:
         """Close the file; a later `write` raises `OSError`."""

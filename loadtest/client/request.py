@@ -14,8 +14,11 @@ import msgspec
 JST: Final = datetime.timezone(datetime.timedelta(hours=9), "JST")
 """Japan's time: business dates are its dates."""
 
+STAN_MAX: Final = 999_999
+"""The largest system trace audit number. The next one is 1."""
 
-def date_of(moment: datetime.datetime) -> int:
+
+def date_of(moment: datetime.date) -> int:
     """The date of a moment, as its own time zone has it."""
     return int(f"{moment:%Y%m%d}")
 

@@ -108,7 +108,7 @@ class Word:
 def encode(request: Request) -> Message:
     """The message of a request."""
     if request.call is Call.INQUIRE:
-        return pb.InquireRequest(idempotency_key=request.target)
+        return pb.InquireRequest(idempotency_key=request.target, merchant_id=request.merchant)
     if request.call is Call.INTERIM:
         return pb.InterimRequest(
             merchant_id=request.merchant,
@@ -221,7 +221,9 @@ def weigh(code: grpc.StatusCode, message: str, details: bytes) -> Word:
         cut = code is grpc.StatusCode.UNAVAILABLE
         given = NoAnswer(silent=silent, retry_after_ms=retry_after_ms, cut=cut)
     else:
-        given = NoAnswer(False, advice.leader_endpoint, retry_after_ms)
+        given = NoAnswer(
+            False, advice.leader_endpoint, retry_after_ms, outcome_unknown=advice.outcome_unknown
+        )
     return Word(given, code=code.name, detail=message)
 
 

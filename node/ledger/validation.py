@@ -18,7 +18,7 @@ from node.ledger.services import (
     SETTLEMENT_CURRENCY,
     SUM_MAX_MINOR,
 )
-from node.ledger.tables import business_date_of
+from node.ledger.tables import business_date_of, terminal_of
 
 DIGITS_MIN: Final = 12
 DIGITS_MAX: Final = 19
@@ -271,6 +271,14 @@ def check_key(idempotency_key: str) -> list[FieldProblem]:
             "terminal, business date, STAN and message class, as T0001.20261123.000042.0200",
         )
     ]
+
+
+def check_inquiry(idempotency_key: str, merchant_id: str) -> list[FieldProblem]:
+    """Like `check_key`, and also check the form of the optional merchant id."""
+    problems = check_key(idempotency_key)
+    if merchant_id and not problems:
+        _check_names(problems, merchant_id, terminal_of(idempotency_key))
+    return problems
 
 
 def _check_names(problems: list[FieldProblem], merchant_id: str, terminal_id: str) -> None:

@@ -14,14 +14,14 @@ from msgspec.structs import replace
 from deploy.network.layout import Layout
 from loadtest.client import history_file
 from loadtest.client.directory import directory
-from loadtest.client.exchange import Given, Manner, NoAnswer, Refused
+from loadtest.client.exchange import Begin, Exchange, Given, Manner, NoAnswer, Refused
 from loadtest.client.history import Heard, Intent, Line, Result
 from loadtest.client.recorded import Asking, Surroundings
 from loadtest.client.request import Call, Request, Type
 from loadtest.client.routing import Compass
 from loadtest.client.services import Service
 from loadtest.client.transport import Lines, carry
-from loadtest.client.wire import weigh
+from loadtest.client.wire import encode, weigh
 from node.api import errors
 from node.engine import NoQuorum, NotLeader, OutcomeUnknown
 from node.ledger.admission import Refusal, RefusalKind
@@ -139,15 +139,42 @@ def test_closes_interims_and_inquiries_are_carried(centre: FakeCentre) -> None:
     assert inquiry.reply.key == sale().key
 
 
+def test_an_inquiry_names_its_merchant():
+    inquiry = Request("M43", "T7", 0, call=Call.INQUIRE, target="T7.20261123.000001.0200")
+    assert encode(inquiry).merchant_id == "M43"
+
+
+@pytest.mark.parametrize(
+    ("failures", "reverses"),
+    [
+        ([], False),
+        ([NotLeader("a2"), NoQuorum("alone")], False),
+        ([OutcomeUnknown("a2"), NotLeader("a1")], True),
+    ],
+)
+def test_C7_only_an_attempt_of_unknown_outcome_causes_a_reversal(failures, reverses):
+    stopped = errors.of_refusal(Refusal(RefusalKind.SERVICE_RESTRICTED, "", "stopped"))
+    exchange = Exchange(Compass.fresh(("a1", "a2")), Manner())
+    exchange.step(Begin(), 0, lambda: 0.5)
+    for each in (*map(errors.of_engine, failures), stopped):
+        word = weigh(each.code, each.message, errors.status_details(each))
+        exchange.step(word.given, 1, lambda: 0.5)
+    assert (exchange.over, exchange.take_back) == (True, reverses)
+
+
+def not_settled(**fields):
+    return NoAnswer(outcome_unknown=False, **fields)
+
+
 @pytest.mark.parametrize(
     ("rejection", "given"),
     [
-        (errors.of_engine(NotLeader("a2")), NoAnswer(leader_endpoint="a2")),
-        (errors.of_engine(NotLeader()), NoAnswer(retry_after_ms=errors.ELECTION_MS)),
+        (errors.of_engine(NotLeader("a2")), not_settled(leader_endpoint="a2")),
+        (errors.of_engine(NotLeader()), not_settled(retry_after_ms=errors.ELECTION_MS)),
         (errors.of_engine(OutcomeUnknown("a2")), NoAnswer(leader_endpoint="a2")),
-        (errors.of_engine(NoQuorum("alone")), NoAnswer(retry_after_ms=200.0)),
-        (replace(errors.EXPIRED, retry_after_ms=1_500), NoAnswer(retry_after_ms=1_500.0)),
-        (errors.EXPIRED, NoAnswer()),
+        (errors.of_engine(NoQuorum("alone")), not_settled(retry_after_ms=200.0)),
+        (replace(errors.EXPIRED, retry_after_ms=1_500), not_settled(retry_after_ms=1_500.0)),
+        (errors.EXPIRED, not_settled()),
         (errors.of_fields([FieldProblem("stan", "missing")]), Refused()),
         (errors.of_refusal(Refusal(RefusalKind.ORIGINAL_NOT_FOUND, "", "no such")), Refused()),
     ],
@@ -177,6 +204,9 @@ def test_history_lines_survive_the_way_to_disk_and_a_torn_end(tmp_path: Path) ->
     read = history_file.read([path])
     assert read.intents == (intent,)
     assert read.unresolved() == (intent,)
+    with history_file.Recorder(path) as recorder:
+        recorder.write(intent)
+    assert history_file.read([path]).intents == (intent, intent)
 
 
 # --- what terminals know of the nodes' addresses --------------------------------------------------

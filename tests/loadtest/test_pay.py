@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import datetime
 import json
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from kessai_wire import settlement_pb2 as pb
+from loadtest.cli import pay
 from loadtest.client import history_file
+from loadtest.client.journal import JournalError, TerminalJournal
+from loadtest.client.request import JST, Request, Type
 from tests.loadtest.fake_centre import FakeCentre, Shop
 
 
@@ -50,9 +56,21 @@ def test_every_payment_has_its_own_number_unless_it_is_repeated(shop: Shop) -> N
     ("arguments", "status", "words"),
     [
         (("--card", "tok-NOFUNDS51"), 1, "DECLINED 不承認"),
-        (("--amount", "-1"), 2, "amount_minor: must be above 0"),
+        (("--amount", "-1"), 2, "amount_minor: from 1 to"),
         (("--close",), 0, "daily close 日計"),
-        (("--service", "dcc", "--dcc", "800,USD,0.0067"), 0, "800 USD"),
+        (("--service", "dcc", "--dcc", "670,USD,0.0067"), 0, "670 USD"),
+        (("-s", "DCC", "-a", "2,000", "--dcc", "1,340, usd, 0.0067"), 0, "1340 USD"),
+        (("-s", "E_MONEY", "-y", "TOP_UP", "--amount", "¥1,080"), 0, "チャージ  ¥1,080"),
+        (("-s", "Credit", "--amount", "１０８０円", "--deadline", "1m"), 0, "¥1,080"),
+        (("--date", "2017/05/29"), 0, "T0001.20170529."),
+        (("--date", "201705290300"), 2, "such as 2017-05-29"),
+        (("--stan", "-1"), 2, "--stan"),
+        (("--amount", "9" * 20), 2, "--amount"),
+        (("--deadline", "nan"), 2, "--deadline"),
+        (("--terminal", "../T1"), 2, "terminal_id"),
+        (("--memo", "更改".encode("cp932").decode(errors="surrogateescape")), 2, "not UTF-8"),
+        (("-s", "e-money", "-y", "balance", "--amount", "5"), 2, "0 for BALANCE"),
+        (("--close", "--amount", "1000", "--memo", "x"), 2, "combined with --amount, --memo"),
         (("--service", "dcc", "--dcc", "a lot"), 2, "AMOUNT,CURRENCY,RATE"),
         (("--service", "e-money", "--type", "balance"), 0, "残高照会"),
     ],
@@ -93,7 +111,7 @@ def test_who_has_paid_otherwise_is_not_charged_however_often_it_is_said(shop: Sh
 
 def test_inquiring_finds_what_was_settled_and_says_what_was_not(shop: Shop) -> None:
     paid = json.loads(shop.run("pay", "--json").output)
-    found = shop.run("inquire", paid["key"])
+    found = shop.run("inquire", paid["key"] + " \r")
     assert found.exit_code == 0
     assert "approved, now" in found.output
     assert json.loads(shop.run("inquire", "--json", paid["key"]).output)["reply"]["rrn"]
@@ -109,3 +127,111 @@ def test_with_nobody_there_nothing_is_tried(tmp_path: Path) -> None:
         done = shop.run(*command)
         assert done.exit_code == 2
         assert done.output == "Error: nobody answers for fake: `kessai up` starts it again\n"
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=datetime.datetime(2026, 11, 23, 23, 59, 55, tzinfo=JST))
+    fake = SimpleNamespace(now=lambda zone: clock.now)
+    monkeypatch.setattr(
+        pay, "datetime", SimpleNamespace(datetime=fake, timedelta=datetime.timedelta)
+    )
+    return clock
+
+
+@pytest.mark.parametrize("follows_advice", [True, False])
+def test_a_retry_after_midnight_uses_the_original_key(shop, clock, follows_advice):
+    shop.centre.drop_answers = 1000
+    slip = shop.run("pay", "--deadline", "0.2").output
+    (advice,) = re.findall("the same command with (.*)", slip)
+    assert advice == "--date 20261123 --stan 1"
+    shop.centre.drop_answers = 0
+    clock.now += datetime.timedelta(seconds=30)
+    for _ in range(2):
+        assert shop.run("pay", *(advice if follows_advice else "--stan 1").split()).exit_code == 0
+    assert list(shop.centre.ledger) == ["T0001.20261123.000001.0200"]
+
+
+def test_a_script_can_use_the_same_stan_every_day(shop, clock):
+    for _ in range(2):
+        shop.run("pay", "--stan", "1")
+        clock.now += datetime.timedelta(days=1)
+    assert len(shop.centre.ledger) == 2
+
+
+def test_an_interrupted_payment_is_unknown_and_says_how_to_retry(shop, clock, monkeypatch):
+    def interrupt(*args, **kwargs):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(pay, "carry", interrupt)
+    done = shop.run("pay")
+    assert done.exit_code == 3
+    assert "--date 20261123 --stan 1" in done.output
+
+
+def test_reverse_skips_a_rejected_request_under_the_same_key(shop, clock):
+    rejected = Request(
+        "SHOP-0001", "T0001", 20261123, 7, service=1, type=Type.SALE, amount_minor=-1
+    )
+    TerminalJournal(shop.home / "terminals" / "T0001.ndjson").begin(rejected)
+    assert shop.run("pay", "--stan", "7", "--amount", "1200").exit_code == 0
+    assert shop.run("pay", "--stan", "7", "--amount", "1300").exit_code == 2
+    done = shop.run("reverse", f"{rejected.key}\r")
+    assert done.exit_code == 0
+    assert "¥1,200" in done.output
+
+
+@pytest.mark.parametrize("number", ["4111111111111111", "４１１１ー１１１１ー１１１１ー１１１１"])
+def test_a_card_number_is_not_stored_sent_or_printed(shop, number):
+    options = ("card", "memo", "brand", "last4", "original", "merchant", "terminal", "dcc")
+    inquiry = ("inquire", "T1.20261123.000001.0200", "--merchant")
+    for command in (
+        *(("pay", f"--{each}") for each in options),
+        ("inquire",),
+        ("reverse",),
+        inquiry,
+    ):
+        done = shop.run(*command, number)
+        assert done.exit_code == 2, command
+        assert not re.search("1111|１１１１", done.output)
+    assert not (shop.home / "terminals").exists()
+    assert not shop.centre.asked
+
+
+@pytest.mark.parametrize(("options", "service"), [((), 0), (("-s", "e-money"), pb.SERVICE_E_MONEY)])
+def test_a_close_covers_the_given_service_or_all(shop, options, service):
+    shop.run("pay", "--close", *options)
+    (sent,) = shop.centre.contents.values()
+    assert pb.CloseRequest.FromString(sent).service == service
+
+
+def test_points_against_a_receipt_get_their_own_key(shop, clock):
+    receipt = json.loads(shop.run("pay", "--json").output)["key"]
+    assert shop.run("pay", "-s", "point", "-y", "earn", "--original", receipt).exit_code == 0
+    sent = shop.centre.contents["T0001.20261123.000002.0200"]
+    assert pb.SettleRequest.FromString(sent).original_key == receipt
+
+
+def test_json_has_enum_names_beside_their_numbers(shop):
+    reply = json.loads(shop.run("pay", "--json").output)["reply"]
+    assert (reply["outcome"], reply["outcome_name"]) == (1, "APPROVED")
+    assert (reply["state"], reply["state_name"]) == (2, "CAPTURED")
+    refused = json.loads(shop.run("pay", "--json", "--amount", "0").output)
+    assert (refused["result"], refused["code"]) == ("refused", "INVALID_ARGUMENT")
+
+
+def test_nothing_is_sent_if_the_journal_cannot_be_written(shop):
+    (shop.home / "terminals" / "T0001.ndjson").mkdir(parents=True)
+    done = shop.run("pay")
+    assert (done.exit_code, shop.centre.asked) == (2, [])
+    assert "T0001.ndjson: Is a directory" in done.output
+
+
+def test_an_approval_is_shown_even_if_it_cannot_be_journaled(shop, monkeypatch):
+    def fail(journal, line):
+        raise JournalError("disk full")
+
+    monkeypatch.setattr(TerminalJournal, "record", fail)
+    done = shop.run("pay")
+    assert done.exit_code == 0
+    assert "not journaled: disk full" in done.output

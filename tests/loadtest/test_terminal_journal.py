@@ -1,0 +1,103 @@
+"""The terminal journal: STAN allocation, durability and crash recovery."""
+
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from msgspec.structs import replace
+
+from loadtest.client import history_file
+from loadtest.client.history import Heard, Result
+from loadtest.client.journal import JournalError, TerminalJournal
+from loadtest.client.request import Request, Type
+
+SALE = Request("M1", "T1", 20261123, service=1, type=Type.SALE, amount_minor=500, memo='更{"kind":')
+
+
+@pytest.fixture
+def journal(tmp_path):
+    return TerminalJournal(tmp_path / "terminals" / "T1.ndjson")
+
+
+def finish(journal, intent, result):
+    journal.record(Heard(intent.ask, intent.key, result, 0, 0, 0, 1, "a1"))
+
+
+def stans_on_disk(journal):
+    return [intent.request.stan for intent in history_file.read([journal.path]).intents]
+
+
+@pytest.mark.parametrize("shared", [True, False])
+def test_concurrent_writers_never_share_a_stan(journal, shared):
+    start = threading.Barrier(8)
+
+    def allocate(_):
+        start.wait()
+        return (journal if shared else TerminalJournal(journal.path)).begin_new(SALE).request.stan
+
+    with ThreadPoolExecutor(8) as pool:
+        stans = sorted(pool.map(allocate, range(40)))
+    assert stans == stans_on_disk(journal) == list(range(1, 41))
+
+
+def test_an_intent_is_synced_before_it_is_returned(journal, monkeypatch):
+    synced = []
+    monkeypatch.setattr(os, "fsync", lambda file: synced.append(os.fstat(file)))
+    journal.begin_new(SALE)
+    sizes = {each.st_ino: each.st_size for each in synced}
+    assert sizes[journal.path.stat().st_ino] == journal.path.stat().st_size
+    assert journal.path.parent.stat().st_ino in sizes
+
+
+@pytest.mark.parametrize("padding", [0, 9000])
+def test_a_crash_at_any_byte_leaves_a_usable_journal(journal, monkeypatch, padding):
+    monkeypatch.setattr(os, "fsync", lambda file: None)
+    journal.begin_new(SALE)
+    journal.begin_new(SALE)
+    data = journal.path.read_bytes()
+    for size in range(len(data) + 1):
+        journal.path.unlink()
+        journal.path.write_bytes(data[:size] + bytes(padding))
+        TerminalJournal(journal.path).begin_new(SALE)
+        assert stans_on_disk(journal) == list(range(1, data[:size].count(b"\n") + 2))
+
+
+def test_a_short_write_is_an_error_and_leaves_no_partial_line(journal, monkeypatch):
+    journal.begin_new(SALE)
+    before, write = journal.path.read_bytes(), os.write
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "write", lambda file, data: write(file, data[:-1]))
+        with pytest.raises(JournalError, match="disk full"):
+            journal.begin_new(SALE)
+    assert journal.path.read_bytes() == before
+
+
+def test_a_line_that_an_earlier_release_appended_to_a_torn_one_is_read(journal):
+    journal.begin(replace(SALE, stan=7))
+    journal.path.write_bytes(b'{"kind":"heard","ask":"T' + journal.path.read_bytes())
+    assert TerminalJournal(journal.path).begin_new(SALE).request.stan == 8
+
+
+def test_a_damaged_line_is_reported_because_its_stan_is_unknown(journal):
+    journal.begin_new(SALE)
+    journal.path.write_bytes(journal.path.read_bytes() + b"\xff?\n")
+    with pytest.raises(JournalError, match=r"T1\.ndjson:2 is damaged"):
+        journal.begin_new(SALE)
+
+
+def test_a_reversal_prefers_settled_then_unknown_then_refused_requests(journal):
+    refused, unknown, settled = (replace(SALE, stan=7, amount_minor=each) for each in (1, 2, 3))
+    finish(journal, journal.begin(refused), Result.REFUSED)
+    journal.begin(unknown)
+    assert journal.reversible(refused.key) == [unknown, refused]
+    finish(journal, journal.begin(settled), Result.OK)
+    assert journal.reversible(refused.key) == [settled]
+
+
+def test_a_reversal_keeps_its_key_until_it_fails(journal):
+    payment = journal.begin_new(SALE).request
+    first, second = journal.begin_reversal(payment), journal.begin_reversal(payment)
+    assert first.key == second.key
+    finish(journal, second, Result.DECLINED)
+    assert journal.begin_reversal(payment).key != first.key
