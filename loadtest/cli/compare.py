@@ -14,12 +14,14 @@ from typing import Final
 
 import click
 
+from deploy.cli import params
 from deploy.clusters.open import Kind, choose, enter
 from deploy.state import PROJECT, STATE
 from deploy.topology import find as find_topology
 from loadtest.cli.console import keep_open, open_beside, watch_option
 from loadtest.cli.drill import Playing
-from loadtest.cli.output import Markers, markdown, photograph, show_markdown
+from loadtest.cli.drill_options import PagePath, rate_option, seed_option
+from loadtest.cli.output import Markers, escape_markdown, markdown, photograph, show_markdown
 from loadtest.client.request import JST
 from loadtest.drills.before_after import NotPlayed, Plan, Played, Real, chosen
 from loadtest.drills.drill import catalogue, find
@@ -83,8 +85,13 @@ def lines(comparison: Comparison, played: datetime.date) -> list[str]:
     worse, where and how it was played."""
     renewal = comparison.renewal
     assert renewal is not None, "a comparison of before and after"
-    unplayed = [f"- {name}: not played: {why}" for name, why in renewal.unplayed]
-    worse = [f"{word('worse').en}:", "", *(f"- {each.en}" for each in renewal.worse), ""]
+    unplayed = [escape_markdown(f"- {name}: not played: {why}") for name, why in renewal.unplayed]
+    worse = [
+        f"{word('worse').en}:",
+        "",
+        *(f"- {escape_markdown(each.en)}" for each in renewal.worse),
+        "",
+    ]
     return [
         "",
         sentence(comparison),
@@ -114,7 +121,7 @@ def machine() -> str:
 
 
 def _rows(line: Line) -> Iterator[tuple[str, ...]]:
-    names = (line.title.en, f"`{line.name}`")
+    names = (escape_markdown(line.title.en), f"`{line.name}`")
     for name, side, cell in zip(names, ("before", "**after**"), line.cells, strict=True):
         yield name, side, *_cell(cell)
 
@@ -122,7 +129,7 @@ def _rows(line: Line) -> Iterator[tuple[str, ...]]:
 def _cell(cell: Cell) -> tuple[str, ...]:
     if not cell.reports:
         said = filled("absent", cell.absent).en if cell.absent else word("not_played").en
-        return said, *[""] * 6
+        return escape_markdown(said), *[""] * 6
     return (
         verdict(cell).en.lower(),
         gap(cell),
@@ -144,20 +151,14 @@ PICTURE: Final = PROJECT / "docs" / "before-and-after.png"
 @click.option(
     "--drill", "names", multiple=True, metavar="NAME", help="Only this one; may be repeated."
 )
-@click.option("--repeat", default=1, show_default=True, type=click.IntRange(1, 100))
-@click.option("--seed", default=1, show_default=True, help="The same seed asks the same.")
-@click.option(
-    "--rate",
-    type=click.FloatRange(min=0, min_open=True),
-    default=150.0,
-    show_default=True,
-    help="Payments a second, in every drill.",
-)
+@click.option("--repeat", default=1, show_default=True, type=params.Integer(1, 100))
+@seed_option
+@rate_option
 @click.option("--before", default="legacy-2node", show_default=True, metavar="TOPOLOGY")
 @click.option("--after", default="renewed-3node", show_default=True, metavar="TOPOLOGY")
 @click.option(
     "--out",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=PagePath(),
     help="The page, else comparison-TIME.html; the JSON of the same is written beside it.",
 )
 @click.option(
@@ -169,7 +170,7 @@ def compare(
     names: tuple[str, ...],
     repeat: int,
     seed: int,
-    rate: float,
+    rate: float | None,
     before: str,
     after: str,
     out: Path | None,
@@ -205,7 +206,7 @@ def compare(
         fitted = real.rate()
     except NotPlayed as problem:
         raise click.ClickException(str(problem)) from problem
-    if fitted < rate:
+    if fitted < plan.rate:
         click.echo(f"both systems are played at {fitted:.0f} a second: this machine serves no more")
     plan = replace(plan, rate=fitted)
     played = Played(plan)
@@ -254,7 +255,7 @@ def _plan(
     after: str,
     seed: int,
     repeat: int,
-    rate: float,
+    rate: float | None,
 ) -> Plan:
     if before == after:
         raise click.UsageError("--before and --after are the same topology")
@@ -264,4 +265,5 @@ def _plan(
     drills = chosen(tuple(known.values()), tuple(asked), quick=quick)
     for name in (before, after):
         find_topology(name)
-    return Plan(drills, before, after, seed, repeat, rate, asked)
+    plan = Plan(drills, before, after, seed, repeat, files=asked)
+    return plan if rate is None else replace(plan, rate=rate, exact=True)

@@ -15,10 +15,12 @@ from typing import Any, Final
 import click
 import msgspec
 from rich.console import Console
-from rich.markup import escape
+from rich.text import Text
 
+from deploy.cli import params
 from deploy.cli.json_output import print_json
 from deploy.cli.options import told
+from deploy.cli.terminal import plain_console
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK
 from deploy.clusters.open import Kind, choose, enter
@@ -26,6 +28,7 @@ from deploy.state import STATE
 from deploy.topology import TopologyError
 from deploy.topology import find as find_topology
 from loadtest.cli.console import keep_open, open_beside, watch_option
+from loadtest.cli.drill_options import PagePath, rate_option, seed_option
 from loadtest.cli.output import show, show_repeats
 from loadtest.compat.options import planted_drills
 from loadtest.drills import record, targets
@@ -77,16 +80,18 @@ def telling(console: Console) -> Iterator[Teller]:
     def begin(step: Doing) -> None:
         nonlocal doing
         doing = f"{min(step.number, step.of)}/{step.of} {step.words}"
-        status.update(escape(doing))
+        status.update(Text(doing))
 
     def hear(second: Progress) -> None:
         status.update(
-            f"{escape(doing)}  {second.rate:.0f}/s  p99 {second.p99_ms:,.0f} ms  "
-            f"waiting {second.waiting:,}  unknown {second.unknown:,}"
+            Text(
+                f"{doing}  {second.rate:.0f}/s  p99 {second.p99_ms:,.0f} ms  "
+                f"waiting {second.waiting:,}  unknown {second.unknown:,}"
+            )
         )
 
     def say(words: str) -> None:
-        console.print(words, markup=False, highlight=False, soft_wrap=True)
+        console.print(Text(words), soft_wrap=True)
 
     with console.status("") as status:
         yield Teller(say, hear, begin)
@@ -139,8 +144,8 @@ def _not_played() -> Iterator[None]:
 
 
 @click.command(cls=Playing)
-@click.option("--rate", type=float, help="Payments a second; else the drill's own.")
-@click.option("--seed", default=1, show_default=True, help="The same seed asks the same.")
+@rate_option
+@seed_option
 def demo(rate: float | None, seed: int) -> None:
     """Thirty seconds of a payment centre that loses its leader, and the verdict.
 
@@ -149,7 +154,7 @@ def demo(rate: float | None, seed: int) -> None:
     if so.
     """
     drill = find("demo")
-    console = Console(highlight=False)
+    console = plain_console()
     console.print(f"{drill.titles}\n{drill.about}\n", soft_wrap=True)
     played = play_alone(drill, console, rate=rate, seed=seed, root=STATE / "runs" / "demo")
     sys.exit(EXIT[played.verdict.ruling])
@@ -157,13 +162,17 @@ def demo(rate: float | None, seed: int) -> None:
 
 @click.command(cls=Playing)
 @click.option(
-    "--peak", default=150.0, show_default=True, help="The planned peak, payments a second."
+    "--peak",
+    type=params.Number(min=0, min_open=True),
+    default=150.0,
+    show_default=True,
+    help="The planned peak, payments a second.",
 )
 @click.option("--topology", default="renewed-3node", show_default=True, help="A file, or a name.")
-@click.option("--seed", default=1, show_default=True, help="The same seed asks the same.")
+@seed_option
 @click.option(
     "--out",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=PagePath(),
     default=Path("capacity.html"),
     show_default=True,
 )
@@ -173,8 +182,10 @@ def capacity(peak: float, topology: str, seed: int, out: Path) -> None:
     Plays the drill `capacity` on a cluster of its own, and writes one page. Exit status as for
     `kessai drill run`; 1 says that it is not enough for the peak.
     """
-    console = Console(highlight=False)
-    played = play_alone(find("capacity", topology), console, rate=peak, seed=seed)
+    console = plain_console()
+    # Not an exact rate: a system that cannot carry the peak is measured, and fails.
+    planned = _at_rate(find("capacity", topology), peak)
+    played = play_alone(planned, console, rate=None, seed=seed)
     page.write(compare([build(record.read(played.folder), ())]), out)
     click.echo(f"on a page: {out}")
     sys.exit(EXIT[played.verdict.ruling])
@@ -261,19 +272,15 @@ def _key(field: msgspec.structs.FieldInfo) -> str:
 
 @drill.command(cls=Playing)
 @click.argument("name", default="", metavar="NAME")  # omitted only with --planted
-@click.option("--repeat", default=1, show_default=True, type=click.IntRange(1, 100))
-@click.option(
-    "--rate",
-    type=click.FloatRange(min=0, min_open=True),
-    help="Payments a second; else the drill's own.",
-)
-@click.option("--seed", default=1, show_default=True, help="The same seed asks the same.")
+@click.option("--repeat", default=1, show_default=True, type=params.Integer(1, 100))
+@rate_option
+@seed_option
 @click.option(
     "--topology", default="", help="A file or a name in deploy/topologies; else the drill's own."
 )
 @click.option(
     "--on",
-    type=click.Choice([str(kind) for kind in Kind]),
+    type=params.Choice([str(kind) for kind in Kind]),
     help="The kind of cluster; else the first that can do all that the drill needs.",
 )
 @click.option(
@@ -299,23 +306,23 @@ def run(
     Exit status:
       0    it passed, each time that it was played
       1    it failed: a limit was not kept, or something is proven wrong
-      2    it is inconclusive: it could not be played out, or a checker has no answer
+      2    it is inconclusive: --rate not reached, a fault had no effect, or a checker has no answer
       3    it was not played: no such drill, not possible here, or a wrong command line
       130  it was interrupted (Ctrl-C, SIGTERM): everything is healed and stopped
     """
     if not name:
         raise click.UsageError("Missing argument 'NAME'.")
-    console = Console(highlight=False, stderr=as_json)
+    console = plain_console(stderr=as_json)
     wanted = find(name, topology)
     if on is not None:
         wanted = msgspec.structs.replace(wanted, on=Kind(on))
     kind = choose(wanted.name, wanted.needs, wanted.on)
     if watch:
         open_beside()
-    enter(kind, wanted.needs, lambda words: console.print(words, markup=False))
+    enter(kind, wanted.needs, console.print)
     played: list[Played] = []
     for number in range(repeat):
-        console.print(f"{wanted.titles}{_of(number, repeat)}", markup=False)
+        console.print(f"{wanted.titles}{_of(number, repeat)}")
         played.append(play_alone(wanted, console, rate=rate, seed=seed + number))
     if repeat > 1:
         show_repeats(console, played)
@@ -332,13 +339,18 @@ def play_alone(
 ) -> Played:
     """Play a drill on a cluster of its own below `root`, and show its verdict."""
     if rate is not None:
-        load = msgspec.structs.replace(drill.load, rate=rate)
-        drill = msgspec.structs.replace(drill, load=load)
-    wanted = Wanted(seed, STATE / "evidence", " ".join(["kessai", *sys.argv[1:]]))
+        drill = _at_rate(drill, rate)
+    wanted = Wanted(
+        seed, STATE / "evidence", shlex.join(["kessai", *sys.argv[1:]]), exact=rate is not None
+    )
     with telling(console) as teller:
         played = play(drill, drill.changed(find_topology(drill.topology)), root, wanted, teller)
     show(console, played)
     return played
+
+
+def _at_rate(drill: Drill, rate: float) -> Drill:
+    return msgspec.structs.replace(drill, load=msgspec.structs.replace(drill.load, rate=rate))
 
 
 def _of(number: int, repeat: int) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 import tempfile
@@ -12,9 +13,10 @@ from pathlib import Path
 import click
 from rich.console import Console
 from rich.markdown import Markdown
-from rich.markup import escape
 from rich.table import Table
+from rich.text import Text
 
+from deploy.cli.terminal import plain_console
 from loadtest.checkers import Finding, Verdict
 from loadtest.drills.runner import Played
 from loadtest.drills.verdict import Ruling
@@ -48,6 +50,11 @@ def markdown(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
     return [_line(heads), "|" + "---|" * len(heads), *map(_line, rows)]
 
 
+def escape_markdown(text: str) -> str:
+    """Users' text as one line of Markdown that renders as written."""
+    return re.sub(r"([\\`*_\[\]<>&~])", r"\\\1", " ".join(text.splitlines()))
+
+
 def _line(cells: Sequence[str]) -> str:
     return f"| {' | '.join(cell.replace('|', '&#124;') for cell in cells)} |"
 
@@ -58,7 +65,7 @@ _WIDTH = 140
 
 def show_markdown(lines: Sequence[str]) -> None:
     """On standard output."""
-    console = Console()
+    console = plain_console()
     console.width = max(console.width, _WIDTH)
     console.print(Markdown("\n".join(lines)))
 
@@ -87,9 +94,11 @@ def show(console: Console, played: Played) -> None:
     table.add_column("limit", no_wrap=True)
     table.add_column("", no_wrap=True)
     for row in verdict.rows:
-        mark = "" if row.good is None else "[green]ok[/]" if row.good else "[red]NO[/]"
+        mark = (
+            Text() if row.good is None else Text("ok", "green") if row.good else Text("NO", "red")
+        )
         table.add_row(
-            f"{row.what}\n[dim]{row.what_ja}[/]", escape(row.value), escape(row.limit), mark
+            Text.assemble(row.what, "\n", (row.what_ja, "dim")), row.value, row.limit, mark
         )
     console.print()
     if verdict.rows:
@@ -97,24 +106,24 @@ def show(console: Console, played: Played) -> None:
     for finding in verdict.findings:
         show_finding(console, finding)
         for note in finding.notes:
-            console.print(f"           {escape(note)}", style="dim", soft_wrap=True)
+            console.print(f"           {note}", style="dim", soft_wrap=True)
         for problem in finding.problems[:_SHOWN]:
-            console.print(f"           {escape(problem)}", style="red", soft_wrap=True)
+            console.print(f"           {problem}", style="red", soft_wrap=True)
         if len(finding.problems) > _SHOWN:
             console.print(f"           and {len(finding.problems) - _SHOWN} more")
     bad = [
         f"{row.what}: {row.value} (limit {row.limit})" for row in verdict.rows if row.good is False
     ]
     if bad and not course.unplayed:
-        console.print(f"[red]beyond the limits:[/] {escape('; '.join(bad))}", soft_wrap=True)
+        console.print(Text("thresholds missed:", "red"), "; ".join(bad), soft_wrap=True)
     if course.broken:
-        console.print(f"[red]not as it must be:[/] {escape(course.broken)}", soft_wrap=True)
+        console.print(Text("step failed:", "red"), course.broken, soft_wrap=True)
     if course.unplayed:
-        console.print(f"[yellow]not played out:[/] {escape(course.unplayed)}", soft_wrap=True)
+        console.print(Text("not run as written:", "yellow"), course.unplayed, soft_wrap=True)
     colour = COLOURS[verdict.ruling]
     console.print(
-        f"\n[bold {colour}]{verdict.ruling.upper()} {_RULINGS_JA[verdict.ruling]}[/]"
-        f"  evidence: {played.folder}",
+        Text(f"\n{verdict.ruling.upper()} {_RULINGS_JA[verdict.ruling]}", f"bold {colour}"),
+        f" evidence: {played.folder}",
         soft_wrap=True,
     )
     if verdict.ruling is not Ruling.PASS:
@@ -124,8 +133,9 @@ def show(console: Console, played: Played) -> None:
 def show_finding(console: Console, finding: Finding) -> None:
     """A judge's answer, in one line."""
     console.print(
-        f"[{_ANSWERS[finding.verdict]}]{finding.verdict:8}[/] {escape(finding.question)} "
-        f"[dim]({finding.checker}, {finding.looked_at:,} compared)[/]",
+        Text(f"{finding.verdict:8}", _ANSWERS[finding.verdict]),
+        finding.question,
+        Text(f"({finding.checker}, {finding.looked_at:,} compared)", "dim"),
         soft_wrap=True,
     )
 

@@ -10,9 +10,11 @@ from typing import Final
 import click
 import msgspec
 from rich.console import Console
-from rich.markup import escape
+from rich.text import Text
 
+from deploy.cli.terminal import plain_console
 from deploy.state import STATE
+from loadtest.cli.drill_options import PagePath
 from loadtest.cli.output import show_finding
 from loadtest.drills import record
 from loadtest.drills.verify import Verified
@@ -47,7 +49,7 @@ def verify(folder: str, as_json: bool) -> None:
     if as_json:
         click.echo(msgspec.json.encode({**asdict(verified), "holds": verified.holds}))
     else:
-        _show(Console(highlight=False), verified)
+        _show(plain_console(), verified)
     sys.exit(_HOLDS if verified.holds else _DIFFERS)
 
 
@@ -55,7 +57,7 @@ def verify(folder: str, as_json: bool) -> None:
 @click.argument("folders", metavar="EVIDENCE...", nargs=-1, required=True)
 @click.option(
     "--out",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=PagePath(),
     default=Path("report.html"),
     show_default=True,
     help="The page; the JSON of the same is written beside it.",
@@ -77,7 +79,9 @@ def report(folders: tuple[str, ...], out: Path, by_topology: bool) -> None:
             sys.exit(_UNREADABLE)
     columns = tuple(dict.fromkeys(each.system for each in reports)) if by_topology else ()
     page.write(compare(reports, columns), out)
-    click.echo(f"{out}, {out.with_suffix('.json')}: {len(reports)} drills")
+    click.echo(
+        f"{out}, {out.with_suffix('.json')}: {len(reports)} drill{'s' * (len(reports) != 1)}"
+    )
 
 
 def _folder(name: str) -> Path:
@@ -103,12 +107,15 @@ def _show(console: Console, verified: Verified) -> None:
         f"differs: {each.what}: {each.sealed} then, {each.now} now" for each in verified.differences
     ]
     for line in said[:_SHOWN]:
-        console.print(escape(line), soft_wrap=True)
+        console.print(line, soft_wrap=True)
     if len(said) > _SHOWN:
         console.print(f"and {len(said) - _SHOWN} more")
-    word = "[green]CONFIRMED 一致[/]" if verified.holds else "[red]NOT CONFIRMED 不一致[/]"
+    word = (
+        ("CONFIRMED 一致", "bold green") if verified.holds else ("NOT CONFIRMED 不一致", "bold red")
+    )
     console.print(
-        f"\n[bold]{word}[/]  the verdict was {verified.sealed or 'not readable'}, "
+        Text.assemble("\n", word),
+        f" the verdict was {verified.sealed or 'not readable'}, "
         f"and is {verified.now or 'none'} now; {len(verified.altered)} of {verified.files} files "
         f"changed, missing or added since the drill (manifest {verified.seal[:16]})",
         soft_wrap=True,

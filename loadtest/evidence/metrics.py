@@ -96,19 +96,28 @@ class Figures:
         return 100.0 * self.refused / self.slots if self.slots else 0.0
 
     @property
+    def reversed(self) -> int:
+        """Requests that timed out and were then reversed."""
+        responses = self.approved + self.declined + self.mismatched + self.read + self.refused
+        return self.answered - responses
+
+    @property
+    def unsent(self) -> int:
+        """Requests that were scheduled but never sent."""
+        return self.unserved - self.unknown_at_end
+
+    @property
     def outcomes(self) -> dict[str, int]:
         """Requests by final outcome. The counts add up to `slots`."""
-        responses = {
+        return {
             "approved": self.approved,
             "declined": self.declined,
             "end-of-day mismatches": self.mismatched,
             "inquiries": self.read,
             "refused": self.refused,
-        }
-        return responses | {
-            "reversed after a timeout": self.answered - sum(responses.values()),
+            "reversed after a timeout": self.reversed,
             "unknown": self.unknown_at_end,
-            "never sent": self.unserved - self.unknown_at_end,
+            "never sent": self.unsent,
         }
 
     @property

@@ -26,7 +26,7 @@ from loadtest.evidence.events import (
     Typed,
     sentence,
 )
-from loadtest.evidence.metrics import Figures, acknowledgements, quantile
+from loadtest.evidence.metrics import Figures, acknowledgements, payments_of, quantile
 from loadtest.reports.model import (
     DrillReport,
     Ending,
@@ -162,10 +162,10 @@ def build(dossier: Dossier, altered: Iterable[str] = ()) -> DrillReport:
         about=drill.about,
         ruling=verdict.ruling,
         sentence=_sentence(verdict, outcome),
-        reason=course.broken or course.unplayed,
+        reason="; ".join(filter(None, (course.broken, course.unplayed))),
         outcome=outcome,
         gap_limit_ms=drill.thresholds.longest_gap_ms,
-        rows=tuple(row for row in verdict.rows if row.what not in _TOLD_ELSEWHERE),
+        rows=tuple(row for row in verdict.rows if row.limit or row.what not in _TOLD_ELSEWHERE),
         timeline=_timeline(dossier, figures, journal, done) if figures else None,
         recoveries=tuple(
             replace(each, at_s=_seconds(each.at_s, figures)) for each in found if figures
@@ -175,13 +175,19 @@ def build(dossier: Dossier, altered: Iterable[str] = ()) -> DrillReport:
         system=drill.topology,
         topology=dossier.topology,
         on=drill.on or Kind.PROCESSES,
-        rate=sum(header.rate for header in dossier.history.headers),
+        rate=_rate(dossier),
         terminals=sum(header.terminals for header in dossier.history.headers),
         folder=dossier.folder.name,
         manifest=dossier.manifest,
         seal=dossier.seal,
         altered=tuple(altered),
     )
+
+
+def _rate(dossier: Dossier) -> float:
+    """The rate at which the drill ran, after fitting."""
+    fit = dossier.verdict.course.fit
+    return fit.played if fit else sum(header.rate for header in dossier.history.headers)
 
 
 def _until(journal: Sequence[Entry], figures: Figures | None) -> tuple[Entry, ...]:
@@ -279,7 +285,7 @@ def _timeline(
     modes = [placed(span) for span in modes_in(journal, dossier.topology)]
     return Timeline(
         length_s=length_s,
-        meant=sum(header.rate for header in dossier.history.headers),
+        meant=_rate(dossier),
         seconds=by_second(dossier.history, figures),
         faults=tuple(placed(span) for span in done),
         reigns=tuple(reign for reign in reigns if there(reign)),
@@ -297,12 +303,11 @@ def by_second(history: History, figures: Figures) -> tuple[Second, ...]:
     def at(moment_ms: float) -> int:
         return int((moment_ms - figures.began_ms) // 1000.0)
 
-    settled = Counter(at(line.heard_ms) for line in history.heard if line.result in SETTLED)
+    completed = [each for each in payments_of(history) if each.completed]
+    settled = Counter(at(each.ended_ms) for each in completed)
     waits: dict[int, list[float]] = defaultdict(list)
-    final = history.final()
-    for intent in history.customers():
-        if intent.ask in final:
-            waits[at(intent.intended_ms)].append(final[intent.ask].heard_ms - intent.intended_ms)
+    for each in completed:
+        waits[at(each.due_ms)].append(each.latency_ms)
     return tuple(
         Second(
             at_s=second,

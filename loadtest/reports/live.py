@@ -41,7 +41,7 @@ from loadtest.evidence.events import (
     Typed,
     sentence,
 )
-from loadtest.evidence.metrics import longest_gap
+from loadtest.evidence.metrics import Payment, is_new_payment, longest_downtime
 from loadtest.reports.build import SILENCED, faults, hit
 from loadtest.reports.words import Words, deed, filled, same, word
 
@@ -71,6 +71,7 @@ class Recording:
     drill: Drill
     topology: Topology
     settled_ms: list[float] = field(default_factory=list)
+    payments: dict[str, Payment] = field(default_factory=dict)
     waiting: set[str] = field(default_factory=set)
     events: tuple[AnyEvent, ...] = ()
     verdict: DrillVerdict | None = None
@@ -100,10 +101,14 @@ class Recording:
     def _hear(self, line: Line) -> None:
         if isinstance(line, Intent):
             self.waiting.add(line.ask)
+            if is_new_payment(line):
+                self.payments[line.ask] = Payment(line.intended_ms)
         if isinstance(line, Heard) and line.result is not Result.UNKNOWN:
             self.waiting.discard(line.ask)
-            if line.result in SETTLED:
-                self.settled_ms.append(line.heard_ms)
+            if line.ask in self.payments:
+                self.payments[line.ask] = Payment(line.intended_ms, line.heard_ms, line.result)
+                if line.result in SETTLED:
+                    self.settled_ms.append(line.heard_ms)
 
     @property
     def playing(self) -> record.Playing | None:
@@ -232,7 +237,9 @@ def _system(each: Recording, to_s: float, now_s: float | None) -> dict[str, Any]
         after_s = (at_ms - origin_ms) / 1000
         if _BEFORE_S <= after_s < to_s and at_ms < end_ms:
             bins[int((after_s - _BEFORE_S) / width_s)] += 1 / width_s
-    gap_ms, from_ms = longest_gap(each.settled_ms, origin_ms - 1000, max(end_ms, origin_ms))
+    gap_ms, from_ms = longest_downtime(
+        each.payments.values(), origin_ms - 1000, max(end_ms, origin_ms)
+    )
     gap_s, from_s = gap_ms / 1000, (from_ms - origin_ms) / 1000
     stopped = fault and gap_s > 1 and from_ms + gap_ms >= end_ms
     limit_ms = each.drill.thresholds.longest_gap_ms or 5000.0

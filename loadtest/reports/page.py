@@ -51,7 +51,9 @@ def document(comparison: Comparison) -> bytes:
 
 
 def write(comparison: Comparison, out: Path) -> None:
-    """The page at `out`, and the JSON of the same beside it."""
+    """The page at `out`, and the JSON of the same beside it. Raises `ValueError`."""
+    if out.suffix.lower() == ".json":
+        raise ValueError(f"{out}: the JSON report would overwrite the page")
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text(html(comparison), encoding="utf-8")
     out.with_suffix(".json").write_bytes(document(comparison))

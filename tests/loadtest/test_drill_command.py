@@ -19,6 +19,7 @@ from kessai import main
 from loadtest.checkers import ask_all
 from loadtest.cli import drill as command
 from loadtest.cli.drill import telling
+from loadtest.cli.output import escape_markdown, markdown, show_markdown
 from loadtest.drills.drill import STEPS, catalogue, load
 from loadtest.drills.faults import FAULTS
 from loadtest.drills.runner import Doing, Played, Teller, Wanted
@@ -63,19 +64,21 @@ class Pretended:
     def __init__(self, folder: Path, rulings: list[Ruling]) -> None:
         self.folder = told_drill.play(folder)
         self.rulings = rulings
+        self.row = "what"
         self.seeds: list[int] = []
         self.trouble: Callable[[], None] = lambda: None
 
     def __call__(
         self, drill: Any, topology: Any, root: Path, wanted: Wanted, teller: Teller
     ) -> Played:
+        self.exact = wanted.exact
         self.seeds.append(wanted.seed)
         teller.say("-- kill a1 (leader)")
         teller.progress(SECOND)
         self.trouble()
         told = bundle.read(self.folder)
         ruling = self.rulings.pop(0)
-        rows = (Row("what", "何", "3 ms"),)
+        rows = (Row(self.row, "何", "3 ms"),)
         verdict = DrillVerdict(ruling, rows, ask_all(told), measure(told.history))
         return Played(verdict, self.folder)
 
@@ -171,3 +174,41 @@ def test_only_a_terminal_has_a_line_that_is_redrawn(terminal: bool) -> None:
     assert "-- kill a1 (leader)\n" in written.getvalue()
     for words in ("3/9 hold for_s 4", "59/s  p99 31 ms"):
         assert (words in written.getvalue()) is terminal
+
+
+@pytest.mark.parametrize(("options", "exact"), [((), False), (("--rate", "5,000"), True)])
+def test_only_an_explicit_rate_must_be_reached(pretended, options, exact):
+    assert kessai("run", "leader-crash", *options).exit_code == 0
+    assert pretended.exact is exact
+
+
+def test_capacity_measures_a_system_that_cannot_reach_the_peak(pretended, tmp_path):
+    CliRunner().invoke(main, ["capacity", "--peak", "9000", "--out", str(tmp_path / "c.html")])
+    assert pretended.exact is False
+
+
+def test_users_text_is_printed_as_written(pretended, tmp_path):
+    file = tmp_path / "own.toml"
+    file.write_text('title = "[/b] :smile:"\nmethod = [{ do = "kill", target = "leader" }]')
+    pretended.row = "[/s] :cat:"
+    pretended.folder = pretended.folder.rename(tmp_path / "訓練 [draft] :dog:")
+    output = kessai("run", str(file)).output
+    for text in ("[/b] :smile:", pretended.row, str(pretended.folder)):
+        assert text in output
+
+
+def test_users_text_is_not_markdown(capsys):
+    title = r"*a* <b> [c](d) `e` f|g &amp; \_ :smile:"
+    show_markdown(markdown(["drill"], [[escape_markdown(title)]]))
+    assert title in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("arguments", [("report", "latest"), ("capacity",), ("compare",)])
+@pytest.mark.parametrize(
+    ("out", "error"), [("r.json", "r.html"), ("file/r.html", "cannot write"), (".", "a directory")]
+)
+def test_an_unusable_report_path_is_rejected_before_anything_runs(arguments, out, error, tmp_path):
+    (tmp_path / "file").touch()
+    done = CliRunner().invoke(main, [*arguments, "--out", str(tmp_path / out)])
+    assert done.exit_code in (2, 3)
+    assert error in done.output

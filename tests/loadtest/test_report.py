@@ -255,7 +255,7 @@ def test_a_page_that_is_live_has_the_rows_of_the_verdict(tmp_path: Path) -> None
     (folder / "history-0.ndjson").rename(folder / "history-load.ndjson")
     told = live.page(live.Watch(tmp_path).look())["d"]
     (system,) = told["systems"]
-    assert (system["gap"], system["tone"], told["playing"]) == ("1.3", "good", "")
+    assert (system["gap"], system["tone"], told["playing"]) == ("1.2", "good", "")
     assert {state for _, state in told["steps"]} == {"done"}
     rows = {what[0]: (limit, *answers) for what, limit, answers in told["rows"]}
     assert rows["approvals lost"] == ("0", ("good", ("0", "0")))

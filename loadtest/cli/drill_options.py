@@ -1,0 +1,44 @@
+"""Options shared by the commands that run drills or write reports."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+import click
+
+from deploy.cli import params
+
+rate_option = click.option(
+    "--rate",
+    type=params.Number(min=0, min_open=True),
+    help="Requests per second; the result is inconclusive if this is not reached. "
+    "By default the load is fitted to this machine.",
+)
+seed_option = click.option(
+    "--seed",
+    type=params.INTEGER,
+    default=1,
+    show_default=True,
+    help="Random seed; the same seed generates the same requests.",
+)
+
+
+class PagePath(click.ParamType[Path]):
+    """Where an HTML report and its JSON file go. Checked before any drill runs."""
+
+    name = "file"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
+        page = Path(value)
+        if page.suffix.lower() == ".json":
+            html = page.with_suffix(".html")
+            self.fail(f"expected the HTML file, such as {html}; {page} is written beside it")
+        if os.path.isdir(page):
+            self.fail(f"{page} is a directory; expected a file such as report.html")
+        for file in (page, page.with_suffix(".json")):
+            nearest = next(each for each in (file, *file.parents) if os.path.exists(each))
+            if nearest.is_dir() == (nearest == file) or not os.access(nearest, os.W_OK):
+                self.fail(f"cannot write {file}: check the type and permissions of {nearest}")
+        return page
