@@ -11,14 +11,28 @@ import msgspec
 
 from deploy.audit import ClusterAudit
 from deploy.audit import audit as audit_cluster
+from deploy.cli import params
 from deploy.cli.options import told, topology_option
 from deploy.topology import Topology
 
 
 @click.command()
 @topology_option
-@click.option("--every", "every_s", default=5.0, show_default=True, help="Seconds between rounds.")
-@click.option("--for", "for_s", default=0.0, help="Go on, round after round, for so many seconds.")
+@click.option(
+    "--every",
+    "every_s",
+    type=params.Duration(),
+    default=5.0,
+    show_default=True,
+    help="Seconds between rounds.",
+)
+@click.option(
+    "--for",
+    "for_s",
+    type=params.Duration(),
+    default=0.0,
+    help="Go on, round after round, for so many seconds.",
+)
 @click.option("--json", "as_json", is_flag=True, help="For programs: one JSON document a round.")
 def audit(
     topology: Topology,

@@ -21,7 +21,7 @@ from node.ledger.services import WORDINGS
 JST: Final = timezone(timedelta(hours=9), "JST")
 INT64_MAX: Final = 2**63 - 1
 
-Unit = Literal["s", "ms"]
+Unit = Literal["ms", "s", "min"]
 _E = TypeVar("_E", bound=Enum)
 
 _ASCII: Final = {
@@ -135,7 +135,7 @@ def parse_duration(text: str, unit: Unit = "s") -> float:
         spans = re.findall(_SPAN, found[0])
         total_ms = sum(_decimal(count) * _MS_PER_UNIT[name] for count, name in spans)
         return float((-total_ms if found[1] == "-" else total_ms) / _MS_PER_UNIT[unit])
-    bare = "seconds" if unit == "s" else "milliseconds"
+    bare = {"ms": "milliseconds", "s": "seconds", "min": "minutes"}[unit]
     return float(_number(text, f"a duration, such as 300ms, 30s, 1h30m or a number of {bare}"))
 
 

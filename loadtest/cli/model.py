@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from deploy.cli import params
 from deploy.cli.json_output import print_json
 from deploy.tools.tool import ToolMissing
 from loadtest.cli.output import markdown, show_markdown
@@ -27,7 +28,7 @@ _Results = tuple[list[dict[str, object]], list[str]]
     "--instance",
     "names",
     multiple=True,
-    type=click.Choice([each.name for each in INSTANCES]),
+    type=params.Choice([each.name for each in INSTANCES]),
     help="Only this one; may be given again.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")

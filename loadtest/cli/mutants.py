@@ -11,6 +11,7 @@ from typing import Final
 
 import click
 
+from deploy.cli import params
 from deploy.cli.json_output import print_json
 from deploy.state import PROJECT, STATE
 from loadtest.cli.output import Markers, show_markdown
@@ -26,10 +27,20 @@ EVIDENCE: Final = PROJECT / "docs" / "evidence.md"
 @click.argument("names", nargs=-1)
 @click.option("--drills", is_flag=True, help="Have real nodes with the bug convicted by a drill.")
 @click.option(
-    "--seed", default=1, show_default=True, help="Of the drills; in the simulator the first one."
+    "--seed",
+    type=params.INTEGER,
+    default=1,
+    show_default=True,
+    help="Of the drills; in the simulator the first one.",
 )
-@click.option("--days", default=300, show_default=True, help="Simulated for each, at most.")
-@click.option("--jobs", type=click.IntRange(min=1), default=os.cpu_count() or 1, help="Processes.")
+@click.option(
+    "--days",
+    type=params.INTEGER,
+    default=300,
+    show_default=True,
+    help="Simulated for each, at most.",
+)
+@click.option("--jobs", type=params.Integer(min=1), default=os.cpu_count() or 1, help="Processes.")
 @click.option("--write", is_flag=True, help="Put the table of all of them into the documents.")
 @click.option("--json", "as_json", is_flag=True, help="Print the simulator's results as JSON.")
 def mutants(

@@ -14,6 +14,7 @@ from typing import Final
 
 import click
 
+from deploy.cli import params
 from deploy.cli.json_output import print_json
 from loadtest.compat.options import planted_simulations
 from loadtest.simulator import run
@@ -33,12 +34,14 @@ _SEEDS: Final = 100
 
 @click.command("sim")
 @click.option("--seeds", type=_POSITIVE, help=f"How many days to play.  [default: {_SEEDS}]")
-@click.option("--from", "first", type=int, default=1, show_default=True, help="The first seed.")
+@click.option(
+    "--from", "first", type=params.INTEGER, default=1, show_default=True, help="The first seed."
+)
 @click.option(
     "--jobs", type=_POSITIVE, default=os.cpu_count() or 1, show_default=True, help="Processes."
 )
-@click.option("--minutes", type=click.FloatRange(min=0), help="Begin no day after so long.")
-@click.option("--seed", "only", type=int, help="Play this one day, and print its log.")
+@click.option("--minutes", type=params.Duration("min", min=0), help="Begin no day after so long.")
+@click.option("--seed", "only", type=params.INTEGER, help="Play this one day, and print its log.")
 @click.option("--shrink", is_flag=True, help="With --seed: as small as it still goes wrong.")
 @click.option("--coverage", is_flag=True, help="Count the faults injected at each protocol phase.")
 @click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")

@@ -82,6 +82,7 @@ def test_any_text_gives_a_value_or_an_input_error(text):
     [
         (params.Duration("ms"), "0.3s", 300, "-1s"),
         (params.Number(min=0, min_open=True), "1,000", 1000, "nan"),
+        (params.Duration("min"), "1h30m", 90, "soon"),
         (params.PORT, "７５００", 7500, "75000"),
         (params.Choice(["dry-run"]), "DRY_RUN", "dry-run", "dry"),
         (params.IDENTIFIER, "Ｔ0001 \r", "T0001", "\udc8d"),
