@@ -23,7 +23,7 @@ import uvloop
 
 from coordinator.journal import complain
 from coordinator.settings import SettingsError
-from coordinator.tls import CertificateError, Credentials, credentials
+from coordinator.tls import CertificateError, Credentials, checked_credentials
 from node.process import DISK_FULL, Node
 from node.settings import Settings, load
 from node.storage import Recovered, Store, StoreFull, StoreRefused, set_aside
@@ -55,7 +55,7 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     try:
         settings = load(arguments.settings)
-        tls = credentials(settings.tls)
+        tls = checked_credentials(settings.tls)
         if arguments.new_disk:
             complain(f"kept aside: {set_aside(Path(settings.folder))}")
         store, recovered = _open(settings)

@@ -23,7 +23,7 @@ from coordinator.monitor.probe import GrpcLine
 from coordinator.monitor.settings import CoordinatorSettings, load
 from coordinator.records import Keys
 from coordinator.settings import SettingsError
-from coordinator.tls import CertificateError, Credentials, credentials
+from coordinator.tls import CertificateError, Credentials, checked_credentials
 
 
 def main() -> int:
@@ -32,7 +32,7 @@ def main() -> int:
     parser.add_argument("settings", type=Path)
     try:
         settings = load(parser.parse_args().settings)
-        tls = credentials(settings.tls)
+        tls = checked_credentials(settings.tls)
     except (CertificateError, SettingsError) as problem:
         complain(f"refused to start: {problem}")
         return 2

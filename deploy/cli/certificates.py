@@ -1,106 +1,199 @@
-"""`kessai certificates`: who may speak to a cluster, and until when."""
+"""`kessai certificates`: create, issue, check, renew and revoke TLS certificates."""
 
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime, timedelta
+from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
 
 import click
+import msgspec
 
+from coordinator.identity import MERCHANT_ROLES, CertificateError, Role, serial_key
+from coordinator.keyvalue import Listing, Put, Registry, RegistryError
 from coordinator.records import Keys
-from coordinator.tls import CertificateError, Credentials, Role
-from deploy import certificates as authority
+from coordinator.revocations import REVOKED_FILE, RevocationList, Revocations, read_revocations
+from coordinator.trust import read_certificates
+from deploy import certificates as directory
+from deploy.certificate_checks import check_all
+from deploy.certificates import Holder
 from deploy.cli.options import told, topology_or_default
+from deploy.cli.params import Parsed
 from deploy.cluster_view import ask
+from deploy.inputs.values import InputError, clean, did_you_mean, parse_enum, quote
 from deploy.topology import Topology
 
-SOON = timedelta(days=14)
+
+def parse_holder(text: str) -> Holder:
+    """Parse `ROLE/NAME`. The name is case-sensitive. Raises `InputError`."""
+    first, _, name = clean(text).partition("/")
+    role, part = parse_enum(first, Role), "[A-Za-z0-9-]{1,64}"
+    if not re.fullmatch(f"{part}/{part}" if role is Role.TERMINAL else part, name):
+        raise InputError(
+            "expected terminal/MERCHANT/TERMINAL or ROLE/NAME in letters, digits and hyphens, "
+            f"such as terminal/M42/T7 or gateway/east, not {quote(text)}"
+        )
+    return Holder(role, name)
+
+
+def parse_serial(text: str) -> int:
+    """Parse a serial number as OpenSSL or Vault prints it. Raises `InputError`."""
+    digits = re.sub("^serial=|^0x|[:-]", "", clean(text).lower())
+    if not re.fullmatch("[0-9a-f]{1,42}", digits):
+        raise InputError(f"expected hexadecimal, such as 3FA09C or 3f:a0:9c, not {quote(text)}")
+    return int(digits, 16)
+
+
+_holder = click.argument("holder", metavar="ROLE/NAME", type=Parsed("holder", parse_holder))
+_folder = click.option(
+    "--folder",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="The certificate directory. Default: the topology's `tls`.",
+)
 
 
 @click.group()
 def certificates() -> None:
-    """Who may speak to a cluster: every program, operator and terminal has a certificate."""
-
-
-_folder = click.option(
-    "--folder",
-    type=click.Path(path_type=Path, file_okay=False),
-    help="Where they are kept; else what `tls` in the topology names.",
-)
-
-
-def _kept(topology: Topology, folder: Path | None) -> Path:
-    if folder is None and not topology.tls:
-        raise click.UsageError("say where with --folder, and name that as `tls` in the topology")
-    return folder or Path(topology.tls)
+    """Manage the TLS certificates of nodes, operators and terminals."""
 
 
 @certificates.command()
 @topology_or_default
 @_folder
 def create(topology: Topology, folder: Path | None) -> None:
-    """Make two authorities, and a certificate for each program; or renew the certificates.
+    """Create the two CAs and a certificate for each process.
 
-    Programs that run take up new ones by themselves.
+    A second run keeps the CAs and replaces those certificates; no restart is needed.
     """
-    kept = _kept(topology, folder)
+    folder = _resolve(topology, folder)
     with told():
-        authority.create(kept, topology)
-    click.echo(f"{kept}: copy to each machine its own folder, and no file that ends in .key")
+        directory.create(folder, topology)
+    click.echo(f"{folder}: copy each subdirectory to its host, but not the CA keys (*.key)")
+    if set(directory.inventory(folder, topology)) - set(directory.holders(topology)):
+        click.echo("Certificates from `issue` are unchanged: use `kessai certificates renew`.")
 
 
 @certificates.command()
-@click.argument("holder", metavar="ROLE/NAME")
+@_holder
 @topology_or_default
 @_folder
-def issue(topology: Topology, folder: Path | None, holder: str) -> None:
-    """Certify one more: terminal/SHOP/TERMINAL, gateway/SHOP, operator/NAME, watcher/NAME."""
-    role, name = _named(holder)
-    if role in authority.PROGRAMS:
-        raise click.UsageError("`kessai certificates create` makes those of programs")
+def issue(topology: Topology, folder: Path | None, holder: Holder) -> None:
+    """Issue a client certificate and print its directory.
+
+    ROLE/NAME is terminal/MERCHANT/TERMINAL, gateway/NAME, operator/NAME or watcher/NAME.
+    """
+    if holder.role in directory.SERVER_ROLES:
+        raise click.UsageError(f"use `kessai certificates create` for the role {holder.role}")
     with told():
-        click.echo(authority.issue(_kept(topology, folder), topology.cluster, role, name))
+        click.echo(directory.issue(_resolve(topology, folder), topology.cluster, *holder))
 
 
 @certificates.command()
-@click.argument("holder", metavar="ROLE/NAME")
 @topology_or_default
-def revoke(topology: Topology, holder: str) -> None:
-    """No certificate that ROLE/NAME has now counts any more; one issued from now on does."""
-    role, name = _named(holder)
-    key = f"{Keys(topology.cluster).revoked}{role}/{name}"
-    now = datetime.now(UTC).isoformat()
+@_folder
+@click.option("--offline", is_flag=True, help="Use the directory's revocation list, not etcd's.")
+def renew(topology: Topology, folder: Path | None, offline: bool) -> None:
+    """Renew every certificate in the directory, except revoked ones."""
+    folder, failed = _resolve(topology, folder), False
+    if not directory.has_ca_key(folder):
+        raise click.ClickException(f"{folder} has no CA key: renew with the CA that issued them")
     with told():
-        ask(topology, lambda registry: registry.put(key, now.encode()))
-    click.echo(f"{holder} is shut out until it gets a new certificate")
+        try:
+            revoked = (
+                read_revocations(folder / REVOKED_FILE) if offline else _sync(topology, folder)
+            )
+        except RegistryError as problem:
+            raise click.ClickException(
+                f"cannot read the revocation list, so nothing was renewed: {problem}. Use "
+                "--offline if every revocation was made with this directory"
+            ) from problem
+    for holder, result in directory.renew(folder, topology, revoked):
+        if isinstance(result, CertificateError):
+            failed = True
+            _report(holder, str(result))
+        else:
+            _report(holder, "renewed" if result else "revoked: not renewed")
+    raise SystemExit(1 if failed else 0)
+
+
+@certificates.command()
+@_holder
+@topology_or_default
+@_folder
+@click.option(
+    "--serial",
+    type=Parsed("hex", parse_serial),
+    help="Revoke only the holder's certificate with this serial number.",
+)
+def revoke(topology: Topology, folder: Path | None, holder: Holder, serial: int | None) -> None:
+    """Revoke all current certificates of ROLE/NAME. One issued later is valid."""
+    folder, name = _resolve(topology, folder), str(holder)
+    keys = [name if serial is None else serial_key(name, serial)]
+    if serial is None:
+        # Also by serial number, in case this host's clock is behind the CA's.
+        with suppress(CertificateError):
+            keys.append(serial_key(name, read_certificates(holder.file(folder))[0].serial_number))
+    with told():
+        _sync(topology, folder, *keys)
+    scope = "its current certificates" if serial is None else f"serial number {serial:X}"
+    click.echo(f"{name}: recorded the revocation of {scope}")
+    known = [str(each) for each in directory.inventory(folder, topology)]
+    if name not in known:
+        click.echo(
+            f"Warning: {folder} has no certificate for {name}{did_you_mean(name, known)}. Names "
+            "are case-sensitive; certificates of any other name stay valid.",
+            err=True,
+        )
+    if holder.role not in MERCHANT_ROLES:
+        click.echo(
+            "Warning: etcd ignores revocations. This certificate can write to etcd until it "
+            "expires or the cluster CA is replaced (docs/operations/certificates.md).",
+            err=True,
+        )
 
 
 @certificates.command()
 @topology_or_default
 @_folder
 def check(topology: Topology, folder: Path | None) -> None:
-    """Is each program's certificate there, its own, and good for a while? Exit status 1 if not."""
-    kept, now, bad = _kept(topology, folder), datetime.now(UTC), 0
-    for role, name, _ in authority.holders(topology):
-        own = authority.folder_of(kept, role, name)
-        problem = ""
-        try:
-            found = Credentials(own).verified()
-            if (found.cluster, found.role, found.name) != (topology.cluster, role, name):
-                problem = f"is that of {found} in {found.cluster}"
-            elif found.until < now + SOON:
-                problem = f"ends on {found.until:%Y-%m-%d}: `kessai certificates create`"
-        except CertificateError as caught:
-            problem = str(caught)
-        bad += bool(problem)
-        click.echo(f"{own.name:12} {problem or 'ok'}")
-    raise SystemExit(1 if bad else 0)
+    """Check every certificate. Exit 1 if one is unusable or expires within 14 days."""
+    failed = False
+    with told():
+        for finding in check_all(_resolve(topology, folder), topology):
+            failed |= not finding.ok
+            _report(finding.holder, finding.message)
+    raise SystemExit(1 if failed else 0)
 
 
-def _named(holder: str) -> tuple[Role, str]:
-    role, _, name = holder.partition("/")
-    parts = "SHOP/TERMINAL" if role == Role.TERMINAL else "NAME"
-    if role not in set(Role) or not re.fullmatch(re.sub("[A-Z]+", "[A-Za-z0-9-]+", parts), name):
-        raise click.UsageError(f"expected terminal/SHOP/TERMINAL or ROLE/NAME ({', '.join(Role)})")
-    return Role(role), name
+def _resolve(topology: Topology, folder: Path | None) -> Path:
+    if folder is None and not topology.secured:
+        raise click.UsageError(
+            f'{topology.cluster} has tls = "off" and uses no certificates: set `tls` to a '
+            "directory, or pass --folder"
+        )
+    try:
+        return (folder or Path(topology.tls)).expanduser()
+    except RuntimeError as problem:
+        raise click.UsageError(f"{folder}: no such home directory") from problem
+
+
+def _report(holder: Holder, message: str) -> None:
+    click.echo(f"{holder.file(Path()).parent!s:12} {message}")
+
+
+def _sync(topology: Topology, folder: Path, *new_keys: str) -> RevocationList:
+    """Add `new_keys` to the revocation list in etcd. If Kessai is the CA of `folder`, merge the
+    list into the copy there and return the result."""
+    prefix, now = Keys(topology.cluster).revoked, datetime.now(UTC).isoformat().encode()
+
+    async def update(registry: Registry) -> Listing:
+        if new_keys:
+            await registry.transact((), [Put(prefix + key, now) for key in new_keys])
+        return await registry.list(prefix)
+
+    listing = ask(msgspec.structs.replace(topology, tls=str(folder.absolute())), update)
+    merged: dict[str, datetime] = {}
+    if directory.has_ca_key(folder):
+        Revocations(prefix, folder / REVOKED_FILE, merged.update).deliver(listing)
+    return merged

@@ -22,6 +22,7 @@ import msgspec
 
 from coordinator.settings import dump
 from deploy import certificates
+from deploy.certificate_checks import require_usable
 from deploy.clusters import ClusterError
 from deploy.topology import Topology, decode
 
@@ -72,8 +73,9 @@ class Folder:
             raise ClusterError(
                 f"{self.root} runs a cluster of another topology: `kessai down` stops it"
             )
+        self.check_certificates(topology)
         self.write(written, content)
-        if topology.secured:
+        if self._issues_certificates(topology):
             certificates.create(Path(topology.tls), topology)
         for node in topology.nodes:
             settings = topology.settings(node.name, self.data(node.name))
@@ -92,6 +94,15 @@ class Folder:
                 self.data(name).mkdir(mode=0o700, parents=True, exist_ok=True)
         for beside in ("harm", "log"):
             (self.root / beside).mkdir(exist_ok=True)
+
+    def check_certificates(self, topology: Topology) -> None:
+        """Raise `CertificateError` if the topology names a certificate directory of the user's on
+        which it cannot start. Such a directory is never written to."""
+        if topology.secured and not self._issues_certificates(topology):
+            require_usable(Path(topology.tls), topology)
+
+    def _issues_certificates(self, topology: Topology) -> bool:
+        return topology.secured and Path(topology.tls).resolve() == self.root / "certificates"
 
     def write(self, path: Path, content: bytes) -> None:
         """Write a file so that nobody ever reads half of it."""

@@ -15,10 +15,12 @@ from typing import Any, Final, cast
 import grpc
 import grpc.aio
 
+from coordinator.identity import ALL, MONITORING_ROLES, CertificateError, Identity, Role
 from coordinator.records import PROBE_KEY
-from coordinator.tls import ALL, LOOKING, CertificateError, Credentials, Identity, Role
+from coordinator.tls import Credentials
 from kessai_wire import settlement_pb2 as pb
 from node.api.errors import INOPERATIVE, Rejection, refuse
+from node.api.forwarding import PEER_CERTIFICATE, relayed_certificate
 from node.settings import Gateway
 
 SETTLEMENT: Final = "/kessai.settlement.v1.Settlement/"
@@ -34,11 +36,11 @@ MAY_CALL: Final[Mapping[str, frozenset[Role]]] = {
     SETTLEMENT + "Inquire": PAYING | {Role.COORDINATOR},  # of a key that no terminal has
     SETTLEMENT + "Close": PAYING,
     SETTLEMENT + "Interim": PAYING,
-    CONTROL + "Status": LOOKING,
+    CONTROL + "Status": MONITORING_ROLES,
     CONTROL + "Handover": OPERATOR,
     CONTROL + "SwitchSite": OPERATOR,
-    CONTROL + "Course": LOOKING,
-    CONTROL + "Windows": LOOKING,
+    CONTROL + "Course": MONITORING_ROLES,
+    CONTROL + "Windows": MONITORING_ROLES,
     CONTROL + "OrderWindows": OPERATOR,
     CONTROL + "Fence": OPERATOR,
     CONTROL + "Audit": OPERATOR,
@@ -46,18 +48,19 @@ MAY_CALL: Final[Mapping[str, frozenset[Role]]] = {
     CONTROL + "Since": OPERATOR,
     "/grpc.health.v1.Health/Check": frozenset(Role),
     "/grpc.health.v1.Health/Watch": frozenset(Role),
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": frozenset(Role),
 }
-"""Every other call, reflection too, is for operators."""
+"""Any other RPC requires the operator role."""
 
 
 def table() -> str:
-    """`MAY_CALL` for people, as Markdown."""
-    rows = ["| call | who |", "|---|---|"]
+    """`MAY_CALL` as a Markdown table."""
+    rows = ["| RPC | roles |", "|---|---|"]
     for method, roles in MAY_CALL.items():
         service, _, call = method[1:].partition("/")
         who = "all" if roles == frozenset(Role) else ", ".join(sorted(roles))
         rows.append(f"| {service.split('.')[-1]} {call} | {who} |")
-    return "\n".join([*rows, "| every other, reflection too | operator |"])
+    return "\n".join([*rows, "| any other | operator |"])
 
 
 TERMINAL_CALLS_S: Final = 5.0
@@ -155,21 +158,29 @@ class Access(grpc.aio.ServerInterceptor):
         return guarded
 
     async def _admit(self, method: str, request: Any, context: Context) -> Identity:
-        (pem,) = context.auth_context()["x509_pem_cert"]
+        roles = MAY_CALL.get(method, OPERATOR)
+        (pem,) = context.auth_context()[PEER_CERTIFICATE]
         try:
-            holder = self._credentials.identify(pem.decode())
+            holder = self._credentials.identify(pem)
+            if holder.role is Role.NODE and Role.NODE in roles:
+                # The relaying node may have missed a revocation. Certificates are public, so
+                # presenting one must not give a node access to more RPCs than it has itself.
+                holder = self._credentials.identify(relayed_certificate(context) or pem)
         except CertificateError as unknown:
             await refuse(context, _unknown(str(unknown)))
-        if holder.role not in MAY_CALL.get(method, OPERATOR):
+        if holder.role not in roles:
             await refuse(context, _forbidden(f"{holder} may not call {method}"))
         if caller := self._caller(holder):
             if not _concerns(caller, request):
                 await refuse(context, _NOT_ITS_OWN)
             if not caller.takes():
                 await refuse(context, _too_often(caller.calls_s))
-        asked = request.idempotency_key if isinstance(request, pb.InquireRequest) else PROBE_KEY
-        if holder.role is Role.COORDINATOR and asked != PROBE_KEY:
-            await refuse(context, _NOT_ITS_OWN)  # it is only to see whether anybody answers
+        elif (
+            holder.role is Role.COORDINATOR
+            and isinstance(request, pb.InquireRequest)
+            and request.idempotency_key != PROBE_KEY
+        ):
+            await refuse(context, _NOT_ITS_OWN)  # a coordinator inquires only as a health probe
         return holder
 
     def _caller(self, holder: Identity) -> _Caller | None:
@@ -252,7 +263,7 @@ def _unknown(problem: str) -> Rejection:
     return Rejection(
         grpc.StatusCode.UNAUTHENTICATED,
         "CERTIFICATE",
-        f"{problem}; nothing was done: ask again with a certificate that counts",
+        f"{problem}; nothing was done: retry with a valid certificate",
         retry_same_key=True,
     )
 
@@ -261,7 +272,7 @@ def _forbidden(problem: str) -> Rejection:
     return Rejection(grpc.StatusCode.PERMISSION_DENIED, "FORBIDDEN", f"{problem}: nothing was done")
 
 
-_NOT_ITS_OWN: Final = _forbidden("the request is another one's than the certificate's holder")
+_NOT_ITS_OWN: Final = _forbidden("the certificate does not cover this merchant and terminal")
 
 
 def _too_often(calls_s: float) -> Rejection:

@@ -29,6 +29,12 @@ HOPS_KEY: Final = "kessai-relay"
 _ONE_HOP: Final = "1"
 _NO_HOP: Final = ((HOPS_KEY, "0"),)
 
+CALLER_KEY: Final = "kessai-caller-bin"
+"""Metadata of a relayed call: the original caller's certificate, which the leader checks again."""
+
+PEER_CERTIFICATE: Final = "x509_pem_cert"
+"""The key of the peer's certificate in gRPC's authentication context."""
+
 ANSWER_S: Final = 0.1
 """So long before its deadline a caller hears that the leader did not answer: to hear nothing at
 all it would take for the silence of this node."""
@@ -43,6 +49,14 @@ LOOK_S: Final = 0.05
 def is_wished(metadata: Iterable[tuple[str, Any]] | None) -> bool:
     """Does the caller ask to be relayed? A call that has been relayed never does."""
     return any(key == HOPS_KEY and value == _ONE_HOP for key, value in metadata or ())
+
+
+def relayed_certificate(context: grpc.aio.ServicerContext[Any, Any]) -> bytes:
+    """The original caller's certificate; empty if the call carries none."""
+    for key, value in context.invocation_metadata() or ():
+        if key == CALLER_KEY and isinstance(value, bytes):
+            return value
+    return b""
 
 
 class Relay:
@@ -64,13 +78,18 @@ class Relay:
         self._watching: asyncio.Task[None] | None = None
 
     async def ask(
-        self, endpoint: str, method: str, request: bytes, remaining_s: float | None
+        self,
+        endpoint: str,
+        method: str,
+        request: bytes,
+        context: grpc.aio.ServicerContext[Any, Any],
     ) -> bytes:
-        """The leader's reply, as it is. `remaining_s`: until the caller's deadline, if it has one.
+        """Forward the call of `context` with its deadline and certificate; return the raw reply.
 
         Raises `NotLeader` where nothing was sent, for want of room or time; `OutcomeUnknown` where
         no answer came; or the leader's refusal, as `grpc.aio.AioRpcError`.
         """
+        remaining_s: float | None = context.time_remaining()
         within_s = PATIENCE_S if remaining_s is None else remaining_s - ANSWER_S
         if within_s <= 0 or len(self._asked) >= self._bound:
             raise NotLeader(endpoint)
@@ -79,7 +98,8 @@ class Relay:
             self._channels[line] = dial(endpoint, self._tls)
         question: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
         question = self._channels[line].unary_unary(f"/{messages.SERVICE}/{method}")
-        call = question(request, timeout=within_s, metadata=_NO_HOP)
+        caller = [(CALLER_KEY, pem) for pem in context.auth_context().get(PEER_CERTIFICATE, ())]
+        call = question(request, timeout=within_s, metadata=(*_NO_HOP, *caller))
         self._asked[call] = endpoint
         self._watch()
         try:

@@ -282,9 +282,7 @@ class SettlementService:
         leader = error.leader_endpoint
         if self._relay is None or not leader or not is_wished(context.invocation_metadata()):
             raise error
-        return await self._relay.ask(
-            leader, method, request.SerializeToString(), context.time_remaining()
-        )
+        return await self._relay.ask(leader, method, request.SerializeToString(), context)
 
     def handler(self) -> grpc.GenericRpcHandler:
         """What a server adds to offer this service."""

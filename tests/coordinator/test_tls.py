@@ -4,23 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import shutil
 import socket
 import ssl
+import subprocess
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
+from cryptography import x509
 
+from coordinator.identity import read_identity
 from coordinator.keyvalue import Changed, Listing
-from coordinator.tls import LOOK_S, CertificateError, Credentials, Revocations, Role
+from coordinator.revocations import UNREADABLE, Revocations
+from coordinator.tls import RELOAD_S, CertificateError, Credentials, Role
 from deploy import certificates
 from deploy.topology import find
+from tests import pki
 
 
 @pytest.fixture
@@ -179,7 +185,7 @@ def test_what_an_authority_has_issued_goes_with_it_also_on_open_connections(fold
     assert str(node.identify(operator)) == "operator/all"
     ours = folder / "a1" / "cluster-ca.pem"
     ours.write_bytes(b"")  # somebody copies a new one
-    waited = time.monotonic() + 2 * LOOK_S
+    waited = time.monotonic() + 2 * RELOAD_S
     while time.monotonic() < waited:
         assert str(node.identify(operator)) == "operator/all"
     begin_anew(folder)
@@ -239,3 +245,80 @@ def test_a_file_that_cannot_be_read_is_not_taken_for_nobody(tmp_path: Path) -> N
     (tmp_path / "revoked.json").write_text("{")
     with pytest.raises(CertificateError, match="delete it"):
         revoked(tmp_path / "revoked.json")
+
+
+@pytest.mark.parametrize(
+    "order", list(itertools.permutations(["2026-12-23T10:00", "2026-10-01", "?"]))
+)
+def test_the_latest_valid_revocation_survives_any_order_and_restarts(tmp_path, order):
+    path = tmp_path / "revoked.json"
+    for value in order:
+        assert (revoked(path, said(value))[TILL] == UNREADABLE) == (value == "?")
+    assert revoked(path, said("2026-01-01")) == {TILL: THEN}
+
+
+def test_a_replacement_is_valid_immediately_after_a_revocation(folder):
+    node, path = Credentials(folder / "a1"), folder / "gateway/certificate.pem"
+    stolen = path.read_bytes()
+    node.revoke({"gateway/all": datetime.now(UTC)})
+    certificates.issue(folder, "one-site", Role.GATEWAY, "all")
+    assert str(node.identify(path.read_bytes())) == "gateway/all"
+    with pytest.raises(CertificateError, match="revoked"):
+        node.identify(stolen)
+
+
+@pytest.mark.parametrize("stated", ["2999-01-01T00:00:00Z", "2999-01-01", "branch 7"])
+def test_an_implausible_time_of_issue_is_ignored(stated):
+    names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(f"spiffe://c/{TILL}")])
+    certificate = pki.minimal_pair(f"2.5.4.46={stated}", names).certificate
+    assert read_identity(certificate).since == certificate.not_valid_before_utc
+
+
+def test_new_certificates_pass_strict_verification_on_a_slow_clock(folder):
+    a1, a2 = Credentials(folder / "a1"), Credentials(folder / "a2")
+    assert pki.handshake(a2, a1, strict=True) == "node/a2"
+    slow = str(int((a1.identity.since - timedelta(minutes=4)).timestamp()))
+    for ca, leaf in (("cluster", "e1/certificate.pem"), ("shops", "gateway/client-cert.pem")):
+        options = ["-x509_strict", "-attime", slow, "-CAfile", f"{ca}-ca.pem", leaf]
+        subprocess.run(["openssl", "verify", *options], cwd=folder, check=True)
+
+
+@pytest.fixture
+def released(tmp_path):
+    (tmp_path / "old").mkdir()
+    pki.issue_as_a6be0eb(tmp_path / "old", certificates.holders(find("one-site-3node")))
+    return tmp_path / "old"
+
+
+def test_released_certificates_work_under_the_defaults_of_python_3_13(released, monkeypatch):
+    default = ssl.create_default_context
+
+    def strict_default(*arguments, **options):
+        context = default(*arguments, **options)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    monkeypatch.setattr(ssl, "create_default_context", strict_default)
+    a1, a2 = Credentials(released / "a1"), Credentials(released / "a2")
+    a1.check()
+    assert pki.handshake(a2, a1) == "node/a2"
+    with pytest.raises(ssl.SSLCertVerificationError):
+        pki.handshake(a2, a1, strict=True)
+
+
+async def test_an_upgraded_ca_is_strict_and_interoperates_with_released_files(released, tmp_path):
+    upgraded = shutil.copytree(released, tmp_path / "new")
+    certificates.create(upgraded, find("one-site-3node"))
+    for client, server in itertools.product((released, upgraded), repeat=2):
+        node, strict = Credentials(server / "a1"), client == server == upgraded
+        assert pki.handshake(Credentials(client / "a2"), node, strict=strict) == "node/a2"
+        async with answering(node) as (terminals, _):
+            assert await _call(terminals, Credentials(client / "gateway")) == b"gateway/all"
+
+
+def test_a_released_revocation_file_still_applies(released):
+    node, path = Credentials(released / "a1"), released / "revoked.json"
+    path.write_text(f'{{"gateway/all":"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"}}')
+    Revocations("revoked/", path, node.revoke)
+    with pytest.raises(CertificateError, match="revoked"):
+        node.identify((released / "gateway/certificate.pem").read_bytes())

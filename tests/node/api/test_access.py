@@ -13,14 +13,22 @@ from typing import Any
 
 import grpc
 import pytest
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from coordinator.tls import Credentials, Role, dial
 from deploy import certificates
 from deploy.topology import find
 from kessai_wire import control_pb2, settlement_pb2
+from kessai_wire.settlement_pb2_grpc import SettlementStub
 from node.api.access import MAY_CALL, OPERATOR, Access
+from node.api.forwarding import CALLER_KEY, HOPS_KEY, Relay
 from node.api.server import Health, build_server, listen
+from node.api.settlement import SettlementService
+from node.engine import NotLeader
 from node.settings import Gateway
+from tests.node.api.fake_engine import FakeEngine
+from tests.node.api.front import Tally, sale
 
 METHODS = {
     f"/{service.full_name}/{method.name}": method
@@ -175,10 +183,6 @@ async def test_what_is_revoked_ends_at_once_and_a_new_certificate_counts(front: 
         front.tls.revoke({"gateway/all": revoked})
         assert await asyncio.wait_for(call.code(), 30) is grpc.StatusCode.UNAUTHENTICATED
         assert await _code(channel, method) is grpc.StatusCode.UNAUTHENTICATED
-    while Credentials(front.folder / "gateway").identity.since <= revoked:  # whole seconds
-        async with front.as_(Role.GATEWAY, "all") as channel:
-            code = await _code(channel, method)
-    assert code is grpc.StatusCode.OK
     async with front.as_(Role.GATEWAY, "all") as channel:
         call = channel.stream_stream(method)()
         await call.write(b"")
@@ -186,3 +190,53 @@ async def test_what_is_revoked_ends_at_once_and_a_new_certificate_counts(front: 
         front.tls.revoke({"gateway/all": revoked, "terminal/M1/T1": datetime.now(UTC)})
         await call.write(b"")
         assert await call.read() == b"", "another one's revocation ended it"
+
+
+@pytest.mark.parametrize("role", Role)
+async def test_every_role_may_use_reflection_and_health(front, role):
+    async with front.as_(role, "M42/T7" if role is Role.TERMINAL else "other") as channel:
+        request = reflection_pb2.ServerReflectionRequest(list_services="")
+        call = reflection_pb2_grpc.ServerReflectionStub(channel).ServerReflectionInfo([request])
+        (reply,) = [each async for each in call]
+        assert "grpc.health.v1.Health" in str(reply.list_services_response)
+        health = health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest())
+        assert await health.code() is grpc.StatusCode.OK
+
+
+async def test_the_leader_rejects_a_revoked_terminal_that_a_follower_relays(front, folder):
+    leader, engine, tls = f"127.0.0.1:{front.port}", FakeEngine(), Credentials(folder / "a2")
+    engine.raise_at_once = NotLeader(leader)
+    relay = Relay(4, lambda: leader, tls)
+    handler = SettlementService(engine, Tally(), relay=relay).handler()
+    follower = build_server(
+        [handler], services=[], health=None, message_bytes=65536, access=Access(tls)
+    )
+    port = listen(follower, "127.0.0.1:0", tls.server(shops=True))
+    await follower.start()
+    terminal = Credentials(certificates.issue(folder, "one-site", Role.TERMINAL, "M42/T7"))
+    request = sale(merchant_id="M42", terminal_id="T7")
+    try:
+        async with dial(f"127.0.0.1:{port}", terminal) as channel:
+            for expected in (grpc.StatusCode.OK, grpc.StatusCode.UNAUTHENTICATED):
+                call = SettlementStub(channel).Settle(
+                    request, timeout=30, metadata=((HOPS_KEY, "1"),)
+                )
+                assert await call.code() is expected
+                front.tls.revoke({"terminal/M42/T7": datetime.now(UTC)})
+    finally:
+        await follower.stop(None)
+        await relay.close()
+
+
+@pytest.mark.parametrize(
+    ("role", "name", "claimed", "method"),
+    [
+        (Role.TERMINAL, "M42/T7", "gateway", "/kessai.settlement.v1.Settlement/Settle"),
+        (Role.NODE, "other", "operator", "/kessai.control.v1.Control/Fence"),
+    ],
+)
+async def test_naming_another_caller_grants_no_access(front, folder, role, name, claimed, method):
+    metadata = ((CALLER_KEY, (folder / claimed / "client-cert.pem").read_bytes()),)
+    async with front.as_(role, name) as channel:
+        call = channel.unary_unary(method)(b"", timeout=30, metadata=metadata)
+        assert await call.code() is grpc.StatusCode.PERMISSION_DENIED
