@@ -12,11 +12,11 @@ from typing import Final
 
 import click
 import msgspec
-from rich.console import Console
 
 from deploy.cli import params
 from deploy.cli.options import cluster_of, told, topology_option
 from deploy.cli.site import operator
+from deploy.cli.terminal import plain_console
 from deploy.clusters import ClusterError, started
 from deploy.cutover import STEPS, WORDS, Cutover, Step
 from deploy.cutover_steps import Operator
@@ -25,6 +25,7 @@ from deploy.service_windows import local, read
 from deploy.state import STATE
 from deploy.topology import Topology, TopologyError, find
 from loadtest.cli.drill import EXIT, Playing, play_alone
+from loadtest.cli.drill_options import rate_option, seed_option
 from loadtest.client.directory import directory
 from loadtest.client.request import JST, date_of
 from loadtest.client.transport import ask_once
@@ -53,20 +54,14 @@ def cutover() -> None:
 
 @cutover.command(cls=Playing)
 @click.option("--to", default="renewed-3node", show_default=True, help="The new system's topology.")
-@click.option(
-    "--rate",
-    type=params.Number(min=0, min_open=True),
-    help="Payments a second; else the drill's own.",
-)
-@click.option(
-    "--seed", type=params.INTEGER, default=1, show_default=True, help="The same seed asks the same."
-)
+@rate_option
+@seed_option
 def rehearse(to: str, rate: float | None, seed: int) -> None:
     """Play every step, and the way back, under load, on a cluster of its own.
 
     `kessai report latest` has it on a page. Exit status as for `kessai drill run`.
     """
-    drill, console = find_drill("cutover", to), Console(highlight=False)
+    drill, console = find_drill("cutover", to), plain_console()
     played = play_alone(drill, console, rate=rate, seed=seed)
     if played.verdict.ruling is Ruling.PASS:
         steps = [each for each in record.read_events(played.folder) if isinstance(each, Stepped)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import subprocess
 import sys
 from collections.abc import Callable
@@ -144,3 +145,41 @@ def test_a_drill_of_the_catalogue_passes(drill: str, on: str, rate: int) -> None
     asked = ["drill", "run", drill, "--on", on, "--rate", str(rate)]
     done = subprocess.run([sys.executable, "kessai.py", *asked], cwd=PROJECT, check=False)
     assert done.returncode == 0
+
+
+FAULTS = (
+    '"pause", target = "follower"',
+    '"stop", target = "coordinator"',
+    '"slow-disk", target = "standby-node", delay_ms = 20',
+    '"full-disk", target = "follower"',
+    '"lose-disk", target = "standby-node"',
+    '"cut", target = "between-sites", way = "to"',
+    '"lossy", target = "terminals-link", share = 0.05',
+    '"slow", target = "between-sites", delay_ms = 5',
+    '"cut-off", target = "follower", others = "etcd"',
+    '"isolate", target = "site:witness"',
+    '"port-down", target = "leader"',
+    '"lossy-switch", target = "switch-2", share = 0.1',
+    '"handover", target = "leader"',
+    '"switch", target = "standby-site"',
+    '"busy", for_s = 0.1, longest_ms = 100',
+)
+
+
+@pytest.mark.soak
+def test_faults_are_confirmed_on_a_real_cluster_only_if_they_have_an_effect(tmp_path):
+    harmless = (
+        '"slow-disk", target = "leader", delay_ms = 0',
+        '"lossy", target = "between-sites", share = 1e-9',
+    )
+    steps = "".join(f'{{ do = {fault} }}, "heal", "whole", ' for fault in (*FAULTS, *harmless))
+    file = tmp_path / "faults.toml"
+    file.write_text(
+        'title = "Faults"\nload = { rate = 10, terminals = 10 }\n'
+        f'steps = [{{ do = "steady", for_s = 1 }}, {steps} {{ do = "steady", for_s = 1 }}]'
+    )
+    command = [sys.executable, "kessai.py", "drill", "run", str(file), "--json"]
+    done = subprocess.run(command, cwd=PROJECT, stdout=subprocess.PIPE, check=False)
+    observed = json.loads(done.stdout)["runs"][0]["course"]["observed"]
+    assert [each["took_effect"] for each in observed] == [True] * len(FAULTS) + [False] * 2
+    assert done.returncode == 2
