@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import mmap
 import os
 import shutil
 import time
@@ -21,12 +20,15 @@ from deploy.topology import EtcdMember, Topology
 BACKUP: Final = "etcd-before-migration"
 """A copy of etcd's data below `data/`. It exists only while a migration is incomplete."""
 
-_SCHEME_FILE: Final = "peer-scheme"
 _PEER_URL_OPTIONS: Final = (
     "--listen-peer-urls=",
     "--initial-advertise-peer-urls=",
     "--initial-cluster=",
 )
+_STORED_URLS: Final = {
+    "member/wal/*.wal": b'"peerURLs":["%b"',
+    "member/snap/*.snap": rb'"Value":"{\"peerURLs\":[\"%b\"',
+}
 _TIMEOUT_S: Final = 60.0
 
 
@@ -62,22 +64,19 @@ def move_legacy_folder(root: Path, say: Callable[[str], None]) -> None:
 def registered_scheme(data: Path, member: EtcdMember) -> str | None:
     """The scheme of the peer URL stored in a member's data folder; None if it is unknown.
 
-    etcd serves no request without a quorum, so this searches its database file. Free pages can
-    still hold a previous URL; in that case the file written by the last migration decides.
+    etcd serves no request without a quorum, so this searches its files for the latest membership
+    change. Its database is no guide: it can keep the first URL there after an update.
     """
-    try:
-        with (
-            (data / "member" / "snap" / "db").open("rb") as file,
-            mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content,
-        ):
-            found = [
-                scheme
+    for pattern, template in _STORED_URLS.items():
+        for path in sorted(data.glob(pattern), reverse=True):
+            content = path.read_bytes()
+            position, scheme = max(
+                (content.rfind(template % f"{scheme}://{member.peers}".encode()), scheme)
                 for scheme in ("http", "https")
-                if content.find(f'"peerURLs":["{scheme}://{member.peers}"'.encode()) >= 0
-            ]
-        return found[0] if len(found) == 1 else (data / _SCHEME_FILE).read_text()
-    except (OSError, ValueError):  # ValueError: the file is empty
-        return None
+            )
+            if position >= 0:
+                return scheme
+    return None
 
 
 class EtcdPeerMigration:
@@ -103,12 +102,14 @@ class EtcdPeerMigration:
         """
         try:
             self._roll_back()
+            if any(each.running() for each in recorded(self._folder.root)):
+                return
             members = [
                 each
                 for each in self._topology.etcd
                 if registered_scheme(self._folder.data(each.name), each) == self._old
             ]
-            if members and not any(each.running() for each in recorded(self._folder.root)):
+            if members:
                 say(f"migrating etcd's peer URLs from {self._old} to {self._new}")
                 try:
                     self._migrate(members)
@@ -128,9 +129,8 @@ class EtcdPeerMigration:
         with self._running(members, self._old):
             for member in members:
                 self._wait(member, "accept the new URLs", partial(self._update_urls, member))
-        with self._running(members, self._new):  # proves that the migrated members form a quorum
-            for member in members:
-                (self._folder.data(member.name) / _SCHEME_FILE).write_text(self._new)
+        with self._running(members, self._new):
+            pass  # the migrated members form a quorum
         self._backup.rename(scratch)
         # A backup that reappeared after a power loss would roll epochs back.
         _sync(self._backup.parent)

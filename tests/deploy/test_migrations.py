@@ -32,15 +32,16 @@ RELEASES = Path(__file__).parents[1] / "releases"
 FIRST, SECOND = "2f9998f-etcd", "a6be0eb"
 
 
-def unpack(release, folder, *, wal=False):
-    """The archive's checks. etcd's write-ahead logs take 64 MB each, so they are optional."""
+def unpack(release, folder, *, whole=False):
+    """The archive's checks. Unless `whole`, it stops within the first of etcd's 64 MB logs."""
+    limit = -1 if whole else 2**20
     with tarfile.open(RELEASES / f"data-{release}.tar.xz", "r|xz") as archive:
         for member in archive:
-            if member.name.endswith(".wal") and not wal:
-                break
             if member.isfile():
                 (folder / member.name).parent.mkdir(parents=True, exist_ok=True)
-                (folder / member.name).write_bytes(archive.extractfile(member).read())
+                (folder / member.name).write_bytes(archive.extractfile(member).read(limit))
+            if member.name.endswith(".wal") and not whole:
+                break
     return json.loads((folder / "answers.json").read_text())["checks"]
 
 
@@ -130,7 +131,7 @@ def only(found, expected):
 @pytest.mark.parametrize(("release", "at"), [(FIRST, "one-site"), (SECOND, "clusters/one-site")])
 def test_a_cluster_of_a_release_starts_and_gives_every_answer(tmp_path, monkeypatch, release, at):
     monkeypatch.setattr(options, "CLUSTERS", tmp_path / "clusters")
-    checks = unpack(release, tmp_path / at, wal=True)
+    checks = unpack(release, tmp_path / at, whole=True)
     file = tmp_path / at / "topology.toml"
     cluster = options.cluster_of(load(file))
     topology = cluster.topology
@@ -138,6 +139,8 @@ def test_a_cluster_of_a_release_starts_and_gives_every_answer(tmp_path, monkeypa
         result = CliRunner().invoke(up, ["--topology", str(file)], catch_exceptions=False)
         assert result.exit_code == 0, result.output
         assert ("migrating etcd" in result.output) == (release == FIRST)
+        cluster.stop()
+        cluster.start()
         tls = topology.credentials(Role.GATEWAY).channel()
         for check in checks:
             answer = {"status": "UNAVAILABLE"}
@@ -153,7 +156,9 @@ def test_a_cluster_of_a_release_starts_and_gives_every_answer(tmp_path, monkeypa
 
 
 @pytest.mark.soak
-def test_etcd_follows_tls_being_turned_on_and_off_again(tmp_path):
+def test_etcd_follows_tls_being_turned_on_and_off_again(tmp_path, monkeypatch):
+    command = migrations.etcd.command
+    monkeypatch.setattr(migrations.etcd, "command", lambda *a: [*command(*a), "--snapshot-count=1"])
     with stub_cluster(tmp_path) as plain:
         plain.start()
         plain.stop()
@@ -165,3 +170,6 @@ def test_etcd_follows_tls_being_turned_on_and_off_again(tmp_path):
         assert [line.split()[-1] for line in said] == ["https", "http"]
         plain.start()
         assert plain.etcd_leader()
+    for purged in folder.data("e1").glob("member/wal/*.wal"):
+        purged.unlink()
+    assert registered_scheme(folder.data("e1"), secured.etcd[0]) == "http"
