@@ -68,6 +68,13 @@ class _NotSent(click.ClickException):
     exit_code = _EXIT[Result.REFUSED]
 
 
+class _ServiceChoice(click.Choice[Any]):
+    """`params.SERVICE`, with the names listed for `--help` and shell completion."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        return params.SERVICE.convert(value, param, ctx)
+
+
 def _names(kind: type[Service | Type | CardWrite]) -> list[str]:
     return [each.name.lower().replace("_", "-") for each in kind if each]
 
@@ -89,8 +96,8 @@ _json_option = click.option("--json", "as_json", is_flag=True, help="Print one J
 @click.option(
     "--service",
     "-s",
-    type=params.SERVICE,
-    help=f"{', '.join(_names(Service))}. Default: credit, or all services with --close.",
+    type=_ServiceChoice(_names(Service)),
+    help="Default: credit, or all services with --close.",
 )
 @click.option(
     "--type", "-y", "kind", type=params.Choice(_names(Type)), default="sale", show_default=True

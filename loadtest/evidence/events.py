@@ -13,6 +13,8 @@ from typing import Final
 
 import msgspec
 
+from loadtest.client.history_file import append_line, open_for_append
+
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="event", omit_defaults=True):
     """Something the runner did or saw. `at_ms` is on the clock that histories share."""
@@ -225,8 +227,8 @@ class EventLog:
         stamped = msgspec.structs.replace(event, at_ms=round(self._clock(), 3))
         self.events.append(stamped)
         if self._file is not None:
-            with self._file.open("ab") as file:
-                file.write(msgspec.json.encode(stamped) + b"\n")
+            with open(open_for_append(self._file), "ab") as file:
+                append_line(file.fileno(), msgspec.json.encode(stamped))
         self._say(f"-- {sentence(stamped)}")
 
     def note(self, what: str, detail: str = "") -> None:
@@ -269,8 +271,11 @@ def journal(log: bytes) -> Iterator[Entry]:
     """The lines of a program's log that are its journal: there may be more, a traceback for one."""
     decode = msgspec.json.Decoder(Entry).decode
     for line in _whole_lines(log):
-        with contextlib.suppress(msgspec.MsgspecError):
-            yield decode(line)
+        # After a crash in mid-write, the restarted process continues on the torn line.
+        for start in (0, line.rfind(b'{"at_ms":')):
+            with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError):
+                yield decode(line[start:])
+                break
 
 
 def _whole_lines(data: bytes) -> list[bytes]:

@@ -14,6 +14,7 @@ from typing import Final
 from loadtest.client.request import (
     PAYS,
     REVERSIBLE,
+    STAN_MAX,
     Call,
     CardWrite,
     Dcc,
@@ -23,8 +24,6 @@ from loadtest.client.request import (
     following,
 )
 from loadtest.client.services import DECLINE_ENDINGS, Service, brand
-
-STAN_MAX: Final = 999_999
 
 
 class Desk:

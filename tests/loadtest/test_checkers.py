@@ -12,9 +12,11 @@ from typing import Any
 import pytest
 
 from loadtest.checkers import Checker, Doubts, Finding, Verdict, ask, ask_all, checkers, compose
+from loadtest.client.request import Call, Dcc, Request, Type
+from loadtest.client.services import Service
 from loadtest.evidence import bundle
 from loadtest.evidence.ledger import Evidence
-from tests.loadtest.small_town import NODES, alter, live
+from tests.loadtest.small_town import NODES, _ask, alter, live
 
 Json = dict[str, Any]
 Change = Callable[[Json], Json | None]
@@ -524,3 +526,32 @@ def test_a_cut_or_foreign_ledger_is_not_read(folder: Path) -> None:
     path.write_text("what?\n" + whole)
     with pytest.raises(bundle.EvidenceError, match=r"a1\.ndjson:1"):
         bundle.read(folder)
+
+
+def conservation_after(folder, *requests):
+    town = live(actions=1)
+    for turn, request in enumerate(requests, 1):
+        _ask(town, request, turn, again=False)
+    assert not town.refused
+    folder.mkdir()
+    return judged(bundle.read(town.write(folder)))["conservation"]
+
+
+def payment(stan, service, kind, **fields):
+    fields |= {"service": service, "type": kind, "amount_minor": 1000, "card_token": "tok-a"}
+    return Request("M42", "T7", 20261123, stan, **fields)
+
+
+def test_points_awarded_twice_for_one_receipt_are_found(tmp_path, monkeypatch):
+    sale = payment(1, Service.DCC, Type.SALE, dcc=Dcc(667, "USD", "0.00667"))
+    earns = [payment(stan, Service.POINT, Type.EARN, original_key=sale.key) for stan in (2, 3)]
+    assert conservation_after(tmp_path / "correct", sale, *earns).verdict is Verdict.PASS
+    monkeypatch.setattr("node.ledger.rules.check_receipt", lambda *_: None)
+    assert "points for receipt" in conservation_after(tmp_path / "mutant", sale, *earns).problems[0]
+
+
+def test_a_close_of_another_merchants_sales_is_found(tmp_path, monkeypatch):
+    requests = payment(1, Service.CREDIT, Type.SALE), Request("M43", "T7", 20261123, 2, Call.CLOSE)
+    assert conservation_after(tmp_path / "correct", *requests).verdict is Verdict.PASS
+    monkeypatch.setattr("node.ledger.tables.WorkingSet.is_foreign", lambda *_: False)
+    assert "closed by M43" in conservation_after(tmp_path / "mutant", *requests).problems[0]

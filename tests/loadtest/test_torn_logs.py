@@ -1,0 +1,22 @@
+"""Event logs and process logs stay readable after a crash in the middle of a write."""
+
+import io
+
+from coordinator.journal import Journal
+from loadtest.evidence import events
+
+
+def test_an_event_log_continues_after_a_torn_line(tmp_path):
+    path = tmp_path / "events.ndjson"
+    events.EventLog(path).note("before")
+    path.write_bytes((path.read_bytes() * 2)[:-5])
+    events.EventLog(path).note("after")
+    assert [each.what for each in events.read(path)] == ["before", "after"]
+
+
+def test_a_restarted_process_loses_no_event_to_a_torn_line():
+    log = io.BytesIO()
+    Journal("node", "a1", log).say("started", "起動")
+    line = log.getvalue()
+    for size in range(len(line)):
+        assert [each.event for each in events.journal(line[:size] + line)] == ["started"]
