@@ -290,7 +290,7 @@ def load(path: Path) -> Topology:
                 topology = msgspec.structs.replace(topology, tls=str(folder))
     except InputError as problem:
         raise TopologyError(str(problem)) from problem
-    timings = _fit_defaults(topology.timings, raw.get("timings", ()))
+    timings = fit_defaults(topology.timings, raw.get("timings", ()))
     topology = msgspec.structs.replace(topology, timings=timings)
     check(topology, path)
     return topology
@@ -309,7 +309,7 @@ def _drop_obsolete_key(raw: Mapping[str, object]) -> bool:
     return isinstance(switching, dict) and switching.pop("move_leader_ms", None) is not None
 
 
-def _fit_defaults(timings: Timings, given: Container[str]) -> Timings:
+def fit_defaults(timings: Timings, given: Container[str]) -> Timings:
     """Raise the default of an omitted timeout if it is too short for the `given` keys."""
     suspicion_ms, eviction_ms = timings.suspicion_ms, timings.eviction_ms
     if "suspicion_ms" not in given and suspicion_ms < 3 * timings.heartbeat_ms:

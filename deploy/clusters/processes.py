@@ -23,6 +23,7 @@ from coordinator.configuration import Configuration
 from deploy import cluster_view
 from deploy.cluster_view import Sight
 from deploy.clusters import ClusterError, etcd, observe
+from deploy.clusters.deprecated import DeprecatedMethods
 from deploy.clusters.folder import Folder
 from deploy.clusters.interface import SITE, Ability, Cluster
 from deploy.clusters.migrations import EtcdPeerMigration
@@ -72,7 +73,7 @@ def first_configuration(topology: Topology) -> tuple[Configuration, bool]:
     return made, made.cluster_id == plan.cluster_id
 
 
-class ProcessCluster(Cluster):
+class ProcessCluster(DeprecatedMethods, Cluster):
     """One cluster below the folder `root`.
 
     `owned`: it ends with this process, even if that is killed, and nobody else may start or stop it

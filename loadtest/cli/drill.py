@@ -241,6 +241,18 @@ def new(file: Path | None) -> None:
     click.echo(f"Wrote {file}. Run it with: kessai drill run {shlex.quote(str(file))}")
 
 
+@drill.command()
+@click.argument("name")
+def check(name: str) -> None:
+    """Validate the drill NAME (or a .toml file), and print it with all defaults as JSON."""
+    try:
+        found = find(name)
+        choose(found.name, found.needs, found.on)
+    except (ClusterError, DrillError) as problem:
+        raise click.ClickException(str(problem)) from problem
+    print_json(found)
+
+
 @drill.command("show")
 @click.argument("name")
 def show_(name: str) -> None:

@@ -1,35 +1,40 @@
-"""The drills: short TOML files that say what is done to a cluster under load, and what must hold.
+"""Drill files: the faults to inject under load, and the thresholds to meet (docs/drill-files.md).
 
 ```toml
 title = "The leader's disk is slow"
 method = [{ do = "slow-disk", target = "leader", delay_ms = 300 }]
 thresholds = { longest_gap_ms = 1000, failed = 0 }
 ```
-
-Around `method` the usual steps are played: steady, METHOD, operators, hold, services, heal,
-operators, whole, steady. `steps` in its place says all of them.
 """
 
 from __future__ import annotations
 
-import difflib
-import tomllib
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Final
 
 import msgspec
 
+from deploy import topology_rules
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK, Ability
 from deploy.clusters.open import Kind
+from deploy.cutover import STEPS as CUTOVER_STEPS
 from deploy.cutover import as_before
-from deploy.topology import Topology, TopologyError
+from deploy.inputs import files, schema
+from deploy.inputs.values import InputError, did_you_mean, parse_choice
+from deploy.topology import FOLDER as TOPOLOGIES
+from deploy.topology import Topology, TopologyError, fit_defaults
 from deploy.topology import find as find_topology
+from loadtest.client.services import OFFERED
+from loadtest.compat.drill_files import migrate
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.load_control import HEADROOM, LEAST
+from loadtest.drills.operators import BACK
 from loadtest.drills.steps import (
     Await,
+    Cutover,
     Frozen,
     Heal,
     Hold,
@@ -56,6 +61,10 @@ STEPS: Final[Mapping[str, type[Step]]] = {
 NETNS_RATE: Final = 150.0
 """Payments a second where each host has a network namespace, with a connection over each switch:
 two cores carry half of what they do on loopback."""
+
+_MODES: Final = ("in sync", "degraded", "batches", "one site")
+_NON_NEGATIVE: Final = ("for_s", "within_s", "delay_ms", "longest_ms", "in_sync", "standby_in_sync")
+_EXAMPLE_STEP: Final = '{ do = "kill", target = "leader" }'
 
 
 class DrillError(ValueError):
@@ -106,8 +115,8 @@ class Usual(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     the fault, last. `whole` false: the drill is judged, too, if not all nodes come back."""
 
     method: list[Any]
-    steady_s: float = 4.0
-    hold_s: float = 4.0
+    steady_s: Annotated[float, msgspec.Meta(ge=0)] = 4.0
+    hold_s: Annotated[float, msgspec.Meta(ge=0)] = 4.0
     whole: bool = True
 
     def around(self, method: Sequence[Step | Fault]) -> tuple[Step | Fault, ...]:
@@ -166,34 +175,46 @@ class Drill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def changed(self, topology: Topology) -> Topology:
         """The topology with what this drill replaces in it."""
         copies = topology.copies_min if self.copies_min is None else self.copies_min
+        timings = msgspec.structs.replace(topology.timings, **self.overrides.timings)
         return msgspec.structs.replace(
             topology,
             copies_min=copies,
             limits=msgspec.structs.replace(topology.limits, **self.overrides.limits),
-            timings=msgspec.structs.replace(topology.timings, **self.overrides.timings),
+            timings=fit_defaults(timings, self.overrides.timings),
         )
 
 
 def load(path: Path, topology: str = "") -> Drill:
-    """Read one drill, to be played on `topology` if not on its own; its name is that of the file.
-
-    Raises `DrillError`.
-    """
+    """Reads and validates a drill file; `topology` replaces its own. Raises `DrillError`."""
     try:
-        raw = tomllib.loads(path.read_text(encoding="utf-8"))
-        raw |= {"name": path.stem} | ({"topology": topology} if topology else {})
-        drill = from_plain(raw)
-        _check(drill)
-    except OSError as problem:
-        raise DrillError(f"{path}: cannot be read: {problem.strerror}") from problem
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError, ValueError) as problem:
-        raise DrillError(f"{path}: {problem}") from problem
+        raw = files.read_toml(path)
+        with files.naming(path):
+            drill = from_plain(raw | {"name": path.stem})
+            drill = msgspec.structs.replace(
+                drill,
+                topology=topology or _locate(drill.topology, path.parent),
+                begins_as=_locate(drill.begins_as, path.parent),
+                overrides=_typed(drill.overrides),
+            )
+            _check_values(drill)
+            _check_against_topology(drill)
+    except InputError as problem:
+        raise DrillError(str(problem)) from problem
     return drill
 
 
 def from_plain(raw: dict[str, Any]) -> Drill:
-    """The drill that a file says, or `drill.json` in the evidence. Raises `ValueError`."""
-    raw = dict(raw)
+    """Converts a parsed drill file or `drill.json`. Raises `ValueError`.
+
+    Value checks belong in `load`: sealed evidence must stay readable when they get stricter.
+    """
+    raw = dict(migrate(raw))
+    if "limits" in raw:
+        raise ValueError("unknown key 'limits' (did you mean 'thresholds'?)")
+    known = (*Drill.__struct_fields__, *Usual.__struct_fields__)
+    for key in raw:
+        if key not in known and (hint := did_you_mean(key, known)):
+            raise ValueError(f"unknown key {key!r}{hint}")
     for title, other in (("title", "title_ja"), ("title_ja", "title")):
         if other in raw:  # one language is enough
             raw.setdefault(title, raw[other])
@@ -201,64 +222,100 @@ def from_plain(raw: dict[str, Any]) -> Drill:
         if "steps" in raw:
             raise ValueError("expected either `method` or all `steps`")
         usual = {name: raw.pop(name) for name in Usual.__struct_fields__ if name in raw}
-        around = msgspec.convert(usual, Usual)
-        steps = around.around(_read_all("method", around.method))
+        around = schema.convert(usual, Usual)
+        steps = around.around(_read_steps("method", around.method))
     else:
-        steps = _read_all("steps", raw.pop("steps", None))
+        steps = _read_steps("steps", raw.pop("steps", None))
     if any(step.needs & NETWORK for step in steps):
         raw.setdefault("load", {"rate": NETNS_RATE})
-    drill = msgspec.convert({**raw, "steps": ()}, Drill)
+    drill = schema.convert({**raw, "steps": ()}, Drill)
     return msgspec.structs.replace(drill, steps=steps)
 
 
-def _read_all(key: str, raw: object) -> tuple[Step | Fault, ...]:
+def _read_steps(key: str, raw: object) -> tuple[Step | Fault, ...]:
     if not isinstance(raw, list) or not raw:
-        raise ValueError(
-            'expected e.g. method = [{ do = "kill", target = "leader" }], or all steps'
-        )
-    found = []
+        raise ValueError(f"expected e.g. method = [{_EXAMPLE_STEP}], or all `steps`")
+    steps = []
     for number, each in enumerate(raw, start=1):
-        try:
-            found.append(_read({"do": each} if isinstance(each, str) else each))
-        except ValueError as problem:
-            raise ValueError(f"{key}, number {number}: {problem}") from problem
-    return tuple(found)
+        with files.naming(f"{key}, number {number}"):
+            steps.append(_read_step({"do": each} if isinstance(each, str) else each))
+    return tuple(steps)
 
 
-def _read(raw: object) -> Step | Fault:
-    """A step as a drill's file has it. Raises `ValueError` that says what could stand there."""
+def _read_step(raw: object) -> Step | Fault:
     kinds: Mapping[str, type[Step | Fault]] = {**STEPS, **FAULTS}
-    do = raw.get("do") if isinstance(raw, dict) else None
-    if not isinstance(do, str):
-        raise ValueError(f'expected do = "..." with one of {", ".join(kinds)}')
-    if do not in kinds:
-        near = difflib.get_close_matches(do, kinds, n=1)
-        meant = f"did you mean {near[0]!r}?" if near else f"there are: {', '.join(kinds)}"
-        raise ValueError(f"do = {do!r}: there is no such step; {meant}")
-    try:
-        return msgspec.convert(raw, kinds[do])
-    except msgspec.ValidationError as problem:
-        fields = ", ".join(kinds[do].__struct_fields__)
-        words = f"takes {fields}" if fields else "takes nothing else"
-        raise ValueError(f"do = {do!r}: {problem}; {do} {words}") from problem
+    if not isinstance(raw, dict) or not isinstance(raw.get("do"), str):
+        raise ValueError(f"expected a step, such as {_EXAMPLE_STEP}")
+    with files.naming("do"):
+        name = parse_choice(raw["do"], kinds)
+    return schema.convert(raw | {"do": name}, kinds[name])
 
 
-def _check(drill: Drill) -> None:
-    """What would be found out when all runs, or never. Raises `ValueError`."""
+def _locate(topology: str, folder: Path) -> str:
+    """Falls back to the drill file's `folder` for a topology that is not found otherwise."""
+    found = os.path.exists(TOPOLOGIES / f"{topology}.toml") or os.path.exists(topology)
+    return str(folder / topology) if not found and os.path.isfile(folder / topology) else topology
+
+
+def _typed(overrides: Overrides) -> Overrides:
+    """Checks the overrides' names and ranges, and gives each value the type of its setting."""
+    limits = schema.convert(overrides.limits, NodeLimits, "overrides.limits")
+    timings = schema.convert(overrides.timings, Timings, "overrides.timings")
+    return Overrides(
+        {name: getattr(limits, name) for name in overrides.limits},
+        {name: getattr(timings, name) for name in overrides.timings},
+    )
+
+
+def _check_values(drill: Drill) -> None:
     if not any(isinstance(step, Steady) for step in drill.steps):
-        raise ValueError("steps: expected a steady state before and after the fault")
-    if drill.load.rate <= 0 or drill.load.terminals <= 0:
-        raise ValueError("load: expected a rate and a number of terminals above 0")
-    if drill.longest_s <= 0:
-        raise ValueError("longest_s: expected seconds above 0")
-    _check_names("limits", drill.overrides.limits, NodeLimits)
-    _check_names("timings", drill.overrides.timings, Timings)
+        raise ValueError('steps: expected a steady state, such as { do = "steady", for_s = 4 }')
+    for key, value in (
+        ("load.rate", drill.load.rate),
+        ("load.terminals", drill.load.terminals),
+        ("longest_s", drill.longest_s),
+    ):
+        if value <= 0:
+            raise ValueError(f"{key}: expected more than 0, not {value:g}")
+    with files.naming("thresholds"):
+        _check_non_negative(drill.thresholds, Thresholds.__struct_fields__)
+        if (services := drill.thresholds.services or 0) > len(OFFERED):
+            raise ValueError(f"services: expected at most {len(OFFERED)}, not {services}")
+    for step in drill.steps:
+        with files.naming(in_file_words(step)):
+            _check_non_negative(step, _NON_NEGATIVE)
+            match step:
+                case Await(mode=mode) if mode:
+                    _check_choice("mode", mode, _MODES)
+                case Cutover(to=to):
+                    _check_choice("to", to, [*map(str, CUTOVER_STEPS), BACK])
+                    if not drill.begins_as:
+                        raise ValueError('needs the old system, such as begins_as = "legacy-2node"')
+
+
+def _check_non_negative(table: msgspec.Struct, keys: Sequence[str]) -> None:
+    for key in keys:
+        value = getattr(table, key, None)
+        if isinstance(value, int | float) and value < 0:
+            raise ValueError(f"{key}: expected at least 0, not {value:g}")
+
+
+def _check_choice(key: str, value: str, choices: Sequence[str]) -> None:
+    if value not in choices:
+        raise ValueError(
+            f"{key}: expected one of {', '.join(choices)}{did_you_mean(value, choices)}"
+        )
+
+
+def _check_against_topology(drill: Drill) -> None:
     try:
         topology = find_topology(drill.topology)
         if drill.begins_as:
             as_before(topology, find_topology(drill.begins_as))
     except (ClusterError, TopologyError) as problem:
         raise ValueError(f"topology: {problem}") from problem
+    for rule in topology_rules.broken(drill.changed(topology)):
+        raise ValueError(f"{rule} (in {drill.topology}, with this drill's overrides)")
     for step, absent in lacking(drill, topology):
         raise ValueError(f"{in_file_words(step)}: {absent} (in {drill.topology})")
 
@@ -276,6 +333,9 @@ def _absent(step: Step | Fault, topology: Topology) -> str:
     match step:
         case Rate(times=times) if times <= 0:
             return "times: expected a number above 0"
+        case Heal(target=target) if target:
+            found = [missing([target], topology, site) for site in sites]
+            return found[0] if all(found) else ""
         case Frozen(place=site) | Await(active=site):
             known = not site or site in sites
             return "" if known else f"no site is called {site!r}; there are: {', '.join(sites)}"
@@ -289,16 +349,6 @@ def _absent(step: Step | Fault, topology: Topology) -> str:
     return ""
 
 
-def _check_names(
-    table: str, given: dict[str, int | float] | dict[str, int], kind: type[msgspec.Struct]
-) -> None:
-    try:
-        msgspec.convert(given, kind)
-    except msgspec.ValidationError as problem:
-        names = ", ".join(kind.__struct_fields__)
-        raise ValueError(f"overrides.{table}: {problem}; expected some of {names}") from problem
-
-
 def find(name: str, topology: str = "") -> Drill:
     """A drill of the catalogue, or of a file, to be played on `topology` if not on its own. Raises
     `DrillError` naming what there is."""
@@ -308,13 +358,12 @@ def find(name: str, topology: str = "") -> Drill:
 def path_of(name: str) -> Path:
     """Where this drill is written. Raises `DrillError` naming what there is."""
     path = FOLDER / f"{name}.toml"
-    if path.exists():
+    if os.path.exists(path):
         return path
-    if Path(name).suffix == ".toml":
+    if Path(name).suffix.lower() == ".toml":
         return Path(name)
     known = [each.stem for each in _files()]
-    near = difflib.get_close_matches(name, known, n=1)
-    meant = f" (did you mean {near[0]!r}?)" if near else ""
+    meant = did_you_mean(name, known)
     raise DrillError(f"no drill is called {name!r}{meant}; there are: {', '.join(known)}")
 
 

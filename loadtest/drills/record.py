@@ -16,10 +16,12 @@ import msgspec
 
 from deploy.clusters.interface import Cluster
 from deploy.topology import Topology
+from deploy.topology import decode as decode_topology
 from loadtest.checkers import ask_all
 from loadtest.client import history_file
 from loadtest.client.history import History
 from loadtest.client.history_file import HistoryError
+from loadtest.compat import evidence as old_layout
 from loadtest.drills import drill as drills
 from loadtest.drills import survey, verdict
 from loadtest.drills.drill import Drill, Thresholds
@@ -87,12 +89,17 @@ def read(folder: Path) -> Dossier:
 
 def read_verdict(folder: Path) -> DrillVerdict:
     """The sealed verdict. Raises `EvidenceError`."""
-    return _decoded(folder / VERDICT, DrillVerdict)
+    sealed = _decoded(folder / VERDICT, DrillVerdict)
+    return old_layout.rename_rows(sealed) if old_layout.is_first_release(folder) else sealed
 
 
 def read_topology(folder: Path) -> Topology:
     """What it was played on. Raises `EvidenceError`."""
-    return _decoded(folder / TOPOLOGY, Topology)
+    path = folder / TOPOLOGY
+    try:
+        return decode_topology(path.read_bytes())
+    except (OSError, msgspec.MsgspecError) as problem:
+        raise EvidenceError(f"{path}: {problem}") from problem
 
 
 def read_drill(folder: Path) -> Drill:
@@ -108,6 +115,8 @@ def read_events(folder: Path) -> tuple[AnyEvent, ...]:
     """What the runner did and saw, in its order. Raises `EvidenceError`."""
     path = folder / EVENTS
     try:
+        if old_layout.is_first_release(folder):
+            return old_layout.read_events(path)
         return events.read(path)
     except (OSError, msgspec.MsgspecError) as problem:
         raise EvidenceError(f"{path}: {problem}") from problem
@@ -126,6 +135,8 @@ def _journal(folder: Path, offset_ms: float) -> tuple[Entry, ...]:
         for path in sorted(folder.glob("log-*.txt"))
         for entry in events.journal(path.read_bytes())
     ]
+    if old_layout.is_first_release(folder):
+        found = [old_layout.add_facts(entry) for entry in found]
     return tuple(sorted(found, key=lambda entry: entry.at_ms))
 
 
@@ -143,6 +154,8 @@ def judge(
 ) -> DrillVerdict:
     """The verdict from the files of a folder alone, by the rules of `evidence_format`."""
     course = course_of(read_events(folder))
+    if old_layout.is_first_release(folder):
+        course = old_layout.merge_course(read_verdict(folder).course, course)
     try:
         course = replace(course, services=survey.fewest(folder))
         return judge_evidence(thresholds, course, bundle.read(folder), evidence_format)

@@ -28,6 +28,7 @@ from loadtest.drills.watch import (
     PromiseBroken,
     in_words,
     lacking,
+    together,
 )
 from loadtest.evidence.events import (
     Carried,
@@ -123,13 +124,16 @@ class Whole(Step, frozen=True, tag="whole"):
     which must not count any more. Whichever site is active by now.
 
     `required` false: where that does not come, the drill goes on, and the record says so.
+    `all_nodes`: nodes with an active fault must be in sync too.
     """
 
     within_s: float = 60.0
     required: bool = True
+    all_nodes: bool = False
 
     def __call__(self, stage: Stage) -> None:
-        topology, down = stage.cluster.topology, stage.nemesis.down()
+        topology = stage.cluster.topology
+        down = () if self.all_nodes else stage.nemesis.down()
 
         def wait() -> None:
             leader = stage.lookout.await_leader(
@@ -141,17 +145,26 @@ class Whole(Step, frozen=True, tag="whole"):
 
 
 class Await(Step, frozen=True, tag="await"):
-    """Wait until a leader says this of the sites. `mode`: "in sync", "degraded", "batches" or "one
-    site"; `active`: the site that settles."""
+    """Wait until the leader reports all of the given values. `mode`: "in sync", "degraded",
+    "batches" or "one site". `active`: the active site. `in_sync`, `standby_in_sync`: the exact
+    size of the active and the standby site's in-sync set, with all members caught up."""
 
     mode: str = ""
     active: str = ""
     within_s: float = 30.0
+    in_sync: int | None = None
+    standby_in_sync: int | None = None
 
     def __call__(self, stage: Stage) -> None:
         def lacks(leader: NodeStatus) -> str:
             if self.active not in ("", leader.active_site):
                 return f"site {self.active} to be active"
+            for site, size, replicas in (
+                ("active", self.in_sync, leader.in_sync),
+                ("standby", self.standby_in_sync, leader.standby_in_sync),
+            ):
+                if size is not None and (size != len(replicas) or not together(leader)):
+                    return f"{size} caught-up replicas in the {site} site's in-sync set"
             return "" if self.mode in ("", leader.mode) else f"the mode {self.mode!r}"
 
         stage.log.note("as awaited", in_words(stage.lookout.await_leader(self.within_s, lacks)))

@@ -2,17 +2,34 @@
 
 from __future__ import annotations
 
+import re
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from deploy.clusters.interface import NETWORK
 from deploy.clusters.open import choose
 from deploy.network.layout import Layout
 from deploy.network.network import translated
+from deploy.state import PROJECT
+from deploy.topology import FOLDER as TOPOLOGIES
 from deploy.topology import find as find_topology
-from loadtest.drills.drill import DrillError, catalogue, find, load
-from loadtest.drills.faults import Fault
+from loadtest.drills.drill import (
+    STEPS,
+    Drill,
+    DrillError,
+    Load,
+    Thresholds,
+    Usual,
+    catalogue,
+    find,
+    from_plain,
+    load,
+)
+from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.steps import Steady, in_file_words
 from loadtest.drills.targets import Moment
 from loadtest.drills.targets import find as find_parts
@@ -72,11 +89,11 @@ def kill(target: str) -> str:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("title = ", "Invalid value"),
-        (GOOD.replace('title = "t"', "").replace('title_ja = "t"', ""), "field `title`"),
-        (GOOD.replace('"steady"', '"steadi"'), "number 1: .* did you mean 'steady'"),
-        (GOOD.replace("for_s", "for_ms"), "`for_ms`; steady takes for_s, within_s, required"),
-        (GOOD.replace("for_s = 1", 'for_s = "1"'), "number 1: .*Expected `float`"),
+        ("title = ", "line 1"),
+        (GOOD.replace('title = "t"', "").replace('title_ja = "t"', ""), "missing key 'title'"),
+        (GOOD.replace('"steady"', '"steadi"'), "number 1: .*did you mean 'steady'"),
+        (GOOD.replace("for_s", "for_ms"), "'for_ms'.*did you mean 'for_s'"),
+        (GOOD.replace("for_s = 1", 'for_s = "soon"'), "number 1: for_s: .*30s"),
         (GOOD.partition("steps")[0], "expected e.g. method ="),
         (GOOD + "method = ['heal']\n", "either `method` or all `steps`"),
         (GOOD.replace("steps", "method").replace("steady", "steadi"), "method, number 1"),
@@ -84,8 +101,24 @@ def kill(target: str) -> str:
         (GOOD + "load = { rate = 0 }\n", "rate"),
         (GOOD.replace('do = "steady"', 'do = "hold"'), "steady state"),
         (also('{ do = "rate", times = 0 }'), "rate times 0: times: expected"),
-        (also('{ do = "lossy", target = "between-sites", share = 2 }'), "number 2: .*<= 1"),
+        (
+            also('{ do = "lossy", target = "between-sites", share = 2 }'),
+            "number 2: share: expected at most 1",
+        ),
         (GOOD + "overrides.limits = { log_keep = 1 }\n", "log_keep_entries"),
+        (also('{ do = "heal", target = "leadr" }'), "did you mean 'leader'"),
+        (also('{ do = "await", mode = "in-sync" }'), "did you mean 'in sync'"),
+        (also('{ do = "cutover", to = "dry_run" }'), "did you mean 'dry-run'"),
+        (also('{ do = "cutover", to = "copy" }'), "begins_as"),
+        (also('{ do = "hold", for_s = -3 }'), "for_s: expected at least 0, not -3"),
+        (also('{ do = "hold", for_s = nan }'), "for_s: expected a number"),
+        (GOOD + "thresholds.services = 70", "services: expected at most 7, not 70"),
+        (GOOD + "thresholds.failed = -1", "failed: expected at least 0"),
+        (GOOD + "copies_min = 0", "copies_min"),
+        (GOOD + "copies_min = 9", "copies_min"),
+        (GOOD + "overrides.timings.eviction_ms = 10", "eviction_ms.*this drill's overrides"),
+        (GOOD.replace("steps", "metod"), "did you mean 'method'"),
+        (GOOD.replace("steps", "method") + "limits.failed = 0", "did you mean 'thresholds'"),
         (GOOD + 'topology = "moon"\n', "moon"),
         (kill("leeder"), "kill leeder: .*'leeder'; did you mean 'leader'"),
         (kill("moon"), "no part is called 'moon'; there are: leader, follower"),
@@ -126,3 +159,45 @@ def test_a_users_own_file_is_found_and_an_unknown_name_lists_what_there_is(mine:
     with pytest.raises(DrillError, match="did you mean 'leader-crash'"):
         find("leader-crush")
     assert find("leader-crash").titles == "The leader is killed / リーダーの停止"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "cp932", "utf-16"])
+def test_encodings_units_and_full_width_characters_are_read(mine, encoding):
+    mine.write_text(
+        'title\u3000= "訓練"\nsteps = [{ do = "Steady", for_s = "2m" }]\nload.rate = ４０\n'
+        'thresholds.p99_ms = "1.5s"\noverrides.timings.lease_ms = "6s"\n',
+        encoding,
+    )
+    drill = load(mine)
+    assert (drill.title, drill.steps, drill.load.rate) == ("訓練", (Steady(120),), 40)
+    assert (drill.thresholds.p99_ms, drill.overrides.timings) == (1500, {"lease_ms": 6000})
+
+
+def test_a_topology_is_also_looked_for_beside_the_drill(mine):
+    mine.with_name("ours.toml").write_bytes((TOPOLOGIES / "one-site-3node.toml").read_bytes())
+    mine.write_text(GOOD + 'topology = "ours.toml"')
+    assert find_topology(load(mine).topology).cluster == "one-site"
+
+
+KEYS = {key for kind in (Drill, Usual, Load, Thresholds) for key in kind.__struct_fields__}
+WORDS = st.sampled_from(sorted({*KEYS, *STEPS, *FAULTS, "limits", "all", "target", "for_s", "3s"}))
+VALUES = st.recursive(
+    WORDS | st.integers() | st.floats() | st.booleans(),
+    lambda inner: st.lists(inner, max_size=2) | st.dictionaries(WORDS, inner, max_size=2),
+    max_leaves=4,
+)
+TABLES = st.dictionaries(WORDS, VALUES, max_size=1)
+
+
+@settings(derandomize=True, max_examples=150)
+@given(TABLES, WORDS, TABLES)
+def test_any_table_gives_a_drill_or_a_value_error(top, do, keys):
+    with suppress(ValueError):
+        assert from_plain({"title": "t", "steps": [{"do": do, **keys}], **top}).steps
+
+
+def test_the_reference_page_has_every_key_and_a_valid_example(mine):
+    page = (PROJECT / "docs" / "drill-files.md").read_text("utf-8")
+    assert KEYS - {"name"} <= set(re.findall(r"`(\w+)[`.]", page))
+    mine.write_text(re.findall(r"```toml\n(.*?)```", page, re.DOTALL)[0], "utf-8")
+    assert load(mine).thresholds.longest_gap_ms == 2000

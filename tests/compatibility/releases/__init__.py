@@ -5,6 +5,7 @@ json-keys.txt    the keys of each command's JSON output
 removed.txt      lines of those two files that no longer hold; docs/upgrading.md gives the reasons
 drills.tar.xz    the built-in drills
 evidence*.tar.xz the evidence of one drill each
+evidence*.json   the figures that the release itself reported for that evidence
 """
 
 import tarfile

@@ -1,0 +1,88 @@
+"""Drill files of every release load with their original meaning."""
+
+import tomllib
+
+import msgspec
+import pytest
+
+from deploy.topology import find as find_topology
+from loadtest.drills.drill import from_plain, load
+from loadtest.drills.faults.network import Lossy, LossySwitch
+from loadtest.drills.steps import Await, Heal, Operators, Whole
+from loadtest.drills.verdict import Ruling
+from loadtest.evidence.events import sentence
+from loadtest.simulator.drill import play_drill
+from tests.compatibility.releases import FIRST, unpack
+
+
+def old_drill(*steps, **keys):
+    return from_plain({"title": "t", "limits": {}, "steps": list(steps), **keys})
+
+
+@pytest.mark.parametrize(("release", "count"), [(FIRST, 47), ("a6be0eb", 53)])
+def test_all_built_in_drills_load(release, count, tmp_path):
+    paths = list(unpack(release, "drills", tmp_path).iterdir())
+    assert len(paths) == count
+    for path in paths:
+        written, drill = tomllib.loads(path.read_text("utf-8")), load(path)
+        thresholds = written.get("limits") or written.get("thresholds", {})
+        assert thresholds.items() <= msgspec.structs.asdict(drill.thresholds).items()
+        assert drill.on == written.get("ground", written.get("on"))
+        assert from_plain(msgspec.json.decode(msgspec.json.encode(drill))) == drill
+
+
+@pytest.mark.parametrize(
+    ("written", "step"),
+    [
+        ({"do": "heal"}, Heal(latest=True)),
+        ({"do": "heal", "all": False}, Heal(latest=True)),
+        ({"do": "heal", "all": True}, Heal()),
+        ({"do": "start", "target": "site:a"}, Heal(target="site:a")),
+        ({"do": "resume", "target": "a1"}, Heal(target="a1")),
+        ({"do": "on-duty", "within_s": 2}, Operators(2)),
+        ({"do": "whole"}, Whole(all_nodes=True)),
+        ({"do": "await", "in_sync": 3, "standby_in_sync": 0}, Await(in_sync=3, standby_in_sync=0)),
+        ({"do": "lossy", "target": "switch:a/2", "share": 0.3}, LossySwitch("switch:a/2", 0.3)),
+        ({"do": "lossy", "target": "between-sites", "share": 0.3}, Lossy("between-sites", 0.3)),
+    ],
+)
+def test_steps_and_the_default_rate_keep_their_meaning(written, step):
+    drill = old_drill(written)
+    assert (drill.steps, drill.load.rate) == ((step,), 300)
+
+
+def test_heal_in_a_current_file_undoes_all_faults():
+    assert from_plain({"title": "t", "steps": [{"do": "heal"}]}).steps == (Heal(),)
+
+
+def test_an_override_that_relied_on_the_old_default_timings_stays_valid():
+    drill = old_drill("heal", overrides={"timings": {"suspicion_ms": 800}})
+    assert drill.changed(find_topology(drill.topology)).timings.eviction_ms == 1500
+
+
+SLOWER = (
+    "standby-two-nodes-loss",
+    "power-loss",
+    "disk-lost",
+    "switch-lossy",
+    "intersite-cut",
+    "rolling-restart",
+    "active-isolated",
+)
+
+
+@pytest.mark.parametrize(
+    "name", ["two-crashes-two-copies", *(pytest.param(n, marks=pytest.mark.soak) for n in SLOWER)]
+)
+def test_an_old_drill_passes_on_the_simulator(name, tmp_path):
+    drill = load(unpack(FIRST, "drills", tmp_path) / f"{name}.toml")
+    verdict, log = play_drill(drill, seed=1, keep=tmp_path)
+    assert verdict.ruling is Ruling.PASS, "\n".join(map(sentence, log.events))
+
+
+@pytest.mark.parametrize("size", [{"in_sync": 2}, {"standby_in_sync": 1}])
+def test_await_times_out_on_another_in_sync_set_size(size, tmp_path):
+    drill = old_drill({"do": "await", "within_s": 1, **size}, topology="one-site-3node")
+    verdict, _ = play_drill(drill, seed=1, keep=tmp_path)
+    assert verdict.ruling is not Ruling.PASS
+    assert "caught-up replicas" in verdict.course.broken + verdict.course.unplayed

@@ -1,0 +1,73 @@
+"""Evidence of every release opens in `verify` and `report` with the answers it gave then."""
+
+import json
+
+import pytest
+
+from loadtest.compat.evidence import read_events
+from loadtest.drills.verify import verify
+from loadtest.evidence import bundle
+from loadtest.evidence.events import DateEnded, Healed, Injected, Noted, RateChanged
+from tests.compatibility.command_line import kessai
+from tests.compatibility.releases import FIRST, FOLDER, unpack
+
+ARCHIVES = [(path.parent.name, path.stem) for path in sorted(FOLDER.glob("*/evidence*.json"))]
+
+
+def without_additions(actual, expected):
+    if isinstance(expected, dict):
+        return {key: without_additions(actual[key], value) for key, value in expected.items()}
+    if isinstance(expected, list):
+        return [without_additions(*pair) for pair in zip(actual, expected, strict=True)]
+    return actual
+
+
+@pytest.mark.parametrize(("release", "name"), ARCHIVES)
+def test_verify_and_report_give_the_released_answers(release, name, tmp_path):
+    folder = unpack(release, name, tmp_path / name)
+    expected = json.loads((FOLDER / release / f"{name}.json").read_bytes())
+    kessai("report", folder, "--by-topology", "--out", tmp_path / "report.html")
+    comparison = json.loads((tmp_path / "report.json").read_bytes())["comparison"]
+    (report,) = comparison["lines"][0]["cells"][0]["reports"]
+    assert without_additions(report, expected) == expected
+    assert comparison["columns"] == [report["system"]]
+
+    verified = json.loads(kessai("verify", folder, "--json").stdout)
+    assert verified["differences"] == []
+    assert (verified["holds"], verified["now"]) == (True, expected["ruling"])
+
+
+@pytest.mark.parametrize(
+    ("file", "old", "new"),
+    [
+        ("events.ndjson", "0 entries behind", "900 entries behind"),
+        ("events.ndjson", "as awaited", "not as it must be"),
+        ("events.ndjson", "as awaited", "could not go on"),
+        ("verdict.json", '"approved": 234', '"approved": 235'),
+        ("ledger-a2.ndjson", '"amount_minor":', '"amount_minor":1'),
+    ],
+)
+def test_old_evidence_that_was_edited_and_resealed_is_not_confirmed(file, old, new, tmp_path):
+    path = unpack(FIRST, "evidence", tmp_path) / file
+    path.write_bytes(path.read_bytes().replace(old.encode(), new.encode()))
+    bundle.seal(tmp_path, bundle.read_manifest(tmp_path))
+    verified = verify(tmp_path)
+    assert verified.differences
+    assert not verified.holds
+
+
+def test_old_events_are_typed_and_overlapping_faults_are_paired(tmp_path):
+    cases = [
+        ("wrongclock a1", "leader", Injected(0, "wrong-clock", ("a1",), "leader")),
+        ("handover a1", "leader", Injected(1, "handover", ("a1",), "leader", lasts=False)),
+        ("kill a1, a2", "a1, a2", Injected(2, "kill", ("a1", "a2"), "a1, a2")),
+        ("start a1", "healed", Healed(2, "a1")),
+        ("mend a1", "healed at the end", Healed(0, "a1")),
+        ("start a3", "a3", Noted("start a3", "a3")),
+        ("the rate changes", "450 a second", RateChanged(450)),
+        ("the business date ends", "the next one is 20170530", DateEnded(20170530)),
+    ]
+    lines = [json.dumps({"at_ms": 0, "what": what, "detail": detail}) for what, detail, _ in cases]
+    path = tmp_path / "events.ndjson"
+    path.write_text("\n".join([*lines, '{"at_ms": 1, "wh']))
+    assert read_events(path) == tuple(event for _, _, event in cases)

@@ -1,0 +1,45 @@
+"""Programs written against the first release's modules still run."""
+
+import importlib
+from unittest.mock import Mock, call
+
+import pytest
+from loadtest.checkers.evidence import Evidence
+from loadtest.checkers.finding import ask_all, compose
+from loadtest.checkers.panel import PANEL
+
+from deploy.cli.options import cluster_of
+from deploy.topology import find
+from loadtest import evidence
+from loadtest.compat.modules import REPLACED
+from tests.compatibility.releases import FIRST, unpack
+
+
+def test_evidence_is_read_checked_and_sealed_through_the_old_names(tmp_path):
+    found = evidence.read(unpack(FIRST, "evidence", tmp_path))
+    assert isinstance(found, Evidence)
+    findings = ask_all(PANEL, found)
+    assert (findings[0].checker, findings[0].looked_at) == ("lost_approval", 236)
+    assert compose(findings) == "pass"
+
+    (tmp_path / "notes.txt").touch()
+    assert evidence.altered(tmp_path) == ["notes.txt"]
+    evidence.seal(tmp_path, name="n", command="c", started_at="", seed=1, versions={})
+    assert evidence.altered(tmp_path) == []
+
+
+def test_nodes_are_paused_and_resumed_through_the_old_names():
+    cluster = cluster_of(find("one-site-3node"))
+    cluster.pause, cluster.resume = Mock(), Mock()
+    for node in cluster.terminal_endpoints():
+        cluster.pause_node(node)
+    cluster.resume_node("a2")
+    assert cluster.pause.call_args_list == [call(["a1"]), call(["a2"]), call(["a3"])]
+    assert cluster.resume.call_args_list == [call(["a2"])]
+
+
+@pytest.mark.parametrize(("old", "new"), REPLACED.items())
+def test_importing_a_removed_module_names_its_replacement(old, new):
+    assert importlib.util.find_spec(new)
+    with pytest.raises(ImportError, match=f"use {new}"):
+        importlib.import_module(old)
