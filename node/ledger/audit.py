@@ -43,13 +43,13 @@ PROBLEMS_MAX: Final = 100
 
 _UNDOES: Final = frozenset({Type.VOID, Type.CANCEL, Type.REVERSAL, Type.ADVICE})
 _UNDONE: Final = frozenset({State.VOIDED, State.REVERSED, State.NOT_DONE})
-_ADDS: Final = frozenset({Type.TOP_UP, Type.EARN})
+ADDS: Final = frozenset({Type.TOP_UP, Type.EARN})
 
 Row = TypeVar("Row")
 _Place = tuple[str, int, int]
 
 
-class _Acts(msgspec.Struct):
+class Acts(msgspec.Struct, array_like=True):
     """What approved acts did to one transaction."""
 
     captured_minor: int = 0
@@ -58,11 +58,11 @@ class _Acts(msgspec.Struct):
     reversed: bool = False
 
 
-class _Books(msgspec.Struct):
+class Books(msgspec.Struct):
     """Sums from the records alone. A place is terminal, service and close number."""
 
     sums: dict[_Place, ServiceTotal] = msgspec.field(default_factory=dict)
-    acts: dict[str, _Acts] = msgspec.field(default_factory=dict)
+    acts: dict[str, Acts] = msgspec.field(default_factory=dict)
     live_minor: dict[int, int] = msgspec.field(default_factory=dict)
     balances: dict[str, int] = msgspec.field(default_factory=dict)
     coupons: dict[str, str] = msgspec.field(default_factory=dict)
@@ -85,11 +85,11 @@ def verify(storage: LedgerStorage) -> list[str]:
     them, never negative; a coupon is held by the one record that redeemed it, and a receipt by the
     one that awarded its points.
     """
-    books = _Books()
+    books = Books()
     for key, record in _rows(storage, Table.RECORD, decode_record, books):
-        _gather(books, key, record)
+        gather(books, key, record)
     for key, record in _rows(storage, Table.RECORD, decode_record, books):
-        _judge(books, key, record)
+        check_record(books, key, record)
     for key, acts in books.acts.items():
         if acts.captured_minor or acts.refunded_minor or acts.undone:
             books.say(f"{key}: acted on, but not in the ledger")
@@ -104,16 +104,24 @@ def verify(storage: LedgerStorage) -> list[str]:
 
 
 def _rows(
-    storage: LedgerStorage, table: Table, decode: Callable[[bytes], Row], books: _Books
+    storage: LedgerStorage, table: Table, decode: Callable[[bytes], Row], books: Books
 ) -> Iterator[tuple[str, Row]]:
-    for key, row in storage.scan(table):
+    return decode_rows(table, storage.scan(table), decode, books)
+
+
+def decode_rows(
+    table: Table, rows: Iterable[tuple[str, bytes]], decode: Callable[[bytes], Row], books: Books
+) -> Iterator[tuple[str, Row]]:
+    """Decodes rows of `table`; one that cannot be decoded becomes a problem in `books`."""
+    for key, row in rows:
         try:
             yield key, decode(row)
         except msgspec.MsgspecError as problem:
             books.say(f"{table} {key}: cannot be read: {problem}")
 
 
-def _gather(books: _Books, key: str, record: Record) -> None:
+def gather(books: Books, key: str, record: Record) -> None:
+    """Adds one record to the sums in `books`."""
     if record.receipt.key != key:
         books.say(f"{key}: holds the receipt of {record.receipt.key}")
     if record.receipt.outcome != Outcome.APPROVED:
@@ -132,7 +140,7 @@ def _gather(books: _Books, key: str, record: Record) -> None:
             if books.claims.setdefault(receipt, key) != key:
                 books.say(f"claim {receipt}: awarded by {books.claims[receipt]} and by {key}")
     elif record.original_key:
-        acts = books.acts.setdefault(record.original_key, _Acts())
+        acts = books.acts.setdefault(record.original_key, Acts())
         acts.reversed |= record.type == Type.REVERSAL
         if record.type == Type.CAPTURE:
             acts.captured_minor += record.amount_minor
@@ -142,7 +150,7 @@ def _gather(books: _Books, key: str, record: Record) -> None:
             acts.undone += 1
 
 
-def _add_record(books: _Books, place: _Place, record: Record) -> None:
+def _add_record(books: Books, place: _Place, record: Record) -> None:
     total = books.sums.get(place, ServiceTotal(record.service))
     refunds = record.type == Type.REFUND
     voids = record.type in _UNDOES
@@ -156,9 +164,9 @@ def _add_record(books: _Books, place: _Place, record: Record) -> None:
     )
 
 
-def _judge(books: _Books, key: str, record: Record) -> None:
+def check_record(books: Books, key: str, record: Record) -> None:
     """One record against the acts on it, which are then struck from the list."""
-    acts = books.acts.pop(key, _Acts())
+    acts = books.acts.pop(key, Acts())
     if record.type not in BEGINS or record.receipt.outcome != Outcome.APPROVED:
         if acts.captured_minor or acts.refunded_minor or acts.undone > (not record.type):
             books.say(f"{key}: acted on, though it never took effect")
@@ -178,7 +186,7 @@ def _judge(books: _Books, key: str, record: Record) -> None:
     books.live_minor[service] = books.live_minor.get(service, 0) + left
     if service in STORED_VALUE:
         account = account_key(service, record.card_token)
-        sign = 1 if record.type in _ADDS else -1
+        sign = 1 if record.type in ADDS else -1
         books.balances[account] = books.balances.get(account, 0) + sign * left
     elif service == Service.COUPON and record.state == State.CAPTURED:
         account = account_key(service, record.card_token)
@@ -187,7 +195,7 @@ def _judge(books: _Books, key: str, record: Record) -> None:
         books.coupons[account] = key
 
 
-def _compare_totals(storage: LedgerStorage, books: _Books) -> None:
+def _compare_totals(storage: LedgerStorage, books: Books) -> None:
     net: dict[int, int] = {}
     closed: Counter[tuple[str, int]] = Counter()
     taken: dict[str, list[ServiceTotal]] = {key: [] for key in books.closes}
@@ -200,7 +208,7 @@ def _compare_totals(storage: LedgerStorage, books: _Books) -> None:
             books.say(f"closing {key}: its close {closing.key} is not an approved one")
         taken.setdefault(closing.key, []).append(total)
         _compare(books, f"closing {key}", total, books.sums.pop(place, None))
-        net[total.service] = net.get(total.service, 0) + _net(total)
+        net[total.service] = net.get(total.service, 0) + net_minor(total)
         closed[closing.terminal, total.service] += 1
     for key, totals in books.closes.items():
         if sorted(taken[key], key=lambda total: total.service) != list(totals):
@@ -211,7 +219,7 @@ def _compare_totals(storage: LedgerStorage, books: _Books) -> None:
             total = line.total()
             found = books.sums.pop(place, ServiceTotal(service))
             _compare(books, f"total {terminal} service {service}", total, found)
-            net[service] = net.get(service, 0) + _net(total)
+            net[service] = net.get(service, 0) + net_minor(total)
             if closed.pop((terminal, service), 0) != line.close_number - 1:
                 books.say(f"total {terminal} service {service}: closes have gaps")
     for terminal, service in closed:
@@ -224,16 +232,17 @@ def _compare_totals(storage: LedgerStorage, books: _Books) -> None:
             books.say(f"service {service}: totals make {kept}, records {live}")
 
 
-def _compare(books: _Books, name: str, stored: ServiceTotal, found: ServiceTotal | None) -> None:
+def _compare(books: Books, name: str, stored: ServiceTotal, found: ServiceTotal | None) -> None:
     if stored != found:
         books.say(f"{name}: {stored}, its acts make {found}")
 
 
-def _net(total: ServiceTotal) -> int:
+def net_minor(total: ServiceTotal) -> int:
+    """Captured, less voided and refunded."""
     return total.captured_minor - total.voided_minor - total.refunded_minor
 
 
-def _compare_balances(storage: LedgerStorage, books: _Books) -> None:
+def _compare_balances(storage: LedgerStorage, books: Books) -> None:
     for key, account in _rows(storage, Table.BALANCE, decode_account, books):
         balance = books.balances.pop(key, 0)
         if account.balance_minor != balance or balance < 0:
@@ -245,7 +254,7 @@ def _compare_balances(storage: LedgerStorage, books: _Books) -> None:
         books.say(f"balance {key}: has records, but no row")
 
 
-def _compare_claims(storage: LedgerStorage, books: _Books) -> None:
+def _compare_claims(storage: LedgerStorage, books: Books) -> None:
     for key, holder in _rows(storage, Table.CLAIM, decode_text, books):
         recorded = books.claims.pop(key, "")
         if holder != recorded:
@@ -276,10 +285,10 @@ def totals(storage: LedgerStorage) -> dict[str, dict[str, int]]:
     """
     sums = {service.name: dict.fromkeys(_SUMS, 0) for service in Service}
     for _, row in storage.scan(Table.CLOSING):
-        _add(sums, decode_closing(row).total, "closed_minor")
+        add_total(sums, decode_closing(row).total, "closed_minor")
     for _, row in storage.scan(Table.TOTAL):
         for line in decode_till(row).values():
-            _add(sums, line.total(), "open_minor")
+            add_total(sums, line.total(), "open_minor")
     for key, row in storage.scan(Table.BALANCE):
         service = Service(int(key.partition(":")[0]))
         if service in STORED_VALUE:
@@ -365,7 +374,8 @@ _SUMS: Final = (
 )
 
 
-def _add(sums: dict[str, dict[str, int]], total: ServiceTotal, net: str) -> None:
+def add_total(sums: dict[str, dict[str, int]], total: ServiceTotal, net: str) -> None:
+    """Adds `total` to a result of `totals`; its net amount goes to the column `net`."""
     row = sums[Service(total.service).name]
     for name in ("count", "captured_minor", "voided_minor", "refunded_minor"):
         row[name] += getattr(total, name)

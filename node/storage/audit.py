@@ -1,9 +1,9 @@
-"""The audit of one replica: digests for comparing with others, sums for comparing with itself."""
+"""The full audit of one replica, and what the routine audit shares with it."""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Final, TypeVar
 
 import msgspec
@@ -11,28 +11,26 @@ import msgspec
 from node.ledger import audit as ledger_audit
 from node.ledger.commands import PayloadError
 from node.ledger.tables import LedgerStorage, Table
-from node.replication.log import chain_hash
-from node.storage.snapshot import Frozen
+from node.replication.log import Entry, chain_hash
+from node.storage import ledger_tables
+from node.storage.schema import check_pages
+from node.storage.snapshot import Frozen, ReadView
 
 T = TypeVar("T")
 
 _PROBLEMS_SHOWN: Final = 5
-
-_LOOK_EVERY: Final = 32  # items
-_AT_ONCE_S: Final = 0.002
-_RESTS: Final = 4.0  # times as long as it has worked
+_INDEX_BATCH_ROWS: Final = 10_000
+_REPORT_EVERY: Final = 256
+_PASSES: Final = 5
+"""How often a full audit reads each record: sums (twice), log, digest and index."""
 
 
 class AuditReport(msgspec.Struct, frozen=True):
-    """Log and ledger at `index`.
+    """Log and ledger at `index`. `problem` is empty if the replica is consistent with itself.
 
-    `chain_hash` is the log's, `ledger_digest` SHA-256 over all rows of the ledger, `totals_json`
-    its totals a service; equal on every replica. `records`: idempotency keys known. `problem`: what
-    does not add up, "" for nothing.
-
-    Every total, closing and balance is to be the sum of the records, and the log on disk a chain.
-    Where nothing was pruned its entries are added again, and the whole ledger is compared row by
-    row; else each record since then is held against its entry.
+    `chain_hash`, `totals_json` and `records` are equal on all healthy replicas, and so is
+    `ledger_digest` among audits of one kind. A full audit hashes every row. A routine one
+    (`incremental`) hashes the tables' tallies, and has read the changes after `since_index`.
     """
 
     index: int
@@ -41,83 +39,108 @@ class AuditReport(msgspec.Struct, frozen=True):
     totals_json: str
     records: int
     problem: str
+    incremental: bool = False
+    since_index: int = 0
 
 
-class Gently:
-    """Reads on while the node settles, in a fifth of the time: both share one interpreter.
+class Progress:
+    """Counts rows and entries read. `report` gets an estimated percentage; it raises to cancel."""
 
-    `applied` is the index that the node has reached: where it stands still nobody has to wait.
-    """
+    def __init__(self, report: Callable[[int], None] = lambda percent: None) -> None:
+        self.total = 0
+        self.done = 0
+        self._report = report
 
-    def __init__(self, applied: Callable[[], int]) -> None:
-        self._applied = applied
-        self._index = applied()
-        self._since = time.thread_time()
+    def advance(self, count: int = 0) -> None:
+        """Adds `count` and reports."""
+        self.done += count
+        self._report(min(99, 100 * self.done // max(1, self.total)))
 
-    def each(self, items: Iterable[T]) -> Iterator[T]:
-        """The same items, now and then after a pause."""
-        for count, item in enumerate(items):
-            if not count % _LOOK_EVERY:
-                self._rest()
+    def counting(self, items: Iterable[T]) -> Iterator[T]:
+        """Yields the items and counts them."""
+        for item in items:
+            self.done += 1
+            if not self.done % _REPORT_EVERY:
+                self.advance()
             yield item
 
-    def _rest(self) -> None:
-        worked_s = time.thread_time() - self._since
-        if worked_s < _AT_ONCE_S:
-            return
-        before, self._index = self._index, self._applied()
-        if self._index != before:
-            time.sleep(worked_s * _RESTS)
-        self._since = time.thread_time()
 
+class _CountedRows:
+    """A ledger whose scans advance `progress` and record each table's size."""
 
-class _Rows:
-    """A ledger's rows, read gently."""
-
-    def __init__(self, rows: LedgerStorage, gently: Gently) -> None:
+    def __init__(self, rows: LedgerStorage, progress: Progress) -> None:
         self.get, self.put = rows.get, rows.put
-        self._rows, self._gently = rows, gently
+        self.sizes: dict[Table, int] = {}
+        self._rows, self._progress = rows, progress
 
     def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:
-        return self._gently.each(self._rows.scan(table))
+        before = self._progress.done
+        yield from self._progress.counting(self._rows.scan(table))
+        self.sizes[table] = self._progress.done - before
 
 
-def add_up(frozen: Frozen, applied: Callable[[], int] = lambda: 0) -> AuditReport:
-    """The report on `frozen`, which stays open; `applied` as for `Gently`."""
-    gently = Gently(applied)
-    rows = _Rows(frozen.rows, gently)
-    frozen = msgspec.structs.replace(
-        frozen, rows=rows, entries=lambda entries=frozen.entries: gently.each(entries())
+def audit_everything(view: ReadView, progress: Progress) -> AuditReport:
+    """`add_up`, then SQLite's index, tallies and pages. Raises `StoreDamaged`, `apsw.Error`."""
+    rows = ledger_tables.last_rowid(view.connection)
+    progress.total = _PASSES * rows + view.last.index - view.meta.prune_index
+    report = add_up(view, progress)
+    for after in range(0, rows, _INDEX_BATCH_ROWS):
+        ledger_tables.check_index(view.connection, after, after + _INDEX_BATCH_ROWS)
+        progress.advance(_INDEX_BATCH_ROWS)
+    ledger_tables.check_tallies(view.connection, view.meta.tallies)
+    check_pages(view.connection)
+    return report
+
+
+def add_up(frozen: Frozen, progress: Progress | None = None) -> AuditReport:
+    """Checks every total, closing and balance against the records, and those against the log.
+
+    A complete log is replayed and the result compared row by row. With a pruned log, each record
+    after the prune point is compared with its entry.
+    """
+    progress = progress or Progress()
+    rows, base = _CountedRows(frozen.rows, progress), frozen.meta.base
+    compare = (
+        partial(ledger_audit.unlogged, rows, base.index)
+        if base.index
+        else partial(ledger_audit.rederive, rows)
     )
-    problems = [*ledger_audit.verify(rows), *_rederive(frozen)]
+    problems = ledger_audit.verify(rows)
+    problems += compare_with_log(base, progress.counting(frozen.entries()), compare)
     return AuditReport(
         index=frozen.last.index,
         chain_hash=frozen.last.hash,
         ledger_digest=ledger_audit.digest(rows),
         totals_json=msgspec.json.encode(ledger_audit.totals(rows), order="sorted").decode(),
-        records=sum(1 for _ in rows.scan(Table.RECORD)),
-        problem="; ".join(problems[:_PROBLEMS_SHOWN]),
+        records=rows.sizes[Table.RECORD],
+        problem=summarise(problems),
     )
 
 
-def _rederive(frozen: Frozen) -> list[str]:
+def summarise(problems: Sequence[str]) -> str:
+    """The first few problems on one line."""
+    return "; ".join(problems[:_PROBLEMS_SHOWN])
+
+
+def compare_with_log(
+    base: Entry,
+    entries: Iterable[Entry],
+    compare: Callable[[Iterable[tuple[int, bytes]]], list[str]],
+) -> list[str]:
+    """Breaks in the hash chain after `base`, and what `compare` finds in the (index, payload)s."""
     broken: list[str] = []
 
     def payloads() -> Iterator[tuple[int, bytes]]:
-        chain = frozen.meta.base.hash
-        for entry in frozen.entries():
+        chain = base.hash
+        for entry in entries:
             chain = chain_hash(chain, entry.index, entry.epoch, entry.payload)
             if entry.hash != chain:
                 broken.append(f"log: entry {entry.index} does not have the hash its content gives")
                 chain = entry.hash
             yield entry.index, entry.payload
 
-    pruned = frozen.meta.prune_index
     try:
-        if pruned:
-            differences = ledger_audit.unlogged(frozen.rows, pruned, payloads())
-        else:
-            differences = ledger_audit.rederive(frozen.rows, payloads())
+        differences = compare(payloads())
     except (msgspec.MsgspecError, PayloadError) as problem:
-        differences = [f"the log cannot be added again: {problem}"]
+        differences = [f"the log cannot be replayed: {problem}"]
     return [*broken, *differences]

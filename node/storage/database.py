@@ -138,7 +138,8 @@ class Database:
     def checkpoint(self, *, is_idle: bool) -> None:
         """Copies the write-ahead log into the database when it is long, so that it starts anew."""
         if self._pages >= _CHECKPOINT_PAGES * (1 if is_idle else PATIENCE):
-            self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
+            with contextlib.suppress(apsw.BusyError):  # an audit is checkpointing its backlog
+                self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
             self._pages = 0
 
     def give_up(self, *, doubted: bool) -> None:

@@ -48,6 +48,10 @@ class SnapshotFailed(Exception):
     """A snapshot or a picture could not be made. The store goes on; ask again later."""
 
 
+class AuditFailed(Exception):
+    """An audit was cancelled or could not finish. The store is unaffected."""
+
+
 class SnapshotDamaged(Exception):
     """A fetched snapshot that must not be installed: not whole, or not what was offered (M4)."""
 

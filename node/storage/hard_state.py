@@ -52,12 +52,17 @@ class Mark(msgspec.Struct, frozen=True):
 def in_use(database: Path) -> State:
     """The state of a disk that is open, or was when its process ended.
 
-    Another one for a copy of the `database` file, and after another start of the machine. Raises
-    `OSError`.
+    Its first half identifies the `database` file and differs for a copy. Its second half identifies
+    this boot of the machine. Raises `OSError`.
     """
-    status = database.stat()
-    content = f"{_BOOT_ID.read_text()} {status.st_dev} {status.st_ino}"
-    return hashlib.sha256(content.encode()).digest()[:16]
+    file = f"{os.statvfs(database).f_fsid} {database.stat().st_ino}"
+    return b"".join(hashlib.sha256(s.encode()).digest()[:8] for s in (file, _BOOT_ID.read_text()))
+
+
+def is_from_earlier_boot(state: State, database: Path) -> bool:
+    """Whether `state` is `in_use` of this very file, from before the machine restarted."""
+    now = in_use(database)
+    return state[:8] == now[:8] and state != now
 
 
 class HighWater:

@@ -26,6 +26,10 @@ _SELECT: Final = (
 )
 _SCAN: Final = "SELECT key, value, crc FROM ledger WHERE tab = ? ORDER BY key"
 _PART: Final = "SELECT tab, key, value, crc FROM ledger NOT INDEXED WHERE rowid > ? AND rowid <= ?"
+_UNFOUND: Final = """SELECT count(*) - count(found.rowid) FROM ledger AS there NOT INDEXED
+LEFT JOIN ledger AS found INDEXED BY ledger_key
+ON found.tab = there.tab AND found.key = there.key AND found.rowid = there.rowid
+WHERE there.rowid > ? AND there.rowid <= ?"""
 _TABLE: Final = {number: table for table, number in TABLE_NUMBER.items()}
 # In the order of the table, since by the index it would be read row by scattered row; and without
 # GROUP BY, which would sort them all, in a file once they do not fit into memory.
@@ -68,13 +72,34 @@ def _check(table: Table, key: object, value: object, crc: object) -> tuple[str, 
     return key, value
 
 
-def check_rows(connection: apsw.Connection, after: int = 0, last: int = 2**63 - 1) -> None:
-    """Raises `StoreDamaged` unless the rows in this part of the table are as they were written."""
+def last_rowid(connection: apsw.Connection) -> int:
+    """The newest row's id. Rows are never deleted, so it is also the number of rows."""
+    ((last,),) = connection.execute("SELECT max(rowid) FROM ledger")
+    return last if isinstance(last, int) else 0
+
+
+def read_range(
+    connection: apsw.Connection, after: int, last: int = 2**63 - 1
+) -> Iterator[tuple[Table, tuple[str, bytes]]]:
+    """The rows in a range of rowids. Raises `StoreDamaged` on a checksum mismatch."""
     for number, key, value, crc in connection.execute(_PART, (after, last)):
         table = _TABLE.get(number)
         if table is None:
             raise StoreDamaged(f"ledger: row {key!r} is of no table")
-        _check(table, key, value, crc)
+        yield table, _check(table, key, value, crc)
+
+
+def check_rows(connection: apsw.Connection, after: int = 0, last: int = 2**63 - 1) -> None:
+    """Raises `StoreDamaged` unless every row in this range of rowids matches its checksum."""
+    for _ in read_range(connection, after, last):
+        pass
+
+
+def check_index(connection: apsw.Connection, after: int, last: int) -> None:
+    """Raises `StoreDamaged` unless every row in this range of rowids is found by its key."""
+    ((unfound,),) = connection.execute(_UNFOUND, (after, last))
+    if unfound:
+        raise StoreDamaged(f"ledger: {unfound} rows are not found by their key")
 
 
 def check_tallies(connection: apsw.Connection, tallies: Mapping[str, Tally]) -> None:

@@ -14,7 +14,7 @@ import apsw
 import msgspec
 
 from node.replication.log import GENESIS_HASH, Entry
-from node.storage import errors, hard_state, schema
+from node.storage import errors, hard_state, ledger_tables, schema
 from node.storage.database import DATABASE, HIGH_WATER, Database
 from node.storage.errors import StoreDamaged, StoreRefused, refusing
 from node.storage.hard_state import CLOSED, Mark, in_use
@@ -109,6 +109,9 @@ def _sync_folder(folder: Path) -> None:
 READ_AT_ONCE_BYTES: Final = 16 * 1024 * 1024
 """A database of this size is read in some tenths of a second, sooner than by another process."""
 
+RECENT_ROWS: Final = 100_000
+"""Rows verified before a start after a power loss: several checkpoints of the write-ahead log."""
+
 
 class Recovered(msgspec.Struct, frozen=True):
     """What a disk says of its replica, verified.
@@ -138,13 +141,32 @@ class Recovered(msgspec.Struct, frozen=True):
 
 
 def must_read_all(database: Database) -> bool:
-    """Is the disk small, or was it not left in order?
-
-    It was where the store was closed, and also where only its process ended: what that had written,
-    synced or not, the machine still has. Raises `OSError`.
+    """Whether to read the whole disk before using it: it is small, had an error, or is a copy of
+    files that were in use. SQLite's recovery covers a crash or a power loss. Raises `OSError`.
     """
-    in_order = database.high_water.state in (CLOSED, in_use(database.file))
-    return not in_order or database.file.stat().st_size <= READ_AT_ONCE_BYTES
+    trusted = database.high_water.state in (CLOSED, in_use(database.file)) or lost_power(database)
+    return not trusted or database.file.stat().st_size <= READ_AT_ONCE_BYTES
+
+
+def lost_power(database: Database) -> bool:
+    """Whether the machine restarted without the store having been closed. Raises `OSError`."""
+    return hard_state.is_from_earlier_boot(database.high_water.state, database.file)
+
+
+def check_recent_rows(database: Database) -> None:
+    """Verifies the number of ledger rows, and the newest rows with their index entries.
+
+    This is a defence against a device that lost writes it had reported as synced. D1 to D5 rest on
+    `check_log` alone. Raises `StoreRefused`.
+    """
+    with refusing(database.file, "SQLite cannot read it"):
+        connection = database.connection
+        written = sum(tally.rows for tally in database.meta.tallies.values())
+        after = max(0, written - RECENT_ROWS)
+        found = after + sum(1 for _ in ledger_tables.read_range(connection, after))
+        if found != written:
+            raise StoreDamaged(f"ledger: found {found} rows, but {written} were written")
+        ledger_tables.check_index(connection, after, written)
 
 
 def verify(database: Database, entries_in_memory: int) -> Recovered:

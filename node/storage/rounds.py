@@ -40,6 +40,9 @@ PRUNE_ENTRIES: Final = 128
 PATIENCE: Final = 4
 """Flushing and pruning wait for a moment without work, until this many times as much is due."""
 
+HELD_ROWS_MAX: Final = 16 * FLUSH_ROWS
+"""With this many changed rows in memory, a flush no longer waits for `Rounds.flush_holds`."""
+
 Step = partial[None]
 
 
@@ -272,6 +275,8 @@ class Rounds:
         self.changing: AbstractContextManager[object] = threading.Lock()
         self.plan = Plan(disk.meta, end, self.applied)
         self.stopped = False
+        self.flush_holds: set[object] = set()
+        """Readers that are about to open the ledger on disk, and need it to stay at its index."""
         self._is_idle = is_idle
         self._flush_rows = flush_rows
         self._prune_entries = prune_entries
@@ -404,7 +409,8 @@ class Rounds:
     def _tidy(self) -> Generator[Step]:
         """In a moment without work, if one comes soon enough."""
         behind = max(self.rows.pending, self.applied - self.disk.meta.applied_index)
-        if behind >= self._flush_rows * (1 if self._is_idle() else PATIENCE):
+        is_due = behind >= self._flush_rows * (1 if self._is_idle() else PATIENCE)
+        if is_due and (not self.flush_holds or behind >= HELD_ROWS_MAX):
             yield from self._flush()
         count = self.prunable
         if count and (self._is_idle() or count >= self._prune_entries * PATIENCE):

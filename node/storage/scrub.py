@@ -29,13 +29,6 @@ _LOOK_STEPS: Final = 100_000
 """Steps of SQLite's between two looks at the write-ahead log."""
 _PUT_OFF_S: Final = 60.0
 
-_LAST_ROW: Final = "SELECT max(rowid) FROM ledger"
-_UNFOUND: Final = """SELECT count(*) - count(found.rowid) FROM ledger AS there NOT INDEXED
-LEFT JOIN ledger AS found INDEXED BY ledger_key
-ON found.tab = there.tab AND found.key = there.key AND found.rowid = there.rowid
-WHERE there.rowid > ? AND there.rowid <= ?"""
-
-
 Rest = Callable[[float, float], None]
 """Called after each piece of work: how many seconds to rest at least, and how much of one processor
 such work may take."""
@@ -106,12 +99,9 @@ def _read_log(connection: apsw.Connection, rest: Rest) -> None:
 
 def _read_ledger(connection: apsw.Connection, rest: Rest) -> None:
     """Each row is as it was written, and is found by its key."""
-    ((last,),) = connection.execute(_LAST_ROW)
-    for first in range(0, last if isinstance(last, int) else 0, _ROWS):
+    for first in range(0, ledger_tables.last_rowid(connection), _ROWS):
         ledger_tables.check_rows(connection, first, first + _ROWS)
-        ((unfound,),) = connection.execute(_UNFOUND, (first, first + _ROWS))
-        if unfound:
-            raise StoreDamaged(f"ledger: {unfound} rows are not found by their key")
+        ledger_tables.check_index(connection, first, first + _ROWS)
         rest(0, SHARE)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import apsw
@@ -21,6 +22,7 @@ from tests.node.storage.parts import (
     reopened,
     sale,
     settle,
+    settled_and_flushed,
 )
 
 
@@ -117,12 +119,46 @@ def test_a_process_that_was_killed_leaves_what_it_wrote(killed: Path, tmp_path: 
     assert not reads_all(copy)
 
 
-def test_after_a_restart_of_the_machine_all_is_read(
-    killed: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def powered_off(tmp_path, monkeypatch):
+    """A disk with 12 entries that was in use when the machine lost power."""
+    store, _, _ = settled_and_flushed(tmp_path / "a1", 12)
+    with monkeypatch.context() as patched:
+        patched.setattr("node.storage.hard_state.HighWater.become", lambda self, state: None)
+        store.close()
     (tmp_path / "boot_id").write_text("another")
     monkeypatch.setattr("node.storage.hard_state._BOOT_ID", tmp_path / "boot_id")
-    assert reads_all(killed)
+    monkeypatch.setattr(recovery, "RECENT_ROWS", 10)
+    return tmp_path / "a1"
+
+
+def test_a_start_after_a_power_loss_does_not_read_everything(powered_off, tmp_path):
+    assert reads_all(Path(shutil.copytree(powered_off, tmp_path / "copy")))
+    assert not reads_all(powered_off)
+
+
+@pytest.mark.parametrize(
+    ("damage", "what"),
+    [
+        ("DELETE FROM log WHERE idx = 12", "ends at 11"),
+        ("DELETE FROM ledger WHERE rowid > 23", "found 23 rows"),
+        ("DELETE FROM ledger WHERE rowid = 20", "rows, but"),
+        ("UPDATE ledger SET value = x'00' WHERE rowid = 20", "checksum of row"),
+    ],
+)
+def test_recent_writes_lost_with_the_power_refuse_the_start(powered_off, damage, what):
+    with closing(apsw.Connection(str(powered_off / DATABASE))) as connection:
+        connection.execute(damage).fetchall()
+    for _ in range(2):
+        with pytest.raises(StoreRefused, match=what):
+            Store.open(powered_off, node="a1")
+
+
+def test_older_damage_is_found_in_the_background_after_a_power_loss(powered_off):
+    with closing(apsw.Connection(str(powered_off / DATABASE))) as connection:
+        connection.execute("UPDATE ledger SET value = x'00' WHERE rowid = 2").fetchall()
+    _, ear, _ = opened(powered_off)
+    assert "checksum of row" in ear.until_failed()
 
 
 def test_after_an_error_all_is_read(stopped: Path) -> None:

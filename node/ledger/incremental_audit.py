@@ -1,0 +1,301 @@
+"""The checks of `audit.verify`, applied only to what changed since the previous audit.
+
+Every change to the ledger inserts a record, and that record names the rows it affects. The audit
+adds new records to running sums of its own, then compares the affected rows with those sums.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Generic, Protocol, TypeVar
+
+import msgspec
+
+from node.ledger import audit, tables
+from node.ledger.audit import Acts, Books
+from node.ledger.commands import Outcome, Service, ServiceTotal, State, Type
+from node.ledger.services import BEGINS, STORED_VALUE
+from node.ledger.tables import LedgerStorage, Record, Table, account_key, claim_key, closing_key
+from node.ledger.windows import decode_windows
+
+T = TypeVar("T")
+Rows = Iterable[tuple[str, bytes]]
+
+
+class SumStorage(Protocol):
+    """Keeps running sums between audits, by kind and key."""
+
+    def get(self, kind: str, keys: Collection[str]) -> dict[str, bytes]:
+        """The values that exist among `keys`."""
+        ...
+
+    def put(self, kind: str, values: Mapping[str, bytes]) -> None:
+        """Inserts or replaces values."""
+        ...
+
+    def changed(self, kind: str) -> Iterator[list[str]]:
+        """The keys put during this audit, in batches. They may be put again meanwhile."""
+        ...
+
+
+class ServiceSums(msgspec.Struct):
+    """Sums over all audited records: `totals` as `audit.totals` returns them, and by service the
+    amount that is captured and neither undone nor refunded."""
+
+    totals: dict[str, dict[str, int]] = msgspec.field(
+        default_factory=lambda: audit.totals(tables.MemoryStorage())
+    )
+    live_minor: dict[int, int] = {}
+
+
+class _Original(msgspec.Struct, array_like=True):
+    """A transaction that later records refer to. `live_minor` is None until it was checked."""
+
+    acts: Acts = msgspec.field(default_factory=Acts)
+    live_minor: int | None = None
+
+
+class _Sums(Generic[T]):
+    """One kind of running sum, decoded."""
+
+    def __init__(self, storage: SumStorage, kind: str, shape: type[T]) -> None:
+        self._storage, self._kind, self._shape = storage, kind, shape
+        self._decode = msgspec.json.Decoder(shape).decode
+
+    @contextmanager
+    def editing(self, keys: Collection[str]) -> Iterator[dict[str, T]]:
+        """The values of `keys`, saved and marked as changed when the block ends."""
+        values = self._load(keys)
+        yield values
+        self._storage.put(self._kind, {k: msgspec.json.encode(v) for k, v in values.items()})
+
+    def changed(self) -> Iterator[dict[str, T]]:
+        return map(self._load, self._storage.changed(self._kind))
+
+    def _load(self, keys: Collection[str]) -> dict[str, T]:
+        found = self._storage.get(self._kind, keys)
+        return {key: self._decode(found[key]) if key in found else self._shape() for key in keys}
+
+
+class IncrementalAudit:
+    """Call `add` with the rows inserted since the previous audit, in any order, then `check`.
+
+    Updates `storage` and `sums`. Discard those updates if there are problems, so that the next
+    audit reports them again. Memory use is bounded by the size of one batch.
+    """
+
+    def __init__(self, ledger: LedgerStorage, storage: SumStorage, sums: ServiceSums) -> None:
+        self._ledger = ledger
+        self._sums = sums
+        self._report = Books()
+        self._originals = _Sums(storage, "original", _Original)
+        # A period is one service of one terminal between two closes: count and three amounts.
+        self._periods = _Sums(storage, "period", list[int])
+        self._closes = _Sums(storage, "close", list[ServiceTotal])
+        self._balances = _Sums(storage, "balance", int)
+        # The keys of the records that ever took each coupon or receipt.
+        self._holders = {
+            Table.BALANCE: _Sums(storage, "coupon", set[str]),
+            Table.CLAIM: _Sums(storage, "claim", set[str]),
+        }
+
+    def add(self, inserted: Mapping[Table, Rows]) -> int:
+        """Adds a batch of new rows. Returns the highest log index among its records."""
+
+        def rows(table: Table, decode: Callable[[bytes], T]) -> dict[str, T]:
+            return self._decode(table, inserted.get(table, ()), decode)
+
+        records = rows(Table.RECORD, tables.decode_record)
+        self._add_records(records)
+        self._add_closings(rows(Table.CLOSING, tables.decode_closing))
+        rows(Table.OWNER, tables.decode_text)
+        # Marked as changed, so that a row which no record accounts for is checked too.
+        periods = [
+            closing_key(terminal, service, line.close_number)
+            for terminal, lines in rows(Table.TOTAL, tables.decode_till).items()
+            for service, line in lines.items()
+        ]
+        accounts = rows(Table.BALANCE, tables.decode_account)
+        with (
+            self._periods.editing(periods),
+            self._balances.editing(accounts),
+            self._holders[Table.BALANCE].editing([k for k, v in accounts.items() if v.used_by]),
+            self._holders[Table.CLAIM].editing(rows(Table.CLAIM, tables.decode_text)),
+        ):
+            return max((record.receipt.index for record in records.values()), default=0)
+
+    def referenced(self) -> Iterator[Collection[str]]:
+        """The keys of all records that the new records may have updated, in batches."""
+        return self._originals.changed()
+
+    def check(self) -> list[str]:
+        """Compares every affected row with the running sums, and returns the problems."""
+        for keys in self.referenced():
+            self._check_originals(keys)  # first, because it updates balances and holders
+        for periods in self._periods.changed():
+            self._check_periods(periods)
+        for closes in self._closes.changed():
+            self._check_closes(closes)
+        for balances in self._balances.changed():
+            self._check_balances(balances)
+        for table, holders in self._holders.items():
+            for batch in holders.changed():
+                self._check_holders(table, batch)
+        self._read(Table.WINDOWS, [tables.WINDOWS_KEY], decode_windows)
+        for service, live in self._sums.live_minor.items():
+            totals = self._sums.totals[Service(service).name]
+            if (net := totals["open_minor"] + totals["closed_minor"]) != live:
+                self._report.say(f"service {service}: totals sum to {net}, records to {live}")
+        return self._report.problems
+
+    def _add_records(self, records: Mapping[str, Record]) -> None:
+        books, alone = Books(problems=self._report.problems), Books()
+        originals: set[str] = set()
+        for key, record in records.items():
+            audit.gather(books, key, record)
+            audit.check_record(alone, key, record)
+            if alone.problems:  # other records may explain its state: `check` decides
+                alone.problems.clear()
+                originals.add(key)
+            if record.original_key:
+                originals.add(record.original_key)
+        self._add_live([(each, _initial_minor(each)) for each in records.values() if _begins(each)])
+        with self._originals.editing(originals) as stored:
+            for key, new in books.acts.items():
+                acts = stored[key].acts
+                acts.captured_minor += new.captured_minor
+                acts.refunded_minor += new.refunded_minor
+                acts.undone += new.undone
+                acts.reversed |= new.reversed
+        added = {closing_key(*period): total for period, total in books.sums.items()}
+        with self._periods.editing(added) as periods, self._closes.editing(books.closes):
+            for key, total in added.items():
+                before, amounts = periods[key] or [0] * 4, msgspec.structs.astuple(total)[1:]
+                periods[key] = [old + new for old, new in zip(before, amounts, strict=True)]
+                audit.add_total(self._sums.totals, total, "open_minor")
+
+    def _add_closings(self, closings: Mapping[str, tables.Closing]) -> None:
+        periods = []
+        with self._closes.editing({each.key for each in closings.values()}) as closes:
+            for key, closing in closings.items():
+                total, number = closing.total, closing.close_number
+                closed = closing_key(closing.terminal, total.service, number)
+                if key != closed:
+                    self._report.say(f"closing {key}: contains {closed}")
+                periods += closed, closing_key(closing.terminal, total.service, number + 1)
+                closes[closing.key].append(total)
+                totals = self._sums.totals[Service(total.service).name]
+                totals["open_minor"] -= audit.net_minor(total)
+                totals["closed_minor"] += audit.net_minor(total)
+        with self._periods.editing(periods):
+            pass
+
+    def _add_live(self, changes: Iterable[tuple[Record, int]]) -> None:
+        """Books changes of transactions' live amounts to their services, accounts and holders."""
+        live = self._sums.live_minor
+        moved: Counter[str] = Counter()
+        taken: dict[Table, dict[str, set[str]]] = {t: defaultdict(set) for t in self._holders}
+        for record, amount in changes:
+            service, key = record.service, record.receipt.key
+            live[service] = live.get(service, 0) + amount
+            if service in STORED_VALUE:
+                signed = amount if record.type in audit.ADDS else -amount
+                moved[account_key(service, record.card_token)] += signed
+                self._sums.totals[Service(service).name]["balance_minor"] += signed
+                if record.type == Type.EARN and record.original_key:
+                    taken[Table.CLAIM][claim_key(record.merchant, record.original_key)].add(key)
+            elif service == Service.COUPON:
+                taken[Table.BALANCE][account_key(service, record.card_token)].add(key)
+        with self._balances.editing(moved) as balances:
+            for key, amount in moved.items():
+                balances[key] += amount
+        for table, takers in taken.items():
+            with self._holders[table].editing(takers) as holders:
+                for key, keys in takers.items():
+                    holders[key] |= keys
+
+    def _check_originals(self, keys: Collection[str]) -> None:
+        records = self._read(Table.RECORD, keys, tables.decode_record)
+        changes = []
+        with self._originals.editing(keys) as originals:
+            for key, original in originals.items():
+                record, acts = records.get(key), original.acts
+                if record is None:
+                    if acts.captured_minor or acts.refunded_minor or acts.undone:
+                        self._report.say(f"{key}: acted on, but not in the ledger")
+                    continue
+                books = Books(acts={key: acts}, problems=self._report.problems)
+                audit.check_record(books, key, record)
+                if _begins(record):
+                    before, live = original.live_minor, books.live_minor[record.service]
+                    before = _initial_minor(record) if before is None else before
+                    changes.append((record, live - before))
+                    original.live_minor = live
+        self._add_live(changes)
+
+    def _check_periods(self, periods: Mapping[str, list[int]]) -> None:
+        parts = {}
+        for key in periods:
+            terminal, *numbers = key.rsplit(".", 2)
+            parts[key] = (terminal, int(numbers[0]), int(numbers[1]))
+        previous = {key: closing_key(t, s, n - 1) for key, (t, s, n) in parts.items() if n > 1}
+        closings = self._read(Table.CLOSING, {*periods, *previous.values()}, tables.decode_closing)
+        lines = self._read(Table.TOTAL, {each[0] for each in parts.values()}, tables.decode_till)
+        for key, (terminal, service, number) in parts.items():
+            line, stored = lines.get(terminal, {}).get(service), None
+            if key in closings:
+                stored = closings[key].total
+            elif line is not None and line.close_number == number:
+                stored = line.total()
+            if stored != (expected := ServiceTotal(service, *periods[key])):
+                self._report.say(f"total {key}: {stored}, its records sum to {expected}")
+            if key in previous and previous[key] not in closings:
+                self._report.say(f"closing {previous[key]}: missing")
+
+    def _check_closes(self, closes: Mapping[str, list[ServiceTotal]]) -> None:
+        books = Books()
+        for key, record in self._read(Table.RECORD, closes, tables.decode_record).items():
+            audit.gather(books, key, record)
+        for key, totals in closes.items():
+            if tuple(sorted(totals, key=lambda total: total.service)) != books.closes.get(key):
+                self._report.say(f"{key}: its closings differ from its receipt")
+
+    def _check_balances(self, balances: Mapping[str, int]) -> None:
+        accounts = self._read(Table.BALANCE, balances, tables.decode_account)
+        for key, expected in balances.items():
+            stored = accounts.get(key, tables.Account()).balance_minor
+            if stored != expected or expected < 0:
+                self._report.say(f"balance {key}: {stored}, its records sum to {expected}")
+
+    def _check_holders(self, table: Table, takers: Mapping[str, set[str]]) -> None:
+        stored = self._read(table, takers, tables.decode_text if table is Table.CLAIM else _used_by)
+        keys = {key for each in takers.values() for key in each}
+        records = self._read(Table.RECORD, keys, tables.decode_record)
+        live = {key for key, record in records.items() if record.state == State.CAPTURED}
+        for key, candidates in takers.items():
+            holder, expected = stored.get(key, ""), sorted(candidates & live)
+            if [holder] != (expected or [""]):
+                self._report.say(f"{table} {key}: held by {holder!r}, its records say {expected}")
+
+    def _read(
+        self, table: Table, keys: Collection[str], decode: Callable[[bytes], T]
+    ) -> dict[str, T]:
+        return self._decode(table, self._ledger.get(table, keys).items(), decode)
+
+    def _decode(self, table: Table, rows: Rows, decode: Callable[[bytes], T]) -> dict[str, T]:
+        return dict(audit.decode_rows(table, rows, decode, self._report))
+
+
+def _begins(record: Record) -> bool:
+    return record.type in BEGINS and record.receipt.outcome == Outcome.APPROVED
+
+
+def _initial_minor(record: Record) -> int:
+    """A transaction's live amount before any other record acts on it."""
+    return 0 if record.type == Type.AUTHORISE else record.amount_minor
+
+
+def _used_by(row: bytes) -> str:
+    return tables.decode_account(row).used_by

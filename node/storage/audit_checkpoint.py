@@ -1,0 +1,112 @@
+"""`audit.db`: how far routine audits have verified a disk, and their running sums.
+
+Only audits use this file. It is derived from the ledger: if it is missing, damaged or in another
+format, the next routine audit rebuilds it by reading every row.
+"""
+
+from __future__ import annotations
+
+import time
+import zlib
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+import apsw
+
+from node.storage.errors import AuditFailed
+
+FILE: Final = "audit.db"
+
+_BATCH_KEYS: Final = 2000
+_SCHEMA: Final = """
+CREATE TABLE IF NOT EXISTS sums (
+    kind TEXT, key TEXT, value BLOB, crc INTEGER, changed INTEGER, PRIMARY KEY (kind, key)
+) STRICT, WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS changed_sums ON sums (kind, key) WHERE changed
+"""
+_GET: Final = "SELECT key, value, crc FROM sums WHERE kind = ? AND key = ?"
+_CHANGED: Final = (
+    "SELECT key FROM sums INDEXED BY changed_sums WHERE changed AND kind = ? AND key > ? "
+    "ORDER BY key LIMIT ?"
+)
+
+
+class CheckpointDamaged(AuditFailed):
+    """The checkpoint is corrupt. This says nothing about the ledger."""
+
+
+class Checkpoint:
+    """A `SumStorage` inside one transaction, which is rolled back unless `commit` is called."""
+
+    def __init__(self, connection: apsw.Connection, poll: Callable[[], None]) -> None:
+        self._connection = connection
+        self._poll = poll
+
+    def get(self, kind: str, keys: Collection[str]) -> dict[str, bytes]:
+        rows = self._execute(_GET, [(kind, key) for key in keys])
+        for key, value, crc in rows:
+            if not isinstance(value, bytes) or zlib.crc32(value) != crc:
+                raise CheckpointDamaged(f"{FILE}: checksum mismatch in {kind} {key}")
+        return {key: value for key, value, _ in rows}
+
+    def put(self, kind: str, values: Mapping[str, bytes]) -> None:
+        rows = [(kind, key, value, zlib.crc32(value)) for key, value in values.items()]
+        self._execute("REPLACE INTO sums VALUES (?, ?, ?, ?, 1)", rows)
+
+    def changed(self, kind: str) -> Iterator[list[str]]:
+        keys = [""]
+        while keys := [key for (key,) in self._execute(_CHANGED, [(kind, keys[-1], _BATCH_KEYS)])]:
+            yield keys
+
+    def clear(self) -> None:
+        """Forgets all previous audits."""
+        self._execute("DELETE FROM sums", [()])
+
+    def commit(self) -> None:
+        """Makes this audit the starting point of the next one."""
+        self._execute("UPDATE sums INDEXED BY changed_sums SET changed = 0 WHERE changed", [()])
+        self._execute("COMMIT", [()])
+
+    def _execute(self, statement: str, bindings: Collection[tuple[Any, ...]]) -> list[Any]:
+        self._poll()
+        with _own_errors():
+            return list(self._connection.executemany(statement, bindings))
+
+
+@contextmanager
+def open_checkpoint(folder: Path, poll: Callable[[], None]) -> Iterator[Checkpoint]:
+    """Locks the checkpoint, waiting for any other audit. `poll` is called often and may raise.
+
+    Raises `AuditFailed`. After `CheckpointDamaged` the file is gone.
+    """
+
+    def wait(attempts: int) -> bool:
+        poll()
+        time.sleep(0.05)
+        return True
+
+    with _own_errors():
+        connection = apsw.Connection(str(folder / FILE))
+    try:
+        with closing(connection):
+            connection.set_busy_handler(wait)
+            with _own_errors():
+                connection.execute(f"BEGIN IMMEDIATE; {_SCHEMA}").fetchall()
+                connection.pragma("cache_size", -32768)
+            yield Checkpoint(connection, poll)
+    except CheckpointDamaged:
+        (folder / FILE).unlink(missing_ok=True)
+        raise
+
+
+@contextmanager
+def _own_errors() -> Iterator[None]:
+    """Keeps this file's errors apart from the ledger's, which stop the node."""
+    try:
+        yield
+    except (apsw.CorruptError, apsw.NotADBError, apsw.SQLError, UnicodeDecodeError) as problem:
+        raise CheckpointDamaged(f"{FILE}: {problem}") from problem
+    except apsw.Error as problem:
+        raise AuditFailed(f"cannot update {FILE}: {problem}") from problem

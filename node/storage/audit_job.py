@@ -1,0 +1,145 @@
+"""Runs one audit for the store, in a worker process unless the ledger is tiny.
+
+A thread would compete with payments and heartbeats for the GIL. The worker (`audit_worker`) opens
+its own read transaction. The store postpones ledger flushes until it has done so, which makes it
+see the requested index; log writes and payments continue meanwhile.
+"""
+
+from __future__ import annotations
+
+import select
+import subprocess
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import apsw
+import msgspec
+
+from node.storage import errors
+from node.storage.audit import AuditReport, Progress, audit_everything
+from node.storage.errors import AuditFailed, IndexPassed, StoreDamaged
+from node.storage.ledger_tables import last_rowid
+from node.storage.routine_audit import audit_changes
+from node.storage.schema import WAL_BYTES_KEPT
+from node.storage.snapshot import ReadView
+
+INLINE_ROWS: Final = 500
+"""A ledger of this size is audited in less time than a process takes to start."""
+
+MIN_FREE_BYTES: Final = 1024**3
+"""An audit that has made the write-ahead log grow is aborted when less disk space is left."""
+
+AUDITS: Final = {"full": audit_everything, "routine": audit_changes}
+
+_POLL_S: Final = 0.1
+
+
+class WorkerMessage(msgspec.Struct, omit_defaults=True):
+    """A line from the worker. The first one means that its read transaction is open."""
+
+    percent: int = 0
+    report: AuditReport | None = None
+    passed_index: int = 0
+    damage: str = ""
+    failure: str = ""
+
+
+class AuditJob:
+    """One audit: its kind, its progress and its cancellation. Usable from any thread."""
+
+    def __init__(self, *, incremental: bool = False) -> None:
+        self.kind = "routine" if incremental else "full"
+        self.percent = 0
+        self.finished = threading.Event()
+        self._cancelled = False
+
+    def cancel(self) -> None:
+        """Makes `run` stop its worker and raise `AuditFailed`."""
+        self._cancelled = True
+
+    def run(self, view: ReadView, release_flushes: Callable[[], None]) -> AuditReport:
+        """Audits the ledger at the index of `view`, and closes `view`.
+
+        Raises `AuditFailed` or `IndexPassed`; for a damaged ledger `StoreDamaged` or `apsw.Error`.
+        """
+        try:
+            if last_rowid(view.connection) > INLINE_ROWS:
+                return self._run_worker(view, release_flushes)
+            release_flushes()
+            return AUDITS[self.kind](view, Progress(lambda percent: self._check(view)))
+        finally:
+            release_flushes()
+            try:
+                _drain_wal(view)
+            finally:
+                view.close()
+                self.finished.set()
+
+    def _run_worker(self, view: ReadView, release_flushes: Callable[[], None]) -> AuditReport:
+        arguments = (self.kind, view.connection.filename, str(view.last.index))
+        try:
+            worker = subprocess.Popen(
+                [sys.executable, "-m", "node.storage.audit_worker", *arguments],
+                cwd=Path(__file__).parents[2],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                bufsize=0,
+            )
+        except OSError as problem:
+            raise AuditFailed(f"cannot start the audit process: {problem}") from problem
+        with worker:
+            try:
+                return self._follow(worker, view, release_flushes)
+            finally:
+                worker.kill()
+
+    def _follow(
+        self, worker: subprocess.Popen[bytes], view: ReadView, release_flushes: Callable[[], None]
+    ) -> AuditReport:
+        assert worker.stdout is not None, "it is a pipe"
+        output, partial_line = select.poll(), b""
+        output.register(worker.stdout, select.POLLIN)
+        while True:
+            self._check(view)
+            if not output.poll(_POLL_S * 1000):
+                continue
+            release_flushes()
+            if not (received := worker.stdout.read(65536)):
+                raise AuditFailed(f"the audit process exited with status {worker.wait()}")
+            *lines, partial_line = (partial_line + received).split(b"\n")
+            for line in lines:
+                message = msgspec.json.decode(line, type=WorkerMessage)
+                if message.report is not None:
+                    return message.report
+                if message.passed_index:
+                    raise IndexPassed(view.last.index, message.passed_index)
+                if message.damage:
+                    raise StoreDamaged(message.damage)
+                if message.failure:
+                    raise AuditFailed(message.failure)
+                self.percent = message.percent
+
+    def _check(self, view: ReadView) -> None:
+        if self._cancelled:
+            raise AuditFailed("the audit was cancelled")
+        folder = Path(view.connection.filename).parent
+        if _wal_has_grown(view) and errors.free_bytes(folder) < MIN_FREE_BYTES:
+            raise AuditFailed(
+                f"the audit was aborted because the write-ahead log is filling {folder}: "
+                "add disk space, or audit when there is less traffic"
+            )
+
+
+def _wal_has_grown(view: ReadView) -> bool:
+    return Path(view.connection.filename_wal).stat().st_size > WAL_BYTES_KEPT
+
+
+def _drain_wal(view: ReadView) -> None:
+    """Checkpoints what accumulated during a long audit, which would stall the writer thread."""
+    if _wal_has_grown(view) and view.connection.in_transaction:
+        with suppress(apsw.BusyError, apsw.LockedError, apsw.FullError):
+            view.connection.execute("COMMIT; PRAGMA wal_checkpoint(PASSIVE)").fetchall()

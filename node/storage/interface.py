@@ -1,0 +1,301 @@
+"""The store as the rest of the node sees it: one folder, one replica."""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Generator, Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, closing, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+import apsw
+
+from node.ledger import admission
+from node.ledger.admission import Refusal
+from node.ledger.apply import Interim, inquire, interim, owner
+from node.ledger.commands import Command, Receipt
+from node.ledger.tables import LedgerStorage, Record
+from node.ledger.windows import Act, Windows, refused, stored
+from node.replication.interface import Install, Write
+from node.replication.log import Entry
+from node.replication.messages import Offer
+from node.storage.audit import AuditReport, add_up
+from node.storage.audit_job import AuditJob
+from node.storage.errors import StoreClosed, StoreDamaged, StoreFailed, StoreRefused
+from node.storage.export import lines
+from node.storage.rounds import (
+    Apply,
+    Bind,
+    Fail,
+    InstallFile,
+    Prune,
+    ReadAt,
+    Request,
+    Rounds,
+)
+from node.storage.snapshot import Frozen, SnapshotFile
+
+T = TypeVar("T")
+F = TypeVar("F")
+
+
+class Storage(ABC):
+    """Log, ledger and promises of one replica, in files (`Store`) or on a simulated disk.
+
+    What is written is queued and done in order, many requests in one commit. Reads may come from
+    any thread and see all that `Listener.applied` reported. After an error (`Listener.failed`)
+    writes are dropped, and all else raises `StoreFailed`; after `close`, `StoreClosed`.
+    """
+
+    def __init__(self, node: str, file: Path, rounds: Rounds) -> None:
+        """`file` is what messages name."""
+        self.node = node
+        self._file = file
+        self._rounds = rounds
+        self._bound = rounds.disk.meta.cluster_id
+        self._failure = ""
+        self._closed = False
+        self._unneeded = 0
+        self._audits: list[AuditJob] = []
+        self._snapshot: Future[SnapshotFile] | None = None
+
+    # -- writing ---------------------------------------------------------------------------------
+
+    def write(self, write: Write) -> None:
+        """Queues one durable step; `Listener.persisted` names it when it is on disk."""
+        self._ask(write)
+
+    def apply(self, entries: Sequence[Entry]) -> None:
+        """Queues committed entries, next in order; `Listener.applied` reports them."""
+        if entries:
+            self._ask(Apply(tuple(entries)))
+
+    def prune(self, index: int) -> None:
+        """Says that the log up to `index` is not needed any more.
+
+        It is dropped in pieces, in moments without work, and never above the applied index that is
+        on disk; see `prune_index` for how far it is. Each piece is a commit: ask in strides of many
+        entries.
+        """
+        self._unneeded = max(self._unneeded, index)
+        self._ask(Prune(index))
+
+    def install(self, install: Install, path: Path) -> None:
+        """Queues the durable step of `install`, from the checked file at `path` (M4).
+
+        Done after what was asked before, in one transaction; then `Listener.persisted` names it,
+        the ledger stands at the offer's index, the log begins after it, and the file is removed.
+        """
+        self._ask(InstallFile(install, path))
+
+    def bind_cluster(self, cluster_id: str) -> None:
+        """Makes this disk one of `cluster_id` for good, before what is asked for after it (E1).
+
+        Raises `StoreRefused` when it is another cluster's.
+        """
+        self._check()
+        if self._bound not in ("", cluster_id):
+            raise StoreRefused(self._file, f"belongs to cluster {self._bound}, not to {cluster_id}")
+        if not self._bound:
+            self._bound = cluster_id
+            self._ask(Bind(cluster_id))
+
+    # -- where it stands -------------------------------------------------------------------------
+
+    @property
+    def prune_index(self) -> int:
+        """The log on disk begins after this index."""
+        return self._rounds.disk.meta.prune_index
+
+    @property
+    def prune_stamp_ms(self) -> int:
+        """The leader's time in the newest stamped entry up to `prune_index` (C3)."""
+        return self._rounds.disk.meta.prune_stamp_ms
+
+    @property
+    def fsyncs(self) -> int:
+        """Commits made durable since the start; each may hold many writes and applied entries."""
+        return self._rounds.disk.commits
+
+    @property
+    def fsync_seconds(self) -> float:
+        """The time these took, high-water record included."""
+        return self._rounds.disk.commit_seconds
+
+    # -- reading ---------------------------------------------------------------------------------
+
+    @abstractmethod
+    def read_log(self, first: int, max_bytes: int) -> tuple[Entry, ...]:
+        """Committed rows of the log from index `first` on, payloads of at most `max_bytes` in all.
+
+        At least one entry, if there is one; none when `first` is beyond the end or was pruned.
+        """
+
+    def admit(self, commands: Sequence[Command]) -> list[Receipt | Refusal | None]:
+        """What the ledger already says to each command: see `node.ledger.admission`."""
+        with self._reading() as rows:
+            return admission.admit(rows, commands)
+
+    def inquire(self, key: str) -> Record | None:
+        """What became of an idempotency key: see `node.ledger.apply`."""
+        with self._reading() as rows:
+            return inquire(rows, key)
+
+    def interim(self, terminal: str, service: int) -> Interim | Refusal:
+        """A terminal's totals since its last close, unless a service window stops them."""
+        rounds = self._rounds
+        with rounds.changing, self._reading() as rows:
+            as_of_ms = rounds.stamp_ms
+            stopped = refused(stored(rows), Act.INTERIM, service, terminal, as_of_ms)
+            return stopped or Interim(
+                interim(rows, terminal, service), rounds.applied, as_of_ms, owner(rows, terminal)
+            )
+
+    def windows(self) -> Windows:
+        """The service windows in force."""
+        with self._reading() as rows:
+            return stored(rows)
+
+    def audit(self, at_index: int, job: AuditJob | None = None) -> Future[AuditReport]:
+        """Audits log and ledger at exactly `at_index` (0: now); in full, unless `job` is routine.
+
+        Waits for a later index; cancel the future to stop waiting, and `job` to stop the audit.
+        Fails with `IndexPassed` for an earlier one, `AuditFailed`, `StoreFailed` or `StoreClosed`.
+        This default, for disks without files, always runs a full audit to its end.
+        """
+
+        def read(frozen: Frozen) -> AuditReport:
+            with closing(frozen):
+                return add_up(frozen)
+
+        return self._read_at(at_index, self._freeze, read)
+
+    @property
+    def audit_progress(self) -> str:
+        """The running audits, as in "full 37%"; empty if there are none."""
+        return ", ".join(f"{job.kind} {job.percent}%" for job in self._audits.copy())
+
+    def export(self, at_index: int) -> Future[Generator[str]]:
+        """Log and ledger at exactly `at_index` (0: now) as lines of JSON (`node.storage.export`).
+
+        A later index is waited for; the future fails, and is cancelled, as that of `audit`. Close
+        the lines when they are not read to the end: as long as they are open, the write-ahead log
+        grows with all that is settled.
+        """
+
+        def read(frozen: Frozen) -> Generator[str]:
+            with self.guard():
+                yield from lines(frozen, self.node)
+
+        return self._read_at(at_index, self._freeze, read)
+
+    # -- snapshots -------------------------------------------------------------------------------
+
+    def make_snapshot(self) -> Future[SnapshotFile]:
+        """A copy of the ledger for a peer to fetch, made beside the writer (M4).
+
+        The one made last is given again while the log that follows it is kept; all who ask at once
+        get one future. It replaces the one before. It fails with `SnapshotFailed` (say, no room
+        left; the store goes on), `StoreFailed` or `StoreClosed`.
+        """
+        self._check()
+        if self._snapshot is None or (
+            self._snapshot.done() and self._made_at < max(self.prune_index, self._unneeded)
+        ):
+            self._snapshot = self._copy()
+        return self._snapshot
+
+    def snapshot_file(self, index: int, chain: bytes) -> SnapshotFile | None:
+        """The snapshot made here at `index` with this chain hash, if it is the last one."""
+        if self._snapshot is None or self._made_at != index:
+            return None
+        made = self._snapshot.result()
+        return made if made.hash == chain else None
+
+    @property
+    def _made_at(self) -> float:
+        """The index of the last snapshot, once it is there."""
+        made = self._snapshot
+        if made is None or not made.done() or made.cancelled() or made.exception() is not None:
+            return -math.inf
+        return made.result().index
+
+    @abstractmethod
+    def snapshot_part(self, index: int, chain: bytes) -> Path:
+        """Where to put the snapshot fetched for this offer together; other offers' are removed.
+
+        Found again after a restart. Raises `OSError`.
+        """
+
+    @abstractmethod
+    def check_snapshot(self, path: Path, offer: Offer) -> None:
+        """Reads a fetched file through: it is whole, of this cluster, and what was offered.
+
+        Raises `SnapshotDamaged` naming what is wrong (the file is removed), `OSError` (ENOSPC) when
+        there is no room to install it. Takes as long as reading it all.
+        """
+
+    # -- what differs with the disk --------------------------------------------------------------
+
+    @abstractmethod
+    def _ask(self, request: Request) -> None: ...
+
+    @abstractmethod
+    def _reading(self) -> AbstractContextManager[LedgerStorage]:
+        """The ledger's rows as they are now, on disk or not yet."""
+
+    @abstractmethod
+    def _freeze(self) -> Frozen:
+        """Log and ledger as they are on disk now."""
+
+    @abstractmethod
+    def _copy(self) -> Future[SnapshotFile]: ...
+
+    @abstractmethod
+    def _aside(self, work: Callable[[], None]) -> None:
+        """Does long work beside the writer."""
+
+    @contextmanager
+    def guard(self) -> Iterator[None]:
+        """Damage met while reading stops the store: what else is there cannot be trusted either."""
+        try:
+            yield
+        except (apsw.Error, StoreDamaged, OSError) as problem:
+            reason = f"{self._file}: {type(problem).__name__}: {problem}"
+            self._ask(Fail(reason))
+            raise StoreFailed(reason) from problem
+
+    def _read_at(self, index: int, freeze: Callable[[], F], read: Callable[[F], T]) -> Future[T]:
+        """What `read`, beside the writer, makes of what the writer has frozen at `index`."""
+        self._check()
+        done: Future[T] = Future()
+
+        def answer(frozen: F) -> None:
+            try:
+                with self.guard():
+                    found = read(frozen)
+            except Exception as problem:
+                done.set_exception(problem)
+            else:
+                done.set_result(found)
+
+        def begin() -> None:
+            try:
+                with self.guard():
+                    frozen = freeze()
+                self._aside(partial(answer, frozen))
+            except Exception as problem:
+                done.set_exception(problem)
+
+        self._ask(ReadAt(index, begin, done))
+        return done
+
+    def _check(self) -> None:
+        if self._closed or self._failure:
+            raise self._problem()
+
+    def _problem(self) -> StoreFailed | StoreClosed:
+        return StoreFailed(self._failure) if self._failure else StoreClosed("the store was closed")
