@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 from node.engine import EngineError, NotProposed, OutcomeUnknown, Overloaded, StorageDown
+from node.group_commit import GroupCommit
 from node.ledger.admission import MAY_CHANGE, Refusal, RefusalKind
 from node.ledger.commands import Command, Receipt, Type, encode_batch
 from node.ledger.windows import AdmitAt
@@ -90,19 +91,11 @@ class Stamps:
         self._offset_ms = max(self._offset_ms, stamp_ms - self._steady_ms())
 
 
-PACED_FROM = 2
-"""A recent batch of so many commands says that more are coming: the next waits its interval. So
-does one that is still under way: this machine has enough to do.
+BACKLOG_S: Final = 0.2
+"""A command that has waited this long for a batch shows that commits are not keeping up."""
 
-With six replicas on two cores, 300 requests a second made 180 batches, which filled both cores.
-"""
-
-PATIENCE_S = 0.1
-"""So long a batch waits for the one before to be settled: the slower the machine, the larger they
-get, and the less each command costs."""
-
-ENOUGH = 64
-"""With so many waiting, a batch does not wait for its time."""
+TIMER_RESOLUTION_S: Final = 0.0005
+"""uvloop rounds shorter delays to zero."""
 
 Answer = Receipt | Refusal
 
@@ -116,6 +109,7 @@ class Pending:
 
     command: Command
     futures: list[asyncio.Future[Answer]]
+    submitted_at: float
     over: asyncio.Future[None] | None = None
 
     def is_waited_for(self) -> bool:
@@ -145,6 +139,7 @@ class Batch:
     """Commands that travel together; `payload` once admitted and encoded."""
 
     pending: list[Pending]
+    started_at: float = 0.0
     payload: bytes = b""
 
 
@@ -167,7 +162,6 @@ class Batcher:
         costs more than the read. `propose(ticket, payload)` hands a batch
         to the core; `may_propose` is false during a planned move (H1, H2); `prove` is done once
         this node is known to have led after the call (R1); `log_format` is the cluster's (E6).
-        Under load a batch begins no sooner than `limits.batch_interval_ms` after the one before.
         """
         self._loop = asyncio.get_running_loop()
         self._admit = admit
@@ -177,10 +171,9 @@ class Batcher:
         self._leader_endpoint = leader_endpoint
         self._log_format = log_format
         self.stamps = stamps
-        self._limits = limits
-        self._last_begun = 0.0
-        self._alarm: asyncio.TimerHandle | None = None
-        self._recent_size = 0
+        self.limits = limits
+        self._group_commit = GroupCommit(limits)
+        self._timer: asyncio.TimerHandle | None = None
         self._by_key: dict[str, Pending] = {}
         self._acts: Counter[str] = Counter()  # commands here, by the original that they name
         self._waiting: deque[Pending] = deque()
@@ -212,16 +205,20 @@ class Batcher:
             else:
                 known.futures.append(future)
             return future
-        if len(self._waiting) >= self._limits.waiting_commands:
+        if len(self._waiting) >= self.limits.waiting_commands:
             raise Overloaded()
-        pending = Pending(command, [future])
+        pending = Pending(command, [future], self._loop.time())
         self._by_key[command.key] = pending
         if command.original_key:
             self._acts[command.original_key] += 1
         self._waiting.append(pending)
-        if self._alarm is None or self._is_full():
+        if self._timer is None or self._is_complete():
             self._pump_soon()
         return future
+
+    def is_backlogged(self) -> bool:
+        """Should new commands wait outside, where they can still be shed cheaply?"""
+        return bool(self._waiting) and self._loop.time() - self._waiting[0].submitted_at > BACKLOG_S
 
     async def settled(self, key: str) -> None:
         """Return once no command with this key is under way here, whatever became of it (C5)."""
@@ -260,7 +257,7 @@ class Batcher:
 
     def _pump(self) -> None:
         self._pump_due = False
-        at_once, most = self._limits.batches_under_way, self._limits.batch_commands
+        at_once, most = self.limits.batches_under_way, self.limits.batch_commands
         while self._under_way < at_once and self._may_propose() and self._one_waits():
             if (self._under_way and self._goes_alone()) or self._is_early():
                 return
@@ -269,8 +266,9 @@ class Batcher:
             while self._one_waits() and len(taken) < most and not self._goes_alone():
                 taken.append(self._waiting.popleft())
             self._under_way += 1
-            self._recent_size = max(len(taken), self._recent_size // 2)
-            self._prepare(Batch(taken))
+            now = self._loop.time()
+            self._group_commit.started(now)
+            self._prepare(Batch(taken, now))
 
     def _one_waits(self) -> bool:
         """Is there a next command? One whose deadline has passed before it was proposed never
@@ -283,32 +281,22 @@ class Batcher:
         """Is the next command an order of the centre, or comes after one? That is judged by it."""
         return self._ordering or self._waiting[0].command.type == Type.ORDER
 
-    def _is_full(self) -> bool:
-        """Do so many wait that the next batch begins? While one is under way: all that fit."""
-        full_at = self._limits.batch_commands if self._under_way else ENOUGH
-        return len(self._waiting) >= full_at
+    def _is_complete(self) -> bool:
+        return self._group_commit.is_complete(len(self._waiting), self._under_way)
 
     def _is_early(self) -> bool:
-        """Under load, a few milliseconds more make a larger batch, and every batch costs the same
-        hash, fsyncs and messages. Alone, a command never waits.
-        """
-        if self._alarm is not None:
-            self._alarm.cancel()
-            self._alarm = None
-        now = self._loop.time()
-        interval_s = self._limits.batch_interval_ms / 1000
-        if self._under_way:
-            interval_s = max(interval_s, PATIENCE_S)
-        wait_s = self._last_begun + interval_s - now
-        calm = self._recent_size < PACED_FROM and not self._under_way
-        if calm or self._is_full() or wait_s <= 0:
-            self._last_begun = now
+        """Should the next batch wait for more commands? If so, a timer is set for it."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        wait_s = self._group_commit.due_at(self._under_way) - self._loop.time()
+        if wait_s < TIMER_RESOLUTION_S or self._is_complete():
             return False
-        self._alarm = self._loop.call_later(wait_s, self._on_alarm)
+        self._timer = self._loop.call_later(wait_s, self._on_timer)
         return True
 
-    def _on_alarm(self) -> None:
-        self._alarm = None
+    def _on_timer(self) -> None:
+        self._timer = None
         self._pump()
 
     def _prepare(self, batch: Batch) -> None:
@@ -391,6 +379,7 @@ class Batcher:
             if batch is None:
                 continue
             self._under_way -= 1
+            self._group_commit.committed(self._loop.time() - batch.started_at, len(self._by_key))
             for pending, answer in zip(batch.pending, answers, strict=True):
                 self._forget(pending)
                 pending.answer(answer)

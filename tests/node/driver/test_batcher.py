@@ -8,8 +8,9 @@ from collections.abc import Sequence
 import pytest
 from msgspec.structs import replace
 
-from node.batcher import PACED_FROM, PATIENCE_S, Batcher, Stamps
+from node.batcher import BACKLOG_S, Batcher, Stamps
 from node.engine import NotProposed, OutcomeUnknown, Overloaded, StorageDown
+from node.group_commit import HISTORY, PIPELINE_AFTER_S, SPACING
 from node.ledger.admission import Refusal, RefusalKind
 from node.ledger.commands import Command, Receipt, decode_batch, newest_format
 from node.replication.interface import NotProposed as CoreNotProposed
@@ -197,35 +198,90 @@ async def test_H1_while_handing_over_commands_wait_and_go_on_when_it_is_given_up
     assert len(bench.proposed) == 1
 
 
-async def test_under_load_the_next_batch_waits_its_interval_and_alone_a_command_does_not(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    loop = asyncio.get_running_loop()
-    now = loop.time()
-    monkeypatch.setattr(loop, "time", lambda: now)
-    bench = Bench(batches_under_way=5, batch_interval_ms=5.0)
-    for stan in range(1, PACED_FROM + 1):
-        bench.batcher.submit(sale(stan))
-    await bench.turn()
-    bench.batcher.submit(sale(100))
-    await bench.turn()
-    assert len(bench.proposed) == 1, "so many at once say that more are coming"
-    bench.batcher.submit(sale(101))
-    now += 0.006
-    await bench.turn()
-    assert len(bench.proposed) == 1, "a batch under way says that the machine is busy"
+class Paced(Bench):
+    """A batcher on a clock that only the test moves."""
+
+    def __init__(self, monkeypatch):
+        self.now = asyncio.get_running_loop().time()
+        monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: self.now)
+        super().__init__(batches_under_way=2, batch_interval_ms=30.0)
+        self.stan = 0
+
+    async def send(self, count):
+        for _ in range(count):
+            self.stan += 1
+            self.batcher.submit(sale(self.stan))
+        await self.turn()
+
+    async def wait(self, seconds):
+        self.now += seconds
+        await self.turn()
+
+    async def commit_after(self, seconds):
+        await self.wait(seconds)
+        self.commit(len(self.proposed) - 1)
+
+    def sizes(self):
+        return [len(self.keys(position)) for position in range(len(self.proposed))]
+
+
+@pytest.mark.parametrize("callers", [1, 3, 8, 47])
+async def test_a_batch_starts_as_soon_as_all_callers_are_back(monkeypatch, callers):
+    bench = Paced(monkeypatch)
+    await bench.send(callers)
+    for _ in range(3):
+        await bench.commit_after(0.002)
+        for _ in range(callers):
+            await bench.send(1)
+    assert bench.sizes() == [callers] * 4
+
+
+@pytest.mark.parametrize(("commit_s", "interval_s"), [(0.002, SPACING * 0.002), (0.02, 0.03)])
+async def test_the_interval_follows_the_commit_time_up_to_its_bound(
+    monkeypatch, commit_s, interval_s
+):
+    bench = Paced(monkeypatch)
+    await bench.send(10)
+    await bench.commit_after(commit_s)
+    await bench.send(2)
+    await bench.wait(interval_s - commit_s - 0.001)
+    assert bench.sizes() == [10]
+    await bench.wait(0.0011)
+    assert bench.sizes() == [10, 2]
+
+
+async def test_a_lone_caller_stops_waiting_once_a_burst_is_over(monkeypatch):
+    bench = Paced(monkeypatch)
+    await bench.send(10)
+    for _ in range(HISTORY):
+        await bench.commit_after(0.002)
+        await bench.wait(0.03)
+        await bench.send(1)
+    await bench.commit_after(0.002)
+    await bench.send(1)
+    assert bench.sizes() == [10] + [1] * (HISTORY + 1)
+
+
+async def test_a_full_batch_does_not_wait_for_the_previous_commit(monkeypatch):
+    bench = Paced(monkeypatch)
+    for count in (1, 63, 1):
+        await bench.send(count)
+    assert bench.sizes() == [1, 64]
+
+
+async def test_slow_commits_are_pipelined_and_then_reported_as_a_backlog(monkeypatch):
+    bench = Paced(monkeypatch)
+    await bench.send(1)
+    await bench.send(2)
+    assert bench.sizes() == [1]
+    await bench.wait(PIPELINE_AFTER_S + 0.001)
+    await bench.send(3)
+    assert (bench.sizes(), bench.batcher.is_backlogged()) == ([1, 2], False)
+    await bench.wait(BACKLOG_S + 0.001)
+    assert bench.batcher.is_backlogged()
     bench.commit(0)
     await bench.turn()
-    assert bench.keys(1) == [sale(100).key, sale(101).key]
-    bench.batcher.submit(sale(102))
-    now += PATIENCE_S
-    await bench.turn()
-    assert len(bench.proposed) == 3, "it is not waited for any longer"
-    for position in (1, 2):
-        bench.commit(position)
-    bench.batcher.submit(sale(103))
-    await bench.turn()
-    assert len(bench.proposed) == 4, "after a batch of one nothing waits"
+    assert (bench.sizes(), bench.batcher.is_backlogged()) == ([1, 2, 3], False)
 
 
 async def test_a_command_whose_caller_has_gone_is_not_proposed() -> None:
