@@ -14,6 +14,9 @@ import msgspec
 PROBE_KEY: Final = "KESSAI-PROBE.20000101.000001.0200"
 """An idempotency key that no terminal has: terminals' names are given out, and not this one."""
 
+PROBE_HEADER: Final = ("kessai-probe", "1")
+"""gRPC metadata that lets a coordinator's probe skip a node's admission queue."""
+
 
 class RecordError(ValueError):
     """A name that cannot be part of a key."""

@@ -151,7 +151,16 @@ class Metrics(Collector):
         yield CounterMetricFamily(
             "kessai_applied_commands", "Commands applied since start", value=now.settled
         )
+        yield CounterMetricFamily(
+            "kessai_shed_requests", "Calls rejected by load shedding", value=now.shed
+        )
         for name, text, value in (
+            ("kessai_overloaded", "1 during sustained load shedding", now.overloaded),
+            (
+                "kessai_queue_delay_seconds",
+                "Age of the oldest queued call",
+                now.queue_delay_ms / 1e3,
+            ),
             ("kessai_epoch", "The promised epoch", now.epoch),
             ("kessai_commit_index", "Last index known to be on a write quorum", now.commit_index),
             ("kessai_applied_index", "Last index in the ledger", now.applied_index),

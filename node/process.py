@@ -31,10 +31,11 @@ from node.api.access import Access
 from node.api.forwarding import Relay
 from node.api.server import Health, ListenError, build_server, listen, settles_or_redirects
 from node.api.settlement import SettlementService
+from node.api.shedding import COOLDOWN_S
 from node.driver import Progress
-from node.engine import Engine
 from node.ledger.commands import newest_format
 from node.metrics import Metrics, serve
+from node.replicated_ledger import ReplicatedLedger
 from node.replication.interface import Event, PeerRefused
 from node.replication.messages import Offer
 from node.replication.replica import Halted
@@ -49,7 +50,7 @@ from node.wiring import hand_over, make_engine, make_replica
 
 def make_servers(
     settings: Settings,
-    engine: Engine,
+    engine: ReplicatedLedger,
     metrics: Metrics,
     relay: Relay,
     tls: Credentials | None = None,
@@ -66,6 +67,7 @@ def make_servers(
         health=Health({messages.SERVICE: lambda: settles_or_redirects(engine.status())}),
         message_bytes=settings.limits.message_bytes,
         access=doors[0],
+        admission=engine.admission,
     )
     for address in over_each(settings.terminals, settings.paths):
         listen(terminals, address, tls.server(shops=True) if tls else None)
@@ -83,7 +85,7 @@ def make_servers(
 
 RECORDED = frozenset(
     {"alarm", "breach", "fenced", "follower", "handover", "in-sync", "rolled-back", "serving"}
-    | {"halted", "set-change", "snapshot", "switch", "window", "windows"}
+    | {"halted", "overload", "set-change", "snapshot", "switch", "window", "windows"}
 )
 """Events of the core that operators find in etcd, not only in the node's own log."""
 
@@ -205,9 +207,11 @@ class Node:
             for note in self._recovered.notes:
                 self._journal.say("recovered", note)
             telling = asyncio.create_task(self._tell_of_ourselves(session))
+            reporting = asyncio.create_task(self._report_overload())
             try:
                 await self._until_told(session)
             finally:
+                reporting.cancel()
                 telling.cancel()
             await hand_over(self._driver)
         except (CertificateError, ListenError, OSError, UnsupportedVersion) as problem:
@@ -333,6 +337,18 @@ class Node:
             role = self._driver.replica.role
             health = "ready" if not isinstance(role, Halted) else f"halted: {role.reason}"
             session.publish(self._driver.replica.state.log.last_index, health)
+
+    async def _report_overload(self) -> None:
+        """Record an event when sustained load shedding starts, and when it ends."""
+        admission, loop = self._engine.admission, asyncio.get_running_loop()
+        reported = False
+        while True:
+            await asyncio.sleep(COOLDOWN_S / 2)
+            if admission.is_overloaded(loop.time()) != reported:
+                reported = not reported
+                change = "started" if reported else "ended"
+                detail = f"load shedding {change}; {admission.shed:,} calls rejected since start"
+                self._on_event(Event("overload", detail))
 
     async def _take_apart(self, session: Session, servers: tuple[grpc.aio.Server, ...]) -> None:
         await self._listener.stop()

@@ -28,6 +28,7 @@ from kessai_wire.control_pb2 import (
     WindowsReply,
 )
 from node import audit
+from node.api.shedding import AdmissionQueue
 from node.batcher import Answer, Batcher
 from node.driver import Driver, Receipts
 from node.engine import (
@@ -86,6 +87,9 @@ class ReplicatedLedger:
         """
         self.driver = driver
         self.batcher = batcher
+        self.admission: AdmissionQueue[Any] = AdmissionQueue(batcher.limits, self._is_backlogged)
+        """Where the API server holds calls until this engine has room for them."""
+        self._loop = asyncio.get_running_loop()
         self._store = store
         self._readers = readers
         self.cluster_id = cluster_id
@@ -131,6 +135,10 @@ class ReplicatedLedger:
         self._must_serve()
         return self.batcher.submit(command)
 
+    def _is_backlogged(self) -> bool:
+        """Never without a quorum: callers must learn of that at once, and try another node."""
+        return not self._no_quorum and self.batcher.is_backlogged()
+
     def _must_serve(self) -> None:
         """Raise why nothing can be settled or read as current here just now, if so."""
         if self._serving:
@@ -167,7 +175,7 @@ class ReplicatedLedger:
         """Ask the replica something, under a number of its own."""
         self._questions += 1
         number = self._questions
-        answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[Any] = self._loop.create_future()
         self._asked[number] = answer
         answer.add_done_callback(lambda _: self._asked.pop(number, None))
         self.driver.feed(question(number))
@@ -177,7 +185,7 @@ class ReplicatedLedger:
         """Read the ledger off the loop. Raises `StorageDown`."""
         work = partial(read, *args, **kwargs)
         try:
-            return await asyncio.get_running_loop().run_in_executor(self._readers, work)
+            return await self._loop.run_in_executor(self._readers, work)
         except (StoreFailed, StoreClosed) as problem:
             raise StorageDown(str(problem), self.leader_endpoint()) from problem
 
@@ -289,6 +297,10 @@ class ReplicatedLedger:
             reason=self._no_quorum or self._replica.state.last_change,
             settled=self._settled,
         )
+        now = self._loop.time()
+        said.shed = self.admission.shed
+        said.overloaded = self.admission.is_overloaded(now)
+        said.queue_delay_ms = round(1000 * self.admission.delay_s(now))
         if self._serving:
             said.open_windows.extend(self.windows.open_at(self.batcher.stamps.next()))
         return said

@@ -44,12 +44,13 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     waiting_commands: Positive = 16_384  # after a failover all terminals call at once
     batch_commands: Positive = 256
     batches_under_way: Positive = 4
-    batch_interval_ms: Annotated[float, msgspec.Meta(ge=1)] = 30.0
+    batch_interval_ms: Annotated[float, msgspec.Meta(ge=1)] = 30.0  # upper bound
     message_bytes: Positive = 65536
     append_bytes: Positive = 1_048_576
     entries_in_memory: Positive = 4096
     log_keep_entries: Positive = 20_000  # kept beyond what an in-sync replica may still need
     snapshot_bytes_s: Positive = 33_554_432  # how fast a snapshot is sent, at most
+    queue_delay_ms: Positive = 100  # under overload, calls that wait longer are rejected
 
 
 class Gateway(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -23,6 +23,7 @@ LONGEST: Final = 500
 IMPORTERS: Final[dict[str, tuple[str, ...]]] = {
     "aetcd": ("coordinator.etcd",),
     "apsw": ("node.storage",),
+    "grpc._cython": ("node.api.rpc",),
     "sqlite3": (),
     "locust": ("loadtest",),
     "gevent": ("loadtest",),

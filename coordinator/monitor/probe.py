@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 
 from coordinator.monitor.site_health import Answer
-from coordinator.records import PROBE_KEY, Reach
+from coordinator.records import PROBE_HEADER, PROBE_KEY, Reach
 from coordinator.tls import Credentials, dial
 from kessai_wire import settlement_pb2
 
@@ -62,8 +62,9 @@ class GrpcLine:
             request_serializer=settlement_pb2.InquireRequest.SerializeToString,
             response_deserializer=settlement_pb2.InquireReply.FromString,
         )
+        request = settlement_pb2.InquireRequest(idempotency_key=key)
         try:
-            await call(settlement_pb2.InquireRequest(idempotency_key=key), timeout=within_s)
+            await call(request, timeout=within_s, metadata=(PROBE_HEADER,))
         except grpc.aio.AioRpcError as problem:
             return meaning(problem.code(), _details(problem))
         return Answer(Reach.SERVES)

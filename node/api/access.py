@@ -9,7 +9,6 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from fnmatch import translate
-from inspect import isasyncgen
 from typing import Any, Final, cast
 
 import grpc
@@ -21,6 +20,7 @@ from coordinator.tls import Credentials
 from kessai_wire import settlement_pb2 as pb
 from node.api.errors import INOPERATIVE, Rejection, refuse
 from node.api.forwarding import PEER_CERTIFICATE, relayed_certificate
+from node.api.rpc.calls import run_stream_handler
 from node.settings import Gateway
 
 SETTLEMENT: Final = "/kessai.settlement.v1.Settlement/"
@@ -126,10 +126,11 @@ class Access(grpc.aio.ServerInterceptor):
             handler = await continuation(details)
             if handler is None:
                 return handler
-            guarded = self._guarded[method] = self._guard(method, handler)
+            guarded = self._guarded[method] = self.guard(method, handler)
         return guarded
 
-    def _guard(self, method: str, handler: Handler) -> Handler:
+    def guard(self, method: str, handler: Handler) -> Handler:
+        """`handler` behind the access check."""
         if not handler.request_streaming and not handler.response_streaming:
             answer = cast("Callable[[Any, Context], Awaitable[Any]]", handler.unary_unary)
 
@@ -151,7 +152,7 @@ class Access(grpc.aio.ServerInterceptor):
             if handler.request_streaming and (caller := self._caller(holder)):
                 context = cast(Context, _Checked(context, caller))
             await self._until_revoked(
-                holder, _written(converse(request, context), context), context
+                holder, run_stream_handler(converse(request, context), context), context
             )
 
         guarded: Handler = build(stream, handler.request_deserializer, handler.response_serializer)
@@ -236,15 +237,6 @@ class _Checked:
             while not self._caller.takes():  # noqa: ASYNC110 - time is what it waits for
                 await asyncio.sleep(1 / self._caller.calls_s)
         return message
-
-
-async def _written(answers: Any, context: Context) -> None:
-    """Run a stream's handler, of either kind that grpc.aio knows."""
-    if isasyncgen(answers):
-        async for answer in answers:
-            await context.write(answer)
-    else:
-        await answers
 
 
 def _concerns(caller: _Caller, request: Any) -> bool:

@@ -7,6 +7,7 @@ should do next. `node/api/messages` puts a `Rejection` into bytes, for a call's 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any, Final, NoReturn
 
 import grpc
@@ -224,6 +225,7 @@ def details_of(error: grpc.aio.AioRpcError) -> bytes:
     return b""
 
 
+@lru_cache(maxsize=64)  # in a retry storm, thousands of calls get the same few rejections
 def status_details(rejection: Rejection) -> bytes:
     """google.rpc.Status: BadRequest, RetryInfo, ErrorInfo and our RetryAdvice, as they apply."""
     details = []

@@ -18,6 +18,8 @@ from grpc_reflection.v1alpha import reflection
 
 from kessai_wire.control_pb2 import NodeStatus
 from node.api.access import Access
+from node.api.rpc import RpcServer
+from node.api.shedding import AdmissionQueue
 
 Request = TypeVar("Request", bound=Message)
 
@@ -145,9 +147,14 @@ _OPTIONS: Final = (
     ("grpc.server.max_pending_requests", 100_000),
     ("grpc.server.max_pending_requests_hard_limit", 200_000),
     ("grpc.server_max_unrequested_time_in_server", 3600),
+    # By default gRPC hands a connection to another thread after every 32 new calls.
+    ("grpc.http2.max_requests_per_read", 1024),
     # A concentrator whose host vanished must not keep its stream's memory for ever.
     ("grpc.keepalive_time_ms", 20_000),
     ("grpc.keepalive_timeout_ms", 10_000),
+    # Clients may ping a quiet connection once a second; gRPC's default is once in five minutes.
+    ("grpc.http2.min_ping_interval_without_data_ms", 500),
+    ("grpc.keepalive_permit_without_calls", 1),
 )
 
 
@@ -158,16 +165,19 @@ def build_server(
     health: Health | None,
     message_bytes: int,
     access: Access | None = None,
+    admission: AdmissionQueue[Any] | None = None,
 ) -> grpc.aio.Server:
     """A server with these handlers, reflection for `services`, and health where given.
 
     `services` are full names ("kessai.settlement.v1.Settlement"). `message_bytes` bounds one
-    incoming message (RESOURCE_EXHAUSTED). Call `listen`, then `start()`.
+    incoming message (RESOURCE_EXHAUSTED). With `admission` the server sheds load; without, it is
+    grpcio's stock one. Call `listen`, then `start()`.
     """
-    server = grpc.aio.server(
-        options=(*_OPTIONS, ("grpc.max_receive_message_length", message_bytes)),
-        interceptors=[access] if access else None,
-    )
+    options = (*_OPTIONS, ("grpc.max_receive_message_length", message_bytes))
+    if admission is None:
+        server = grpc.aio.server(options=options, interceptors=[access] if access else None)
+    else:
+        server = RpcServer(options, admission, access.guard if access else None)
     server.add_generic_rpc_handlers(tuple(handlers))
     names = [*services, reflection.SERVICE_NAME]
     if health is not None:

@@ -16,11 +16,13 @@ from kessai_wire.control_pb2 import (
     NodeStatus,
     WindowsReply,
 )
+from node.api.shedding import AdmissionQueue
 from node.engine import Current, EngineError
 from node.ledger.admission import Refusal
 from node.ledger.apply import Interim
 from node.ledger.commands import Command, Outcome, Receipt, ServiceTotal, State
 from node.ledger.tables import Record
+from node.settings import Limits
 
 Answer = Receipt | Refusal | EngineError
 
@@ -68,6 +70,7 @@ class FakeEngine:
     reads: list[tuple[str, int] | str] = field(default_factory=list)
     waiting: list[tuple[Command, asyncio.Future[Receipt | Refusal]]] = field(default_factory=list)
     most_waiting: int = 0
+    admission: AdmissionQueue = field(default_factory=lambda: AdmissionQueue(Limits()))
     came: asyncio.Event = field(default_factory=asyncio.Event)
 
     def submit(self, command: Command) -> asyncio.Future[Receipt | Refusal]:

@@ -65,6 +65,7 @@ async def served(
         services=(messages.SERVICE, control.SERVICE),
         health=Health({messages.SERVICE: lambda: settles_or_redirects(engine.status())}),
         message_bytes=MESSAGE_BYTES,
+        admission=engine.admission,
     )
     port = listen(server, address)
     await server.start()

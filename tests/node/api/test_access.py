@@ -25,8 +25,9 @@ from node.api.access import MAY_CALL, OPERATOR, Access
 from node.api.forwarding import CALLER_KEY, HOPS_KEY, Relay
 from node.api.server import Health, build_server, listen
 from node.api.settlement import SettlementService
+from node.api.shedding import AdmissionQueue
 from node.engine import NotLeader
-from node.settings import Gateway
+from node.settings import Gateway, Limits
 from tests.node.api.fake_engine import FakeEngine
 from tests.node.api.front import Tally, sale
 
@@ -56,6 +57,7 @@ class Front(grpc.GenericRpcHandler):
             services=[],
             health=Health({}),
             message_bytes=65536,
+            admission=AdmissionQueue(Limits()),
             access=Access(tls, gateways),
         )
         self.port = listen(self.server, "127.0.0.1:0", tls.server(shops=True))
@@ -209,7 +211,12 @@ async def test_the_leader_rejects_a_revoked_terminal_that_a_follower_relays(fron
     relay = Relay(4, lambda: leader, tls)
     handler = SettlementService(engine, Tally(), relay=relay).handler()
     follower = build_server(
-        [handler], services=[], health=None, message_bytes=65536, access=Access(tls)
+        [handler],
+        services=[],
+        health=None,
+        message_bytes=65536,
+        admission=AdmissionQueue(Limits()),
+        access=Access(tls),
     )
     port = listen(follower, "127.0.0.1:0", tls.server(shops=True))
     await follower.start()

@@ -18,10 +18,12 @@ from node.api import messages
 from node.api.forwarding import ANSWER_S, Relay
 from node.api.server import build_server, listen
 from node.api.settlement import SettlementService
+from node.api.shedding import AdmissionQueue
 from node.engine import NotLeader
 from node.ledger.admission import Refusal, RefusalKind
 from node.ledger.commands import State
 from node.ledger.tables import Record
+from node.settings import Limits
 from tests.node.api.fake_engine import FakeEngine, altered, approved
 from tests.node.api.front import KEY, MESSAGE_BYTES, Tally, refused, sale
 
@@ -54,6 +56,7 @@ class Host:
             services=(messages.SERVICE,),
             health=None,
             message_bytes=MESSAGE_BYTES,
+            admission=AdmissionQueue(Limits()),
         )
         self.endpoint = f"127.0.0.1:{listen(server, '127.0.0.1:0')}"
         await server.start()

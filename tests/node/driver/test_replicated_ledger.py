@@ -23,6 +23,7 @@ from node.ledger.apply import Interim
 from node.ledger.commands import LOG_FORMATS, ServiceTotal, decode_batch, newest_format
 from node.replicated_ledger import ReplicatedLedger
 from node.replication.interface import Event, Input, Output, Tick
+from node.settings import Limits
 from node.storage import Store
 from tests.node.driver.alone import leading
 from tests.node.driver.test_under_way import asked
@@ -41,7 +42,7 @@ def follower(store: Store, readers: ThreadPoolExecutor) -> ReplicatedLedger:
     driver = SimpleNamespace(replica=SimpleNamespace(leader="a1"))
     return ReplicatedLedger(
         cast(Driver, driver),
-        cast(Batcher, None),
+        cast(Batcher, SimpleNamespace(limits=Limits())),
         store,
         readers,
         terminals={"a1": "127.0.0.1:7101"},
@@ -58,7 +59,7 @@ async def test_a_follower_answers_from_its_own_ledger(
     engine = follower(store, readers)
     entries = log(5)
     settle(store, ear, entries[:3])
-    expected = Interim((ServiceTotal(1, 6, 7200, 0, 0),), 3, 1_700_000_000_003)
+    expected = Interim((ServiceTotal(1, 6, 7200, 0, 0),), 3, 1_700_000_000_003, "M000001")
     assert await engine.interim("T0000001", 1) == expected
     settle(store, ear, entries[3:], first_number=4)
     found = await engine.interim("T0000001", 0)

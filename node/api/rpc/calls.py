@@ -1,0 +1,254 @@
+"""One admitted gRPC call: runs its handler, and is the context that the handler receives."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+from inspect import isasyncgen
+from typing import Any, Final, NamedTuple, NoReturn
+
+import grpc
+import grpc._cython.cygrpc as cygrpc
+import grpc.aio
+
+STREAM_BUFFER: Final = 64
+"""Messages of one stream that are read ahead, and that may wait to be sent."""
+
+BACKLOG_POLL_S: Final = 0.005
+"""How often a backlogged engine is checked for room."""
+
+Metadata = tuple[tuple[str, str | bytes], ...]
+Handler = Any  # grpc.RpcMethodHandler, which is generic for type checkers only
+
+_log = logging.getLogger(__name__)
+
+
+class Status(NamedTuple):
+    """How a call ends, in the form that gRPC's core takes."""
+
+    trailers: Metadata
+    code: int
+    message: bytes
+
+    @classmethod
+    def of(cls, code: grpc.StatusCode, message: str = "", trailers: Metadata = ()) -> Status:
+        return cls(trailers, code.value[0], message.encode(errors="replace"))
+
+
+_OK: Final = Status.of(grpc.StatusCode.OK)
+_NO_REQUEST: Final = Status.of(grpc.StatusCode.UNIMPLEMENTED, "this call needs a request message")
+_CRASHED: Final = Status.of(grpc.StatusCode.UNKNOWN, "the handler failed: see the node's log")
+
+
+def reject(accepted: Any, status: Status) -> None:
+    """End an accepted call without reading its request."""
+    operations = (
+        cygrpc.SendInitialMetadataOperation(None, 0),
+        cygrpc.ReceiveCloseOnServerOperation(0),
+        cygrpc.SendStatusFromServerOperation(*status, 0),
+    )
+    accepted.call.start_server_batch(operations, _ignore)
+
+
+def _ignore(event: Any) -> None:
+    """The tag of an operation whose result changes nothing."""
+
+
+class _Abort(BaseException):
+    """Unwinds a handler that called `abort`, past its own `except Exception`."""
+
+    def __init__(self, status: Status) -> None:
+        self.status = status
+
+
+class UnaryCall:
+    """A call with one request and one response.
+
+    It has the part of `grpc.aio.ServicerContext` that the node's handlers use. As there, the
+    handler is cancelled when the deadline passes or the caller goes away.
+    """
+
+    __slots__ = ("_call", "_deadline", "_handler", "_headers_sent", "_loop", "_metadata", "_task")
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, accepted: Any, handler: Handler, deadline: float
+    ) -> None:
+        """`accepted` is the core's event for the new call; `deadline` is on the loop's clock."""
+        self._loop = loop
+        self._call = accepted.call  # None once closed: a reference would block the server's stop
+        self._metadata: Metadata = accepted.invocation_metadata
+        self._handler = handler
+        self._deadline = deadline
+        self._headers_sent = False
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        self._submit(self._on_closed, cygrpc.ReceiveCloseOnServerOperation(0))
+        if self._handler.request_streaming:
+            self._task = self._loop.create_task(self._run(b""))
+        else:
+            self._submit(self._on_request, cygrpc.ReceiveMessageOperation(0))
+
+    def time_remaining(self) -> float | None:
+        return None if self._deadline == math.inf else max(0.0, self._deadline - self._loop.time())
+
+    def invocation_metadata(self) -> Metadata:
+        return self._metadata
+
+    def auth_context(self) -> dict[str, list[bytes]]:
+        """The caller's certificate, if it has one; the other properties are not needed."""
+        return {"x509_pem_cert": cygrpc.auth_context(self._call).get(b"x509_pem_cert", [])}
+
+    async def abort(
+        self, code: grpc.StatusCode, details: str = "", trailing_metadata: Metadata = ()
+    ) -> NoReturn:
+        raise _Abort(Status.of(code, details, tuple(trailing_metadata)))
+
+    def _on_request(self, event: Any) -> None:
+        request = event.batch_operations[0].message()
+        if request is None:
+            self._finish(_NO_REQUEST)
+        elif self._call is not None:
+            self._task = self._loop.create_task(self._run(request))
+
+    def _on_closed(self, event: Any) -> None:
+        task, self._task, self._call = self._task, None, None
+        if task is not None:
+            task.cancel()
+
+    async def _run(self, request: bytes) -> None:
+        try:
+            await self._serve(request)
+        except _Abort as abort:
+            self._finish(abort.status)
+        except asyncio.CancelledError:
+            self._finish(Status.of(grpc.StatusCode.CANCELLED))
+            raise
+        except Exception:  # whatever it was, the caller must not wait for its deadline
+            _log.exception("a gRPC handler failed")
+            self._finish(_CRASHED)
+
+    async def _serve(self, request: bytes) -> None:
+        handler = self._handler
+        response = await handler.unary_unary(handler.request_deserializer(request), self)
+        self._send(
+            _ignore,
+            cygrpc.SendMessageOperation(handler.response_serializer(response), 0),
+            cygrpc.SendStatusFromServerOperation(*_OK, 0),
+        )
+
+    def _finish(self, status: Status) -> None:
+        self._send(_ignore, cygrpc.SendStatusFromServerOperation(*status, 0))
+
+    def _send(self, done: Callable[[Any], None], *operations: Any) -> None:
+        if not self._headers_sent:
+            self._headers_sent = True
+            operations = (cygrpc.SendInitialMetadataOperation(None, 0), *operations)
+        self._submit(done, *operations)
+
+    def _submit(self, done: Callable[[Any], None], *operations: Any) -> None:
+        if self._call is not None:
+            self._call.start_server_batch(operations, done)
+
+
+class StreamingCall(UnaryCall):
+    """A call with a stream of responses, and one request or a stream of them.
+
+    The core allows one read and one write at a time. Each is started from the completion of the
+    previous one, so the handler is woken once for many messages.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        accepted: Any,
+        handler: Handler,
+        deadline: float,
+        is_backlogged: Callable[[], bool],
+    ) -> None:
+        """While `is_backlogged`, no request is delivered and flow control holds the sender."""
+        super().__init__(loop, accepted, handler, deadline)
+        self._is_backlogged = is_backlogged
+        self._inbox: deque[bytes | None] = deque()  # None: the caller has closed its side
+        self._outbox: deque[bytes | Status] = deque()
+        self._readable = asyncio.Event()
+        self._writable = asyncio.Event()
+        self._reading = False
+        self._writing = False
+
+    async def read(self) -> Any:
+        while self._is_backlogged():  # noqa: ASYNC110 - a backlog is defined by elapsed time
+            await asyncio.sleep(BACKLOG_POLL_S)
+        while not self._inbox:
+            self._read_ahead()
+            self._readable.clear()
+            await self._readable.wait()
+        if self._inbox[0] is None:
+            return grpc.aio.EOF
+        return self._handler.request_deserializer(self._inbox.popleft())
+
+    async def write(self, message: Any) -> None:
+        while len(self._outbox) >= STREAM_BUFFER:
+            self._writable.clear()
+            await self._writable.wait()
+        self._enqueue(self._handler.response_serializer(message))
+
+    async def _serve(self, request: bytes) -> None:
+        handler = self._handler
+        if handler.request_streaming:
+            responses = handler.stream_stream(self._requests(), self)
+        else:
+            responses = handler.unary_stream(handler.request_deserializer(request), self)
+        await run_stream_handler(responses, self)
+        self._finish(_OK)
+
+    async def _requests(self) -> AsyncIterator[Any]:
+        while (request := await self.read()) is not grpc.aio.EOF:
+            yield request
+
+    def _read_ahead(self) -> None:
+        if not self._reading and len(self._inbox) < STREAM_BUFFER:
+            self._reading = True
+            self._submit(self._on_message, cygrpc.ReceiveMessageOperation(0))
+
+    def _on_message(self, event: Any) -> None:
+        message = event.batch_operations[0].message()
+        self._reading = False
+        self._inbox.append(message)
+        self._readable.set()
+        if message is not None:
+            self._read_ahead()
+
+    def _finish(self, status: Status) -> None:
+        self._enqueue(status)
+
+    def _enqueue(self, item: bytes | Status) -> None:
+        self._outbox.append(item)
+        if not self._writing:
+            self._writing = True
+            self._loop.call_soon(self._write_next)
+
+    def _write_next(self, event: Any = None) -> None:
+        if not self._outbox:
+            self._writing = False
+            return
+        item = self._outbox.popleft()
+        self._writable.set()
+        if isinstance(item, Status):
+            super()._finish(item)
+        else:
+            # Messages that are followed by another share one system call.
+            flags = cygrpc.WriteFlag.buffer_hint if self._outbox and self._headers_sent else 0
+            self._send(self._write_next, cygrpc.SendMessageOperation(item, flags))
+
+
+async def run_stream_handler(responses: Any, context: Any) -> None:
+    """Run a streaming handler that either yields its responses or writes them itself."""
+    if isasyncgen(responses):
+        async for response in responses:
+            await context.write(response)
+    else:
+        await responses
