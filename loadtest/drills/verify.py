@@ -90,6 +90,7 @@ def _without_commentary(verdict: DrillVerdict) -> DrillVerdict:
     """Drop the checkers' notes and the rows without a threshold, whose wording has changed."""
     return replace(
         verdict,
+        figures=verdict.figures and replace(verdict.figures, slow=0),  # not always stored
         rows=tuple(row for row in verdict.rows if row.good is not None),
         findings=tuple(replace(each, notes=()) for each in verdict.findings),
     )

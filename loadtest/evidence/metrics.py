@@ -58,6 +58,7 @@ class Figures:
     `unknown_at_end` never were. `unserved`: those plus the requests never sent. `restricted`: the
     part of `refused` caused by a service window or by a site that lacks the service.
     `generator_stall_ms`: the load generator's longest pause; shorter downtime may be its own.
+    `slow`: requests that were unserved or took longer than `SLOW_MS`.
 
     Fields with a default are not stored in evidence format 1.
     """
@@ -89,6 +90,7 @@ class Figures:
     payments_approved: int = 0
     payments_per_s: float = 0.0
     restricted: int = 0
+    slow: int = 0
 
     @property
     def refused_percent(self) -> float:
@@ -229,6 +231,10 @@ def measure(
     unknown = results[Result.UNKNOWN]
     gap_ms, gap_at_ms = longest_downtime(payments, from_ms, stopped_ms)
     refused = [line for line in final.values() if line.result is Result.REFUSED]
+    late = sum(
+        line.result is not Result.UNKNOWN and line.heard_ms - line.intended_ms > SLOW_MS
+        for line in final.values()
+    )
     return Figures(
         slots=len(asked) + unsent,
         answered=len(asked) - unknown,
@@ -262,6 +268,7 @@ def measure(
         payments_approved=sum(each.result is Result.OK for each in completed),
         payments_per_s=1000.0 * in_time / (stopped_ms - from_ms) if stopped_ms > from_ms else 0.0,
         restricted=sum(line.code == _RESTRICTED for line in refused),
+        slow=unsent + unknown + late,
     )
 
 

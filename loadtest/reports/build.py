@@ -13,7 +13,7 @@ from deploy.clusters.interface import SITE
 from deploy.clusters.open import Kind
 from deploy.topology import Topology
 from loadtest.checkers import Verdict
-from loadtest.client.history import SETTLED, History
+from loadtest.client.history import SETTLED, History, Result
 from loadtest.drills.record import Dossier
 from loadtest.drills.verdict import DrillVerdict, Ruling
 from loadtest.evidence.events import (
@@ -308,12 +308,21 @@ def by_second(history: History, figures: Figures) -> tuple[Second, ...]:
     waits: dict[int, list[float]] = defaultdict(list)
     for each in completed:
         waits[at(each.due_ms)].append(each.latency_ms)
+    first = {line.ask: line.result for line in reversed(history.heard)}
+    final = {ask: line.result for ask, line in history.final().items()}
+    refused: Counter[int] = Counter()
+    unknown: Counter[int] = Counter()
+    for intent in history.customers():
+        refused[at(intent.intended_ms)] += final.get(intent.ask) is Result.REFUSED
+        unknown[at(intent.intended_ms)] += first.get(intent.ask) in (None, Result.UNKNOWN)
     return tuple(
         Second(
             at_s=second,
             settled=settled[second],
             p50_ms=quantile(waits[second], 0.50) if waits[second] else None,
             p99_ms=quantile(waits[second], 0.99) if waits[second] else None,
+            refused=refused[second],
+            unknown=unknown[second],
         )
         for second in range(count)
     )

@@ -21,12 +21,15 @@ class Second:
     """One second of load. `settled`: answers heard in it that the ledger must hold.
 
     Latencies are of the slots meant to start in it, None where there was none or none was answered.
+    `refused` and `unknown` (timed out) count the requests scheduled in it.
     """
 
     at_s: int
     settled: int
     p50_ms: float | None
     p99_ms: float | None
+    refused: int = 0
+    unknown: int = 0
 
 
 @dataclass(frozen=True, slots=True)

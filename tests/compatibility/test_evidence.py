@@ -5,9 +5,11 @@ import json
 import pytest
 
 from loadtest.compat.evidence import read_events
+from loadtest.drills import record
 from loadtest.drills.verify import verify
 from loadtest.evidence import bundle
 from loadtest.evidence.events import DateEnded, Healed, Injected, Noted, RateChanged
+from loadtest.evidence.metrics import measure
 from tests.compatibility.command_line import kessai
 from tests.compatibility.releases import FIRST, FOLDER, unpack
 
@@ -54,6 +56,11 @@ def test_old_evidence_that_was_edited_and_resealed_is_not_confirmed(file, old, n
     verified = verify(tmp_path)
     assert verified.differences
     assert not verified.holds
+
+
+def test_slow_requests_are_counted_as_in_the_first_release(tmp_path):
+    evidence = record.read(unpack(FIRST, "evidence-site-loss", tmp_path))
+    assert measure(evidence.history).slow == evidence.verdict.figures.slow > 0
 
 
 def test_old_events_are_typed_and_overlapping_faults_are_paired(tmp_path):
