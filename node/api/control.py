@@ -9,6 +9,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
+from coordinator.clocks import wall_ms
 from kessai_wire import control_pb2 as pb
 from node.api.errors import UNREADABLE, of_engine, refuse
 from node.api.server import reads
@@ -27,7 +28,9 @@ def handler(engine: Engine) -> grpc.GenericRpcHandler:
     """What a server adds to offer this service over `engine`."""
 
     async def status(asked: pb.StatusRequest) -> pb.NodeStatus:
-        return engine.status()
+        reply = engine.status()
+        reply.wall_ms = wall_ms()
+        return reply
 
     return grpc.method_handlers_generic_handler(
         SERVICE,

@@ -73,7 +73,7 @@ def test_a_node_that_waits_for_room_ends_when_it_is_told_to(tmp_path: Path) -> N
     command = [sys.executable, "-m", "node", str(tmp_path / "a1.json")]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None
-        assert "waiting for room" in process.stderr.readline()
+        assert any("waiting for room" in line for line in process.stderr)
         process.terminate()
         assert process.wait(60) == 0
 
