@@ -27,6 +27,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
+from coordinator.addresses import split_address
 from coordinator.tls import CERTIFICATE, CLUSTER_CA, LOOKING, CertificateError, Credentials
 from kessai_wire.control_pb2 import NodeStatus
 from node.ledger.commands import Outcome, Service
@@ -210,14 +211,14 @@ def serve(metrics: Metrics, address: str, tls: Credentials | None = None) -> WSG
     """
     registry = CollectorRegistry()
     registry.register(_OnLoop(metrics))
-    host, _, port = address.rpartition(":")
+    host, port = split_address(address)
     if tls is None:
-        server, _ = start_http_server(int(port), host, registry)
+        server, _ = start_http_server(port, host, registry)
     else:
         own = str(tls.folder / CERTIFICATE)
         trusted = str(tls.folder / CLUSTER_CA)
         server, _ = start_http_server(
-            int(port), host, registry, own, own, trusted, client_auth_required=True
+            port, host, registry, own, own, trusted, client_auth_required=True
         )
         # By itself it never looks at the files again, and waits for a caller who says nothing.
         listening: Any = server.socket

@@ -13,6 +13,7 @@ import msgspec
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 
+from coordinator.addresses import split_address
 from coordinator.monitor.site_health import Answer
 from coordinator.records import PROBE_HEADER, PROBE_KEY, Reach
 from coordinator.tls import Credentials, dial
@@ -70,10 +71,10 @@ class GrpcLine:
         return Answer(Reach.SERVES)
 
     async def is_there(self, within_s: float) -> bool:
-        host, _, port = self._endpoint.rpartition(":")
+        host, port = split_address(self._endpoint)
         try:
             async with asyncio.timeout(within_s):
-                _, writer = await asyncio.open_connection(host, int(port))
+                _, writer = await asyncio.open_connection(host, port)
         except OSError:  # a time-out is one, too
             return False
         writer.close()
