@@ -64,6 +64,9 @@ class NodeStatus:
     snapshot: str = ""
     log_format: int = 1
     given_up: tuple[str, ...] = ()
+    shed: int = 0
+    overloaded: bool = False
+    queue_delay_ms: int = 0
 
     @property
     def replica(self) -> str:
