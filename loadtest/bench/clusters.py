@@ -1,99 +1,128 @@
-"""What is measured: an echo and whole clusters; started here, and stopped again."""
+"""The targets of a benchmark: the echo, this checkout's clusters and those of a baseline."""
 
 from __future__ import annotations
 
-import asyncio
 import subprocess
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
 from coordinator.tls import Role
+from deploy.clusters.folder import Folder
 from deploy.clusters.open import Kind, opened
 from deploy.clusters.processes import ProcessCluster
 from deploy.state import STATE
 from deploy.topology import Topology
 from loadtest.bench import ledger
-from loadtest.bench.rounds import BenchError, Ground, Ready, Target
+from loadtest.bench.closed_loop import BenchError
+from loadtest.bench.rounds import ECHO, Ready, Server, Target
 from loadtest.drills.watch import Lookout, NotReached, lacking
 from loadtest.evidence.events import EventLog
 from node.storage.recovery import DISK
 
 FRESH_MS: Final = 2000
+_READY_TIMEOUT_S: Final = 60.0
+
+
+def echo_target() -> Target:
+    """The no-op server."""
+
+    @contextmanager
+    def start() -> Iterator[Ready]:
+        command = [sys.executable, "-m", "loadtest.bench.servers", "127.0.0.1:0"]
+        with _child("the echo server", command) as (pid, port):
+            yield lambda: Server(f"127.0.0.1:{port}", {"server": (pid,)})
+
+    return Target(ECHO, start)
+
+
+def cluster_target(
+    name: str, topology: Topology, say: Callable[[str], None], payments: int = 0
+) -> Target:
+    """A new cluster at every start, with `payments` already in its ledger."""
+
+    @contextmanager
+    def start() -> Iterator[Ready]:
+        with _folder() as root, opened(Kind.PROCESSES, topology, root, say=say) as cluster:
+            cluster.start()
+            if payments:
+                cluster.stop()
+                ledger.fill([root / "data" / node.name / DISK for node in topology.nodes], payments)
+                cluster.start()
+            yield lambda: _ready(cluster)
+
+    return Target(name, start)
+
+
+def baseline_target(name: str, checkout: Path, topology: str) -> Target:
+    """A cluster run by another checkout; `topology` is a file, or a name known there."""
+    python = checkout.resolve() / ".venv/bin/python"
+    if not python.exists():
+        raise BenchError(f"{python} does not exist: run `./kessai --help` in {checkout} first")
+    script = Path(__file__).with_name("baseline.py")
+
+    @contextmanager
+    def start() -> Iterator[Ready]:
+        with (
+            _folder() as root,
+            _child(name, [str(python), "-I", str(script), topology, str(root)]) as (_, started_s),
+        ):
+            cluster = ProcessCluster(Folder(root).topology(), root)
+            cluster.served_after_s = float(started_s)
+            yield lambda: _ready(cluster)
+
+    return Target(name, start)
 
 
 @contextmanager
-def echo() -> Iterator[Target]:
-    """The no-op to compare with."""
-    # Without load it only sleeps, so it runs all the time.
-    process = subprocess.Popen(
-        [sys.executable, "-m", "loadtest.bench.servers", "127.0.0.1:0"],
-        stdout=subprocess.PIPE,
-        text=True,
-    )
-    try:
-        assert process.stdout is not None
-        port = process.stdout.readline().strip()
-        if not port:
-            raise BenchError("the server to compare with did not start")
-        ground = Ground(f"127.0.0.1:{port}", {"server": (process.pid,)})
-        yield Target("echo", lambda: nullcontext(lambda: ground))
-    finally:
-        process.terminate()
-        process.wait(10)
+def _child(name: str, command: Sequence[str]) -> Iterator[tuple[int, str]]:
+    """The pid and first output line of a process that exits when its standard input closes."""
+    with tempfile.TemporaryFile("w+") as errors:
+        process = subprocess.Popen(
+            command,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=errors,
+            text=True,
+            start_new_session=True,
+        )
+        try:
+            assert process.stdout is not None
+            line = process.stdout.readline().strip()
+            if not line:
+                errors.seek(0)
+                raise BenchError(f"{name} did not start:\n{errors.read()[-1000:]}")
+            yield process.pid, line
+        finally:
+            process.communicate()
 
 
 @contextmanager
-def of_its_own(topology: Topology, say: Callable[[str], None]) -> Iterator[ProcessCluster]:
-    """A cluster with a new folder, not started yet; stopped and deleted after the block."""
-    # Beside the data of other clusters, not in /tmp: that may be memory, where an fsync is free.
+def _folder() -> Iterator[Path]:
+    # Not in /tmp, which may be a tmpfs where fsync is free.
     runs = STATE / "runs"
     runs.mkdir(parents=True, exist_ok=True)
-    with (
-        tempfile.TemporaryDirectory(prefix="bench-", dir=runs) as folder,
-        opened(Kind.PROCESSES, topology, Path(folder), say=say) as cluster,
-    ):
-        yield cluster
+    with tempfile.TemporaryDirectory(prefix="bench-", dir=runs) as folder:
+        yield Path(folder)
 
 
-def settle_before(cluster: ProcessCluster, payments: int) -> None:
-    """Gives the nodes of a cluster that never ran a ledger of so many payments."""
-    cluster.start()
-    cluster.stop()
-    data = cluster.root / "data"
-    ledger.fill([data / node.name / DISK for node in cluster.topology.nodes], payments)
-
-
-def target(cluster: ProcessCluster, name: str, within_s: float = 60.0) -> Target:
-    """A cluster as something to measure; it is started for its part of each turn, and stopped."""
-
-    @asynccontextmanager
-    async def at_work() -> AsyncIterator[Ready]:
-        # In a thread: the first start runs an event loop of its own.
-        await asyncio.to_thread(cluster.start)
-        try:
-            yield ready
-        finally:
-            await asyncio.to_thread(cluster.stop)
-
-    def ready() -> Ground:
-        try:
-            leader = Lookout(cluster, EventLog()).await_leader(
-                within_s, lambda leader: lacking(leader, cluster.topology) or _starting(cluster)
-            )
-        except NotReached as problem:
-            raise BenchError(str(problem)) from problem
-        return Ground(
-            cluster.topology.terminal_endpoints[leader.node],
-            parts(cluster, leader.node),
-            cluster.served_after_s,
-            cluster.topology.credentials(Role.GATEWAY),
+def _ready(cluster: ProcessCluster) -> Server:
+    try:
+        leader = Lookout(cluster, EventLog()).await_leader(
+            _READY_TIMEOUT_S, lambda leader: lacking(leader, cluster.topology) or _starting(cluster)
         )
-
-    return Target(name, at_work)
+    except NotReached as problem:
+        raise BenchError(str(problem)) from problem
+    return Server(
+        cluster.topology.terminal_endpoints[leader.node],
+        parts(cluster, leader.node),
+        cluster.served_after_s,
+        cluster.topology.credentials(Role.GATEWAY),
+        cluster,
+    )
 
 
 def parts(cluster: ProcessCluster, leader: str) -> Mapping[str, Sequence[int]]:
@@ -115,7 +144,9 @@ def _part(topology: Topology, name: str, leader: str) -> str:
 
 
 def _starting(cluster: ProcessCluster) -> str:
-    """Coordinators that have not reported of late: a program that starts takes a processor."""
+    """Coordinators without a recent report; their start-up would compete for the CPU."""
+    if not cluster.topology.coordinators:
+        return ""
     seen = cluster.view()
     reports = {each: seen.report_of(each.place) for each in cluster.topology.coordinators}
     return ", ".join(
@@ -126,7 +157,7 @@ def _starting(cluster: ProcessCluster) -> str:
 
 
 def named(topologies: Sequence[Topology]) -> dict[str, Topology]:
-    """The clusters by what the output calls them: how many replicas each has."""
+    """The topologies by their label in the output."""
     found: dict[str, Topology] = {}
     for topology in topologies:
         name = f"{len(topology.nodes)} replicas"

@@ -1,257 +1,275 @@
-"""Rounds: the echo and the settlements in turns, and what came of them, as numbers.
+"""Runs every case against every target in interleaved rounds.
 
-In turns, because the machine is never equally quiet for long: a ratio compares two rounds of one
-turn, and every turn begins with another target, so that a drift favours nobody. Only what is being
-measured runs. A cluster without load is not free (heartbeats, probes, leases), and whatever it used
-would be taken from the others; to pause it would let its leases run out. So each target is started
-for its part of a turn, made whole, warmed up, measured and stopped; its data stays.
-
-The client keeps a fixed number of requests in flight: how much can the server do? How long
-terminals wait at a given load is another question, that of `kessai load`.
+A machine's speed drifts, so a ratio compares two measurements of the same round, and each round
+starts with a different target.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
-from itertools import count
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass, field
+from enum import StrEnum
 from time import perf_counter
 from typing import Final
 
 import grpc.aio
 import psutil
+import uvloop
 
 from coordinator.tls import Credentials, dial
-from deploy.clusters import ClusterError
-from kessai_wire import settlement_pb2 as pb
-from kessai_wire import settlement_pb2_grpc
+from deploy.clusters.interface import Cluster
+from loadtest.bench.closed_loop import DEADLINE_S, BenchError, Sample, run_streams, run_unary
+from loadtest.bench.open_loop import OpenLoopClient
+from loadtest.bench.overload import OverloadPlan, run_overload
 from loadtest.evidence.metrics import Spread, quantile
+from loadtest.evidence.overload import OverloadResult
 
-BUSINESS_DATE: Final = 20261123
-DEADLINE_S: Final = 10.0
-STAN_MAX: Final = 999_999
-
-
-class BenchError(ClusterError):
-    """An answer that a benchmark must not count: refused, declined, or none."""
+ECHO: Final = "echo"
+UNARY_ECHO: Final = "unary echo"
+"""In a stream comparison: the echo under unary calls, with the same number in flight."""
 
 
-def requests(prefix: str) -> Iterator[pb.SettleRequest]:
-    """Card sales, each with a key of its own. `prefix`: 1 to 8 of A-Z 0-9, not used before."""
-    template = pb.SettleRequest(
-        merchant_id="BENCH-0001",
-        service=pb.SERVICE_CREDIT,
-        brand="VISA",
-        type=pb.TRANSACTION_TYPE_SALE,
-        amount_minor=1200,
-        currency="JPY",
-        business_date=BUSINESS_DATE,
-        card_token="bench-card-4f6a9b",
-        card_last4="4242",
-    )
-    for terminal in count():
-        template.terminal_id = f"{prefix}-{terminal:03d}"
-        for stan in range(1, STAN_MAX + 1):
-            # A copy each: grpc.aio serialises later than it is called.
-            request = pb.SettleRequest()
-            request.CopyFrom(template)
-            request.stan = stan
-            yield request
+class Mode(StrEnum):
+    """How the client sends."""
 
-
-async def ask(
-    channel: grpc.aio.Channel, prefix: str, in_flight: int, seconds: float
-) -> list[float]:
-    """Keep so many calls in flight for so long: how many milliseconds each answer took. Raises
-    `BenchError`."""
-    settle = settlement_pb2_grpc.SettlementStub(channel).Settle
-    source = requests(prefix)
-    latencies_ms: list[float] = []
-    end = perf_counter() + seconds
-
-    async def caller() -> None:
-        now = perf_counter()
-        while now < end:
-            reply = await settle(next(source), timeout=DEADLINE_S)
-            answered = perf_counter()
-            if reply.outcome != pb.OUTCOME_APPROVED:
-                raise BenchError(f"not approved: {reply.response_code} {reply.reason}")
-            latencies_ms.append((answered - now) * 1000.0)
-            now = answered
-
-    try:
-        async with asyncio.TaskGroup() as callers:
-            for _ in range(in_flight):
-                callers.create_task(caller())
-    except ExceptionGroup as errors:
-        first = errors.exceptions[0]
-        if isinstance(first, BenchError):
-            raise first from errors
-        if isinstance(first, grpc.aio.AioRpcError):
-            raise BenchError(f"a call failed: {first}") from errors
-        raise
-    return latencies_ms
-
-
-CLIENT: Final = "client"
+    UNARY = "unary"
+    STREAM = "stream"
+    RATE = "rate"
 
 
 @dataclass(frozen=True, slots=True)
-class Ground:
-    """A target that may be measured now: where it listens, the process numbers of its parts, and of
-    a cluster how long its nodes took to serve."""
+class Case:
+    """A closed loop with `in_flight` requests, or an open loop at `arrival_rate` per second."""
+
+    mode: Mode
+    in_flight: int = 0
+    arrival_rate: float = 0.0
+    streams: int = 0
+
+    def __str__(self) -> str:
+        if self.mode is Mode.RATE:
+            return f"open loop, {self.arrival_rate:,g} requests/s"
+        return f"{self.mode}, {self.in_flight} in flight"
+
+
+@dataclass(frozen=True, slots=True)
+class Server:
+    """A target that is ready to be measured. `processes` holds the pids of each of its parts."""
 
     address: str
     processes: Mapping[str, Sequence[int]]
     served_after_s: float | None = None
     tls: Credentials | None = None
+    cluster: Cluster | None = None
 
 
-Ready = Callable[[], Ground]
-"""Returns once the target may be measured (a cluster: every replica of every site in sync), or
-raises `BenchError`. Called before every round: the leader may have changed."""
+Ready = Callable[[], Server]
+"""Waits until all replicas are in sync and finds the leader, or raises `BenchError`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """Something to measure; it runs within the block of `at_work`."""
+    """Something to measure, which runs within the block of `start`."""
 
     name: str
-    at_work: Callable[[], AbstractAsyncContextManager[Ready]]
+    start: Callable[[], AbstractContextManager[Ready]]
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
-    """One round of one target. Processor time is in microseconds an answer, by part."""
+class Measurement:
+    """One case, target and round. Rate, latency and CPU time by part refer to approvals."""
 
     rate: float
     p50_ms: float
     p99_ms: float
     cpu_us: Mapping[str, float]
+    failed: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """With so many requests in flight: every round of every target, the base's first."""
+    """The measurements of one case, by target and round."""
 
-    in_flight: int
-    rounds: Mapping[str, Sequence[Measured]]
+    case: Case
+    rounds: dict[str, list[Measurement]]
 
-    def ratio(self, name: str, to: str) -> Spread:
-        """Rate of `name` over rate of `to`, turn by turn."""
+    def spread(self, name: str, metric: str) -> Spread:
+        """One field of a target's measurements over all rounds."""
+        return Spread.of([getattr(each, metric) for each in self.rounds[name]])
+
+    def ratio(self, name: str, to: str, metric: str) -> Spread:
+        """One field of `name` divided by that of `to`, round by round."""
         pairs = zip(self.rounds[name], self.rounds[to], strict=True)
-        return Spread.of([ours.rate / theirs.rate for ours, theirs in pairs])
+        return Spread.of([getattr(ours, metric) / getattr(other, metric) for ours, other in pairs])
 
-    def ratios(self) -> list[tuple[str, str, Spread]]:
-        """Every target to each that stands before it: (name, to, ratio)."""
+    def pairs(self) -> list[tuple[str, str]]:
+        """Every target with each one listed before it."""
         names = list(self.rounds)
-        return [
-            (name, to, self.ratio(name, to))
-            for number, name in enumerate(names)
-            for to in names[:number]
-        ]
+        return [(name, to) for number, name in enumerate(names) for to in names[:number]]
 
 
 @dataclass(frozen=True, slots=True)
-class Compared:
-    """All that was measured; turn by turn what each target used without load, and the seconds from
-    the start of a cluster's nodes until one served."""
+class Results:
+    """Everything measured. Idle CPU use and start-up time have one value per start."""
 
-    comparisons: Sequence[Comparison]
-    idle_cores: Mapping[str, Sequence[float]]
-    served_after_s: Mapping[str, Sequence[float]]
+    comparisons: list[Comparison]
+    overload: dict[str, list[OverloadResult]] = field(default_factory=dict)
+    idle_cores: dict[str, list[float]] = field(default_factory=dict)
+    served_after_s: dict[str, list[float]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
-class Lengths:
-    """How often and how long: turns, seconds of a round, seconds of warming up that do not count
-    (each target, each turn), seconds without load."""
+class Schedule:
+    """With `isolate`, only the measured target runs, at the cost of a restart in every round."""
 
     rounds: int
     seconds: float
-    warm_up: float
-    idle: float = 1.0
+    warm_up_s: float
+    isolate: bool = False
+    idle_s: float = 1.0
 
 
-async def measure(ground: Ground, in_flight: int, seconds: float, prefix: str) -> Measured:
-    """One round on a channel of its own. `prefix` makes its keys unlike any other round's.
+class Benchmark:
+    """One run. Targets start when they are first needed, and have stopped when `run` returns."""
 
-    Raises `BenchError` where an answer does not count, or a process ended.
-    """
-    parts = {**ground.processes, CLIENT: (psutil.Process().pid,)}
-    async with dial(ground.address, ground.tls) as channel:
-        await channel.channel_ready()
-        before, begun = _cpu_by_part(parts), perf_counter()
-        took_ms = await ask(channel, prefix, in_flight, seconds)
-        after, lasted_s = _cpu_by_part(parts), perf_counter() - begun
-    if not took_ms:
-        raise BenchError(f"{ground.address} gave no answer in {seconds} s")
-    return Measured(
-        rate=len(took_ms) / lasted_s,
-        p50_ms=quantile(took_ms, 0.50),
-        p99_ms=quantile(took_ms, 0.99),
-        cpu_us={part: 1e6 * (after[part] - before[part]) / len(took_ms) for part in parts},
+    def __init__(
+        self,
+        targets: Sequence[Target],
+        cases: Sequence[Case],
+        overload: OverloadPlan | None,
+        schedule: Schedule,
+        say: Callable[[str], None],
+    ) -> None:
+        self._targets = targets
+        self._overload = overload
+        self._schedule = schedule
+        self._say = say
+        self._stacks = {target.name: ExitStack() for target in targets}
+        self._running: dict[str, Ready] = {}
+        self._results = Results([])
+        for case in cases:
+            names = [UNARY_ECHO, *self._stacks] if case.mode is Mode.STREAM else list(self._stacks)
+            self._results.comparisons.append(Comparison(case, {name: [] for name in names}))
+
+    def run(self) -> Results:
+        """Raises `BenchError`."""
+        with ExitStack() as cleanup:
+            for stack in self._stacks.values():
+                cleanup.push(stack)
+            if not self._schedule.isolate:  # the first measurement has the same idle neighbours
+                for target in self._targets:
+                    self._start(target)
+            if self._results.comparisons:
+                for label, target in self._rounds(self._targets):
+                    self._measure_cases(label, target)
+            if self._overload is not None:
+                for label, target in self._rounds([t for t in self._targets if t.name != ECHO]):
+                    self._measure_overload(label, target, self._overload)
+        return self._results
+
+    def _rounds(self, targets: Sequence[Target]) -> Iterator[tuple[str, Target]]:
+        for number in range(self._schedule.rounds):
+            first = number % len(targets)
+            for target in (*targets[first:], *targets[:first]):
+                yield f"round {number + 1}/{self._schedule.rounds}, {target.name}", target
+                if self._schedule.isolate:
+                    self._stop(target)
+
+    def _measure_cases(self, label: str, target: Target) -> None:
+        ready, done = self._start(target), dict[Case, Measurement]()
+
+        def once(case: Case) -> Measurement:
+            if case not in done:
+                found = done[case] = uvloop.run(measure(ready(), case, self._schedule.seconds))
+                self._say(f"{label}, {case}: {found.rate:,.0f}/s, p50 {found.p50_ms:.1f} ms")
+            return done[case]
+
+        for each in self._results.comparisons:
+            each.rounds[target.name].append(once(each.case))
+            if target.name == ECHO and UNARY_ECHO in each.rounds:
+                each.rounds[UNARY_ECHO].append(once(Case(Mode.UNARY, each.case.in_flight)))
+
+    def _measure_overload(self, label: str, target: Target, plan: OverloadPlan) -> None:
+        cluster = self._start(target)().cluster
+        assert cluster is not None
+        result = run_overload(cluster, plan)
+        self._results.overload.setdefault(target.name, []).append(result)
+        self._say(f"{label}, overload: {result}")
+        if result.recovery_s is None:  # its backlog would distort the next measurement
+            cluster.kill([node.name for node in cluster.topology.nodes])
+            self._stop(target)
+
+    def _start(self, target: Target) -> Ready:
+        name, schedule = target.name, self._schedule
+        if name not in self._running:
+            self._running[name] = self._stacks[name].enter_context(target.start())
+            server = self._running[name]()
+            if server.served_after_s is not None:
+                self._results.served_after_s.setdefault(name, []).append(server.served_after_s)
+            with _cpu_time(server.processes) as used_s:
+                time.sleep(schedule.idle_s)
+            cores = sum(used_s.values()) / schedule.idle_s
+            self._results.idle_cores.setdefault(name, []).append(cores)
+            if schedule.warm_up_s:
+                uvloop.run(measure(server, Case(Mode.UNARY, 64), schedule.warm_up_s))
+        return self._running[name]
+
+    def _stop(self, target: Target) -> None:
+        self._running.pop(target.name, None)
+        self._stacks[target.name].close()
+
+
+async def measure(server: Server, case: Case, seconds: float) -> Measurement:
+    """One measurement on a new channel. Raises `BenchError`."""
+    async with dial(server.address, server.tls) as channel:
+        try:
+            await asyncio.wait_for(channel.channel_ready(), DEADLINE_S)
+        except TimeoutError:
+            raise BenchError(f"cannot connect to {server.address}") from None
+        with _cpu_time({**server.processes, "client": (psutil.Process().pid,)}) as used_s:
+            start_s = perf_counter()
+            sample = await _send(channel, case, seconds)
+            elapsed_s = perf_counter() - start_s
+    approved = len(sample.latencies_ms)
+    if not approved:
+        raise BenchError(f"{server.address} approved no request in {seconds:g} s ({case})")
+    return Measurement(
+        rate=approved / elapsed_s,
+        p50_ms=quantile(sample.latencies_ms, 0.50),
+        p99_ms=quantile(sample.latencies_ms, 0.99),
+        cpu_us={part: 1e6 * each / approved for part, each in used_s.items()},
+        failed=sample.failed,
     )
 
 
-async def idle_cores(ground: Ground, seconds: float) -> float:
-    """The processor cores that a target uses without load."""
-    before, begun = _cpu_by_part(ground.processes), perf_counter()
-    await asyncio.sleep(seconds)
-    after, took = _cpu_by_part(ground.processes), perf_counter() - begun
-    return (sum(after.values()) - sum(before.values())) / took
+async def _send(channel: grpc.aio.Channel, case: Case, seconds: float) -> Sample:
+    if case.mode is Mode.UNARY:
+        return await run_unary(channel, case.in_flight, seconds)
+    if case.mode is Mode.STREAM:
+        return await run_streams(channel, case.in_flight, seconds, case.streams)
+    async with asyncio.TaskGroup() as tasks:
+        client = OpenLoopClient([channel], tasks, DEADLINE_S)
+        arrivals = await client.offer(case.arrival_rate, perf_counter(), seconds)
+    latencies_ms = [each.latency_s * 1000.0 for each in arrivals if each.latency_s < math.inf]
+    return Sample(latencies_ms, failed=len(arrivals) - len(latencies_ms))
 
 
-async def compare(
-    targets: Sequence[Target],
-    *,
-    in_flight: Sequence[int],
-    lengths: Lengths,
-    say: Callable[[str], None],
-) -> Compared:
-    """All numbers in flight, all targets (the first is the base) in turns. Raises `BenchError`."""
-    results: dict[int, dict[str, list[Measured]]] = {
-        many: {target.name: [] for target in targets} for many in in_flight
-    }
-    idle: dict[str, list[float]] = {target.name: [] for target in targets}
-    served: dict[str, list[float]] = {}
-    prefixes = map("B{:05d}".format, count())  # no two rounds share a terminal, nor a key
-    for turn in range(lengths.rounds):
-        for target in rotated(targets, turn):
-            async with target.at_work() as ready:
-                ground = ready()
-                if ground.served_after_s is not None:
-                    served.setdefault(target.name, []).append(ground.served_after_s)
-                idle[target.name].append(await idle_cores(ground, lengths.idle))
-                if lengths.warm_up > 0:
-                    await measure(ready(), max(in_flight), lengths.warm_up, next(prefixes))
-                for many, into in results.items():
-                    measured = await measure(ready(), many, lengths.seconds, next(prefixes))
-                    into[target.name].append(measured)
-        for many, into in results.items():
-            rates = "  ".join(f"{name} {each[-1].rate:,.0f}/s" for name, each in into.items())
-            say(f"turn {turn + 1}/{lengths.rounds}  {many:>4} in flight  {rates}")
-    return Compared([Comparison(many, into) for many, into in results.items()], idle, served)
-
-
-def rotated(targets: Sequence[Target], turn: int) -> list[Target]:
-    """The targets in the order of this turn: each begins as often as the others."""
-    at = turn % len(targets)
-    return [*targets[at:], *targets[:at]]
-
-
-def _cpu_by_part(parts: Mapping[str, Sequence[int]]) -> dict[str, float]:
-    return {part: _cpu_s(pids) for part, pids in parts.items()}
+@contextmanager
+def _cpu_time(parts: Mapping[str, Sequence[int]]) -> Iterator[dict[str, float]]:
+    """After the block, the result holds the CPU seconds that each part used in it."""
+    before = {part: _cpu_s(pids) for part, pids in parts.items()}
+    used_s: dict[str, float] = {}
+    yield used_s
+    used_s.update({part: _cpu_s(pids) - before[part] for part, pids in parts.items()})
 
 
 def _cpu_s(pids: Iterable[int]) -> float:
-    spent = 0.0
-    for pid in pids:
-        try:
-            times = psutil.Process(pid).cpu_times()
-        except psutil.NoSuchProcess as problem:
-            raise BenchError(f"process {pid} ended while it was measured: see its log") from problem
-        spent += float(times.user + times.system)
-    return spent
+    try:
+        times = [psutil.Process(pid).cpu_times() for pid in pids]
+    except psutil.NoSuchProcess as error:
+        raise BenchError(f"process {error.pid} exited during the measurement") from error
+    return sum(each.user + each.system for each in times)

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 import sys
 from typing import Any, Final
 
@@ -41,35 +40,43 @@ async def settle(request: pb.SettleRequest, context: Context) -> pb.SettleReply:
     return REPLY
 
 
+async def settle_stream(requests: object, context: Context) -> None:
+    """Answers each request of a stream at once."""
+    while isinstance(request := await context.read(), pb.SettleStreamRequest):
+        await context.write(pb.SettleStreamReply(request_id=request.request_id, reply=REPLY))
+
+
 def echo() -> grpc.GenericRpcHandler:
-    """Settle, under the settlement service's own name."""
+    """Settle and SettleStream, under the settlement service's own name."""
     return grpc.method_handlers_generic_handler(
         SERVICE,
         {
             "Settle": grpc.unary_unary_rpc_method_handler(
                 settle, pb.SettleRequest.FromString, pb.SettleReply.SerializeToString
             ),
+            "SettleStream": grpc.stream_stream_rpc_method_handler(
+                settle_stream,
+                pb.SettleStreamRequest.FromString,
+                pb.SettleStreamReply.SerializeToString,
+            ),
         },
     )
 
 
 async def serve(handlers: grpc.GenericRpcHandler, address: str) -> None:
-    """Serve until SIGTERM or SIGINT."""
+    """Serve until standard input closes."""
     server = build_server(
         (handlers,), services=(SERVICE,), health=None, message_bytes=MESSAGE_BYTES
     )
     port = listen(server, address)
     await server.start()
     print(port, flush=True)
-    stop = asyncio.Event()
-    for each in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(each, stop.set)
-    await stop.wait()
+    await asyncio.to_thread(sys.stdin.read)
     await server.stop(0)
 
 
 def main(address: str) -> None:
-    """Serve the echo until a signal."""
+    """Serve the echo."""
     uvloop.run(serve(echo(), address))
 
 

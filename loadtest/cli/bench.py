@@ -1,138 +1,171 @@
-"""`kessai bench`: settlements beside a no-op echo."""
+"""`kessai bench`: throughput, latency and overload behaviour."""
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
-from dataclasses import asdict
+from pathlib import Path
 from typing import Final
 
 import click
-import uvloop
+from click.core import ParameterSource
 from msgspec.structs import replace
 
+from deploy.cli.deprecated import removed_option
 from deploy.cli.options import TopologyFile, told
-from deploy.topology import PLAIN, Topology
-from loadtest.bench import clusters
-from loadtest.bench.rounds import Compared, Lengths, Measured, compare
-from loadtest.evidence.metrics import Spread
+from deploy.cli.params import Duration, Integer, Number
+from deploy.topology import PLAIN
+from loadtest.bench import clusters, output
+from loadtest.bench.overload import OverloadPlan
+from loadtest.bench.plot import as_svg
+from loadtest.bench.rounds import Benchmark, Case, Mode, Schedule, Target
+from loadtest.cli.params import ChoiceWithRemoved, OutputFile
 
-HOW: Final = (
-    "rates are answers a second: median (least to greatest) of the rounds; a ratio compares two\n"
-    "rounds of one turn. Only what is measured runs: a cluster is started for its part of a turn,\n"
-    "waited for until all replicas are in sync, warmed up, measured, and stopped."
-)
-
-
-def show_compared(found: Compared) -> Iterator[str]:
-    """The lines of the ratios."""
-    yield HOW
-    wide = 2 + max(map(len, found.idle_cores))
-    for each in found.comparisons:
-        yield f"\n{each.in_flight} in flight"
-        for name, rounds in each.rounds.items():
-            yield f"  {name:<{wide}}{_row(rounds)}"
-        for name, to, ratio in each.ratios():
-            yield (
-                f"  {f'{name} to {to}':<{2 * wide}}"
-                f"{ratio.median:.2f} ({ratio.least:.2f} to {ratio.greatest:.2f})"
-            )
-        for name, rounds in each.rounds.items():
-            yield f"  {name}: {_processor_time(rounds)}"
-    for title, measured in (
-        ("without load, in processor cores", found.idle_cores),
-        ("from the start of the nodes until one served, in seconds", found.served_after_s),
-    ):
-        yield f"\n{title}"
-        for name, values in measured.items():
-            spread = Spread.of(values)
-            yield (
-                f"  {name:<{wide}}{spread.median:.2f} ({spread.least:.2f} to {spread.greatest:.2f})"
-            )
+_OVERLOAD: Final = "overload"
+_MODES: Final = (*map(str, Mode), _OVERLOAD)
+_MODES_OF_OPTION: Final = {
+    "in_flight": (Mode.UNARY, Mode.STREAM),
+    "streams": (Mode.STREAM,),
+    "rate": (Mode.RATE,),
+    "plot": tuple(Mode),
+    "overload_seconds": (_OVERLOAD,),
+    "node_cpu": (_OVERLOAD,),
+}
+_CATCH_UP: Final = "to test catch-up under load, run `kessai drill run long-absence`"
+_COUNT: Final = Integer(min=1)
+_SECONDS: Final = Duration(min_open=True)
 
 
-def _row(rounds: Sequence[Measured]) -> str:
-    rate = Spread.of([each.rate for each in rounds])
-    p50 = Spread.of([each.p50_ms for each in rounds]).median
-    p99 = Spread.of([each.p99_ms for each in rounds]).median
-    rates = f"{rate.median:,.0f} ({rate.least:,.0f} to {rate.greatest:,.0f})"
-    return f"{rates:<28}p50 {p50:.1f} ms  p99 {p99:.1f} ms"
-
-
-def _processor_time(rounds: Sequence[Measured]) -> str:
-    spent = {
-        part: Spread.of([each.cpu_us[part] for each in rounds]).median for part in rounds[0].cpu_us
-    }
-    parts = ", ".join(f"{part} {microseconds:.0f}" for part, microseconds in spent.items())
-    return f"processor time an answer {sum(spent.values()):.0f} us ({parts})"
-
-
-POSITIVE: Final = click.IntRange(min=1)
-
-
-@click.command("bench")
+@click.command("bench", context_settings={"show_default": True})
 @click.option(
-    "--rounds", type=POSITIVE, default=5, show_default=True, help="Turns of each comparison."
+    "--mode",
+    "modes",
+    type=ChoiceWithRemoved([*_MODES, "all"], {"catch-up": _CATCH_UP}),
+    multiple=True,
+    default=("unary",),
+    help="unary, stream: a fixed number in flight. rate: fixed arrival rates. "
+    "overload: twice the peak goodput.",
 )
-@click.option("--seconds", default=5.0, show_default=True, help="Length of one round.")
-@click.option("--warm-up", default=2.0, show_default=True, help="Seconds not counted, each time.")
-@click.option("--in-flight", multiple=True, type=POSITIVE, default=(64, 256), show_default=True)
+@click.option("--rounds", type=_COUNT, default=5, help="Repetitions of each measurement.")
+@click.option("--seconds", type=_SECONDS, default=5.0, help="Length of one measurement.")
+@click.option("--warm-up", type=Duration(), default=2.0, help="Unmeasured load after each start.")
+@click.option(
+    "--in-flight",
+    type=_COUNT,
+    multiple=True,
+    default=(1, 8, 32, 64, 256),
+    help="Concurrent requests.",
+)
+@click.option("--streams", type=_COUNT, default=8, help="Streams sharing the requests in flight.")
+@click.option(
+    "--rate",
+    type=Number(min=1, max=100_000),
+    multiple=True,
+    default=(100, 400),
+    help="Arrivals per second.",
+)
+@click.option("--overload-seconds", type=_SECONDS, default=30.0, help="Length of the overload.")
+@click.option(
+    "--node-cpu",
+    type=Number(min=0.05),
+    metavar="CORES",
+    help="Limit each node's CPU in the overload test, if the generator cannot outrun the nodes.",
+)
 @click.option(
     "--topology",
     "-t",
     "topologies",
-    type=TopologyFile(),
+    metavar="FILE OR NAME",
     multiple=True,
     default=("one-site-3node", "renewed-3node"),
-    show_default=True,
     help="The clusters to compare.",
 )
 @click.option(
-    "--settled",
-    type=POSITIVE,
-    metavar="N",
-    help="Also each cluster with a ledger of N payments (10 million: 100 s, 2.4 GB a node).",
+    "--baseline",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Also run each cluster from this other checkout.",
 )
-# Streams could be measured once; scripts may still name the calls that are.
-@click.option("--mode", type=click.Choice(["unary"]), hidden=True, expose_value=False)
-@click.option("--plain", is_flag=True, help="Also each cluster without TLS: what that costs.")
-@click.option("--json", "as_json", is_flag=True, help="Every round as JSON on standard output.")
+@click.option(
+    "--settled",
+    type=_COUNT,
+    metavar="N",
+    help="Also run each cluster with N payments in its ledger (10 million: 2.4 GB per node).",
+)
+@click.option("--plain", is_flag=True, help="Also run each cluster without TLS.")
+@click.option("--isolate", is_flag=True, help="Run one cluster at a time, restarting every round.")
+@click.option("--plot", type=OutputFile(), help="Plot latency against throughput as SVG.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON; the summary goes to stderr.")
+@removed_option("--front", "compare the CPU time per request of the leader and the echo")
+@removed_option("--away", _CATCH_UP)
+@removed_option("--window", _CATCH_UP)
+@removed_option("--returns", _CATCH_UP)
+@removed_option("--log-keep-entries", _CATCH_UP)
 def bench(
+    modes: Sequence[str],
     rounds: int,
     seconds: float,
     warm_up: float,
     in_flight: Sequence[int],
-    topologies: Sequence[Topology],
+    streams: int,
+    rate: Sequence[float],
+    overload_seconds: float,
+    node_cpu: float | None,
+    topologies: Sequence[str],
+    baseline: Path | None,
     settled: int | None,
     plain: bool,
+    isolate: bool,
+    plot: Path | None,
     as_json: bool,
 ) -> None:
-    """Settlements beside a no-op echo on the same server stack, with the same client, in turns."""
-    if plain:
-        bare = [replace(each, cluster=f"{each.cluster}-plain", tls=PLAIN) for each in topologies]
-        topologies = (*topologies, *bare)
-    with (
-        told(),
-        ExitStack() as started,
-        asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
-    ):
-        targets = [started.enter_context(clusters.echo())]
-        for name, topology in clusters.named(topologies).items():
-            cluster = started.enter_context(clusters.of_its_own(topology, _say))
-            targets.append(clusters.target(cluster, name))
-            if settled is not None:
-                cluster = started.enter_context(clusters.of_its_own(topology, _say))
-                clusters.settle_before(cluster, settled)
-                targets.append(clusters.target(cluster, f"{name}, {settled:,} payments"))
-        lengths = Lengths(rounds, seconds, warm_up)
-        compared = runner.run(compare(targets, in_flight=in_flight, lengths=lengths, say=_say))
+    """Benchmark clusters against a no-op gRPC server, in interleaved rounds.
+
+    --mode, --in-flight, --rate and --topology can be repeated.
+    """
+    modes = _MODES if "all" in modes else modes
+    _refuse_unused_options(modes)
+    cases = [
+        *(Case(Mode.UNARY, each) for each in in_flight),
+        *(Case(Mode.STREAM, each, streams=min(streams, each)) for each in in_flight),
+        *(Case(Mode.RATE, arrival_rate=each) for each in rate),
+    ]
+    cases = [case for case in dict.fromkeys(cases) if case.mode in modes]
+    overload = OverloadPlan(overload_seconds, node_cpu=node_cpu, peak_s=seconds)
+    with told():
+        targets = [clusters.echo_target()] if cases else []
+        targets += _cluster_targets(topologies, baseline, settled, plain)
+        schedule = Schedule(rounds, seconds, warm_up, isolate)
+        results = Benchmark(
+            targets, cases, overload if _OVERLOAD in modes else None, schedule, _say
+        ).run()
+    click.echo("\n".join(output.as_text(results)), err=as_json)
     if as_json:
-        click.echo(json.dumps(asdict(compared), indent=2))
-        return
-    for line in show_compared(compared):
-        click.echo(line)
+        click.echo(json.dumps(output.as_json(results), indent=2))
+    if plot:
+        plot.write_text(as_svg(results.comparisons), encoding="utf-8")
+
+
+def _refuse_unused_options(modes: Sequence[str]) -> None:
+    context = click.get_current_context()
+    for name, needed in _MODES_OF_OPTION.items():
+        given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+        if given and not set(needed) & set(modes):
+            raise click.UsageError(f"--{name.replace('_', '-')} needs --mode {' or '.join(needed)}")
+
+
+def _cluster_targets(
+    sources: Sequence[str], baseline: Path | None, settled: int | None, plain: bool
+) -> Iterator[Target]:
+    topologies = [TopologyFile().convert(each, None, None) for each in sources]
+    if baseline:
+        for name, source in zip(clusters.named(topologies), sources, strict=True):
+            yield clusters.baseline_target(f"{name}, baseline", baseline, source)
+    if plain:
+        topologies += [replace(t, cluster=f"{t.cluster}-plain", tls=PLAIN) for t in topologies]
+    for name, topology in clusters.named(topologies).items():
+        yield clusters.cluster_target(name, topology, _say)
+        if settled:
+            yield clusters.cluster_target(f"{name}, {settled:,} payments", topology, _say, settled)
 
 
 def _say(line: str) -> None:

@@ -23,7 +23,7 @@ from loadtest.client.exchange import Manner
 from loadtest.client.history import Header, Heard, Mark, Result, Stall, Unsent
 from loadtest.client.history_file import Recorder
 from loadtest.client.recorded import Asking, Surroundings
-from loadtest.client.request import Request
+from loadtest.client.request import Request, Type
 from loadtest.client.services import label
 from loadtest.client.transport import Lines, ask_once, carry, monotonic_ms
 from loadtest.evidence.metrics import quantile
@@ -258,7 +258,8 @@ class Crowd:
     def _heard(self, asking: Asking) -> None:
         """A line of this asking went on record: the answer, or that the clerk was told."""
         assert asking.last is not None
-        self._second.append(asking.last)
+        if asking.request.type != Type.REVERSAL or asking.last.result is Result.REFUSED:
+            self._second.append(asking.last)
         self._answered += asking.last.result is not Result.UNKNOWN
         self._report(asking.request, asking.last)
 
@@ -279,7 +280,8 @@ class Crowd:
 
     def progress(self) -> Progress:
         """What happened in the second since the last call."""
-        heard, self._second = self._second, []
+        second, self._second = self._second, []
+        heard = [line for line in second if line.result is not Result.REFUSED]
         under_way = self._under_way()
         begin_ms = self._begin.get() if self._begin.ready() else monotonic_ms()
         waits_ms = [line.heard_ms - line.intended_ms for line in heard]
@@ -291,4 +293,5 @@ class Crowd:
             heard=self._answered,
             unknown=sum(each.last is not None for each in under_way),
             waiting=len(under_way),
+            refused=len(second) - len(heard),
         )

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
-import os
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+import subprocess
+import sys
+import time
+from collections import Counter
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
+from xml.etree import ElementTree
 
 import grpc
 import grpc.aio
@@ -16,33 +20,45 @@ from click.testing import CliRunner
 
 import loadtest.bench.clusters
 from coordinator.tls import dial
+from deploy.state import PROJECT
 from deploy.topology import FOLDER
+from kessai_wire import settlement_pb2 as pb
 from loadtest.bench import ledger
+from loadtest.bench.closed_loop import SHED, BenchError, run_streams, run_unary
+from loadtest.bench.cpu_limit import cpu_limit
+from loadtest.bench.open_loop import Arrival, OpenLoopClient
+from loadtest.bench.output import as_json, as_text
+from loadtest.bench.overload import recovery_time
+from loadtest.bench.plot import as_svg
 from loadtest.bench.rounds import (
-    BenchError,
+    Benchmark,
+    Case,
     Comparison,
-    Ground,
-    Lengths,
-    Measured,
-    Ready,
+    Measurement,
+    Mode,
+    Results,
+    Schedule,
+    Server,
     Target,
-    ask,
-    compare,
+    measure,
 )
-from loadtest.bench.servers import echo
+from loadtest.bench.servers import REPLY, SERVICE
 from loadtest.cli.bench import bench
-from loadtest.evidence.metrics import Spread
 from node.api.server import build_server, listen
 from node.storage import Store
 from tests.deploy import small
 from tests.node.api.fake_engine import FakeEngine
 from tests.node.api.front import front
 from tests.node.storage.parts import WAIT_S, opened, settle
+from tests.waiting import LIMIT_S, until
 
 
 @asynccontextmanager
-async def serving(handler: grpc.GenericRpcHandler) -> AsyncIterator[str]:
-    """The address of a server with this handler."""
+async def serving(settle):
+    method = grpc.unary_unary_rpc_method_handler(
+        settle, pb.SettleRequest.FromString, pb.SettleReply.SerializeToString
+    )
+    handler = grpc.method_handlers_generic_handler(SERVICE, {"Settle": method})
     server = build_server((handler,), services=(), health=None, message_bytes=65536)
     port = listen(server, "127.0.0.1:0")
     await server.start()
@@ -52,59 +68,169 @@ async def serving(handler: grpc.GenericRpcHandler) -> AsyncIterator[str]:
         await server.stop(0)
 
 
-async def test_every_answer_is_timed_once_and_a_refusal_ends_it() -> None:
-    async with serving(echo()) as address, dial(address) as channel:
-        took_ms = await ask(channel, "T", 8, 0.2)
-    assert len(took_ms) > 8
-    assert min(took_ms) > 0
-    async with front(FakeEngine()) as channel:
+async def test_each_approval_is_timed_once_and_shed_requests_are_counted_apart():
+    seen = Counter()
+
+    async def shed_every_other(request, context):
+        seen[request.stan % 2] += 1
+        return REPLY if request.stan % 2 else await context.abort(SHED)
+
+    async with serving(shed_every_other) as address, dial(address) as channel:
+        sample = await run_unary(channel, 8, 0.3)
+    assert len(sample.latencies_ms) == seen[1] > 0
+    assert sample.failed == seen[0] > 0
+
+
+@pytest.mark.parametrize("case", [Case(Mode.UNARY, 2), Case(Mode.RATE, arrival_rate=100)], ids=str)
+@pytest.mark.parametrize("code", [None, SHED, grpc.StatusCode.PERMISSION_DENIED])
+async def test_declines_and_errors_alone_give_no_measurement(case, code):
+    async def refuse(request, context):
+        return await context.abort(code) if code else pb.SettleReply(outcome=pb.OUTCOME_DECLINED)
+
+    async with serving(refuse) as address:
         with pytest.raises(BenchError):
-            await ask(channel, "a name too long", 2, 0.1)
+            await measure(Server(address, {}), case, 0.1)
 
 
-def target(name: str, address: str, order: list[str]) -> Target:
-    """A server of this very process as a target; its start and stop go to `order`."""
-
-    @asynccontextmanager
-    async def at_work() -> AsyncIterator[Ready]:
-        order.append(name)
-        yield lambda: Ground(address, {"server": (os.getpid(),)})
-        order.append(f"/{name}")
-
-    return Target(name, at_work)
+async def test_streams_work_against_the_api_server():
+    async with front(FakeEngine()) as channel:
+        sample = await run_streams(channel, 5, 0.3, streams=2)
+    assert sample.latencies_ms
+    assert not sample.failed
 
 
-async def test_rounds_are_taken_in_turns_and_compared_in_pairs() -> None:
-    said, order = list[str](), list[str]()
-    async with serving(echo()) as base, serving(echo()) as tried:
-        found = await compare(
-            [target("echo", base, order), target("front", tried, order)],
-            in_flight=[4],
-            lengths=Lengths(rounds=2, seconds=0.1, warm_up=0.0, idle=0.05),
-            say=said.append,
-        )
-    # One runs at a time, and every turn begins with another one.
-    assert " ".join(order) == "echo /echo front /front front /front echo /echo"
-    (comparison,) = found.comparisons
-    ours = comparison.rounds["front"]
-    assert len(ours) == len(comparison.rounds["echo"]) == len(said) == 2
-    assert set(ours[0].cpu_us) == {"server", "client"}
-    assert [len(cores) for cores in found.idle_cores.values()] == [2, 2]
+async def test_arrivals_do_not_wait_for_responses_and_are_timed_from_their_schedule():
+    release = asyncio.Event()
+
+    async def hold(request, context):
+        await release.wait()
+        return REPLY
+
+    async with serving(hold) as address, dial(address) as channel, asyncio.TaskGroup() as tasks:
+        # The generator starts a second late.
+        client = OpenLoopClient([channel], tasks, LIMIT_S)
+        arrivals = await client.offer(100, time.perf_counter() - 1, 1.3)
+        released_s = time.perf_counter()
+        release.set()
+    sent = [each for each in arrivals if each.attempts]
+    assert 10 < len(sent) < len(arrivals)
+    assert all(released_s <= each.scheduled_s + each.latency_s < float("inf") for each in sent)
 
 
-def test_the_ratio_is_taken_turn_by_turn() -> None:
-    def measured(*rates: float) -> list[Measured]:
-        return [Measured(rate, 1.0, 2.0, {}) for rate in rates]
+async def test_retries_keep_their_key_and_leave_an_unavailable_node():
+    refused, settled = set(), set()
 
-    comparison = Comparison(
-        64,
-        {"echo": measured(100, 200), "3": measured(75, 100), "6": measured(50, 50)},
-    )
-    assert comparison.ratios() == [
-        ("3", "echo", Spread(0.625, 0.5, 0.75)),
-        ("6", "echo", Spread(0.375, 0.25, 0.5)),
-        ("6", "3", Spread((50 / 75 + 0.5) / 2, 0.5, 50 / 75)),
-    ]
+    async def follower(request, context):
+        refused.add(request.stan)
+        await context.abort(grpc.StatusCode.UNAVAILABLE)
+
+    async def leader(request, context):
+        settled.add(request.stan)
+        return REPLY
+
+    async with (
+        serving(follower) as a,
+        serving(leader) as b,
+        dial(a) as first,
+        dial(b) as second,
+        asyncio.TaskGroup() as tasks,
+    ):
+        client = OpenLoopClient([first, second], tasks, LIMIT_S, retries=1)
+        await client.offer(100, time.perf_counter(), 0.2)
+    assert set() < refused <= settled
+
+
+@pytest.mark.parametrize(
+    ("windows", "expected"),
+    [
+        ("++++++++", 0.0),
+        ("x+++s++++++++", 1.25),
+        ("x+++++++", None),
+        ("xxxxxxxx", None),
+        ("........", None),
+    ],
+)
+def test_recovery_needs_two_seconds_of_timely_approvals(windows, expected):
+    kinds = {"+": [Arrival(0, 1, 0.1)], "s": [Arrival(0, 1, 0.9)], "x": [Arrival(0, 1)], ".": []}
+    assert recovery_time([kinds[each] for each in windows]) == expected
+
+
+def test_a_cpu_limit_pauses_a_busy_process_and_always_resumes_it():
+    with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as busy:
+        try:
+            process = psutil.Process(busy.pid)
+            with cpu_limit([busy.pid], 0.001):
+                until(lambda: process.status() == psutil.STATUS_STOPPED)
+            assert process.status() != psutil.STATUS_STOPPED
+        finally:
+            busy.kill()
+
+
+@pytest.mark.parametrize(
+    ("isolate", "expected"),
+    [(False, "echo b /b /echo"), (True, "echo /echo b /b b /b echo /echo")],
+)
+def test_rounds_are_interleaved_and_targets_start_once_unless_isolated(isolate, expected):
+    said, order = [], []
+
+    def target(name):
+        @contextmanager
+        def start():
+            order.append(name)
+            yield ready
+            order.append(f"/{name}")
+
+        return Target(name, start)
+
+    with loadtest.bench.clusters.echo_target().start() as ready:
+        schedule = Schedule(2, 0.2, 0, isolate, idle_s=0.01)
+        cases = [Case(Mode.STREAM, 2, streams=1)]
+        results = Benchmark([target("echo"), target("b")], cases, None, schedule, said.append).run()
+    assert " ".join(order) == expected
+    assert [line.split(", ")[1] for line in said if "stream" in line] == ["echo", "b", "b", "echo"]
+    counts = {name: len(each) for name, each in results.comparisons[0].rounds.items()}
+    assert counts == {"unary echo": 2, "echo": 2, "b": 2}
+
+
+def comparison(in_flight, rates):
+    rounds = {
+        name: [Measurement(rate, in_flight, 2 * in_flight, {}) for rate in each]
+        for name, each in rates.items()
+    }
+    return Comparison(Case(Mode.UNARY, in_flight), rounds)
+
+
+def test_ratios_are_taken_round_by_round():
+    results = Results([comparison(64, {"echo": (100, 200, 400), "3": (75, 100, 80)})])
+    (ratio,) = as_json(results)["comparisons"][0]["ratios"]
+    assert (ratio["of"], ratio["to"]) == ("3", "echo")
+    assert ratio["rate"] == {"min": 0.2, "median": 0.5, "max": 0.75}
+    assert "3 / echo  0.50 (0.20 to 0.75)" in "\n".join(as_text(results))
+
+
+def test_the_plot_puts_higher_throughput_right_and_higher_latency_up():
+    svg = as_svg([comparison(64, {"<a&b>": (900,)}), comparison(1, {"<a&b>": (100,)})])
+    root = ElementTree.fromstring(svg)
+    low, high, *_ = root.findall(".//{*}circle")
+    assert float(low.get("cx")) < float(high.get("cx"))
+    assert float(low.get("cy")) > float(high.get("cy"))
+    assert "<a&b>" in root.itertext()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("--node-cpu 0.3", "--node-cpu needs --mode overload"),
+        ("--seconds nan", "--seconds"),
+        ("--plot .", "not a writable file"),
+        ("--mode catch-up", "kessai drill run long-absence"),
+        ("--away 3", "kessai drill run long-absence"),
+    ],
+)
+def test_unusable_options_are_refused_before_anything_starts(arguments, message):
+    result = CliRunner().invoke(bench, arguments.split())
+    assert result.exit_code == 2
+    assert message in result.output
 
 
 # --- a real cluster -------------------------------------------------------------------------------
@@ -133,6 +259,22 @@ def test_a_real_cluster_is_measured_beside_the_echo(
     assert set(rounds[0]["cpu_us"]) == {"leader", "followers in a", "etcd", "client"}
     left = [each for each in psutil.Process().children() if each.status() != "zombie"]
     assert {each.pid for each in left} <= before
+    assert not list(tmp_path.glob("runs/bench-*"))
+
+
+@pytest.mark.soak
+def test_a_cluster_and_its_baseline_are_overloaded(tmp_path, monkeypatch):
+    monkeypatch.setattr(loadtest.bench.clusters, "STATE", tmp_path)
+    options = "-t one-site-3node --mode overload --rounds 1 --seconds 1 --overload-seconds 5"
+    options += " --warm-up 0 --node-cpu 0.2 --json"
+    result = CliRunner().invoke(bench, [*options.split(), "--baseline", str(PROJECT)])
+    assert result.exit_code == 0, result.output
+    found = json.loads(result.stdout)["overload"]
+    assert list(found) == ["3 replicas, baseline", "3 replicas"]
+    for (each,) in found.values():
+        assert 0 < each["goodput"] <= each["offered"]
+        assert each["target"] == 2 * each["peak"]
+        assert each["leader_memory_mib"] > 10
     assert not list(tmp_path.glob("runs/bench-*"))
 
 

@@ -1,0 +1,141 @@
+"""Closed-loop clients: a fixed number of requests in flight, as unary calls or on streams."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Coroutine, Iterable, Iterator
+from dataclasses import dataclass, field
+from itertools import count
+from time import perf_counter
+from typing import Any, Final
+
+import grpc.aio
+
+from deploy.clusters import ClusterError
+from kessai_wire import settlement_pb2 as pb
+from kessai_wire.settlement_pb2_grpc import SettlementStub
+
+BUSINESS_DATE: Final = 20261123
+DEADLINE_S: Final = 10.0
+STAN_MAX: Final = 999_999
+SHED: Final = grpc.StatusCode.RESOURCE_EXHAUSTED
+_SHED_BACKOFF_S: Final = 0.1
+
+
+class BenchError(ClusterError):
+    """The measurement is invalid: a request was declined or failed, or a process exited."""
+
+
+@dataclass(slots=True)
+class Sample:
+    """The latency of each approval, and the number of requests that were not approved."""
+
+    latencies_ms: list[float] = field(default_factory=list)
+    failed: int = 0
+
+
+def requests() -> Iterator[pb.SettleRequest]:
+    """Card sales from new terminals, so that none is answered as a replay."""
+    prefix = secrets.token_hex(4).upper()
+    template = pb.SettleRequest(
+        merchant_id="BENCH-0001",
+        service=pb.SERVICE_CREDIT,
+        brand="VISA",
+        type=pb.TRANSACTION_TYPE_SALE,
+        amount_minor=1200,
+        currency="JPY",
+        business_date=BUSINESS_DATE,
+        card_token="bench-card-4f6a9b",
+        card_last4="4242",
+    )
+    for terminal in count():
+        template.terminal_id = f"{prefix}-{terminal:03d}"
+        for stan in range(1, STAN_MAX + 1):
+            # grpc.aio serialises after the call returns, so each request needs its own message.
+            request = pb.SettleRequest()
+            request.CopyFrom(template)
+            request.stan = stan
+            yield request
+
+
+async def run_unary(channel: grpc.aio.Channel, in_flight: int, seconds: float) -> Sample:
+    """Counts shed requests as failed. Raises `BenchError` for any other error."""
+    settle = SettlementStub(channel).Settle
+    source, sample = requests(), Sample()
+    end = perf_counter() + seconds
+
+    async def caller() -> None:
+        while (sent := perf_counter()) < end:
+            try:
+                _require_approval(await settle(next(source), timeout=DEADLINE_S))
+            except grpc.aio.AioRpcError as error:
+                if error.code() is not SHED:
+                    raise
+                sample.failed += 1
+                await asyncio.sleep(_SHED_BACKOFF_S)
+            else:
+                sample.latencies_ms.append((perf_counter() - sent) * 1000.0)
+
+    await _run_all(caller() for _ in range(in_flight))
+    return sample
+
+
+async def run_streams(
+    channel: grpc.aio.Channel, in_flight: int, seconds: float, streams: int
+) -> Sample:
+    """Like `run_unary`, with the requests in flight divided among at most `streams` streams."""
+    source, sample = requests(), Sample()
+    end = perf_counter() + seconds
+
+    async def stream(window: int) -> None:
+        call = SettlementStub(channel).SettleStream(timeout=seconds + DEADLINE_S)
+        slots = asyncio.Semaphore(window)
+        sent: dict[int, float] = {}
+
+        async def write() -> None:
+            for number in count(1):
+                await slots.acquire()
+                if (now := perf_counter()) >= end or call.done():
+                    break
+                sent[number] = now
+                await call.write(pb.SettleStreamRequest(request_id=number, request=next(source)))
+            await call.done_writing()
+
+        async def read() -> None:
+            async for response in call:
+                latency_ms = (perf_counter() - sent.pop(response.request_id)) * 1000.0
+                if response.HasField("reply"):
+                    _require_approval(response.reply)
+                    sample.latencies_ms.append(latency_ms)
+                    slots.release()
+                elif response.problem.grpc_code == SHED.value[0]:
+                    sample.failed += 1
+                    asyncio.get_running_loop().call_later(_SHED_BACKOFF_S, slots.release)
+                else:
+                    raise BenchError(f"a request failed: {response.problem.message}")
+            if sent:
+                raise BenchError(f"a stream ended with {len(sent)} requests unanswered")
+
+        await _run_all((write(), read()))
+
+    windows = ((in_flight + number) // streams for number in range(streams))
+    await _run_all(stream(window) for window in windows if window)
+    return sample
+
+
+def _require_approval(reply: pb.SettleReply) -> None:
+    if reply.outcome != pb.OUTCOME_APPROVED:
+        raise BenchError(f"not approved: {reply.response_code} {reply.reason}")
+
+
+async def _run_all(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            for coroutine in coroutines:
+                tasks.create_task(coroutine)
+    except ExceptionGroup as errors:
+        first = errors.exceptions[0]
+        if isinstance(first, grpc.aio.AioRpcError):
+            raise BenchError(f"a call failed: {first.code().name}: {first.details()}") from errors
+        raise first from errors

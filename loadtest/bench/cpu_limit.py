@@ -1,0 +1,74 @@
+"""Limits the CPU time of processes without privileges, by pausing those that are over budget.
+
+The limiter is a separate process, so a busy load generator cannot delay it. It resumes everything
+and exits when its standard input closes, which includes the death of its parent.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+_TICK_S: Final = 0.005
+_BURST_S: Final = 0.05
+"""Unused budget accumulates for at most this long, like the period of a cgroup quota."""
+
+
+@contextmanager
+def cpu_limit(pids: Iterable[int], cores: float | None) -> Iterator[None]:
+    """Limits each process to `cores` within the block; None means no limit."""
+    if cores is None:
+        yield
+        return
+    command = [sys.executable, "-I", __file__, str(cores), *map(str, pids)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True):
+        yield
+
+
+class _Budget:
+    """A token bucket of CPU seconds for one process."""
+
+    def __init__(self, pid: int, cores: float) -> None:
+        self._handle = os.pidfd_open(pid)
+        self._clock = ~pid << 3 | 2  # what clock_getcpuclockid(3) returns on Linux
+        self._cores = cores
+        self._paused = False
+        self._balance_s = 0.0
+        self._at_s, self._used_s = time.monotonic(), time.clock_gettime(self._clock)
+
+    def enforce(self) -> None:
+        at_s, used_s = time.monotonic(), time.clock_gettime(self._clock)
+        change_s = (at_s - self._at_s) * self._cores - (used_s - self._used_s)
+        self._balance_s = min(self._balance_s + change_s, _BURST_S * self._cores)
+        self._at_s, self._used_s = at_s, used_s
+        self.set_paused(self._balance_s < 0)
+
+    def set_paused(self, paused: bool) -> None:
+        if paused != self._paused:
+            self._paused = paused
+            signal.pidfd_send_signal(self._handle, signal.SIGSTOP if paused else signal.SIGCONT)
+
+
+def _main(cores: float, pids: Iterable[int]) -> None:
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    budgets = [_Budget(pid, cores) for pid in pids]
+    try:
+        while not select.select([sys.stdin], [], [], _TICK_S)[0]:
+            for budget in budgets:
+                with suppress(OSError):  # the process has exited
+                    budget.enforce()
+    finally:
+        for budget in budgets:
+            with suppress(OSError):
+                budget.set_paused(False)
+
+
+if __name__ == "__main__":
+    _main(float(sys.argv[1]), map(int, sys.argv[2:]))

@@ -1,0 +1,115 @@
+"""Benchmark results as text and as JSON."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from statistics import median
+from typing import Any, Final
+
+from loadtest.bench.rounds import Comparison, Results
+from loadtest.evidence.metrics import Spread
+from loadtest.evidence.overload import OverloadResult
+
+_METRICS: Final = {"rate": ",.0f", "p50_ms": ",.1f", "p99_ms": ",.1f"}
+_OVERLOAD_ROWS: Final = (
+    ("peak goodput, requests/s", "peak", ",.0f"),
+    ("offered, requests/s", "offered", ",.0f"),
+    ("goodput, requests/s", "goodput", ",.0f"),
+    ("goodput / peak", "goodput_ratio", ".2f"),
+    ("p99 of approvals, ms", "p99_ms", ",.0f"),
+    ("shed", "shed", ",.0f"),
+    ("timed out", "timed_out", ",.0f"),
+    ("leader's peak memory, MiB", "leader_memory_mib", ",.0f"),
+    ("leader changes", "leader_changes", "g"),
+    ("recovery time, s", "recovery_s", ".2f"),
+)
+
+
+def as_text(results: Results) -> Iterator[str]:
+    """The lines of the summary."""
+    yield "Median (min to max) of all rounds. A ratio compares measurements of the same round."
+    for comparison in results.comparisons:
+        yield from _comparison(comparison)
+    for name, rounds in results.overload.items():
+        yield from _overload(name, rounds)
+    for title, measured in (
+        ("idle CPU use, cores", results.idle_cores),
+        ("time from node start to serving, s", results.served_after_s),
+    ):
+        yield f"\n{title}"
+        yield from _table([[name, _cell(Spread.of(each))] for name, each in measured.items()])
+
+
+def as_json(results: Results) -> dict[str, Any]:
+    """Every measurement, and the ratios."""
+    return {
+        "comparisons": [
+            {
+                **asdict(each.case),
+                "rounds": asdict(each)["rounds"],
+                "ratios": [
+                    {"of": name, "to": to}
+                    | {metric: _spread(each.ratio(name, to, metric)) for metric in _METRICS}
+                    for name, to in each.pairs()
+                ],
+            }
+            for each in results.comparisons
+        ],
+        "overload": {
+            name: [
+                asdict(each)
+                | {"goodput_ratio": each.goodput_ratio, "inconclusive": each.inconclusive}
+                for each in rounds
+            ]
+            for name, rounds in results.overload.items()
+        },
+        "idle_cores": results.idle_cores,
+        "served_after_s": results.served_after_s,
+    }
+
+
+def _comparison(found: Comparison) -> Iterator[str]:
+    yield f"\n{found.case}"
+    rows = [["", "requests/s", "p50 ms", "p99 ms", "failed"]]
+    for name, rounds in found.rounds.items():
+        cells = [_cell(found.spread(name, metric), form) for metric, form in _METRICS.items()]
+        rows.append([name, *cells, f"{sum(each.failed for each in rounds):,}"])
+    for name, to in found.pairs():
+        cells = [_cell(found.ratio(name, to, metric)) for metric in _METRICS]
+        rows.append([f"{name} / {to}", *cells, ""])
+    yield from _table(rows)
+    for name, rounds in found.rounds.items():
+        used = {
+            part: median(each.cpu_us.get(part, 0.0) for each in rounds) for part in rounds[0].cpu_us
+        }
+        parts = ", ".join(f"{part} {us:.0f}" for part, us in used.items())
+        yield f"  CPU time per request, {name}: {sum(used.values()):.0f} us ({parts})"
+
+
+def _overload(name: str, rounds: Sequence[OverloadResult]) -> Iterator[str]:
+    yield f"\noverload, {name}"
+    rows = []
+    for title, metric, form in _OVERLOAD_ROWS:
+        values = [getattr(each, metric) for each in rounds]
+        spread = Spread.of([math.inf if value is None else value for value in values])
+        rows.append([title, _cell(spread, form).replace("inf", "none")])
+    yield from _table(rows)
+    for number, each in enumerate(rounds, 1):
+        if each.inconclusive:
+            yield f"  round {number} is INCONCLUSIVE: {each.inconclusive}; set or lower --node-cpu"
+
+
+def _spread(spread: Spread) -> dict[str, float]:
+    return {"min": spread.least, "median": spread.median, "max": spread.greatest}
+
+
+def _cell(spread: Spread, form: str = ".2f") -> str:
+    return f"{spread.median:{form}} ({spread.least:{form}} to {spread.greatest:{form}})"
+
+
+def _table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        yield "  " + "  ".join(map(str.ljust, row, widths)).rstrip()
