@@ -1,185 +1,251 @@
-"""`kessai load`: terminals pay at a running cluster, and what they lived through is judged."""
+"""`kessai load`: runs a load test against a running cluster and checks its thresholds."""
 
 from __future__ import annotations
 
 import datetime
+import json
+import math
 import os
+import secrets
 import socket
 import sys
-import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
 
 import click
+from click.core import ParameterSource
 
+from deploy.cli.deprecated import removed_option
 from deploy.cli.options import knock, told, topology_option
+from deploy.cli.params import INTEGER, Duration, Integer, Number
 from deploy.state import STATE
 from deploy.topology import Topology
 from loadtest.cli.output import progress_line
+from loadtest.cli.params import ChoiceWithRemoved, OutputFile
 from loadtest.client import history_file
 from loadtest.client.directory import directory
 from loadtest.client.request import JST, date_of
+from loadtest.client.routing import Directory
+from loadtest.drills.verdict import Ruling, worst
 from loadtest.evidence.metrics import Figures, NothingMeasured, measure
 from loadtest.load.generator import Generator, GeneratorFailed, environment, web_page
-from loadtest.load.plan import LoadPlan, Progress
+from loadtest.load.plan import LoadPlan
+from loadtest.load.preflight import certificate_problem
 from loadtest.load.schedule import CATALOGUE, Profile
+from loadtest.load.verdict import LoadThresholds, check, served_share
 
-_NOT_MET: Final = 1
 _COULD_NOT_RUN: Final = 2
 _INTERRUPTED: Final = 130
+_EXIT: Final = {Ruling.PASS: 0, Ruling.FAIL: 1, Ruling.INCONCLUSIVE: 2}
+_MARKS: Final = {Ruling.PASS: "ok", Ruling.FAIL: "NO", Ruling.INCONCLUSIVE: "??"}
 
-_POSITIVE: Final = click.FloatRange(min=0, min_open=True)
-_MS: Final = click.FloatRange(min=0)
-_COUNT: Final = click.IntRange(min=0)
-_FILE: Final = click.Path(dir_okay=False, path_type=Path)
+_RATE: Final = Number(min=0, min_open=True, max=1_000_000)
+_MS: Final = Duration("ms")
+_COUNT: Final = Integer(min=0)
+
+_USE_CAPACITY: Final = "`kessai capacity --peak RATE` finds the highest sustainable rate"
+_USE_LOCUST: Final = (
+    "run loadtest/load/locustfile.py with Locust's --processes, or --master and --worker"
+)
+_REMOVED_PROFILES: Final = {
+    "ramp": _USE_CAPACITY,
+    "n-minus-one": "run `kessai drill run load-at-n-minus-one`",
+}
 
 
 @click.command()
 @topology_option
 @click.option(
     "--profile",
-    type=click.Choice(list(CATALOGUE)),
+    type=ChoiceWithRemoved(list(CATALOGUE), _REMOVED_PROFILES),
     default="steady",
     show_default=True,
     help="; ".join(f"{each.name}: {each.about}" for each in CATALOGUE.values()) + ".",
 )
-@click.option("--rate", type=_POSITIVE, help="Requests a second of all terminals, at the peak.")
-@click.option("--duration", type=_POSITIVE, help="Seconds; a day is squeezed into them.")
-@click.option("--terminals", type=click.IntRange(1, 5000))
-@click.option("--seed", default=1, show_default=True, help="The same seed asks the same.")
-@click.option("--max-p99-ms", type=_MS, help="99 of 100 are answered within it.")
-@click.option("--max-wait-ms", type=_MS, help="The longest of all waits.")
-@click.option("--max-gap-ms", type=_MS, help="The longest time without a settlement.")
-@click.option("--max-unknown", type=_COUNT, default=0, help="Results unknown at the end. [0]")
-@click.option("--max-refused", type=_COUNT, help="Refusals other than a decline.")
-@click.option("--max-unsent", type=_COUNT, default=0, help="Requests that were never sent. [0]")
-@click.option("--html", type=_FILE, help="Locust's own report, one file.")
-@click.option("--csv", type=_FILE, help="Locust's own figures: the beginning of their names.")
-@click.option("--web", is_flag=True, help="Steer it from Locust's own page.")
-@click.option("--web-port", default=8089, show_default=True)
+@click.option("--rate", type=_RATE, help="Peak requests/s of all terminals; must be reached.")
+@click.option("--duration", type=Duration(min_open=True), help="Run time, such as 90 or 10m.")
+@click.option("--terminals", type=Integer(1, 5000), help="Number of terminals.")
+@click.option("--seed", type=INTEGER, default=1, show_default=True, help="Random seed.")
+@click.option("--max-p99-ms", type=_MS, help="Threshold for the p99 latency of payments.")
+@click.option("--max-wait-ms", type=_MS, help="Threshold for the maximum latency of payments.")
+@click.option("--max-gap-ms", type=_MS, help="Threshold for the longest downtime.")
+@click.option("--max-unknown", type=_COUNT, help="Results unknown at the end.  [default: 0]")
+@click.option("--max-refused", type=_COUNT, help="Refused requests; a decline is not a refusal.")
+@click.option(
+    "--max-refused-percent",
+    type=Number(0, 100),
+    help="Refused requests as a percentage.  [default: 1, unless --max-refused is given]",
+)
+@click.option("--max-unsent", type=_COUNT, help="Requests that were never sent.  [default: 0]")
+@click.option("--html", type=OutputFile(), help="Write Locust's HTML report.")
+@click.option("--csv", type=OutputFile(), help="File name prefix for Locust's CSV statistics.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON; other output goes to stderr.")
+@click.option("--web", is_flag=True, help="Control the test from Locust's web UI.")
+@click.option("--web-port", type=Integer(1, 65535), default=8089, show_default=True)
+@click.option("--peak", type=_RATE, hidden=True)
+@click.option(
+    "--pattern",
+    type=ChoiceWithRemoved(["poisson"], {"constant": "omit it; arrivals are always Poisson"}),
+    hidden=True,
+    expose_value=False,
+)
+@removed_option("--min-rate", _USE_CAPACITY)
+@removed_option("--workers", _USE_LOCUST)
+@removed_option("--away", _USE_LOCUST)
+@removed_option("--master-host", _USE_LOCUST)
+@removed_option("--master-port", _USE_LOCUST)
 def load(
     topology: Topology,
     profile: str,
     rate: float | None,
+    peak: float | None,
     duration: float | None,
     terminals: int | None,
     seed: int,
     html: Path | None,
     csv: Path | None,
+    as_json: bool,
     web: bool,
     web_port: int,
     **limits: float | None,
 ) -> None:
-    """Let terminals pay at a running cluster (see `kessai up`).
+    """Run a load test against a running cluster (see `kessai up`).
 
-    Exit status 0: all limits were met, 1: one was not, 2: it could not run, 130: interrupted.
+    Exit status 0: passed, 1: failed, 2: inconclusive or could not run, 130: interrupted.
     """
-    usual = CATALOGUE[profile]
+    if web:
+        unsupported = {"seed", "as_json", *limits} - {"max_p99_ms"}
+        if profile != "steady":
+            unsupported.add("profile")
+        _refuse_options(unsupported, "cannot be used with --web")
+    else:
+        _refuse_options({"web_port"}, "needs --web")
+    usual = _with_rates(CATALOGUE[profile], rate, peak)
     wanted = replace(
-        usual,
-        rate=rate or usual.rate,
-        duration_s=duration or usual.duration_s,
-        terminals=terminals or usual.terminals,
+        usual, duration_s=duration or usual.duration_s, terminals=terminals or usual.terminals
     )
-    files = [(f"--{name}", path) for name, path in (("html", html), ("csv", csv)) if path]
+    options = [f"--{name}={path}" for name, path in (("html", html), ("csv", csv)) if path]
+    say = partial(click.echo, err=as_json)
     with _status_2(), told():
-        knock(topology)
+        nodes = _reachable_nodes(topology)
         if web:
-            _become_web_page(topology, wanted, limits["max_p99_ms"], web_port)
-        options = [word for name, path in files for word in (name, str(path.resolve()))]
-        met = _met(_play(topology, wanted, seed, options), limits)
-    sys.exit(0 if met else _NOT_MET)
+            options += [f"--max-p99-ms={limits['max_p99_ms'] or 0}"]
+            options += [f"--run-time={math.ceil(duration)}"] if duration else []
+            _become_web_page(nodes, wanted, options, web_port)
+        path, interrupted = _run(nodes, wanted, seed, options, say)
+        try:
+            history = history_file.read([path])
+            figures = measure(history)
+        except (NothingMeasured, history_file.HistoryError, OSError):
+            if interrupted:
+                raise KeyboardInterrupt from None
+            raise
+    say(f"\n{_summary(figures)}\nhistory: {path}")
+    served = served_share(history, figures, wanted) if rate or peak else None
+    checks = [] if interrupted else check(figures, LoadThresholds(**limits), served)
+    ruling = Ruling.INCONCLUSIVE if interrupted else worst(each.ruling for each in checks)
+    for each in checks:
+        say(f"{_MARKS[each.ruling]:4}{each.text}")
+    say("interrupted: the results cover the run so far" if interrupted else ruling.name)
+    if as_json:
+        result = {
+            "ruling": ruling,
+            "checks": [asdict(each) for each in checks],
+            "requests": figures.slots,
+            "outcomes": figures.outcomes,
+            "figures": asdict(figures),
+            "history": str(path),
+        }
+        click.echo(json.dumps(result, indent=2))
+    sys.exit(_INTERRUPTED if interrupted else _EXIT[ruling])
 
 
-def _play(topology: Topology, profile: Profile, seed: int, options: list[str]) -> Figures:
-    """Let one load run to its end, and show its figures."""
+def _refuse_options(names: set[str], reason: str) -> None:
+    context = click.get_current_context()
+    given = {n for n in names if context.get_parameter_source(n) is ParameterSource.COMMANDLINE}
+    if given:
+        flags = ", ".join(each.opts[0] for each in context.command.params if each.name in given)
+        raise click.UsageError(f"{flags} {reason}")
+
+
+def _with_rates(profile: Profile, rate: float | None, peak: float | None) -> Profile:
+    """`--peak` is the former name of `--rate`. With both, `--rate` is the base rate of a burst."""
+    if not (rate and peak):
+        return replace(profile, rate=rate or peak or profile.rate)
+    if profile.name != "burst":
+        raise click.UsageError("only --profile burst takes both --rate and --peak")
+    about = f"{peak / rate:.3g} times the load in the middle third"
+    return replace(profile, about=about, rate=peak, shape=(rate / peak, 1.0, rate / peak))
+
+
+def _reachable_nodes(topology: Topology) -> Directory:
+    knock(topology)
+    nodes = directory(topology)
+    if problem := certificate_problem(os.environ.get("KESSAI_TLS", nodes.tls), nodes.endpoints):
+        raise click.ClickException(problem)
+    return nodes
+
+
+def _run(
+    nodes: Directory, profile: Profile, seed: int, options: list[str], say: Callable[[str], None]
+) -> tuple[Path, bool]:
+    """Runs the load. Returns its history file, and whether it was interrupted."""
     now = datetime.datetime.now(JST)
-    folder = (STATE / "load" / f"{now:%Y%m%d-%H%M%S}").resolve()
+    tag = secrets.token_hex(4).upper()  # no two runs share terminals or a directory
+    folder = (STATE / "load" / f"{now:%Y%m%d-%H%M%S}-{tag}").resolve()
     history = folder / "history-load.ndjson"
     plan = LoadPlan(
         run=folder.name,
-        nodes=directory(topology),
+        nodes=nodes,
         history=str(history),
         rate=profile.rate,
         terminals=profile.terminals,
         seed=seed,
-        tag=f"{int(time.time()):X}",  # other terminals than those of earlier runs
+        tag=tag,
         business_date=date_of(now),
         duration_s=profile.duration_s,
         tempo=profile.tempo,
     )
-    click.echo(
-        f"\n{profile.name}: {profile.about}\n{profile.requests:,.0f} requests in "
+    say(
+        f"\n{profile.name}: {profile.about}\nabout {profile.requests:,.0f} requests in "
         f"{profile.duration_s:,.0f} s, up to {profile.rate:,.0f}/s, from "
         f"{profile.terminals:,} terminals, seed {seed}"
     )
-    interrupted = False
-    with Generator(plan, folder, _show, options=options) as running:
+    with Generator(plan, folder, lambda each: say(progress_line(each)), options=options) as running:
         try:
             running.wait()
         except KeyboardInterrupt:
-            interrupted = True
-            click.echo("stopping: what is under way may finish")
+            say("stopping: waiting for the requests in flight")
             running.stop()
-            with suppress(GeneratorFailed):  # it had hardly begun
+            with suppress(GeneratorFailed):  # interrupted during start-up
                 running.wait()
-    try:
-        return _figures(history)
-    except (NothingMeasured, OSError):
-        if not interrupted:
-            raise
-    finally:
-        if interrupted:
-            click.echo("interrupted: the figures are those of the time until then", err=True)
-            sys.exit(_INTERRUPTED)
+            return history, True
+    return history, False
 
 
-def _show(second: Progress) -> None:
-    click.echo(progress_line(second))
-
-
-def _figures(history: Path) -> Figures:
-    figures = measure(history_file.read([history]))
-    click.echo(
-        f"\n{figures.slots:,} requests: {figures.approved:,} approved, "
-        f"{figures.declined:,} declined, {figures.refused:,} refused, "
-        f"{figures.unknown_at_end:,} unknown, {figures.unserved:,} not served\n"
-        f"p50 {figures.p50_ms:,.0f} ms, p95 {figures.p95_ms:,.0f} ms, p99 {figures.p99_ms:,.0f} ms,"
-        f" longest wait {figures.longest_wait_ms:,.0f} ms, "
-        f"longest time without a settlement {figures.longest_gap_ms:,.0f} ms\n"
-        f"history: {history}"
+def _summary(figures: Figures) -> str:
+    lines = [f"{figures.slots:,} requests: {figures.breakdown}"]
+    reasons = sorted(figures.refused_why.items(), key=lambda each: -each[1])
+    lines += [f"  {number:,} refused with {reason}" for reason, number in reasons[:3]]
+    if figures.payments:
+        lines.append(
+            f"{figures.payments:,} of them are completed payments: p50 {figures.p50_ms:,.0f} ms, "
+            f"p95 {figures.p95_ms:,.0f} ms, p99 {figures.p99_ms:,.0f} ms, "
+            f"max {figures.longest_wait_ms:,.0f} ms"
+        )
+    lines.append(
+        f"throughput {figures.payments_per_s:,.0f} payments/s, "
+        f"downtime {figures.longest_gap_ms:,.0f} ms"
     )
-    return figures
+    return "\n".join(lines)
 
 
-def _met(figures: Figures, limits: dict[str, float | None]) -> bool:
-    """Is every limit that was set held? A value at its limit is."""
-    met = True
-    for option, what, value, unit in (
-        ("max_p99_ms", "p99 from the intended start", figures.p99_ms, "ms"),
-        ("max_wait_ms", "longest wait", figures.longest_wait_ms, "ms"),
-        ("max_gap_ms", "longest time without a settlement", figures.longest_gap_ms, "ms"),
-        ("max_unknown", "results unknown at the end", figures.unknown_at_end, ""),
-        ("max_refused", "refused", figures.refused, ""),
-        ("max_unsent", "requests never sent", figures.unserved - figures.unknown_at_end, ""),
-    ):
-        limit = limits[option]
-        if limit is not None:
-            held = value <= limit
-            met = met and held
-            click.echo(
-                f"{'ok' if held else 'NO':4}{what}: {value:,.0f}{unit}, limit {limit:,.0f}{unit}"
-            )
-    return met
-
-
-def _become_web_page(
-    topology: Topology, profile: Profile, max_p99_ms: float | None, port: int
-) -> NoReturn:
-    """Locust takes this process over: whatever ends it, nothing is left behind."""
+def _become_web_page(nodes: Directory, profile: Profile, options: list[str], port: int) -> NoReturn:
+    """Replaces this process with Locust, so that no child can outlive it."""
     try:
         socket.create_server(("127.0.0.1", port)).close()
     except OSError as problem:
@@ -190,13 +256,12 @@ def _become_web_page(
     users = str(profile.terminals)
     pace = f"{profile.terminals / profile.rate:.3g}"
     arguments = ["--users", users, "--spawn-rate", users, "--pace", pace]
-    arguments += ["--max-p99-ms", str(max_p99_ms or 0)]
-    nodes = directory(topology)
-    command = web_page(nodes.endpoints, port, arguments)
+    command = web_page(nodes.endpoints, port, [*arguments, *options])
     folder = STATE / "load"
     folder.mkdir(parents=True, exist_ok=True)
+    variables = {"KESSAI_TLS": nodes.tls} | environment(folder)
     os.chdir(folder)
-    os.execve(command[0], command, environment(folder) | {"KESSAI_TLS": nodes.tls})
+    os.execve(command[0], command, variables)
 
 
 @contextmanager

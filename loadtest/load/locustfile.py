@@ -9,11 +9,14 @@ A scenario of your own is a short file with a subclass of `Terminal`: see docs/e
 
 from __future__ import annotations
 
+import argparse
 import datetime
 import itertools
 import logging
+import os
 import random
 import string
+import sys
 from collections.abc import Callable
 from functools import cache
 from typing import Any, Final
@@ -21,14 +24,17 @@ from typing import Any, Final
 import gevent
 from locust import User, events, task
 
+from deploy.inputs.values import InputError, Unit, parse_duration
 from loadtest.client.exchange import Manner
 from loadtest.client.history import Heard
 from loadtest.client.recorded import Asking, Surroundings
 from loadtest.client.request import JST, Request, Type, date_of
 from loadtest.client.routing import Compass
-from loadtest.client.services import Service
+from loadtest.client.services import Service, label
 from loadtest.client.transport import Lines, carry, monotonic_ms
-from loadtest.load.terminals import count, open_lines, serve
+from loadtest.load.locust_verdict import LocustVerdict
+from loadtest.load.preflight import certificate_problem
+from loadtest.load.terminals import count, count_failure, open_lines, serve
 from loadtest.load.traffic import Till
 
 _NUMBERS: Final = itertools.count()
@@ -57,7 +63,7 @@ class Terminal(User):
             business_date=date_of(datetime.datetime.now(JST)),
             merchant=self.merchant,
         )
-        self._compass = Compass.fresh(tuple(str(self.host).split(",")), number)
+        self._compass = Compass.fresh(_endpoints(self.host), number)
         self._came_ms = monotonic_ms()
         gevent.sleep(self.wait_time())
 
@@ -82,7 +88,12 @@ class Terminal(User):
             manner=Manner(),
             around=Surroundings(monotonic_ms, random.random, lambda line: None),
         )
-        heard = serve(asking, self.till, _begin)
+        try:
+            heard = serve(asking, self.till, _begin)
+        except gevent.GreenletExit:
+            reason = "unknown: in flight when --stop-timeout expired"
+            count_failure(self.environment, request.call.value, label(request), reason)
+            raise
         count(self.environment, request, heard)
         return heard
 
@@ -105,35 +116,55 @@ def _lines() -> Lines:
     return open_lines("")
 
 
+def _endpoints(host: str | None) -> tuple[str, ...]:
+    return tuple((host or "").replace(",", " ").split())
+
+
+def _duration(unit: Unit, minimum: float) -> Callable[[str], float]:
+    def parse(text: str) -> float:
+        try:
+            value = parse_duration(text, unit)
+        except InputError as error:
+            raise argparse.ArgumentTypeError(str(error)) from error
+        if value < minimum:
+            raise argparse.ArgumentTypeError(f"expected at least {minimum:g} {unit}")
+        return value
+
+    return parse
+
+
 @events.init_command_line_parser.add_listener  # type: ignore[untyped-decorator]
 def _add_options(parser: Any) -> None:
     parser.add_argument(
         "--pace",
-        type=float,
+        type=_duration("s", 1e-6),
         default=1.0,
-        help="Seconds between two customers of one user (a terminal), on average: "
-        "100 users at a pace of 2 are 50 payments a second",
+        help="Mean seconds between the requests of one user (a terminal): "
+        "100 users at a pace of 2 send 50 requests/s",
     )
     parser.add_argument(
         "--max-p99-ms",
-        type=float,
+        type=_duration("ms", 0),
         default=0.0,
-        help="The limit: exit status 1 if one payment in a hundred takes longer; 0: none",
+        help="Exit with status 1 if the p99 latency of payments is higher; 0: no threshold",
     )
 
 
 @events.init.add_listener  # type: ignore[untyped-decorator]
-def _let_payments_end(environment: Any, **_: Any) -> None:
+def _prepare(environment: Any, **_: Any) -> None:
     environment.stop_timeout = environment.stop_timeout or _ENDS_WITHIN_S
+    if not _check_certificate(environment):
+        sys.exit(2)
+    if not environment.host or environment.web_ui:  # the master or the page names the host later
+        environment.events.test_start.add_listener(_check_certificate)
+    LocustVerdict(environment)
 
 
-@events.test_stop.add_listener  # type: ignore[untyped-decorator]
-@events.quitting.add_listener  # type: ignore[untyped-decorator]
-def _judge(environment: Any, **_: Any) -> None:
-    limit_ms = environment.parsed_options.max_p99_ms
-    p99_ms = environment.stats.total.get_response_time_percentile(0.99) or 0
-    if limit_ms:
-        held = p99_ms <= limit_ms
-        words = "%s: p99 %.0f ms, limit %.0f ms"
-        logging.getLogger(__name__).warning(words, "ok" if held else "NO", p99_ms, limit_ms)
-        environment.process_exit_code = 0 if held else 1
+def _check_certificate(environment: Any, **_: Any) -> bool:
+    options = environment.parsed_options
+    if options.master and not options.processes:  # its workers have their own environment
+        return True
+    problem = certificate_problem(os.environ.get("KESSAI_TLS", ""), _endpoints(environment.host))
+    if problem:
+        logging.getLogger(__name__).error(problem)
+    return not problem

@@ -18,11 +18,12 @@ import msgspec
 from locust import User, events, task
 from locust.exception import StopUser
 
-from loadtest.client.history import Heard
+from loadtest.client.history import Heard, Result
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request
 from loadtest.load.plan import Order, Stop, load_plan
-from loadtest.load.terminals import Crowd, count, open_lines
+from loadtest.load.shutdown import OrderlyShutdown
+from loadtest.load.terminals import Crowd, count, count_failure, open_lines
 
 _LINE: Final = 1 << 10
 
@@ -38,6 +39,29 @@ class Terminal(User):
         raise StopUser
 
 
+class _Statistics:
+    """Counts what the summary counts: each scheduled request once, with its final outcome."""
+
+    def __init__(self, environment: Any) -> None:
+        self._environment = environment
+        self._timed_out: dict[str, tuple[Request, Heard]] = {}
+
+    def add(self, request: Request, heard: Heard) -> None:
+        if heard.ask.endswith("/reversal"):  # sent after a timeout, not scheduled
+            return
+        if heard.result is Result.UNKNOWN:
+            self._timed_out[heard.ask] = (request, heard)
+        else:
+            self._timed_out.pop(heard.ask, None)
+            count(self._environment, request, heard)
+
+    def close(self, unsent: int) -> None:
+        for request, heard in self._timed_out.values():
+            count(self._environment, request, heard)
+        for _ in range(unsent):
+            count_failure(self._environment, "none", "never sent", "still queued at the end")
+
+
 @events.init_command_line_parser.add_listener  # type: ignore[untyped-decorator]
 def _add_arguments(parser: Any) -> None:
     parser.add_argument("--plan", help="the load plan, JSON")
@@ -46,23 +70,21 @@ def _add_arguments(parser: Any) -> None:
 @events.init.add_listener  # type: ignore[untyped-decorator]
 def _prepare(environment: Any, **_: Any) -> None:
     plan = load_plan(Path(environment.parsed_options.plan))
-
-    def report(request: Request, heard: Heard) -> None:
-        if not heard.resolved:  # else it was counted when its deadline passed
-            count(environment, request, heard)
-
+    OrderlyShutdown(environment)
+    statistics = _Statistics(environment)
     recorder, lines = Recorder(Path(plan.history)), open_lines(plan.nodes.tls)
-    crowd = environment.crowd = Crowd(plan, recorder, lines, report)
+    crowd = environment.crowd = Crowd(plan, recorder, lines, statistics.add)
     environment.events.spawning_complete.add_listener(lambda **_: crowd.begin())
     gevent.spawn(_listen, crowd)
-    gevent.spawn(_run, environment, crowd)
+    gevent.spawn(_run, environment, crowd, statistics)
     gevent.spawn(_tell, crowd)
 
 
-def _run(environment: Any, crowd: Crowd) -> None:
+def _run(environment: Any, crowd: Crowd, statistics: _Statistics) -> None:
     crowd.wait_until_over()
     environment.runner.stop()
     crowd.close()
+    statistics.close(crowd.unsent)
     environment.process_exit_code = 0  # what is a failure is decided by who reads the history
     environment.runner.quit()
 

@@ -26,7 +26,7 @@ from loadtest.client.recorded import Asking, Surroundings
 from loadtest.client.request import Request, Type
 from loadtest.client.services import label
 from loadtest.client.transport import Lines, ask_once, carry, monotonic_ms
-from loadtest.evidence.metrics import quantile
+from loadtest.evidence.metrics import is_payment, quantile
 from loadtest.load.plan import Ask, ChangeRate, LoadPlan, Order, Progress, RollOver, Stop
 from loadtest.load.schedule import Tempo, arrivals
 from loadtest.load.traffic import Till
@@ -42,7 +42,7 @@ class Unsettled(Exception):
 
 
 def count(environment: Any, request: Request, heard: Heard) -> None:
-    """Hand a result to Locust's statistics, timed from when the customer came."""
+    """Adds a result to Locust's statistics, timed from the scheduled start."""
     bad = heard.result in (Result.REFUSED, Result.UNKNOWN)
     environment.events.request.fire(
         request_type=request.call.value,
@@ -50,6 +50,18 @@ def count(environment: Any, request: Request, heard: Heard) -> None:
         response_time=heard.heard_ms - heard.intended_ms,
         response_length=0,
         exception=Unsettled(f"{heard.result}: {heard.code}") if bad else None,
+        context={"payment": heard.result} if is_payment(request) else {},
+    )
+
+
+def count_failure(environment: Any, call: str, name: str, reason: str) -> None:
+    """Adds a failed request that has no latency to Locust's statistics."""
+    environment.events.request.fire(
+        request_type=call,
+        name=name,
+        response_time=None,
+        response_length=0,
+        exception=Unsettled(reason),
         context={},
     )
 
@@ -91,6 +103,7 @@ class Crowd:
 
     def __init__(self, plan: LoadPlan, recorder: Recorder, lines: Lines, report: Report) -> None:
         self.plan = plan
+        self.unsent = 0
         self._recorder = recorder
         self._lines = lines
         self._report = report
@@ -269,6 +282,7 @@ class Crowd:
         due_ms = (begin_ms + self._tempo.when(slot) for slot in left)
         unsent = sum(1 for _ in itertools.takewhile(lambda at_ms: at_ms <= end_ms, due_ms))
         if unsent:
+            self.unsent += unsent
             self._recorder.write(Unsent(terminal, unsent))
 
     def _slots(self, number: int) -> Iterator[float]:

@@ -1,0 +1,56 @@
+"""Finds certificate mistakes before a load test starts; gRPC reports them only as UNAVAILABLE."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from coordinator.tls import CERTIFICATE, CLUSTER_CA
+
+_TIMEOUT_S: Final = 1.0
+_ADVICE: Final = (
+    "set KESSAI_TLS to the directory of a gateway certificate, "
+    "such as .kessai/clusters/renewed/certificates/gateway"
+)
+
+
+def certificate_problem(folder: str, endpoints: Iterable[str]) -> str:
+    """Why the certificate in `folder` (empty: none) cannot be used; empty if nothing was found.
+
+    The first reachable endpoint decides. An unreachable cluster is left to the test itself.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.set_alpn_protocols(["h2"])
+    if folder:
+        try:
+            context.load_cert_chain(path := Path(folder, CERTIFICATE), password="")
+            context.load_verify_locations(path := Path(folder, CLUSTER_CA))
+        except OSError as error:
+            reason = "invalid PEM content" if isinstance(error, ssl.SSLError) else error.strerror
+            return f"cannot load the certificate {path}: {reason}; {_ADVICE}"
+    for endpoint in endpoints:
+        with suppress(OSError, ValueError):
+            return _handshake_problem(context, endpoint, folder)
+    return ""
+
+
+def _handshake_problem(context: ssl.SSLContext, endpoint: str, folder: str) -> str:
+    address = urlsplit(f"//{endpoint}")
+    with socket.create_connection((address.hostname, address.port or 0), _TIMEOUT_S) as connection:
+        try:
+            context.wrap_socket(connection).close()
+        except ssl.SSLCertVerificationError as error:
+            if not folder:
+                return f"{endpoint} requires a client certificate; {_ADVICE}"
+            return f"{folder} does not trust {endpoint}: {error.verify_message}; {_ADVICE}"
+        except ssl.SSLError as error:
+            if folder and error.reason == "WRONG_VERSION_NUMBER":
+                return f"{endpoint} does not use TLS; unset KESSAI_TLS"
+    return ""
