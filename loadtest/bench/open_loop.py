@@ -67,8 +67,9 @@ class OpenLoopClient:
     async def offer(self, rate: float, start_s: float, seconds: float) -> list[Arrival]:
         """Returns when the interval ends; the arrivals are updated as their responses come."""
         arrivals: list[Arrival] = []
-        due_s, end_s = start_s, start_s + seconds
-        while (due_s := due_s + self._schedule.expovariate(rate)) < end_s:
+        end_s, total = start_s + seconds, math.ceil(rate * seconds)
+        # A Poisson process conditioned on its count, so that short runs have the exact rate too.
+        for due_s in sorted(self._schedule.uniform(start_s, end_s) for _ in range(total)):
             arrivals.append(arrival := Arrival(due_s))
             if perf_counter() - due_s > _MAX_LAG_S:
                 continue
