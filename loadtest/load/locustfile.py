@@ -80,6 +80,7 @@ class Terminal(User):
     def send(self, request: Request) -> Heard:
         """Send it until it is answered; after ten seconds the result is UNKNOWN, and the terminal
         goes on beside its next customers: it asks again, or reverses what was paid otherwise."""
+        gevent.sleep(0)  # Locust kills idle users asynchronously; let that happen before sending
         asking = Asking(
             f"{request.terminal}/{request.stan}",
             request,

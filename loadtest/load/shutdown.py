@@ -33,6 +33,7 @@ class OrderlyShutdown:
         self._environment = environment
         self._runner = environment.runner
         self._draining = gevent.lock.RLock()
+        self._csv_interval_s = stats.CSV_STATS_INTERVAL_SEC
         events = environment.events
         # Python would raise the interrupt in whichever greenlet is running, and lose its request.
         gevent.signal_handler(signal.SIGINT, _interrupt_main_greenlet)
@@ -87,8 +88,10 @@ class OrderlyShutdown:
             report = get_html_report(self._environment, show_download_link=False)
             path.write_text(report, encoding="utf-8")
         if options.csv_prefix:
-            # Locust does not expose its CSV writer, but that timer expires before this one.
-            gevent.sleep(stats.CSV_STATS_INTERVAL_SEC + 0.05)
+            # Locust does not expose its CSV writer. Wait for its next pass and make that the last:
+            # a later one would find the files closed.
+            stats.CSV_STATS_INTERVAL_SEC = 86_400
+            gevent.sleep(self._csv_interval_s + 0.05)
 
 
 def _interrupt_main_greenlet() -> None:
