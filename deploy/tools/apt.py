@@ -1,4 +1,8 @@
-"""Packages fetched with apt into a folder of ours, without root: nothing is installed."""
+"""Downloads packages with apt and unpacks them into a private directory, without root.
+
+The launcher runs `python -m deploy.tools.apt DIRECTORY PACKAGE...` before there is a virtual
+environment, so this module imports only the standard library.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +11,7 @@ import platform
 import re
 import shutil
 import subprocess
+import sys
 import tempfile
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
@@ -41,10 +46,13 @@ def release() -> tuple[str, str]:
 
 
 def mirrors(suite: str) -> tuple[str, ...]:
-    """From where this machine takes `suite`."""
-    wanted = ("Created-By: Packages", f"Release: {suite}", "Component: main")
-    said = _run(["apt-get", "indextargets", "--format", "$(REPO_URI)", *wanted], cwd=Path("/"))
-    return tuple(dict.fromkeys(said.split()))
+    """The configured mirrors of `suite`, even if `apt-get update` has never run."""
+    command = ["apt-get", "indextargets", "--no-release-info", "--format", "$(REPO_URI)"]
+    command += ["Created-By: Packages", "Component: main"]
+    for name in (suite, "stable", "oldstable", "testing", "unstable"):  # sources may use an alias
+        if found := _run([*command, f"Release: {name}"], cwd=Path("/")).split():
+            return tuple(dict.fromkeys(found))
+    return ()
 
 
 def fetch(
@@ -157,3 +165,10 @@ def _run(command: list[str], cwd: Path) -> str:
         said = " ".join(lines or done.stderr.splitlines()[-3:]) or f"status {done.returncode}"
         raise AptFailed(f"{command[0]} {command[-2]} {command[-1]}: {said}")
     return done.stdout
+
+
+if __name__ == "__main__":
+    try:
+        fetch(sys.argv[2:], Path(sys.argv[1]).absolute(), print)
+    except AptFailed as failure:
+        sys.exit(f"{sys.argv[2]} could not be fetched: {failure}")

@@ -22,7 +22,8 @@ printf '%s\n' "$*" >>"$FAKE/calls"
 case "$*" in
     -V) echo "Python $(cat "$FAKE/version")" ;;
     "-c import ensurepip, venv") test ! -e "$FAKE/no-venv" ;;
-    "-c import sys; print("*) echo python3.11-venv ;;
+    *base_prefix*) tail -n 1 "$0" ;;
+    *"kessai.py locale") echo "$LC_ALL" ;;
     -c*) test ! -e "$FAKE/too-old" ;;
     "-m venv "*) mkdir -p "$3/bin" && cp "$0" "$3/bin/python" ;;
     *--require-hashes*)
@@ -32,11 +33,11 @@ case "$*" in
     *kessai.py*) shift; echo "ran: $*" ;;
 esac
 """
-APT = '#!/bin/sh\necho "apt-get $*" >>"$FAKE/calls"\nrm -f "$FAKE/no-venv"\n'
 # All that the script may count on, and what the stand-ins use themselves.
 TOOLS = (
     *("cat", "cut", "dirname", "env", "flock", "grep", "head", "id", "mkdir", "mv", "readlink"),
     *("rm", "sh", "sha256sum", "tail", "true", "cp", "printf", "sleep", "test"),
+    *("locale", "uname"),
 )
 
 
@@ -46,6 +47,7 @@ class Checkout:
     def __init__(self, folder: Path) -> None:
         self.root = folder / "checkout"
         self.fake = folder / "fake"
+        self.env = {"PATH": str(self.fake / "bin"), "FAKE": str(self.fake)}  # no HOME
         (self.root / "deploy").mkdir(parents=True)
         (self.root / "proto").mkdir()
         shutil.copy(ROOT / "kessai", self.root / "kessai")
@@ -68,7 +70,7 @@ class Checkout:
     def start(self, *arguments: str) -> subprocess.Popen[str]:
         return subprocess.Popen(
             [self.root / "kessai", *arguments],
-            env={"PATH": str(self.fake / "bin"), "FAKE": str(self.fake)},  # no HOME
+            env=self.env,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
@@ -194,30 +196,57 @@ def test_two_at_once_install_once(checkout: Checkout) -> None:
     assert checkout.calls().count("--require-hashes") == 1
 
 
-@pytest.mark.parametrize("user", ["root", "with sudo", "without"])
-def test_a_missing_venv_module_is_installed_with_apt_by_who_may(
-    checkout: Checkout, user: str
-) -> None:
+def test_a_python_without_ensurepip_needs_neither_root_nor_sudo(checkout):
     (checkout.fake / "no-venv").touch()
-    checkout.program("apt-get", APT)
-    checkout.program("id", f"#!/bin/sh\necho {0 if user == 'root' else 1000}\n")
-    if user == "with sudo":
-        checkout.program("sudo", '#!/bin/sh\necho "sudo $*" >>"$FAKE/calls"\nexec "$@"\n')
-    status, _, err = checkout.run()
+    checkout.program("id", "#!/bin/sh\necho 1000\n")
+    assert checkout.run("demo")[:2] == (0, "ran: demo\n")
     calls = checkout.calls()
-    may = user != "without"
-    assert status == (0 if may else 1)
-    assert ("kessai: installing the system package python3.11-venv" in err) is may
-    assert ("this needs root, and there is no sudo" in err) is not may
-    assert ("apt-get install -y --no-install-recommends python3.11-venv" in calls) is may
-    assert ("sudo env DEBIAN_FRONTEND=noninteractive apt-get" in calls) is (user == "with sudo")
+    assert "--without-pip" in calls
+    assert "python3-pip-whl" in calls
+
+
+def test_kessai_python_rebuilds_the_environment_once(installed):
+    installed.program("other python", PYTHON + "# another build\n")
+    installed.env["KESSAI_PYTHON"] = str(installed.fake / "bin" / "other python")
+    assert installed.run()[0] == installed.run()[0] == 0
+    assert installed.calls().count("-m venv") == 1
+    assert "another build" in (installed.root / ".venv" / "bin" / "python").read_text()
+
+
+def test_a_wrong_kessai_python_keeps_the_environment(installed):
+    installed.env["KESSAI_PYTHON"] = "pyhton"
+    status, _, err = installed.run()
+    assert (status, err) == (1, "kessai: KESSAI_PYTHON=pyhton is not Python 3.11, 3.12 or 3.13\n")
+    del installed.env["KESSAI_PYTHON"]
+    assert installed.run("pay") == (0, "ran: pay\n", "")
+
+
+@pytest.mark.parametrize("locale", ["C", "POSIX", "xx_XX.UTF-8"])
+def test_an_ascii_locale_is_replaced_with_utf8(checkout, locale):
+    checkout.env["LC_ALL"] = locale
+    assert checkout.run("locale")[1] == "C.UTF-8\n"
+
+
+def test_an_unsupported_system_is_named(checkout):
+    (checkout.fake / "bin" / "flock").unlink()
+    assert checkout.run() == (1, "", "kessai: flock is missing: install util-linux\n")
+    checkout.program("uname", "#!/bin/sh\necho Darwin\n")
+    assert "needs Linux, not Darwin" in checkout.run()[2]
+
+
+def test_the_chromium_snap_is_not_installed_on_ubuntu(installed):
+    installed.program("grep", '#!/bin/sh\ntest "$2" = ^ID=ubuntu\n')
+    assert "install Google Chrome" in installed.run("test")[2]
+    assert "pytest" in installed.calls()
 
 
 def test_without_a_good_python_it_says_which_are(checkout: Checkout) -> None:
     (checkout.fake / "too-old").touch()
     status, out, err = checkout.run()
     assert (status, out) == (1, "")
-    assert err == "kessai: no Python 3.11, 3.12 or 3.13 on PATH: apt-get install python3\n"
+    assert (
+        err == "kessai: no Python 3.11, 3.12 or 3.13 on PATH: install one, or set KESSAI_PYTHON\n"
+    )
 
 
 def test_every_check_runs_and_one_that_finds_something_fails_them_all(installed: Checkout) -> None:
