@@ -6,6 +6,7 @@ import click
 
 import deploy.cli
 import loadtest.cli
+from deploy.environment import drop_grpc_variables
 from deploy.signals import both_interrupt
 
 
@@ -14,6 +15,7 @@ from deploy.signals import both_interrupt
 @click.pass_context
 def main(context: click.Context) -> None:
     """Kessai (決済): a payment settlement cluster that proves its own failover."""
+    drop_grpc_variables()
     context.with_resource(both_interrupt())
 
 

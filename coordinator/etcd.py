@@ -31,6 +31,7 @@ from coordinator.keyvalue import (
     Outcome,
     OutcomeUnknown,
     Put,
+    QuotaExceeded,
     RegistryError,
     Unavailable,
     Unchanged,
@@ -45,6 +46,8 @@ _OPTIONS: Final = (
     # more slowly; etcd ends a connection that sends them oftener than every 5 s.
     ("grpc.keepalive_timeout_ms", 2000),
     ("grpc.keepalive_time_ms", 10_000),
+    # A listing is one message, bounded by etcd's quota. gRPC's default limit is 4 MiB.
+    ("grpc.max_receive_message_length", -1),
 )
 
 
@@ -135,10 +138,11 @@ class Stream:
 
 
 class WatchStream(Stream):
-    """One watch."""
+    """One watch, which delivers the events from revision `start` on."""
 
-    def __init__(self, call: Any, finder: Finder[Member], member: Member) -> None:
+    def __init__(self, call: Any, finder: Finder[Member], member: Member, start: int) -> None:
         super().__init__(call, finder, member)
+        self._start = start
         self._reading: asyncio.Task[Any] | None = None
 
     async def open(self, create: Any, within_s: float) -> None:
@@ -169,6 +173,7 @@ class WatchStream(Stream):
                 mod_revision=int(event.kv.mod_revision),
             )
             for event in answer.events
+            if event.kv.mod_revision >= self._start
         )
 
     def silent(self) -> None:
@@ -208,6 +213,8 @@ _LOOK: Final = rpc.RangeRequest(key=b"/kessai", count_only=True)
 _TRIES: Final = 2
 """How often a request is sent that may be sent again."""
 
+_FULL_REPORT_INTERVAL_S: Final = 60.0
+
 _SOON: Final = 1 / 8
 """The share of the deadline after which a member that says nothing is not waited for alone."""
 
@@ -227,6 +234,9 @@ class Registry:
         self._members = [Member(endpoint, tls) for endpoint in endpoints]
         self._deadline_s = deadline_ms / 1000
         self._finder = Finder(self._members, self._look, self._deadline_s * _SOON)
+        self._next_full_report = 0.0
+        self.on_full: Callable[[str], None] = lambda reason: None
+        """Called when etcd rejects a request for lack of space, at most once a minute."""
 
     @property
     def endpoint(self) -> str:
@@ -306,11 +316,14 @@ class Registry:
         await self._ask(lambda member: member.lease.LeaseRevoke, request, repeat=False)
 
     async def watch(self, prefix: str, start: int) -> WatchStream:
+        # Since 3.5.22, etcd ignores progress requests on a watch that starts at a future revision,
+        # so an idle member would look dead. Start one revision early; the stream skips that one.
+        first = start - 1 if start > 1 else start
         create = rpc.WatchCreateRequest(
-            key=prefix.encode(), range_end=_range_end(prefix), start_revision=start
+            key=prefix.encode(), range_end=_range_end(prefix), start_revision=first
         )
         member = await self._finder.serving()
-        stream = WatchStream(member.watch.Watch(metadata=_HAS_LEADER), self._finder, member)
+        stream = WatchStream(member.watch.Watch(metadata=_HAS_LEADER), self._finder, member, start)
         try:
             await stream.open(create, self._deadline_s)
         except BaseException:
@@ -367,13 +380,22 @@ class Registry:
                 trouble = failure(problem, member.endpoint)
                 if not isinstance(trouble, Unavailable | OutcomeUnknown):
                     raise trouble from problem
-                self._finder.doubt(member)
+                if isinstance(trouble, QuotaExceeded):  # cluster-wide: no other member would help
+                    self._report_full(trouble)
+                else:
+                    self._finder.doubt(member)
                 if isinstance(trouble, OutcomeUnknown) and not repeat:
                     raise trouble from problem
             else:
                 self._finder.heard(member)
                 return answer
         raise Unavailable(str(trouble)) from trouble
+
+    def _report_full(self, problem: QuotaExceeded) -> None:
+        now = asyncio.get_running_loop().time()
+        if now >= self._next_full_report:
+            self._next_full_report = now + _FULL_REPORT_INTERVAL_S
+            self.on_full(str(problem))
 
 
 def _new_enough(text: str) -> bool:

@@ -20,6 +20,7 @@ from coordinator.keyvalue import (
     Compacted,
     LeaseGone,
     OutcomeUnknown,
+    QuotaExceeded,
     Refused,
     RegistryError,
     Unavailable,
@@ -48,6 +49,8 @@ def failure(problem: grpc.aio.AioRpcError, endpoint: str) -> RegistryError:
         return LeaseGone(words)
     if code is grpc.StatusCode.OUT_OF_RANGE and "compacted" in details:
         return Compacted(words)
+    if code is grpc.StatusCode.RESOURCE_EXHAUSTED and "database space exceeded" in details:
+        return QuotaExceeded(f"{words} (NOSPACE); failover is impossible until etcd has space")
     if code not in _ELSEWHERE:
         return Refused(words)
     if details in _NEVER_BEGUN:

@@ -24,6 +24,10 @@ class OutcomeUnknown(RegistryError):
     """Ambiguous: the request may have been carried out, or may still be. Read back (E3, S4)."""
 
 
+class QuotaExceeded(OutcomeUnknown):
+    """etcd is full. Still ambiguous: the write that crosses the quota is applied and yet fails."""
+
+
 class Refused(RegistryError):
     """Definite: etcd looked at the request and will not do it; trying again changes nothing."""
 

@@ -9,6 +9,7 @@ from typing import Final
 from coordinator.configuration import majority
 from coordinator.records import ReportRecord
 from deploy.cluster_view import Sight, without_disks
+from deploy.clusters import etcd
 from deploy.node_client import NodeStatus
 from node.ledger.commands import Service
 
@@ -32,12 +33,14 @@ def alarms(sight: Sight) -> list[Alarm]:
     """Empty when all is well."""
     return [
         *_settling(sight),
+        *_etcd_alarms(sight),
         *_services(sight),
         *_standby(sight),
         *_proposals(sight),
         *_nodes(sight),
         *_losses(sight),
-        *_watch(sight),
+        *_etcd_members(sight),
+        *_coordinators(sight),
     ]
 
 
@@ -158,17 +161,32 @@ def _losses(sight: Sight) -> Iterator[Alarm]:
         )
 
 
-def _watch(sight: Sight) -> Iterator[Alarm]:
-    if sight.written is None and sight.etcd_problem:
-        words = "etcd does not answer, so nobody could take over"
-        yield Alarm("etcd-away", f"{words}: {sight.etcd_problem}")
-    away = [name for name, healthy in sight.etcd.items() if not healthy]
-    if away and sight.written is not None:
-        left = len(sight.etcd) - len(away)
-        more = "" if left > majority(len(sight.etcd)) else ": one more, and nobody could take over"
-        names = ", ".join(away)
-        yield Alarm("etcd-member", f"etcd member{'s' * (len(away) > 1)} away: {names}{more}", names)
-    if sight.written is None:
+def _etcd_alarms(sight: Sight) -> Iterator[Alarm]:
+    for alarm in sorted(set(sight.etcd_alarms.values())):
+        kind = "etcd-full" if alarm == etcd.NOSPACE else "etcd-faulty"
+        yield Alarm(kind, etcd.describe_alarm(alarm))
+
+
+def _etcd_members(sight: Sight) -> Iterator[Alarm]:
+    if sight.written is None and not sight.etcd_alarms:
+        if sight.etcd_problem:
+            words = "etcd is unreachable, so failover is impossible now"
+            yield Alarm("etcd-away", f"{words}: {sight.etcd_problem}")
+        return
+    down = [name for name, ok in sight.etcd.items() if not ok and name not in sight.etcd_alarms]
+    if down:
+        names = ", ".join(down)
+        words = f"etcd member{'s' * (len(down) > 1)} down: {names}"
+        spare = len(sight.etcd) - len(down) - majority(len(sight.etcd))
+        if spare < 0:
+            words += "; without a quorum, failover is impossible now"
+        elif spare == 0 and not sight.etcd_alarms:
+            words += "; another failure loses quorum and disables failover"
+        yield Alarm("etcd-member", words, names)
+
+
+def _coordinators(sight: Sight) -> Iterator[Alarm]:
+    if sight.written is None or sight.etcd_alarms:  # they report through etcd
         return
     for coordinator in sight.topology.coordinators:
         report = sight.report_of(coordinator.place)

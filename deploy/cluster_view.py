@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from coordinator.configuration import Configuration
@@ -108,7 +108,8 @@ class SiteSight:
 @dataclass(frozen=True, slots=True)
 class Sight:
     """`statuses` and `etcd` (healthy or not) by name. `written` is None where etcd did not answer,
-    and `etcd_problem` says why; `at_ms` is the wall clock."""
+    and `etcd_problem` says why; `at_ms` is the wall clock. `etcd_alarms` has the alarm
+    (such as NOSPACE) of each member that is running but rejects writes."""
 
     topology: Topology
     statuses: Statuses
@@ -116,6 +117,15 @@ class Sight:
     etcd: Mapping[str, bool] = field(default_factory=dict)
     etcd_problem: str = ""
     at_ms: int = 0
+    etcd_alarms: Mapping[str, str] = field(default_factory=dict)
+
+    def with_etcd_health(self, checks: Mapping[str, etcd_member.Health]) -> Sight:
+        """A copy with the results of these health checks, by member name."""
+        return replace(
+            self,
+            etcd={name: check.ok for name, check in checks.items()},
+            etcd_alarms={name: check.alarm for name, check in checks.items() if check.alarm},
+        )
 
     @property
     def leader(self) -> NodeStatus | None:
@@ -188,7 +198,7 @@ def look(topology: Topology, timeout_s: float = 1.0) -> Sight:
     with ThreadPoolExecutor(2 + len(topology.etcd)) as pool:
         asked = pool.submit(read, topology)
         healthy = {
-            member.name: pool.submit(etcd_member.healthy, member.client, tls, timeout_s)
+            member.name: pool.submit(etcd_member.health, member.client, tls, timeout_s)
             for member in topology.etcd
         }
         statuses = ask_statuses(topology.control_endpoints, timeout_s)
@@ -197,7 +207,8 @@ def look(topology: Topology, timeout_s: float = 1.0) -> Sight:
         except RegistryError as caught:
             problem = str(caught)
         etcd = {name: answer.result() for name, answer in healthy.items()}
-    return Sight(topology, statuses, found, etcd, problem, time.time_ns() // 1_000_000)
+    sight = Sight(topology, statuses, found, {}, problem, time.time_ns() // 1_000_000)
+    return sight.with_etcd_health(etcd)
 
 
 def ask_statuses(

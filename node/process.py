@@ -177,6 +177,7 @@ class Node:
         for signum in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(signum, self._stopping.set)
         registry = Registry(settings.etcd, settings.timings.etcd_deadline_ms, self._tls)
+        registry.on_full = lambda reason: self._journal.say("etcd-full", reason)
         self._session = session = Session(
             registry,
             settings.cluster,

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 import urllib.request
+from contextlib import contextmanager
 from pathlib import Path
 
 from deploy.clusters import etcd
 from deploy.clusters.program import Program
+from deploy.environment import child_environment
 from deploy.topology import PLAIN, EtcdMember, Topology
 from tests.ports import free_addresses
 from tests.waiting import until
@@ -53,7 +54,7 @@ class EtcdCluster:
         member = self.members[index]
         data = self._folder / member.name
         command = etcd.command(self._binary, self._topology, member, data)
-        self._programs[index].start(command, self._folder, dict(os.environ))
+        self._programs[index].start(command, self._folder, child_environment())
 
     def kill(self, index: int) -> None:
         self._programs[index].kill()
@@ -85,10 +86,7 @@ class EtcdCluster:
 
     def compact(self, revision: int) -> None:
         """Forget the history before `revision`."""
-        body = json.dumps({"revision": revision, "physical": True}).encode()
-        # A handler of its own: an HTTP proxy in the environment is not for loopback.
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        opener.open(f"http://{self.endpoints[0]}/v3/kv/compaction", body, timeout=10).close()
+        post(self.endpoints[0], "kv/compaction", revision=revision, physical=True)
 
     def wait_until_healthy(self) -> None:
         """Return once every member has a leader and answers a linearizable read."""
@@ -99,6 +97,24 @@ class EtcdCluster:
     def close(self) -> None:
         for program in self._programs:
             program.kill()
+
+
+def post(endpoint, path, **body):
+    """Call etcd's JSON gateway, bypassing any proxy."""
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(f"http://{endpoint}/v3/{path}", json.dumps(body).encode(), 30) as response:
+        return json.load(response)
+
+
+@contextmanager
+def nospace(endpoint):
+    """Raise the alarm that etcd raises at its quota."""
+    member = post(endpoint, "maintenance/status")["header"]["member_id"]
+    post(endpoint, "maintenance/alarm", action="ACTIVATE", alarm="NOSPACE", memberID=member)
+    try:
+        yield
+    finally:
+        post(endpoint, "maintenance/alarm", action="DEACTIVATE", alarm="NOSPACE", memberID=member)
 
 
 def _is_stopped(pid: int | None) -> bool:

@@ -21,7 +21,7 @@ from coordinator.records import NodeSight, Reach, ReportRecord, View
 
 STALLED_MS: Final = 5000
 """Patience with a leader that answers but proves nothing: first it evicts whoever is silent (S6:
-1.5 s), in a transaction that may meet an election inside etcd."""
+`eviction_ms`), in a transaction that may meet an election inside etcd."""
 
 SETTLE_MS: Final = 10_000
 """Patience with a site that has not served yet since it became active, or since we looked."""

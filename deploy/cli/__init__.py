@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import click
 
-from deploy.cli import audit, certificates, cluster, docker, lab, site, windows
+from deploy.cli import audit, certificates, cluster, docker, etcd, lab, processes, site, windows
 
 commands: list[click.Command] = [
     cluster.init,
     cluster.up,
     cluster.down,
+    processes.stop,
+    processes.restart,
+    etcd.etcdctl,
+    etcd.etcdutl,
     cluster.status,
     cluster.logs,
     audit.audit,

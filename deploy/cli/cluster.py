@@ -25,6 +25,8 @@ from deploy.cli.options import (
 )
 from deploy.cluster_view import Sight, ask, look
 from deploy.clusters import ClusterError, started
+from deploy.clusters.etcd import describe_alarm
+from deploy.clusters.etcd_startup import EtcdDegraded
 from deploy.clusters.folder import Folder
 from deploy.clusters.migrations import move_legacy_folder
 from deploy.clusters.ports import PortBusy
@@ -66,6 +68,9 @@ def up(topology: Topology) -> None:
     with told():
         try:
             cluster.start()
+        except EtcdDegraded:
+            started.mark_up(cluster.root)
+            raise
         except PortBusy as problem:
             if not others:
                 raise
@@ -187,7 +192,10 @@ def handover(topology: Topology, target: str) -> None:
     """Change the leader as planned, to TARGET or to the replica that the leader chooses."""
     cluster = cluster_of(topology)
     with told():
-        before = leader_of(cluster.statuses())
+        sight = look(topology)
+        if sight.etcd_alarms:
+            raise ClusterError(describe_alarm(max(sight.etcd_alarms.values())))
+        before = sight.leader
         if before is None:
             raise ClusterError("there is no leader that could hand over: see `kessai status`")
         with Control(topology.control_endpoints[before.node]) as control:
@@ -222,7 +230,8 @@ def new_disk(topology: Topology, node: str) -> None:
         if status is not None and status.replica in counted:
             raise ClusterError(
                 f"the disk of {node} counts: it is in the in-sync set of site {status.site}; "
-                f"a new one would be a copy less. If the disk is bad, stop the node first"
+                f"a new one would be a copy less. If the disk is bad, stop the node first: "
+                f"`kessai stop {node}`"
             )
         cluster.stop([node])
         cluster.replace_disk(node)

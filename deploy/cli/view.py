@@ -145,6 +145,7 @@ def document(sight: Sight) -> bytes:
         "sites": sight.sites(),
         "nodes": sight.statuses,
         "etcd": sight.etcd,
+        "etcd_alarms": sight.etcd_alarms,
         "coordinators": [
             {"name": each.name, "place": each.place, "report": sight.report_of(each.place)}
             for each in sight.topology.coordinators

@@ -12,6 +12,8 @@ import json
 import re
 import sys
 from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,11 +23,13 @@ from deploy.tools.tool import Tool, ToolMissing, version_of
 from deploy.topology import EtcdMember, Topology
 
 LEAST: Final = (3, 5, 16)
+NOSPACE: Final = "NOSPACE"
+_MEMBER_LIST: Final = "/v3/cluster/member/list"
 
 
 def check(etcd: Path) -> None:
     """Raises `ToolMissing` if `etcd` is too old or not an etcd at all."""
-    need = f"Kessai needs {'.'.join(map(str, LEAST))} or later (leases, etcd#15247)"
+    need = f"Kessai needs {_REQUIRED} (leases, etcd#15247)"
     found = re.search(r"etcd Version: (\d+)\.(\d+)\.(\d+)", version_of(etcd))
     if found is None:
         raise ToolMissing(f"{etcd} does not say which version of etcd it is. {need}")
@@ -33,16 +37,36 @@ def check(etcd: Path) -> None:
         raise ToolMissing(f"{etcd} is etcd {'.'.join(found.groups())}, which is too old. {need}")
 
 
+_OLD_SUITES: Final = frozenset({"bullseye", "bookworm", "focal", "jammy", "noble"})
+_REQUIRED: Final = f"{'.'.join(map(str, LEAST))} or later"
+
 find: Final = Tool(
     packages=("etcd-server",),
     inside="usr/bin/etcd",
     check=check,
-    too_old=frozenset({"bullseye", "bookworm", "focal", "jammy", "noble"}),
+    too_old=_OLD_SUITES,
+    variable="KESSAI_ETCD",
+    requirement=f"etcd {_REQUIRED}",
 ).find
 
 
-def command(etcd: Path, topology: Topology, member: EtcdMember, data: Path) -> list[str]:
-    """The command line of `member` with its data in `data`.
+def admin_tool(name: str) -> Tool:
+    """`etcdctl` or `etcdutl`."""
+    return Tool(
+        packages=("etcd-client" if name == "etcdctl" else "etcd-server",),
+        inside=f"usr/bin/{name}",
+        check=partial(version_of, argument="version"),
+        too_old=_OLD_SUITES,
+        variable=f"KESSAI_{name.upper()}",
+        requirement=f"{name} {_REQUIRED}",
+    )
+
+
+def command(
+    etcd: Path, topology: Topology, member: EtcdMember, data: Path, *, join: bool = False
+) -> list[str]:
+    """The command line of `member` with its data in `data`. With `join`, an empty member joins the
+    running cluster instead of bootstrapping a new one.
 
     The least lease etcd grants is one and a half election timeouts, so these are kept well below
     the leader's lease. fsync stays on: a promise granted by etcd must outlive a crash.
@@ -60,7 +84,7 @@ def command(etcd: Path, topology: Topology, member: EtcdMember, data: Path) -> l
             f"{each.name}={scheme}://{each.peers}" for each in topology.etcd
         ),
         "initial-cluster-token": f"kessai-{topology.cluster}",
-        "initial-cluster-state": "new",
+        "initial-cluster-state": "existing" if join else "new",
         "heartbeat-interval": 100,
         "election-timeout": 500,
         "auto-compaction-mode": "periodic",
@@ -80,9 +104,63 @@ def command(etcd: Path, topology: Topology, member: EtcdMember, data: Path) -> l
     return [str(etcd), *(f"--{name}={value}" for name, value in options.items())]
 
 
+def has_data(data: Path) -> bool:
+    """Whether a member has a write-ahead log in `data`, and so ignores its bootstrap options."""
+    return (data / "member" / "wal").exists()
+
+
+def awaits_join(topology: Topology, member: EtcdMember) -> bool:
+    """Whether the other members list `member` as added but never started.
+
+    A member that lost its data and was not re-added must not join: it has forgotten its votes.
+    """
+    tls = topology.credentials()
+    return any(
+        not listed.get("name") and url.endswith(f"//{member.peers}")
+        for other in topology.etcd
+        if other != member
+        for listed in request(other.client, tls, 3.0, "POST", _MEMBER_LIST, "{}").get("members", ())
+        for url in listed["peerURLs"]
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """The result of a health check. `problem` is etcd's reason, or the connection error."""
+
+    problem: str = ""
+
+    @property
+    def ok(self) -> bool:
+        """The member has a leader, no alarm, and answers a linearizable read."""
+        return not self.problem
+
+    @property
+    def alarm(self) -> str:
+        """NOSPACE or CORRUPT if the member is running but rejects writes; otherwise empty."""
+        return self.problem.removeprefix("ALARM ") if self.problem.startswith("ALARM ") else ""
+
+
+def health(client: str, tls: Credentials | None = None, timeout_s: float = 1.0) -> Health:
+    """Check the member at `client` (`host:port`)."""
+    reply = request(client, tls, timeout_s, "GET", "/health")
+    return Health("" if reply.get("health") == "true" else reply.get("reason") or "unhealthy")
+
+
 def healthy(client: str, tls: Credentials | None = None, timeout_s: float = 1.0) -> bool:
-    """Does the member at `client` (`host:port`) have a leader and answer a linearizable read?"""
-    return request(client, tls, timeout_s, "GET", "/health").get("health") == "true"
+    """Whether the member at `client` passes its health check."""
+    return health(client, tls, timeout_s).ok
+
+
+def describe_alarm(alarm: str) -> str:
+    """What an etcd alarm means for the cluster, and which runbook applies."""
+    state, runbook = (
+        ("is full", "etcd-full") if alarm == NOSPACE else ("is faulty", "etcd-restored")
+    )
+    return (
+        f"etcd {state} ({alarm}) and rejects writes, so failover is impossible now: "
+        f"see docs/operations/{runbook}.md"
+    )
 
 
 def leader(
@@ -101,7 +179,7 @@ def leader(
 def request(
     client: str, tls: Credentials | None, timeout_s: float, method: str, path: str, body: str = ""
 ) -> dict[str, Any]:
-    """What a member says; nothing, if it says nothing that can be read."""
+    """A member's JSON response. If the request fails, only `reason` is set."""
     connection = (
         http.client.HTTPSConnection(client, timeout=timeout_s, context=tls.to_connect())
         if tls
@@ -110,8 +188,8 @@ def request(
     try:
         connection.request(method, path, body)
         said = json.loads(connection.getresponse().read())
-    except (OSError, http.client.HTTPException, ValueError):
-        return {}
+    except (OSError, http.client.HTTPException, ValueError) as problem:
+        return {"reason": str(problem) or type(problem).__name__}
     finally:
         connection.close()
     return said if isinstance(said, dict) else {}

@@ -15,6 +15,7 @@ from typing import Any, Final
 from deploy.clusters import ClusterError, etcd
 from deploy.clusters.folder import Folder
 from deploy.clusters.program import Program, ProgramFailed, recorded
+from deploy.environment import child_environment
 from deploy.topology import EtcdMember, Topology
 
 BACKUP: Final = "etcd-before-migration"
@@ -165,7 +166,7 @@ class EtcdPeerMigration:
     @contextmanager
     def _running(self, members: Sequence[EtcdMember], scheme: str) -> Iterator[None]:
         """Runs the members with peer listeners of this scheme."""
-        environment = {key: value for key, value in os.environ.items() if key[:5] != "ETCD_"}
+        environment = child_environment()
         for member in members:
             command = self._command(member, scheme)
             self._programs[member.name].start(command, self._folder.root, environment)

@@ -5,7 +5,6 @@ What it keeps on disk is described in folder.py; a later command finds it there.
 
 from __future__ import annotations
 
-import os
 import secrets
 import signal
 import sys
@@ -24,11 +23,13 @@ from deploy import cluster_view
 from deploy.cluster_view import Sight
 from deploy.clusters import ClusterError, etcd, observe
 from deploy.clusters.deprecated import DeprecatedMethods
+from deploy.clusters.etcd_startup import EtcdStartup
 from deploy.clusters.folder import Folder
 from deploy.clusters.interface import SITE, Ability, Cluster
 from deploy.clusters.migrations import EtcdPeerMigration
 from deploy.clusters.ports import check_free
 from deploy.clusters.program import Guardian, Program, ProgramFailed, end_all
+from deploy.environment import child_environment
 from deploy.node_client import Control, NodeStatus, StatusPoll, leader_of
 from deploy.state import PROJECT
 from deploy.tools import faketime
@@ -129,7 +130,8 @@ class ProcessCluster(DeprecatedMethods, Cluster):
     def start(self, names: Sequence[str] = (), *, wait_s: float = 60.0) -> None:
         """Without names: etcd, its health, the nodes, their answers, the first configuration, a
         leader; coordinators after that, since they would take a cluster without a leader for a lost
-        site. If that fails or is interrupted, what this call started is stopped again.
+        site. If that fails or is interrupted, what this call started is stopped again. An etcd
+        alarm or a failed minority of etcd stops nothing: `EtcdDegraded` is raised at the end.
 
         Each step may take `wait_s`; 0 with names: do not wait.
         """
@@ -155,11 +157,13 @@ class ProcessCluster(DeprecatedMethods, Cluster):
             check_free(self._addresses(before))
             if self._owned and self._guardian is None:
                 self._guardian = Guardian(self.root)
+            startup = EtcdStartup(self.topology, self._folder, self._programs, wait_s)
             try:
-                self._start_all(wait_s)
+                self._start_all(startup, wait_s)
             except BaseException:
                 self._stop([name for name in self._programs if name not in before], 2.0)
                 raise
+            startup.await_all()
 
     def stop(self, names: Sequence[str] = (), *, grace_s: float = 10.0) -> None:
         """SIGTERM, and SIGKILL for what is left after `grace_s`."""
@@ -344,14 +348,17 @@ class ProcessCluster(DeprecatedMethods, Cluster):
         if not hit:
             raise ClusterError(f"not running: {', '.join(chosen)}")
 
-    def _launch(self, name: str) -> None:
-        """Unless it runs."""
+    def _launch(self, name: str, *, bootstrap: bool = False) -> None:
+        """Start a process unless it is running. `bootstrap`: etcd is known to be new."""
         folder, settings = PROJECT, self._folder.settings(name)
         if name in self._etcd:
             folder = self.root
             member = self.topology.etcd[self._etcd.index(name)]
+            data = self._folder.data(name)
+            is_replacement = not bootstrap and not etcd.has_data(data)
+            join = is_replacement and etcd.awaits_join(self.topology, member)
             command: Sequence[str] = etcd.command(
-                self._etcd_binary, self.topology, member, self._folder.data(name)
+                self._etcd_binary, self.topology, member, data, join=join
             )
         elif name in self._coordinators:
             command = self._watcher(settings)
@@ -362,36 +369,30 @@ class ProcessCluster(DeprecatedMethods, Cluster):
                 if not clock.exists():
                     self.set_clock(name, 0)
                 command = [*faketime.under(self._faketime, clock), *command]
-        # Ours, without what etcd would take for options of its own.
-        environment = {key: value for key, value in os.environ.items() if key[:5] != "ETCD_"}
-        self._programs[name].start(self.command_on(name, command), folder, environment)
+        self._programs[name].start(self.command_on(name, command), folder, child_environment())
 
-    def _launch_all(self, what: str, names: Sequence[str]) -> None:
+    def _launch_all(self, what: str, names: Sequence[str], *, bootstrap: bool = False) -> None:
         """Those that do not run."""
         missing = [name for name in names if not self._programs[name].running()]
         if missing:
             self._say(f"starting {what}: {', '.join(missing)}")
         for name in missing:
-            self._launch(name)
+            self._launch(name, bootstrap=bootstrap)
 
-    def _start_all(self, wait_s: float) -> None:
+    def _start_all(self, startup: EtcdStartup, wait_s: float) -> None:
         EtcdPeerMigration(self._etcd_binary, self.topology, self._folder).run(self._say)
-        self._launch_all("etcd", self._etcd)
-        tls = self.topology.credentials()
-        self._await(
-            "etcd to be healthy",
-            self._etcd,
-            wait_s,
-            lambda: all(etcd.healthy(each, tls) for each in self.topology.etcd_endpoints),
+        startup.start_quorum(
+            lambda names: self._launch_all("etcd", names, bootstrap=startup.is_new)
         )
         begun = time.monotonic()
         self._launch_all("the nodes", self._nodes)
         self._await_nodes(self._nodes, wait_s)
-        self._initialise(self.topology)
-        if leader_of(self.statuses()) is None:
-            self._say("waiting for a leader")
-            self._await("a leader", (), wait_s, lambda: leader_of(self.statuses()) is not None)
-        self.served_after_s = time.monotonic() - begun
+        if not startup.alarm:  # an election needs a write to etcd
+            self._initialise(self.topology)
+            if leader_of(self.statuses()) is None:
+                self._say("waiting for a leader")
+                self._await("a leader", (), wait_s, lambda: leader_of(self.statuses()) is not None)
+            self.served_after_s = time.monotonic() - begun
         self._launch_all("the coordinators", self._coordinators)
 
     def _await_nodes(self, names: Sequence[str], wait_s: float) -> None:
@@ -420,7 +421,10 @@ class ProcessCluster(DeprecatedMethods, Cluster):
                     )
             if time.monotonic() >= deadline:
                 logs = ", ".join(str(program.log) for program in needed)
-                raise ProgramFailed(f"waited {wait_s:.0f} s in vain for {what}; see {logs}")
+                raise ProgramFailed(
+                    f"timed out after {wait_s:.0f} s waiting for {what}; "
+                    f"see {logs or self.root / 'log'}"
+                )
             time.sleep(_LOOK_EVERY_S)
 
     def _stop(self, names: Iterable[str], grace_s: float) -> None:

@@ -24,6 +24,7 @@ from types import FrameType
 from typing import Any, Final
 
 import msgspec
+import psutil
 
 from deploy.clusters import ClusterError
 from deploy.state import PROJECT
@@ -114,19 +115,18 @@ class Program:
         if record is None:
             return False
         try:
-            # The handle pins the process: between the look and the signal the number cannot pass
-            # to another one.
-            handle = os.pidfd_open(record.pid)
-        except OSError:
-            return False
-        try:
+            # psutil refuses to signal a pid that was reused after this object was created.
+            process = psutil.Process(record.pid)
             if not _is(record):
                 return False
-            signal.pidfd_send_signal(handle, number)
-        except ProcessLookupError:
+            process.send_signal(number)
+        except psutil.NoSuchProcess:
             return False
-        finally:
-            os.close(handle)
+        except psutil.AccessDenied as problem:
+            raise ProgramFailed(
+                f"no permission to signal {self.name} (pid {record.pid}): "
+                "run this command as the user who started it"
+            ) from problem
         return True
 
     def wait(self, timeout_s: float) -> bool:

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from deploy.environment import child_environment
 from deploy.tools.tool import Tool, ToolMissing
 
 _TRIAL_S: Final = 86_400
@@ -30,7 +31,12 @@ def check(library: Path) -> None:
         command = [*under(library, clock), sys.executable, "-c", _TRIAL]
         try:
             answer = subprocess.run(
-                command, capture_output=True, text=True, timeout=20, check=True
+                command,
+                env=child_environment(),
+                capture_output=True,
+                text=True,
+                timeout=20,
+                check=True,
             ).stdout
             wall, monotonic = (float(each) for each in answer.split())
         except (OSError, subprocess.SubprocessError, ValueError) as problem:
@@ -68,4 +74,5 @@ find: Final = Tool(
     packages=("libfaketime",),
     inside="usr/lib/*/faketime/libfaketimeMT.so.1",  # the one for programs with threads
     check=check,
+    variable="KESSAI_FAKETIME",
 ).find

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import os
 import shutil
 import subprocess
 import tempfile
@@ -13,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from deploy.clusters import ClusterError
+from deploy.environment import child_environment
 from deploy.state import STATE
 from deploy.tools import apt
 
@@ -23,11 +25,16 @@ class ToolMissing(ClusterError):
     """There is none that may be used; the message says what was seen, and what helps."""
 
 
-def version_of(*command: str | Path) -> str:
-    """What a program says of itself. Raises `ToolMissing` for one that cannot be run."""
+def version_of(*command: str | Path, argument: str = "--version") -> str:
+    """A program's version output. Raises `ToolMissing` if it cannot be run."""
     try:
         return subprocess.run(
-            [*command, "--version"], capture_output=True, text=True, timeout=20, check=True
+            [*command, argument],
+            env=child_environment(),
+            capture_output=True,
+            text=True,
+            timeout=20,
+            check=True,
         ).stdout
     except (OSError, subprocess.SubprocessError) as problem:
         raise ToolMissing(f"{command[-1]} cannot be run: {problem}") from problem
@@ -39,12 +46,16 @@ class Tool:
     is where it lies in there, and below / (a pattern).
 
     `check` raises `ToolMissing` for one that may not be used, as those of the suites in `too_old`.
+    `variable` names the environment variable that overrides the search. `requirement` tells the
+    user what to install, if the package name is not enough.
     """
 
     packages: tuple[str, ...]
     inside: str
     check: Callable[[Path], object] = version_of
     too_old: Collection[str] = ()
+    variable: str = ""
+    requirement: str = ""
 
     def find(
         self,
@@ -54,6 +65,13 @@ class Tool:
     ) -> Path:
         """Its path: the first good one on PATH, below `system`, or in `tools`; else one that is
         fetched now. `say` hears a line about each step that takes time. Raises `ToolMissing`."""
+        if override := os.environ.get(self.variable):
+            path = Path(shutil.which(override) or override).absolute()
+            try:
+                self.check(path)
+            except ToolMissing as problem:
+                raise ToolMissing(f"{self.variable}: {problem}") from problem
+            return path
         on_path = shutil.which(Path(self.inside).name)
         for found in (*([Path(on_path)] if on_path else []), *system.glob(self.inside)):
             try:
@@ -80,15 +98,16 @@ class Tool:
     def _fetch(self, tools: Path, say: Callable[[str], None]) -> Path:
         """Put in place whole or not at all."""
         name = self.packages[0]
-        say(f"no {name} here that will do; fetching it with apt")
+        say(f"no usable {name} found; fetching it with apt")
         with tempfile.TemporaryDirectory(prefix=".", dir=tools) as work:
             root = Path(work) / "root"
             try:
                 apt.fetch(self.packages, root, say, self.too_old)
             except apt.AptFailed as problem:
-                raise ToolMissing(
-                    f"{name} could not be fetched: {problem}; install it"
-                ) from problem
+                advice = f"install {self.requirement or name}"
+                if self.variable:
+                    advice += f", or set {self.variable} to its path"
+                raise ToolMissing(f"{name} could not be fetched: {problem}; {advice}") from problem
             for found in root.glob(self.inside):
                 self.check(found)
             shutil.rmtree(tools / name, ignore_errors=True)

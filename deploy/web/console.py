@@ -211,7 +211,11 @@ def _helpers(sight: Sight, places: set[str]) -> list[tuple[Pair, str, str]]:
     """etcd members and coordinators there: kind, name, "up" or "silent"."""
     reports = {report.source for report in fresh(sight)}
     found = [
-        (("etcd", "etcd"), each.name, sight.etcd.get(each.name, True))
+        (
+            ("etcd", "etcd"),
+            each.name,
+            sight.etcd.get(each.name, True) or each.name in sight.etcd_alarms,
+        )
         for each in sight.topology.etcd
         if each.place in places
     ]
@@ -257,8 +261,8 @@ _TO_DO: Final[dict[str, tuple[str, str, Pair, str, str]]] = {
         "amber",
         "縮退運転：サイト {} は同期外",
         (
-            "Next: have the link mended. The site catches up by itself; do not switch.",
-            "次に回線の修理を手配します。自動で追いつきます。サイトを切り替えないでください。",
+            "Next: repair the link, or start the standby's nodes if they are down. Do not switch.",
+            "回線を修理するか、停止中の待機系を起動します。サイトを切り替えないでください。",
         ),
         "",
         "link-lost",
@@ -293,6 +297,20 @@ _TO_DO: Final[dict[str, tuple[str, str, Pair, str, str]]] = {
         NONE,
         "kessai up",
         "etcd-away",
+    ),
+    "etcd-full": (
+        "bad",
+        "etcd が容量超過、リーダー交代不可",
+        NONE,
+        "kessai etcdctl alarm list",
+        "etcd-full",
+    ),
+    "etcd-faulty": (
+        "bad",
+        "etcd が破損、リーダー交代不可",
+        NONE,
+        "kessai etcdctl alarm list",
+        "etcd-restored",
     ),
     "etcd-member": ("amber", "etcd {} 停止", NONE, "kessai up", "etcd-member-lost"),
     "coordinator": ("amber", "監視役 {} が応答なし", NONE, "kessai up", "coordinator-lost"),

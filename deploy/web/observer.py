@@ -82,7 +82,7 @@ class Observer:
         sight = replace(written.sight, topology=self._topology, statuses=statuses, at_ms=now_ms)
         seen = replace(written, sight=sight)
         if rarely:
-            seen = replace(seen, sight=replace(seen.sight, etcd=await self._health()))
+            seen = replace(seen, sight=seen.sight.with_etcd_health(await self._health()))
         leader = leader_of(statuses)
         if leader is None and not self._missed and self.seen.sight.leader is not None:
             self._missed = True  # one answer may be late
@@ -109,9 +109,9 @@ class Observer:
         sight = replace(self.seen.sight, written=written, etcd_problem="")
         return replace(self.seen, sight=sight, events=found)
 
-    async def _health(self) -> dict[str, bool]:
+    async def _health(self) -> dict[str, etcd_member.Health]:
         members, tls = self._topology.etcd, self._topology.credentials()
-        asked = (asyncio.to_thread(etcd_member.healthy, each.client, tls) for each in members)
+        asked = (asyncio.to_thread(etcd_member.health, each.client, tls) for each in members)
         return dict(zip((each.name for each in members), await asyncio.gather(*asked), strict=True))
 
     def _ask_leader(self, leader: NodeStatus) -> tuple[CourseReply, tuple[Window, ...]]:

@@ -14,6 +14,7 @@ from coordinator.tls import Role
 from deploy.clusters.folder import Folder
 from deploy.clusters.open import Kind, opened
 from deploy.clusters.processes import ProcessCluster
+from deploy.environment import child_environment
 from deploy.state import STATE
 from deploy.topology import Topology
 from loadtest.bench import ledger
@@ -84,6 +85,7 @@ def _child(name: str, command: Sequence[str]) -> Iterator[tuple[int, str]]:
         process = subprocess.Popen(
             command,
             stdin=subprocess.PIPE,
+            env=child_environment(),
             stdout=subprocess.PIPE,
             stderr=errors,
             text=True,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import os
+import site
 import subprocess
 import sys
 import threading
@@ -14,6 +14,7 @@ from typing import Final, Self
 
 import msgspec
 
+from deploy.environment import child_environment
 from loadtest.client.history_file import read
 from loadtest.client.request import Request
 from loadtest.load.plan import Ask, ChangeRate, LoadPlan, Order, Progress, RollOver, Stop
@@ -22,12 +23,15 @@ _PROJECT: Final = Path(__file__).resolve().parents[2]
 
 
 def environment(folder: Path) -> dict[str, str]:
-    """Ours, so that locust finds us, but not the configuration of somebody else's load tests.
+    """The environment for Locust, isolated from the caller's other load tests.
 
-    Locust reads `LOCUST_*`, `~/.locust.conf`, and pyproject.toml where it is started.
+    Locust reads `LOCUST_*`, `~/.locust.conf`, and configuration files in its working directory.
     """
-    kept = {name: value for name, value in os.environ.items() if not name.startswith("LOCUST_")}
-    return {**kept, "HOME": str(folder), "PYTHONPATH": str(_PROJECT)}
+    return child_environment() | {
+        "HOME": str(folder),
+        "PYTHONUSERBASE": site.getuserbase(),  # otherwise derived from HOME
+        "PYTHONPATH": str(_PROJECT),
+    }
 
 
 def web_page(endpoints: Sequence[str], port: int, arguments: Sequence[str]) -> list[str]:

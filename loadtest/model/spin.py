@@ -41,7 +41,9 @@ def _check(spin: Path) -> None:
         raise ToolMissing(f"{spin} is no Spin that runs here")
 
 
-find: Final = Tool(packages=("spin",), inside="usr/bin/spin", check=_check).find
+find: Final = Tool(
+    packages=("spin",), inside="usr/bin/spin", check=_check, variable="KESSAI_SPIN"
+).find
 
 
 MODEL: Final = Path(__file__).with_name("protocol.pml")

@@ -14,7 +14,7 @@ import grpc.aio
 import pytest
 
 from coordinator.election_messages import GuardPassed, GuardUnknown, Won
-from coordinator.etcd import Registry
+from coordinator.etcd import Registry, WatchStream
 from coordinator.keyvalue import (
     Changed,
     Get,
@@ -31,7 +31,7 @@ from coordinator.lease import LeaseKeeper
 from coordinator.watch import Watcher
 from tests.coordinator.conftest import PATIENCE_S, SITE, World, soon
 from tests.coordinator.relay import Relay
-from tests.etcd_cluster import EtcdCluster
+from tests.etcd_cluster import EtcdCluster, nospace
 from tests.ports import free_addresses
 
 DEADLINE_MS = 800
@@ -299,6 +299,43 @@ async def test_no_event_is_lost_or_doubled_while_members_die_and_sleep(
         assert len(follower.listings) == 1, "it should have resumed, not begun again"
     for registry in registries:
         await registry.close()
+
+
+async def test_an_idle_watch_gets_progress_and_no_old_event(world, monkeypatch):
+    requests, send = [], WatchStream.open
+
+    async def spy(stream, create, within_s):
+        requests.append(create)
+        await send(stream, create, within_s)
+
+    monkeypatch.setattr(WatchStream, "open", spy)
+    revision = await world.registry.put(world.keys.events + "old", b"x")
+    stream = await world.registry.watch(world.keys.events, revision + 1)
+    for _ in range(4):
+        assert await stream.read(PATIENCE_S) == ()
+        await stream.ask_progress(PATIENCE_S)
+    stream.close()
+    assert requests[0].start_revision <= revision  # matters from etcd 3.5.22 on
+
+
+async def test_a_listing_may_exceed_four_mebibytes(etcd):
+    async with tended(Registry(etcd.endpoints, PATIENT_MS)) as registry:
+        for number in range(5):
+            await registry.put(f"/large/{number}", bytes(1_000_000))
+        assert len((await registry.list("/large/")).pairs) == 5
+
+
+async def test_a_full_etcd_is_reported_once_and_its_member_kept(etcd):
+    reports = []
+    async with tended(Registry(etcd.endpoints, PATIENT_MS)) as registry:
+        registry.on_full = reports.append
+        with nospace(etcd.endpoints[0]):
+            for _ in range(2):
+                with pytest.raises(OutcomeUnknown, match="NOSPACE"):
+                    await registry.put("/full", b"x")
+                assert registry.endpoint == etcd.endpoints[0]
+    (report,) = reports
+    assert "database space exceeded" in report
 
 
 async def test_compacted_history_is_listed_again(world: World, etcd: EtcdCluster) -> None:

@@ -61,6 +61,17 @@ def document(result: Result) -> dict[str, object]:
     return found
 
 
+def test_stop_and_restart_act_on_the_named_processes_only(shell):
+    cluster = ProcessCluster(Folder(shell.root).topology(), shell.root)
+    before = {name: cluster.pid(name) for name in cluster.running()}
+    assert "unknown process 'b9'" in shell.run("stop", "b1", "b9").output
+    assert shell.run("stop", "cw").output == "stopped cw\n"
+    assert shell.run("stop", "cw").output == "cw was not running\n"
+    assert shell.run("restart", "cw", "b3").output == "started cw\nrestarted b3\n"
+    assert cluster.running() == tuple(before)
+    assert {name for name, pid in before.items() if cluster.pid(name) != pid} == {"cw", "b3"}
+
+
 def test_status(shell: Shell) -> None:
     result = shell.run("status")
     assert result.exit_code == 0

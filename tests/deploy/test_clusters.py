@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
+from urllib.error import HTTPError
 
 import msgspec
 import pytest
 
 from deploy.clusters import ClusterError, etcd
 from deploy.clusters.etcd import leader
+from deploy.clusters.etcd_startup import EtcdDegraded, EtcdStartup
 from deploy.clusters.folder import Folder
 from deploy.clusters.interface import Ability, Cut, NotAble
 from deploy.clusters.open import Kind, choose, enter
@@ -25,7 +29,7 @@ from deploy.network import namespaces
 from deploy.topology_rules import split
 from node.storage.faults import DiskFault
 from tests.deploy import small
-from tests.etcd_cluster import EtcdCluster
+from tests.etcd_cluster import EtcdCluster, nospace, post
 from tests.waiting import until
 
 SMALL = ("e1", "e2", "e3", "a1", "a2", "a3")
@@ -115,6 +119,40 @@ def test_a_replaced_disk_is_empty_and_the_old_one_kept(cluster: ProcessCluster) 
         assert not (data / "disk").exists()
         assert (data / f"aside-{number}" / "ledger").read_text() == f"disk {number}"
     cluster.start(["b2"])
+
+
+def test_nodes_start_while_etcd_is_full(cluster):
+    cluster.kill(["b2"])
+    with nospace(cluster.topology.etcd[0].client), pytest.raises(EtcdDegraded, match="NOSPACE"):
+        cluster.start()
+    assert cluster.running() == ALL
+
+
+def test_an_empty_etcd_member_blocks_no_node_and_joins_once_it_is_added_again(cluster):
+    survivor, lost, _ = cluster.topology.etcd
+    old_id = post(lost.client, "maintenance/status")["header"]["member_id"]
+    cluster.kill(["e2", "b2"])
+    shutil.rmtree(cluster.root / "data" / "e2")
+    with pytest.raises(EtcdDegraded, match="etcd member e2 exited"):
+        cluster.start()
+    assert set(cluster.running()) == set(ALL) - {"e2"}
+
+    def reconfigure(action, **body):
+        with suppress(HTTPError):  # refused until the members have been connected for 5 s
+            return post(survivor.client, f"cluster/member/{action}", **body)
+
+    until(lambda: reconfigure("remove", ID=old_id))
+    added = until(lambda: reconfigure("add", peerURLs=[f"http://{lost.peers}"]))
+    cluster.kill(["e1", "e3"])  # the replacement must wait for them
+    cluster.start()
+    assert post(lost.client, "maintenance/status")["header"]["member_id"] == added["member"]["ID"]
+
+
+def test_an_etcd_start_timeout_names_the_connection_error(tmp_path, program):
+    start(program, SLEEPER)
+    startup = EtcdStartup(small.topology(), Folder(tmp_path), dict.fromkeys(SMALL, program), 0)
+    with pytest.raises(ProgramFailed, match=r"e1: .*Connection refused"):
+        startup.start_quorum(lambda names: None)
 
 
 def test_unknown_names(cluster: ProcessCluster) -> None:
@@ -289,6 +327,25 @@ def test_a_stubborn_one_is_killed(program: Program) -> None:
     assert not program.wait(0.1)
     assert program.kill()
     assert not program.running()
+
+
+def test_signals_work_on_a_python_without_pidfd(program, monkeypatch):
+    monkeypatch.delattr(os, "pidfd_open", raising=False)
+    monkeypatch.delattr(signal, "pidfd_send_signal", raising=False)
+    start(program, SLEEPER)
+    assert program.kill()
+    assert not program.running()
+
+
+def test_a_refused_signal_is_not_taken_for_an_exit(program, monkeypatch):
+    def refuse(pid, number):
+        raise PermissionError
+
+    start(program, SLEEPER)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "kill", refuse)
+        with pytest.raises(ProgramFailed, match="no permission to signal sleeper"):
+            program.kill()
 
 
 def test_one_whose_last_thread_has_not_ended_still_runs(program: Program) -> None:

@@ -12,6 +12,7 @@ import pytest
 from deploy.clusters.etcd import check, find
 from deploy.tools import apt, faketime
 from deploy.tools.tool import ToolMissing
+from loadtest.model import spin
 
 PATH = os.environ["PATH"]
 
@@ -29,6 +30,7 @@ def fake(folder: Path, words: str) -> Path:
 def nothing_here(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """A machine without any."""
     monkeypatch.setenv("PATH", str(tmp_path / "bin"))
+    monkeypatch.delenv("KESSAI_ETCD", raising=False)
 
 
 @pytest.fixture
@@ -101,7 +103,9 @@ def test_when_apt_has_none_it_is_said_what_was_tried_and_what_helps(
         raise apt.AptFailed("bookworm: only 3.4.23-4")
 
     monkeypatch.setattr(apt, "fetch", fetch)
-    with pytest.raises(ToolMissing, match=r"bookworm: only 3\.4\.23-4.*install it"):
+    with pytest.raises(
+        ToolMissing, match=r"bookworm: only 3\.4\.23-4.*3.5.16 or later.*KESSAI_ETCD"
+    ):
         find(tmp_path / "tools", system=tmp_path)
     assert list((tmp_path / "tools").iterdir()) == [tmp_path / "tools" / ".lock"]
 
@@ -113,6 +117,24 @@ def test_a_library_that_moves_no_clock_is_refused(tmp_path: Path) -> None:
     library.write_bytes(b"no library")
     with pytest.raises(ToolMissing, match="does not move"):
         faketime.check(library)
+
+
+def test_a_variable_overrides_the_search(tmp_path, monkeypatch):
+    fake(tmp_path / "bin", "etcd Version: 3.5.17")
+    chosen = fake(tmp_path / "mine", "etcd Version: 3.5.30")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("KESSAI_ETCD", "mine/etcd")
+    assert find(tmp_path / "tools") == chosen
+
+
+@pytest.mark.parametrize(
+    ("variable", "search"),
+    [("KESSAI_ETCD", find), ("KESSAI_FAKETIME", faketime.find), ("KESSAI_SPIN", spin.find)],
+)
+def test_an_unusable_override_is_an_error(tmp_path, monkeypatch, variable, search):
+    monkeypatch.setenv(variable, str(tmp_path / "missing"))
+    with pytest.raises(ToolMissing, match=f"^{variable}: .*missing"):
+        search(tmp_path / "tools")
 
 
 # --- apt ------------------------------------------------------------------------------------------
@@ -150,3 +172,17 @@ def test_the_distribution(
     monkeypatch.setattr("platform.freedesktop_os_release", lambda: alpine)
     with pytest.raises(apt.AptFailed, match=r"this is Alpine Linux v3\.22, not Debian or Ubuntu"):
         apt.release()
+
+
+@pytest.mark.parametrize("suite", ["bookworm", "stable"])
+def test_mirrors_are_found_before_the_first_update(tmp_path, monkeypatch, suite):
+    (tmp_path / "empty").mkdir()
+    (tmp_path / "sources.list").write_text(f"deb file:{tmp_path}/mirror {suite} main\n")
+    (tmp_path / "apt.conf").write_text(
+        f'Dir::State::Lists "{tmp_path}/empty"; Dir::Cache "{tmp_path}/empty";\n'
+        f'Dir::Etc::SourceList "{tmp_path}/sources.list";\n'
+        f'Dir::Etc::SourceParts "{tmp_path}/empty";\n'
+    )
+    monkeypatch.setenv("PATH", PATH)
+    monkeypatch.setenv("APT_CONFIG", str(tmp_path / "apt.conf"))
+    assert apt.mirrors("bookworm") == (f"file:{tmp_path}/mirror/",)

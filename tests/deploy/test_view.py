@@ -16,6 +16,7 @@ from coordinator.records import ReportRecord
 from deploy.alarms import alarms as raised_by
 from deploy.cli import view
 from deploy.cluster_view import Sight, Written
+from deploy.clusters.etcd import Health
 from deploy.node_client import NodeStatus, PeerStatus, leader_of
 from deploy.topology import DEFAULT, FOLDER, Topology, load
 from tests.coordinator.monitor.test_failover_policy import report as what_is_seen_from
@@ -204,12 +205,26 @@ def test_coordinators_that_are_silent_or_propose() -> None:
 
 def test_etcd_members_away() -> None:
     assert alarms(seen(both(), etcd=(True, False, True))) == [
-        "etcd member away: e2: one more, and nobody could take over"
+        "etcd member down: e2; another failure loses quorum and disables failover"
     ]
     sight = replace(
         seen(both(), etcd=(False, False, True)), written=None, etcd_problem="no member answers"
     )
-    assert alarms(sight) == ["etcd does not answer, so nobody could take over: no member answers"]
+    assert alarms(sight) == [
+        "etcd is unreachable, so failover is impossible now: no member answers"
+    ]
+    (alarm,) = alarms(seen(both(), etcd=(False, False, False)))
+    assert alarm.endswith("failover is impossible now")
+
+
+def test_a_full_etcd_is_not_reported_as_members_down():
+    full = Health("ALARM NOSPACE")
+    sight = seen(both()).with_etcd_health({"e1": full, "e2": Health("refused"), "e3": full})
+    # Over its quota, etcd may also reject read-only transactions.
+    for each in (sight, replace(sight, written=None, etcd_problem="database space exceeded")):
+        first, second = alarms(each)
+        assert "is full (NOSPACE) and rejects writes, so failover is impossible now" in first
+        assert second == "etcd member down: e2"
 
 
 def test_a_disk_that_was_given_up_needs_a_person() -> None:

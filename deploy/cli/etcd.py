@@ -1,0 +1,55 @@
+"""`kessai etcdctl` and `kessai etcdutl`: etcd's own tools, fetched if they are not installed."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import click
+
+from coordinator.tls import CERTIFICATE, CLUSTER_CA
+from deploy.cli.options import told, topology_option
+from deploy.clusters import etcd
+from deploy.environment import child_environment
+from deploy.topology import Topology
+
+_PASS_THROUGH: Final = {"ignore_unknown_options": True, "allow_interspersed_args": False}
+
+
+@click.command(context_settings=_PASS_THROUGH)
+@topology_option
+@click.option("--member", metavar="NAME", help="Connect to this etcd member only.")
+@click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
+def etcdctl(topology: Topology, member: str | None, arguments: tuple[str, ...]) -> None:
+    """Run etcdctl with the cluster's endpoints and certificates.
+
+    Put the options below before etcdctl's own: kessai etcdctl --member e1 endpoint status
+    """
+    clients = [each.client for each in topology.etcd if member in (None, each.name)]
+    if not clients:
+        names = ", ".join(each.name for each in topology.etcd)
+        raise click.BadParameter(f"expected one of {names}", param_hint="--member")
+    flags = []
+    if not any(each.startswith("--endpoints") for each in arguments):
+        scheme = "https" if topology.secured else "http"
+        flags.append("--endpoints=" + ",".join(f"{scheme}://{each}" for each in clients))
+    if topology.secured:
+        own = Path(topology.tls) / "operator"
+        flags += [f"--cacert={own / CLUSTER_CA}", f"--cert={own / CERTIFICATE}"]
+        flags += [f"--key={own / CERTIFICATE}"]
+    _exec("etcdctl", [*flags, *arguments])
+
+
+@click.command(context_settings=_PASS_THROUGH)
+@click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
+def etcdutl(arguments: tuple[str, ...]) -> None:
+    """Run etcdutl, which inspects and restores etcd snapshots."""
+    _exec("etcdutl", arguments)
+
+
+def _exec(name: str, arguments: Sequence[str]) -> None:
+    with told():
+        path = etcd.admin_tool(name).find(say=lambda line: click.echo(line, err=True))
+    os.execve(path, [name, *arguments], child_environment())

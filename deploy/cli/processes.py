@@ -1,0 +1,90 @@
+"""`kessai stop` and `kessai restart`: single processes of a running cluster."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+import click
+
+from deploy.cli.options import cluster_of, told, topology_option
+from deploy.clusters import ClusterError, etcd
+from deploy.clusters.folder import Folder
+from deploy.clusters.processes import ProcessCluster
+from deploy.node_client import leader_of
+from deploy.topology import Topology
+
+_REJOIN_TIMEOUT_S: Final = 120.0
+
+
+@click.command()
+@topology_option
+@click.argument("names", metavar="NODE...", nargs=-1, required=True)
+def stop(topology: Topology, names: tuple[str, ...]) -> None:
+    """Stop nodes, etcd members or coordinators gracefully.
+
+    A leader hands over first. `kessai restart NODE` or `kessai up` starts them again.
+    """
+    with told():
+        cluster = _local_cluster(topology, names)
+        for name in names:
+            was_running = name in cluster.running()
+            cluster.stop([name])
+            click.echo(f"stopped {name}" if was_running else f"{name} was not running")
+
+
+@click.command()
+@topology_option
+@click.argument("names", metavar="NODE...", nargs=-1, required=True)
+def restart(topology: Topology, names: tuple[str, ...]) -> None:
+    """Restart nodes, etcd members or coordinators, one at a time.
+
+    A node that was in sync, or an etcd member that was healthy, must be so again before the next
+    one is stopped. A process that is not running is started.
+    """
+    with told():
+        cluster = _local_cluster(topology, names)
+        members = [name for name in names if _is_member(cluster, name)]
+        for name in names:
+            was_running = name in cluster.running()
+            cluster.stop([name])
+            cluster.start([name])
+            if name in members:
+                _await_rejoin(cluster, name)
+            click.echo(f"{'restarted' if was_running else 'started'} {name}")
+
+
+def _local_cluster(topology: Topology, names: tuple[str, ...]) -> ProcessCluster:
+    """The cluster that `up` started. Checks every name before anything is stopped."""
+    cluster = cluster_of(topology)
+    if Folder(cluster.root).topology() != cluster.topology:
+        raise ClusterError(f"`kessai up` started {topology.cluster} from a different topology")
+    known = [name for place in topology.places() for name in topology.at(place)]
+    for name in names:
+        if name not in known:
+            raise ClusterError(f"unknown process {name!r}; expected one of {', '.join(known)}")
+    return cluster
+
+
+def _is_member(cluster: ProcessCluster, name: str) -> bool:
+    """Whether `name` is a healthy etcd member, or an in-sync node that follows the leader."""
+    for member in cluster.topology.etcd:
+        if member.name == name:
+            return etcd.healthy(member.client, cluster.topology.credentials(), timeout_s=3.0)
+    statuses = cluster.statuses(timeout_s=3.0)
+    leader, node = leader_of(statuses), statuses.get(name)
+    if leader is None or node is None:
+        return False
+    return node.leader == leader.node and node.replica in leader.in_sync + leader.standby_in_sync
+
+
+def _await_rejoin(cluster: ProcessCluster, name: str) -> None:
+    deadline = time.monotonic() + _REJOIN_TIMEOUT_S
+    while not _is_member(cluster, name):
+        if name not in cluster.running():
+            raise ClusterError(f"{name} exited after its restart: see `kessai logs {name}`")
+        if time.monotonic() >= deadline:
+            raise ClusterError(
+                f"{name} has not rejoined after {_REJOIN_TIMEOUT_S:.0f} s: see `kessai status`"
+            )
+        time.sleep(0.1)
