@@ -21,10 +21,11 @@ def docker(arguments: tuple[str, ...]) -> None:
     `kessai docker -- COMMAND` runs any other command there.
     """
     command = arguments if "--" in sys.argv[:3] else ("docker", *arguments)
-    if command[:2] == ("docker", "compose"):  # not every engine comes with it
-        command = (str(engine.compose(say=_say)), *command[2:])
-    with told(), engine.running(_say) as found:
-        status = found.run(command)
+    with told():
+        if command[:2] == ("docker", "compose"):
+            command = (*engine.compose_command(_say), *command[2:])
+        with engine.running(_say) as found:
+            status = found.run(command)
     sys.exit(status)
 
 
@@ -37,6 +38,7 @@ def compose(topology: Topology, name: str) -> None:
     with told():
         if not name:
             with engine.running(_say) as found:
+                engine.check_local(found.client)
                 name = image.build(found.client, _say)
         # Not beside the data of a cluster that `up` starts: etcd knows its members by address.
         made = document(topology, CLUSTERS / f"{topology.cluster}-compose", name)

@@ -48,7 +48,7 @@ class Container(Program):
 
     def start(self, command: Sequence[str], folder: Path, environment: Mapping[str, str]) -> None:
         super().start(command, folder, environment)
-        self._cluster.harm(self.name)  # its network stack is a new one
+        self._cluster.restore_faults(self.name)
 
     def _run(self, command: Sequence[str], folder: Path, environment: Mapping[str, str]) -> int:
         cluster, client, name = self._cluster, self._cluster.client, self._cluster.network
@@ -73,6 +73,7 @@ class Container(Program):
                     str(path): {"bind": str(path), "mode": mode} for path, mode in seen.items()
                 },
                 auto_remove=True,
+                use_config_proxy=False,  # etcd's peers would use ~/.docker/config.json's proxy
             )
             container.start()
             container.reload()
@@ -90,6 +91,7 @@ class DockerCluster(ProcessCluster):
 
     def __init__(self, topology: Topology, root: Path, **options: Any) -> None:
         self.client = engine.connect()
+        engine.check_local(self.client)
         self.serial = itertools.count(1)
         self.network = f"kessai-{hashlib.sha256(str(root.resolve()).encode()).hexdigest()[:8]}"
         self._wrong: Collection[Impairment] = ()
@@ -117,6 +119,11 @@ class DockerCluster(ProcessCluster):
                 self._lacks(each.needs)
         before, self._wrong = self._wrong, tuple(wrong)
         for name in {name for each in (*wrong, *before) for name in self._members(each)}:
+            self.harm(name)
+
+    def restore_faults(self, name: str) -> None:
+        """Apply the current network faults to a new container. Only that needs root."""
+        if any(self._drops(name, self._wrong)):
             self.harm(name)
 
     def harm(self, name: str) -> None:

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from deploy.clusters import etcd
+from deploy.clusters import ClusterError, etcd
 from deploy.clusters.docker import IMAGE, DockerCluster
 from deploy.clusters.interface import NETWORK, Ability, NotAble
 from deploy.clusters.netns import NetnsCluster
@@ -52,9 +52,14 @@ def choose(who: str, needs: Collection[Ability], kind: Kind | None = None) -> Ki
 def enter(kind: Kind, needs: Collection[Ability], say: Callable[[str], None]) -> None:
     """Go where clusters of this kind can be opened. This may begin the program anew elsewhere, so
     it is called before anything else is done. Raises `ClusterError`."""
-    if kind is Kind.DOCKER and IMAGE not in os.environ:
+    os.environ.pop("KESSAI_TLS", None)  # exported for another cluster; ours has its own CA
+    if kind is Kind.DOCKER and NETWORK & set(needs):
+        if os.geteuid() != 0:
+            raise ClusterError("network faults in containers need root: use sudo, or `--on netns`")
         nft.find(say=say)
+    if kind is Kind.DOCKER and IMAGE not in os.environ:
         with engine.running(say) as found:
+            engine.check_local(found.client)
             built = image.build(found.client, say)
             if not found.inside:
                 os.environ[IMAGE] = built

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -11,6 +12,7 @@ from zlib import crc32
 import msgspec
 
 from coordinator.bootstrap import Order
+from coordinator.configuration import majority
 from deploy.clusters import etcd
 from deploy.clusters.folder import Folder
 from deploy.clusters.processes import coordinator_command, node_command, plan_of
@@ -66,8 +68,17 @@ def document(topology: Topology, root: Path, image: str) -> dict[str, Any]:
         plan_of(topology),
     )
     folder.write(folder.settings(INIT), msgspec.json.encode(order))
+    # A member without data beside a majority with data is a replacement.
+    with_data = [each for each in topology.etcd if etcd.has_data(folder.data(each.name))]
+    exists = len(with_data) >= majority(len(topology.etcd))
     commands: dict[str, Sequence[str]] = {
-        member.name: etcd.command(ETCD, topology, member, folder.data(member.name))
+        member.name: etcd.command(
+            ETCD,
+            topology,
+            member,
+            folder.data(member.name),
+            join=exists and member not in with_data,
+        )
         for member in topology.etcd
     }
     commands |= {
@@ -83,8 +94,8 @@ def document(topology: Topology, root: Path, image: str) -> dict[str, Any]:
         for name, command in commands.items()
     }
     for node in topology.nodes:
-        alive = folder.data(node.name) / "alive"
-        test = f"[ $(($(date +%s) - $(stat -c %Y {alive}))) -lt 10 ]"
+        alive = shlex.quote(str(folder.data(node.name) / "alive"))
+        test = _escape(f'at=$(stat -c %Y {alive}) && [ "$(date +%s)" -lt $((at + 10)) ]')
         services[node.name]["healthcheck"] = {"test": ["CMD-SHELL", test], "interval": "10s"}
     make = [PYTHON, "-m", "coordinator.bootstrap", str(folder.settings(INIT))]
     patiently = ["sh", "-c", 'until "$@"; do sleep 1; done', "sh", *make]
@@ -108,12 +119,26 @@ def _service(root: Path, name: str, image: str, command: Sequence[str]) -> dict[
                 os.chown(each, *USER, follow_symlinks=False)  # a program may have put one there
     return {
         "image": image,
-        "command": [each.replace("$", "$$") for each in command],
+        "command": [_escape(each) for each in command],
+        # Compose injects the proxies of ~/.docker/config.json, and etcd's peers would use them.
+        "environment": {"NO_PROXY": "*", "no_proxy": "*"},
         "hostname": name,
         "user": "{}:{}".format(*USER),
-        "volumes": [f"{path}:{path}:{mode}" for path, mode in seen.items()],
+        "volumes": [_volume(path, mode) for path, mode in seen.items()],
         "read_only": True,
         "cap_drop": ["ALL"],
         "security_opt": ["no-new-privileges:true"],
         "stop_grace_period": "30s",
     }
+
+
+def _volume(path: Path, mode: str) -> str | dict[str, Any]:
+    name = _escape(str(path))
+    if ":" in name:  # the short syntax cannot express it
+        return {"type": "bind", "source": name, "target": name, "read_only": mode == "ro"}
+    return f"{name}:{name}:{mode}"
+
+
+def _escape(text: str) -> str:
+    """Protect `text` from Compose's variable interpolation."""
+    return text.replace("$", "$$")

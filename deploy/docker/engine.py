@@ -14,7 +14,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO, Final
 
@@ -23,7 +23,8 @@ from docker.errors import DockerException
 
 from deploy.clusters import ClusterError
 from deploy.state import STATE
-from deploy.tools.tool import Tool
+from deploy.tools import apt
+from deploy.tools.tool import Tool, ToolMissing, version_of
 
 FOLDER: Final = STATE / "docker"
 SUBNETS: Final = "198.18.128.0/17"
@@ -34,11 +35,12 @@ _USED: Final = FOLDER / "engine.used"  # locked by everybody who uses it
 _PATIENCE_S: Final = 120.0
 
 
-compose: Final = Tool(
+_compose: Final = Tool(
     packages=("docker-compose",),
     inside="usr/libexec/docker/cli-plugins/docker-compose",
-    too_old=("bullseye", "bookworm"),  # they have the first one, in Python
-).find
+    too_old=("bullseye", "bookworm"),  # they ship Compose v1
+    requirement="the Docker Compose plugin, v2 or later",
+)
 
 find: Final = Tool(
     packages=("docker.io", "containerd", "runc"),
@@ -46,12 +48,42 @@ find: Final = Tool(
 ).find
 
 
+def compose_command(say: Callable[[str], None]) -> tuple[str, ...]:
+    """`docker compose` if that works, or else the plugin's path. Raises `ToolMissing`."""
+    with suppress(ToolMissing):
+        version_of("docker", "compose", argument="version")
+        return "docker", "compose"
+    tool = _compose
+    with suppress(apt.AptFailed):
+        if apt.release()[0] == "ubuntu":
+            tool = replace(tool, packages=("docker-compose-v2",))
+    return (str(tool.find(say=say)),)
+
+
+def check_local(client: docker.DockerClient) -> None:
+    """Raises `ClusterError` unless the engine's containers share this host's files, process ids and
+    routes."""
+    info = client.info()
+    if client.api.base_url != "http+docker://localhost":  # the SDK's name for a Unix socket
+        kind = "a remote engine"
+    elif "name=rootless" in (info.get("SecurityOptions") or ()):
+        kind = "a rootless engine"
+    elif "Docker Desktop" in info["OperatingSystem"] or info["KernelVersion"] != os.uname().release:
+        kind = "Docker Desktop or another engine in a VM"
+    else:
+        return
+    raise ClusterError(
+        f"{kind} is not supported, because its containers cannot be reached from this host: "
+        "point DOCKER_HOST at the Unix socket of a local engine that runs as root"
+    )
+
+
 def connect(environment: Mapping[str, str] = os.environ) -> docker.DockerClient:
     """The engine that answers where `environment` says. Raises `ClusterError` where none does."""
     try:
         client = docker.from_env(timeout=300, environment=environment)
         client.ping()
-    except DockerException as problem:
+    except (DockerException, OSError) as problem:
         raise ClusterError(
             f"no Docker engine answers ({problem}): use `kessai docker`"
         ) from problem
@@ -69,9 +101,12 @@ class Engine:
     def run(self, command: Sequence[str]) -> int:
         """Run `command` there and return its exit status."""
         # In a session of its own, so that it hears each signal once: from us.
-        process = subprocess.Popen(
-            [*self.inside, *command], env=self.environment, start_new_session=True
-        )
+        try:
+            process = subprocess.Popen(
+                [*self.inside, *command], env=self.environment, start_new_session=True
+            )
+        except OSError as problem:
+            raise ClusterError(f"cannot run {problem.filename}: {problem.strerror}") from problem
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda heard, _: process.send_signal(heard))
         return process.wait()
@@ -81,16 +116,23 @@ class Engine:
 def running(say: Callable[[str], None]) -> Iterator[Engine]:
     """This machine's engine, or one of ours, which is started unless it runs. Raises
     `ClusterError`."""
-    client = _found(os.environ)
-    if client is not None:
-        yield Engine(client, os.environ)
+    try:
+        existing = connect(os.environ)
+    except ClusterError as problem:
+        if os.geteuid() != 0:
+            raise ClusterError(
+                f"cannot connect to a Docker engine ({problem.__cause__}): join the `docker` "
+                "group, or run this as root to use a private engine"
+            ) from problem
+    else:
+        yield Engine(existing, os.environ)
         return
-    if os.geteuid() != 0:
-        raise ClusterError("no Docker engine answers here, and only root can run one: use sudo")
     dockerd = find(say=say)
     FOLDER.mkdir(parents=True, exist_ok=True)
     programs = f"{dockerd.parent}:{dockerd.parents[1] / 'bin'}"
-    environment = {**os.environ, "PATH": f"{programs}:{os.environ['PATH']}"}
+    # DOCKER_TLS_VERIFY, DOCKER_CONTEXT and the like describe some other engine.
+    environment = {key: value for key, value in os.environ.items() if not key.startswith("DOCKER_")}
+    environment["PATH"] = f"{programs}:{os.environ['PATH']}"
     environment["DOCKER_HOST"] = f"unix://{_SOCKET}"
     with _USED.open("a") as used:
         with _locked():
@@ -134,8 +176,11 @@ def _end_unless_used(
 
 
 def _start(dockerd: Path, environment: Mapping[str, str]) -> docker.DockerClient:
+    settings = FOLDER / "daemon.json"  # /etc/docker/daemon.json could conflict with the flags
+    settings.write_text("{}")
     daemon = [
         *(str(dockerd), "--host", environment["DOCKER_HOST"], "--pidfile", str(_PID)),
+        *("--config-file", str(settings)),
         *("--data-root", str(FOLDER / "data"), "--exec-root", str(FOLDER / "run")),
         *("--iptables=false", "--ip6tables=false", "--bip", "198.18.127.1/24"),
         *("--default-address-pool", f"base={SUBNETS},size=24"),

@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 import shutil
 import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
+from importlib import import_module
 from pathlib import Path
 from typing import Final
 
 import docker
-from docker.errors import BuildError, ImageNotFound
+from docker.errors import DockerException, ImageNotFound
 
 from deploy.clusters import ClusterError, etcd
 from deploy.docker.engine import FOLDER
 from deploy.state import PROJECT
-from deploy.tools.apt import release
+from deploy.tools.apt import AptFailed, release
 from deploy.tools.tool import Tool
 
 PACKAGES: Final = frozenset(
@@ -29,7 +31,11 @@ PACKAGES: Final = frozenset(
 )
 """What nodes and coordinators need of deploy/requirements.lock, in the versions named there."""
 
-_OURS: Final = ("node", "coordinator", "proto/kessai_wire")
+BASE_IMAGE: Final = "KESSAI_BASE_IMAGE"
+"""Names an image with glibc and a supported `python3`, to use instead of bootstrapping one."""
+
+_BASE_ADVICE: Final = f"set {BASE_IMAGE} to an image with glibc and Python 3.11 to 3.13"
+_OURS: Final = ("node", "coordinator", "kessai_wire")
 
 _mmdebstrap: Final = Tool(
     packages=("mmdebstrap",),
@@ -46,18 +52,33 @@ def build(client: docker.DockerClient, say: Callable[[str], None]) -> str:
         return name
     except ImageNotFound:
         say(f"building {name}")
-    base = _debian(client, say)
-    version = client.containers.run(
-        base, ["python3", "-c", "import sys; print('%d.%d' % sys.version_info[:2])"], remove=True
-    )
-    with tempfile.TemporaryDirectory(dir=FOLDER) as work:
-        context = Path(work)
-        _fill(context, version.decode().strip(), binary)
-        try:
-            client.images.build(path=work, tag=name, buildargs={"BASE": base}, rm=True)
-        except BuildError as problem:
-            raise ClusterError(f"{name} cannot be built: {problem}") from problem
+    FOLDER.mkdir(parents=True, exist_ok=True)
+    try:
+        base = os.environ.get(BASE_IMAGE) or _debian(client, say)
+        probe = ["python3", "-c", "import sys; print('%d.%d' % sys.version_info[:2])"]
+        # The engine's default log driver may be one that cannot be read back.
+        output = client.containers.run(base, probe, remove=True, log_config={"type": "json-file"})
+        version = output.decode().strip()
+        if version not in ("3.11", "3.12", "3.13"):
+            raise ClusterError(f"{base} has Python {version}: {_BASE_ADVICE}")
+        with tempfile.TemporaryDirectory(dir=FOLDER) as work:
+            _fill(Path(work), version, binary)
+            client.images.build(path=work, tag=name, buildargs={"BASE": base}, forcerm=True)
+    except DockerException as problem:
+        raise ClusterError(f"{name} cannot be built: {problem}") from problem
     return name
+
+
+def _packages() -> list[Path]:
+    """The directories of our packages, in a checkout or an installed wheel."""
+    return [Path(import_module(name).__path__[0]) for name in _OURS]
+
+
+def _suite() -> str:
+    try:
+        return release()[1]
+    except AptFailed as problem:
+        raise ClusterError(f"cannot build a base image: {problem}; {_BASE_ADVICE}") from problem
 
 
 def _fill(context: Path, python: str, etcd: Path) -> None:
@@ -71,16 +92,14 @@ def _fill(context: Path, python: str, etcd: Path) -> None:
     install = [
         *(sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--require-hashes"),
         *("--only-binary=:all:", "--python-version", python, *platforms),
-        *("--target", str(library), "-r", str(wanted)),
+        *("--no-user", "--target", str(library), "-r", str(wanted)),
     ]
     done = subprocess.run(install, capture_output=True, text=True, check=False)
     if done.returncode:
         raise ClusterError(f"the packages for the image cannot be had: {done.stderr.strip()}")
-    for folder in _OURS:
+    for package in _packages():
         shutil.copytree(
-            PROJECT / folder,
-            library / Path(folder).name,
-            ignore=shutil.ignore_patterns("__pycache__"),
+            package, library / package.name, ignore=shutil.ignore_patterns("__pycache__")
         )
     binary = context / "usr" / "bin" / "etcd"
     binary.parent.mkdir(parents=True)
@@ -97,18 +116,19 @@ def _locked() -> Iterator[str]:
 
 def _digest(etcd: Path) -> str:
     """Changes with whatever goes into the image."""
-    found = hashlib.sha256(f"{release()[1]} {etcd}\n".encode())
+    found = hashlib.sha256(f"{os.environ.get(BASE_IMAGE) or _suite()} {etcd}\n".encode())
     files = [Path(__file__).with_name("Dockerfile"), PROJECT / "deploy" / "requirements.lock"]
-    for folder in _OURS:
-        files += sorted((PROJECT / folder).rglob("*.py"))
     for file in files:
-        found.update(str(file.relative_to(PROJECT)).encode() + b"\n" + file.read_bytes())
+        found.update(file.read_bytes())
+    for package in _packages():
+        for file in sorted(package.rglob("*.py")):
+            found.update(bytes(file.relative_to(package.parent)) + b"\n" + file.read_bytes())
     return found.hexdigest()[:12]
 
 
 def _debian(client: docker.DockerClient, say: Callable[[str], None]) -> str:
     """Debian with Python and nothing else, from the packages of this machine's own mirror."""
-    suite = release()[1]
+    suite = _suite()
     name = f"kessai-debian:{suite}"
     try:
         client.images.get(name)
@@ -120,6 +140,7 @@ def _debian(client: docker.DockerClient, say: Callable[[str], None]) -> str:
         make = [str(_mmdebstrap(say=say)), "--variant=minbase", "--include=python3", suite]
         done = subprocess.run([*make, str(archive)], capture_output=True, text=True, check=False)
         if done.returncode:
-            raise ClusterError(f"no base image can be made: {done.stderr.strip()[-500:]}")
+            reason = done.stderr.strip()[-500:]
+            raise ClusterError(f"cannot build a base image: {reason}\nInstead, {_BASE_ADVICE}")
         client.api.import_image_from_file(str(archive), repository="kessai-debian", tag=suite)
     return name
