@@ -1,0 +1,334 @@
+"""Every runbook's commands work as written, on a real cluster in the state the page is for."""
+
+import datetime
+import json
+import re
+import shlex
+import shutil
+import sys
+from contextlib import closing, suppress
+
+import pytest
+
+from coordinator.keyvalue import OutcomeUnknown, QuotaExceeded, Unavailable
+from deploy.cluster_view import ask
+from deploy.clusters.folder import Folder
+from deploy.clusters.interface import Ability
+from deploy.clusters.processes import ProcessCluster
+from deploy.state import PROJECT
+from loadtest.client.request import JST
+from tests.deploy.runbooks import (
+    PAGES,
+    Checkout,
+    Runbook,
+    await_healthy,
+    await_state,
+    command_blocks,
+)
+from tests.waiting import until
+
+PAY = "./kessai pay --service credit --amount 100"
+STANDBY = ["b1", "b2", "b3"]
+COVERED = {}
+
+
+def covers(page, *blocks):
+    """Declare a soak test of a page. The test fails unless it runs all of these blocks."""
+    COVERED.setdefault(page, set()).update(blocks)
+    with_book = pytest.mark.parametrize("book", [(page, blocks)], indirect=True, ids=[page])
+    return lambda test: pytest.mark.soak(with_book(test))
+
+
+def test_every_runbook_and_command_block_has_a_test():
+    blocks = {
+        page.stem: set(range(1, len(command_blocks(page.read_text())) + 1))
+        for page in PAGES.glob("*.md")
+        if page.stem != "certificates"  # run by the certificate tests
+    }
+    assert blocks == COVERED | {"README": set(), "metrics": set()}  # these are not runbooks
+
+
+def test_indented_and_unlabelled_command_blocks_are_found():
+    page = "1. Step\n\n   ```sh\n   ls\n   ```\n\n```\n./kessai up\n```\n\n```\noutput\n```\n"
+    assert command_blocks(page) == ["ls\n", "./kessai up\n"]
+
+
+@pytest.fixture(scope="module")
+def checkout(tmp_path_factory):
+    with closing(Checkout(tmp_path_factory.mktemp("runbooks"))) as made:
+        # A busy machine must not cause a failover that the test did not ask for.
+        made.edit_topologies('mode = "automatic"', 'mode = "manual"')
+        made.edit_topologies("suspicion_ms = 200 ", "suspicion_ms = 1000 ")
+        made.edit_topologies("eviction_ms = 500 ", "eviction_ms = 2500 ")
+        made.edit_topologies("handover_ms = 200 ", "handover_ms = 900 ")
+        made.edit_topologies(
+            "log_keep_entries = 20000", "entries_in_memory = 40\nlog_keep_entries = 40"
+        )
+        yield made
+
+
+@pytest.fixture
+def book(request, checkout):
+    runbook = Runbook(*request.param, checkout)
+    yield runbook
+    assert not runbook.pending, "the test did not run these blocks"
+
+
+@pytest.fixture
+def cluster(checkout):
+    """The shared cluster: healthy, led by a1, and with at least one payment."""
+    checkout.shell(f"./kessai up && {PAY}")
+    made = checkout.cluster()
+    if await_healthy(made).active_site != "a":
+        checkout.shell("./kessai site switch --to a")
+    if await_healthy(made).leader.node != "a1":
+        checkout.shell("./kessai handover a1")
+    await_healthy(made)
+    return made
+
+
+@covers("reading-status", 1)
+def test_reading_status(book, cluster):
+    assert '"mode": "in sync"' in book.run(1)
+
+
+@covers("switch-lost")
+def test_the_checks_after_a_network_switch_is_repaired(book, cluster):
+    assert "alarm" not in book.inline("kessai status")
+    assert "all 6 agree" in book.inline("kessai audit")
+
+
+@covers("node-lost", 1, 2)
+def test_a_crashed_node_is_readmitted(book, cluster):
+    cluster.kill(["a2"])
+    book.await_alarm(cluster, ", and is not in sync")
+    assert "a2 does not answer" in book.run(1)
+    book.run(2)
+    await_healthy(cluster)
+    assert "admit a2" in book.inline("kessai events")
+
+
+@covers("two-nodes-lost", 1)
+def test_payments_resume_after_the_write_quorum_was_lost(book, cluster):
+    cluster.kill([*STANDBY, "a3"])
+    book.await_alarm(cluster, "one more loss stops settling: 2 in sync")
+    cluster.kill(["a2"])
+    book.await_alarm(cluster, "nobody settles: no write quorum")
+    book.inline("kessai status", status=1)
+    book.run(1)
+    await_healthy(cluster)
+    book.inline("kessai audit")
+
+
+@covers("coordinator-lost", 1)
+def test_a_coordinator_is_restarted(book, cluster):
+    cluster.kill(["cw"])
+    book.await_alarm(cluster, "has been silent for")
+    book.run(1)
+    await_healthy(cluster)
+
+
+@covers("planned-switch", 1, 2)
+def test_switchover_and_back(book, cluster):
+    book.run(1)
+    assert await_healthy(cluster).active_site == "b"
+    book.run(2)
+    before = await_healthy(cluster).leader
+    book.inline("kessai handover")
+    assert await_healthy(cluster).leader.node in {"a1", "a2", "a3"} - {before.node}
+
+
+@covers("active-site-lost", 1, 2, 3)
+def test_failover_to_the_standby_site(book, cluster):
+    cluster.kill(["site:a"])
+    book.await_alarm(cluster, "proposed: ")
+    book.run(3)
+    book.await_alarm(cluster, "etcd member down: e1")
+    book.run(1)
+    assert await_healthy(cluster).active_site == "b"
+    book.run(2)
+
+
+@covers("link-lost", 1, 2)
+def test_an_unreachable_standby_catches_up(book, cluster):
+    cluster.kill(["site:b"])
+    book.await_alarm(cluster, "degraded: standby site b is not in sync")
+    assert "not in sync" in book.inline("kessai site switch --to b", status=1)
+    book.run(1)
+    await_healthy(cluster)
+    book.run(2)
+
+
+@covers("long-absence")
+def test_a_node_catches_up_from_a_snapshot(book, cluster, checkout):
+    cluster.kill(["b2"])
+    await_state(cluster, lambda sight: sight.leader and len(sight.leader.standby_in_sync) == 2)
+    checkout.shell("./kessai load --rate 40 --duration 8 || true; ./kessai up")
+    await_healthy(cluster)
+    assert "snapshot" in book.inline("kessai events")
+    book.inline("kessai audit")
+
+
+@covers("disk-lost", 1, 2)
+def test_a_damaged_disk_is_replaced(book, cluster):
+    cluster.stop(["a2"])
+    data = cluster.root / "data" / "a2"
+    (data / "disk" / "settlement.db").write_bytes(b"damaged" * 1000)
+    assert "refused to start" in book.inline("kessai up", status=1)
+    book.run(1)
+    await_healthy(cluster)
+    book.run(2)
+    assert (data / "aside-1" / "settlement.db").exists()
+
+
+@covers("disk-full", 1)
+def test_a_node_resumes_when_its_disk_has_space(book, cluster, checkout):
+    folder = Folder(cluster.root)
+    settings, fault = folder.settings("b3"), folder.disk_fault("b3")
+    settings.write_text(
+        json.dumps(json.loads(settings.read_text()) | {"disk_fault_file": str(fault)})
+    )
+    checkout.shell("./kessai restart b3")
+    disk = await_healthy(cluster).statuses["b3"].replica
+    folder.write(fault, b'{"full": true}')
+    checkout.shell(PAY)
+    until(lambda: b"waiting for room" in cluster.read_log("b3"))
+    assert "the disk is full" in book.inline("kessai logs b3")
+    fault.unlink()
+    book.run(1)
+    assert await_healthy(cluster).statuses["b3"].replica == disk
+
+
+@covers("wrong-place", 1)
+def test_a_node_that_is_started_twice(book, cluster, checkout):
+    again = shlex.join([sys.executable, "-m", "node", str(Folder(cluster.root).settings("a2"))])
+    assert "in use by another process" in checkout.shell(f"! {again}")
+    assert await_healthy(cluster).statuses["a2"].replica in book.run(1)
+
+
+@covers("clock-wrong")
+def test_leadership_moves_away_from_a_wrong_clock(book, cluster, checkout):
+    skewed = ProcessCluster(cluster.topology, cluster.root, needs={Ability.CLOCK})
+    skewed.stop(["a2"])
+    skewed.start(["a2"])
+    await_healthy(cluster)
+    checkout.shell("./kessai handover a2")
+    skewed.set_clock("a2", 3600)
+    until(lambda: checkout.shell(PAY) and "s ahead of" in book.inline("kessai events"))
+    book.inline("kessai handover")
+    assert await_healthy(cluster).leader.node != "a2"
+    cluster.stop(["a2"])
+
+
+@covers("rolling-restart", 1, 2, 3, 4)
+def test_a_rolling_restart_replaces_every_process(book, cluster):
+    before = {name: cluster.pid(name) for name in cluster.running()}
+    for block in (1, 2, 3):
+        book.run(block)
+    await_healthy(cluster)
+    assert all(cluster.pid(name) not in (None, pid) for name, pid in before.items())
+    assert "log format" in book.run(4)
+
+
+@covers("promotion-with-loss", 1, 2, 3, 4)
+def test_a_forced_failover_and_the_return_of_the_old_site(book, cluster, checkout):
+    cluster.kill(STANDBY)
+    book.await_alarm(cluster, "degraded: standby site b is not in sync")
+    checkout.shell(PAY)
+    cluster.kill(["site:a"])
+    cluster.start(STANDBY)
+    book.inline("kessai site switch --to b", status=1)
+    book.run(1, typed="b\na\n")
+    assert "3 of 6 compared  NOT PROVEN" in book.run(2, status=1)
+    book.run(3)
+    assert await_healthy(cluster).active_site == "b"
+    book.run(4)
+
+
+@covers("etcd-away", 1, 2)
+def test_etcd_is_restarted(book, cluster):
+    cluster.kill(["e1", "e2", "e3"])
+    book.await_alarm(cluster, "etcd is unreachable, so failover is impossible now")
+    book.run(1)
+    book.run(2)
+    await_healthy(cluster)
+
+
+@covers("etcd-full", 1, 2, 3, 4)
+def test_failover_works_again_after_etcd_reached_its_quota(book, cluster, checkout):
+    async def fill(etcd):
+        while True:
+            with suppress(OutcomeUnknown, Unavailable):
+                try:
+                    await etcd.put("/another-application", bytes(1_000_000))
+                except QuotaExceeded:
+                    return
+
+    ask(cluster.topology, fill)
+    book.await_alarm(cluster, "etcd is full (NOSPACE) and rejects writes")
+    assert "NOSPACE" in checkout.shell("./kessai handover", status=1)
+    cluster.kill(["a1"])
+    until(lambda: b"etcd-full" in cluster.read_log("a2") + cluster.read_log("a3"))
+    assert "etcd-full.md" in checkout.shell("./kessai up", status=1)
+    assert "/another-application" in book.run(1)
+    for block in (2, 3, 4):
+        book.run(block)
+    await_healthy(cluster)
+
+
+@covers("etcd-member-lost", 1, 2)
+def test_an_etcd_member_is_restarted_or_replaced(book, cluster):
+    cluster.kill(["e2"])
+    book.await_alarm(cluster, "etcd member down: e2; another failure loses quorum")
+    book.run(1)
+    cluster.kill(["e2"])
+    shutil.rmtree(cluster.root / "data" / "e2")
+    assert "etcd member e2 exited" in book.run(1, status=1)
+    book.run(2)
+    await_healthy(cluster)
+
+
+@covers("etcd-restored", 1, 2, 3, 4, 5)
+def test_etcd_is_restored_from_an_outdated_backup(book, cluster, checkout):
+    book.run(1)
+    checkout.shell(f"./kessai site switch --to b && {PAY}")
+    configuration = await_healthy(cluster).written.configuration
+    for name in ("e1", "e2"):
+        cluster.kill([name])
+        shutil.rmtree(cluster.root / "data" / name)
+    for block in (2, 3, 4):
+        book.run(block)
+    await_state(cluster, lambda sight: sight.leader and sight.leader.epoch > 1_000_000_000)
+    assert await_healthy(cluster).written.configuration == configuration
+    book.run(5)
+    checkout.shell(PAY)
+
+
+@covers("cutover", 1, 2, 3, 4)
+def test_cutover_and_rollback(book, checkout):
+    checkout.shell("./kessai down")
+    book.run(1, keep_going=True)  # whether the capacity suffices depends on this machine
+    assert (checkout.root / "capacity.html").exists()
+    book.run(2)
+    try:
+        example = (PROJECT / "docs" / "services.md").read_text()
+        window = re.search(r'\[\[window\]\]\nid = "renewal-2".*?(?=```)', example, re.DOTALL)[0]
+        now = datetime.datetime.now(JST)
+        for old, new in {
+            "2017-06-12T00:00:00": f"{now:%FT%T}",
+            "2017-06-12T04:30:00": f"{now + datetime.timedelta(hours=4):%FT%T}",
+            "2017-06-26": f"{now + datetime.timedelta(days=14):%F}",
+            ", from = 01:30:00": "",
+        }.items():
+            window = window.replace(old, new)
+        (checkout.root / "windows.toml").write_text(window)
+        book.run(3)
+        for step in ("follow", "compare", "dry-run", "announce", "switch", "verify", "observe"):
+            assert f"{step} (" in book.inline("kessai cutover next")
+        assert checkout.cluster("legacy").view().active_site == "b"
+        book.run(4)
+        book.inline("kessai down")
+        book.inline("kessai up -t legacy")
+        assert checkout.cluster("legacy").view().active_site == "a"
+    finally:
+        checkout.shell("./kessai down")
