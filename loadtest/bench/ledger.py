@@ -33,13 +33,14 @@ def log(payments: int) -> Iterator[Entry]:
     """The log of so many card sales, from index 1 on; terminals take turns."""
     chain = GENESIS_HASH
     for index, first in enumerate(range(0, payments, _BATCH), 1):
-        sales = tuple(map(_sale, range(first, min(first + _BATCH, payments))))
+        sales = tuple(map(sale, range(first, min(first + _BATCH, payments))))
         payload = encode_batch(_STAMP_MS + index, sales)
         chain = chain_hash(chain, index, _EPOCH, payload)
         yield Entry(index, _EPOCH, payload, chain)
 
 
-def _sale(number: int) -> Command:
+def sale(number: int) -> Command:
+    """The sale at this position in `log`."""
     before, place = divmod(number, _TERMINALS)
     terminal, stan = f"L{place:07d}", before + 1
     return Command(

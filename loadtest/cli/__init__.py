@@ -6,6 +6,7 @@ import click
 
 from loadtest.cli import (
     bench,
+    bench_audit,
     compare,
     console,
     cutover,
@@ -35,4 +36,5 @@ commands: list[click.Command] = [
     mutants.mutants,
     model.model,
     bench.bench,
+    bench_audit.bench_audit,
 ]

@@ -1,0 +1,125 @@
+"""Measures one replica's routine audit on ledgers of different sizes, after the same traffic."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from loadtest.bench import ledger
+from node.ledger.commands import Command, Receipt, Type, encode_batch, newest_format
+from node.replication.interface import Write
+from node.replication.log import Entry, chain_hash
+from node.storage import AuditFailed, AuditJob, Store
+from node.storage.recovery import make_disk
+
+_BATCH: Final = 250
+_REFUND_EVERY: Final = 20
+
+
+class AuditTimes(msgspec.Struct):
+    """Wall-clock seconds, including the start of the audit process. The first routine audit of a
+    disk reads every row; `routine_s` has the later ones."""
+
+    records: int
+    disk_bytes: int
+    first_s: float
+    routine_s: list[float] = []
+    full_s: float | None = None
+
+
+def measure(
+    folder: Path,
+    sizes: Sequence[int],
+    *,
+    changes: int,
+    rounds: int,
+    full: bool,
+    say: Callable[[str], None],
+) -> list[AuditTimes]:
+    """Builds a ledger of each size below `folder`, then interleaves their rounds.
+
+    Raises `AuditFailed` if an audit finds a problem or misses a record, and the store's errors.
+    """
+    with ExitStack() as stack:
+        results = {}
+        for number, size in enumerate(sizes):
+            say(f"building a ledger of {size:,} records")
+            replica = stack.enter_context(closing(_Replica(folder / str(number), size)))
+            say("running its first routine audit, which reads every row")
+            first_s = replica.time_audit()
+            disk_bytes = sum(file.stat().st_size for file in replica.disk.iterdir())
+            results[replica] = AuditTimes(size, disk_bytes, first_s)
+        for number in range(1, rounds + 1):
+            say(f"round {number} of {rounds}")
+            for replica, times in results.items():
+                replica.settle(changes)
+                times.routine_s.append(replica.time_audit())
+        if full:
+            say("running full audits")
+            for replica, times in results.items():
+                times.full_s = replica.time_audit(full=True)
+        return list(results.values())
+
+
+class _Replica:
+    """A real store without a cluster around it, and its listener."""
+
+    def __init__(self, folder: Path, records: int) -> None:
+        folder.mkdir()
+        self.disk = make_disk(folder)
+        ledger.fill([self.disk], records)
+        self._store, recovered = Store.open(folder, node="bench")
+        self._store.start(self)
+        self._last = recovered.end
+        self._history = self._records = records
+        self._random = random.Random(0)
+
+    def settle(self, count: int) -> None:
+        """Writes and applies `count` payments, and waits until their rows are on disk."""
+        numbers = range(self._records, self._records + count)
+        for start in range(0, count, _BATCH):
+            commands = tuple(map(self._command, numbers[start : start + _BATCH]))
+            payload = encode_batch(self._store.prune_stamp_ms, commands, newest_format())
+            index, epoch = self._last.index + 1, self._last.epoch
+            chain = chain_hash(self._last.hash, index, epoch, payload)
+            self._last = Entry(index, epoch, payload, chain)
+            self._store.write(Write(index, epoch, 0, None, (self._last,)))
+            self._store.apply([self._last])
+        self._records += count
+        with closing(self._store.export(0).result()) as lines:
+            next(lines)
+
+    def time_audit(self, *, full: bool = False) -> float:
+        started = time.perf_counter()
+        report = self._store.audit(0, AuditJob(incremental=not full)).result()
+        if report.problem or report.records != self._records:
+            raise AuditFailed(report.problem or f"audited {report.records} of {self._records}")
+        return time.perf_counter() - started
+
+    def close(self) -> None:
+        self._store.close()
+
+    def persisted(self, number: int) -> None:
+        pass
+
+    def applied(self, index: int, receipts: list[tuple[int, tuple[Receipt, ...]]]) -> None:
+        pass
+
+    def failed(self, reason: str) -> None:
+        pass  # the next call to the store raises it
+
+    def _command(self, number: int) -> Command:
+        """A sale, or a partial refund of a random sale from anywhere in the history."""
+        command = ledger.sale(number)
+        if number % _REFUND_EVERY:
+            return command
+        original = ledger.sale(self._random.randrange(self._history)).key
+        return msgspec.structs.replace(
+            command, type=Type.REFUND, amount_minor=1, original_key=original
+        )
