@@ -8,21 +8,24 @@ get there, and the index of this moment does.
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any, Final
 
 import grpc
 
-from deploy.node_client import Control, ControlError, Endpoint, NodeAudit
+from deploy.node_client import Control, ControlError, Endpoint, NodeAudit, NodeStatus
 
 _LOOK_EVERY_S: Final = 0.1
 _AHEAD_S: Final = 0.5  # how far ahead the index is chosen while terminals are settling
 _PATIENCE_S: Final = 5.0  # so long a node may be silent, or not at the index yet
-_ANSWER_S: Final = 900.0  # a node that settles takes its time
+_STATUS_EVERY_S: Final = 0.5
 _ROUNDS: Final = 5
 _PASSED_CODES: Final = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.OUT_OF_RANGE)
+
+ShowProgress = Callable[[Mapping[str, str]], None]
+"""Receives the progress of each node that is still auditing, such as {"a1": "full 37%"}."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,33 +46,39 @@ class ClusterAudit:
         return bool(self.replicas) and not self.problems and not self.silent
 
 
-def audit(endpoints: Mapping[str, Endpoint]) -> ClusterAudit:
-    """Audit the nodes (name to control endpoint). A node that does not answer is named in `silent`.
+def audit(
+    endpoints: Mapping[str, Endpoint],
+    *,
+    full: bool = True,
+    show_progress: ShowProgress = lambda progress: None,
+) -> ClusterAudit:
+    """Runs a full or routine audit of the nodes (name to control endpoint) and compares them.
 
-    With none that answers the audit is not ok, and says so.
+    There is no timeout while a node responds to status requests; one that does not is listed in
+    `silent`. An exception, such as `KeyboardInterrupt`, cancels the audit on every node.
     """
     with ExitStack() as stack:
         controls = {
             name: stack.enter_context(Control(endpoint)) for name, endpoint in endpoints.items()
         }
         silent: dict[str, str] = {}
-        _applied(controls, silent)
+        _statuses(controls, silent)
         for name in silent:
             del controls[name]
         for ahead in range(1, _ROUNDS + 1):
             index = _choose(controls, ahead)
             calls = {
-                name: control.begin_audit(index, _ANSWER_S) for name, control in controls.items()
+                name: control.begin_audit(index, incremental=not full)
+                for name, control in controls.items()
             }
-            found, lost = _gather(controls, calls, index)
-            if not lost:
-                return ClusterAudit(index, tuple(found.values()), compare(found), silent)
-            if any(far >= index for far in _applied(controls, {}).values()):
-                # The others can be compared without those that stand still or do not answer.
-                for name, why in lost.items():
-                    if why:
-                        silent[name] = why
-                        del controls[name]
+            gathered = _gather(controls, calls, index, show_progress)
+            if gathered is None:
+                continue
+            found, failed = gathered
+            if len({each.incremental for each in found.values()}) > 1:
+                full = True  # a rolling upgrade: earlier releases only have the full audit
+                continue
+            return ClusterAudit(index, tuple(found.values()), compare(found), silent | failed)
         missed = dict.fromkeys(controls, "never stood at the same index as the others")
         return ClusterAudit(0, (), (), {**silent, **missed})
 
@@ -89,51 +98,72 @@ def compare(found: Mapping[str, NodeAudit]) -> tuple[str, ...]:
     return tuple(problems)
 
 
-def _applied(controls: Mapping[str, Control], silent: dict[str, str]) -> dict[str, int]:
-    """How far each node has applied; those that do not answer go to `silent`."""
-    applied: dict[str, int] = {}
+def _statuses(controls: Mapping[str, Control], silent: dict[str, str]) -> dict[str, NodeStatus]:
+    """Each node's status; unresponsive nodes are added to `silent`."""
+    statuses = {}
     for name, control in controls.items():
         try:
-            applied[name] = control.status().applied_index
+            statuses[name] = control.status()
         except ControlError as problem:
             silent[name] = str(problem)
-    return applied
+    return statuses
+
+
+def _highest_applied(controls: Mapping[str, Control]) -> int:
+    return max((each.applied_index for each in _statuses(controls, {}).values()), default=0)
 
 
 def _choose(controls: Mapping[str, Control], ahead: int) -> int:
     """An index that every replica will be able to stop at; `ahead` times the usual way ahead."""
-    before = max(_applied(controls, {}).values(), default=0)
+    before = _highest_applied(controls)
     time.sleep(_LOOK_EVERY_S)
-    after = max(_applied(controls, {}).values(), default=0)
+    after = _highest_applied(controls)
     if after == before:
         return after
     return after + 1 + int((after - before) / _LOOK_EVERY_S * _AHEAD_S * ahead)
 
 
 def _gather(
-    controls: Mapping[str, Control], calls: Mapping[str, Any], index: int
-) -> tuple[dict[str, NodeAudit], dict[str, str]]:
-    """The answers, and why others are missing: one missing ends the round for all. No reason: the
-    index had passed, and can be chosen again."""
+    controls: Mapping[str, Control],
+    calls: Mapping[str, Any],
+    index: int,
+    show_progress: ShowProgress,
+) -> tuple[dict[str, NodeAudit], dict[str, str]] | None:
+    """The replies, and why the other nodes gave none.
+
+    None if another index must be chosen, because a node had passed this one or none reached it.
+    """
     found: dict[str, NodeAudit] = {}
-    lost: dict[str, str] = {}
-    until = dict.fromkeys(calls, time.monotonic() + _PATIENCE_S)
-    while len(found) < len(calls) and not lost:
-        time.sleep(_LOOK_EVERY_S / 2)
-        for name, call in calls.items():
-            if name not in found and call.done():
+    failed: dict[str, str] = {}
+    deadlines = dict.fromkeys(calls, time.monotonic() + _PATIENCE_S)
+    next_status, reached = 0.0, False
+    try:
+        while waiting := [name for name in calls if name not in found and name not in failed]:
+            if done := next((name for name in waiting if calls[name].done()), None):
                 try:
-                    found[name] = controls[name].audited(call)
+                    found[done] = controls[done].audited(calls[done])
                 except ControlError as problem:
-                    lost[name] = "" if problem.code in _PASSED_CODES else str(problem)
-        applied = _applied(controls, {})
-        for name in calls.keys() - found.keys() - lost.keys():
-            if applied.get(name, -1) >= index:
-                until[name] = time.monotonic() + _PATIENCE_S  # it is at work
-            elif time.monotonic() > until[name]:
-                far = f"is at {applied[name]}, not at {index}" if name in applied else ""
-                lost[name] = far or "stopped answering during the audit"
-    for name, call in calls.items():
-        if name not in found:
+                    if problem.code in _PASSED_CODES:
+                        return None
+                    failed[done] = str(problem)
+            elif (now := time.monotonic()) < next_status:
+                time.sleep(_LOOK_EVERY_S / 5)
+            else:
+                statuses = _statuses({name: controls[name] for name in waiting}, {})
+                next_status = time.monotonic() + _STATUS_EVERY_S
+                show_progress({name: each.audit_progress for name, each in statuses.items()})
+                for name in waiting:
+                    status = statuses.get(name)
+                    if status is not None and status.applied_index >= index:
+                        deadlines[name], reached = time.monotonic() + _PATIENCE_S, True
+                    elif now > deadlines[name]:
+                        if status is None:
+                            failed[name] = "stopped answering during the audit"
+                        elif reached or found:
+                            failed[name] = f"is at {status.applied_index}, not at {index}"
+                        else:
+                            return None
+    finally:
+        for call in calls.values():
             call.cancel()
-    return found, lost
+    return found, failed

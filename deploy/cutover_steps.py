@@ -229,7 +229,7 @@ class Operator:
         names += _nodes(cutover.old_disks)
         endpoints = self.cluster.topology.control_endpoints
         for _ in range(rounds):
-            found = audit({name: endpoints[name] for name in names})
+            found = audit({name: endpoints[name] for name in names}, full=False)
             if not found.ok:
                 why = [*found.problems, *(f"{name}: {why}" for name, why in found.silent.items())]
                 raise ClusterError(f"the replicas are not the same: {'; '.join(why)}")

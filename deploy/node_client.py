@@ -67,6 +67,7 @@ class NodeStatus:
     shed: int = 0
     overloaded: bool = False
     queue_delay_ms: int = 0
+    audit_progress: str = ""
 
     @property
     def replica(self) -> str:
@@ -90,6 +91,10 @@ class NodeAudit:
     totals_json: str
     records: int
     problem: str
+    rederived: bool = False
+    prune_index: int = 0
+    incremental: bool = False
+    since_index: int = 0
 
 
 def node_status(said: control_pb2.NodeStatus) -> NodeStatus:
@@ -231,13 +236,15 @@ class Control:
             said: FenceReply = self._stub.Fence(request, timeout=timeout_s)
         return said
 
-    def begin_audit(self, at_index: int, timeout_s: float) -> Any:
+    def begin_audit(
+        self, at_index: int, timeout_s: float | None = None, *, incremental: bool = False
+    ) -> Any:
         """Ask for digests at exactly `at_index` (0: the one now applied) without waiting: a call of
         gRPC, whose result `audited` reads.
 
         An index still to come is waited for by the node; one that has passed is refused.
         """
-        request = control_pb2.AuditRequest(at_index=at_index)
+        request = control_pb2.AuditRequest(at_index=at_index, incremental=incremental)
         return self._stub.Audit.future(request, timeout=timeout_s)
 
     def audited(self, call: Any) -> NodeAudit:

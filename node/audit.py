@@ -14,7 +14,15 @@ from kessai_wire.control_pb2 import AuditReply
 from node.engine import AuditUnavailable, StorageDown
 from node.ledger.commands import decode_batch
 from node.replication.log import Entry
-from node.storage import IndexPassed, SnapshotFailed, Storage, StoreClosed, StoreFailed
+from node.storage import (
+    AuditFailed,
+    AuditJob,
+    IndexPassed,
+    SnapshotFailed,
+    Storage,
+    StoreClosed,
+    StoreFailed,
+)
 
 EXPORT_LINES: Final = 500
 """How many lines of an export travel together."""
@@ -33,11 +41,18 @@ class _Line(msgspec.Struct, frozen=True):
     index: int = 0
 
 
-async def audit(store: Storage, node: str, at_index: int) -> AuditReply:
-    """What `Engine.audit` answers, of the store of `node`."""
-    with _store_errors():
-        report = await asyncio.wrap_future(store.audit(at_index))
-    return AuditReply(node=node, **msgspec.structs.asdict(report))
+async def audit(store: Storage, node: str, at_index: int, incremental: bool = False) -> AuditReply:
+    """Implements `Engine.audit` for the store of `node`."""
+    job, prune_index = AuditJob(incremental=incremental), store.prune_index
+    try:
+        with _store_errors():
+            report = await asyncio.wrap_future(store.audit(at_index, job))
+    finally:
+        job.cancel()  # gRPC cancels this task when the caller cancels or disconnects
+    fields = msgspec.structs.asdict(report)
+    return AuditReply(
+        node=node, rederived=not report.incremental, prune_index=prune_index, **fields
+    )
 
 
 async def export(
@@ -102,7 +117,7 @@ def _store_errors() -> Iterator[None]:
         yield
     except IndexPassed as problem:
         raise AuditUnavailable(str(problem)) from problem
-    except (SnapshotFailed, StoreFailed, StoreClosed) as problem:
+    except (AuditFailed, SnapshotFailed, StoreFailed, StoreClosed) as problem:
         raise StorageDown(str(problem)) from problem
 
 

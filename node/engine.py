@@ -131,8 +131,8 @@ class Engine(Protocol):
         """Begin a planned change of leader; an empty target lets the leader choose (H1)."""
         ...
 
-    async def audit(self, at_index: int) -> AuditReply:
-        """Digests at exactly `at_index` (0: what is applied now).
+    async def audit(self, at_index: int, incremental: bool = False) -> AuditReply:
+        """A full or routine audit at exactly `at_index` (0: now). Cancelling the call stops it.
 
         Raises `AuditUnavailable`, `StorageDown`.
         """

@@ -277,8 +277,8 @@ class ReplicatedLedger:
         except RegistryError as problem:
             raise EtcdAway(f"etcd cannot be asked for epoch {epoch}: {problem}") from problem
 
-    async def audit(self, at_index: int) -> AuditReply:
-        return await audit.audit(self._store, self._replica.state.me.node, at_index)
+    async def audit(self, at_index: int, incremental: bool = False) -> AuditReply:
+        return await audit.audit(self._store, self._replica.state.me.node, at_index, incremental)
 
     def export(self, at_index: int) -> AsyncIterator[list[str]]:
         return audit.export(self._store, at_index)

@@ -53,6 +53,7 @@ def node_status(
         manoeuvre=manoeuvre(replica),
         last_set_change=state.last_set_change,
         prune_index=store.prune_index,
+        audit_progress=store.audit_progress,
         snapshot=driver.snapshots.words,
         log_format_max=newest_format(),
     )

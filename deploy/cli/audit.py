@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import math
 import sys
 import time
-from contextlib import suppress
+from collections.abc import Mapping
+from typing import Final
 
 import click
 import msgspec
 
-from deploy.audit import ClusterAudit
+from deploy.audit import ClusterAudit, ShowProgress
 from deploy.audit import audit as audit_cluster
 from deploy.cli import params
 from deploy.cli.options import told, topology_option
 from deploy.topology import Topology
+
+PROGRESS_EVERY_S: Final = 3.0
 
 
 @click.command()
@@ -30,28 +34,36 @@ from deploy.topology import Topology
     "--for",
     "for_s",
     type=params.Duration(),
-    default=0.0,
-    help="Go on, round after round, for so many seconds.",
+    help="Repeat for this many seconds.",
 )
-@click.option("--json", "as_json", is_flag=True, help="For programs: one JSON document a round.")
+@click.option("--continuous", is_flag=True, help="Repeat until Ctrl-C, or until --for has passed.")
+@click.option("--full", is_flag=True, help="Read every row, not only what changed.")
+@click.option("--rederive/--no-rederive", hidden=True, help="The earlier name of --full.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON document per round.")
 def audit(
     topology: Topology,
     every_s: float,
-    for_s: float,
+    for_s: float | None,
+    continuous: bool,
+    full: bool,
+    rederive: bool,
     as_json: bool,
 ) -> None:
     """Compare log, ledger and totals of all replicas at one index.
 
-    Exit status 0: all of them were compared (in every round), and all the same.
+    Each replica verifies what changed since its last routine audit. --full also finds corruption in
+    older rows. Ctrl-C cancels the audit on every node.
+
+    Exits with 0 if every replica was compared and all agree, in every round.
     """
     endpoints = topology.control_endpoints
     rounds = agreed = 0
-    end = time.monotonic() + for_s
-    with suppress(KeyboardInterrupt):
+    end = math.inf if continuous and for_s is None else time.monotonic() + (for_s or 0.0)
+    try:
         while True:
             next_round = time.monotonic() + every_s
             with told():
-                found = audit_cluster(endpoints)
+                found = audit_cluster(endpoints, full=full or rederive, show_progress=_printer())
             rounds += 1
             agreed += found.ok
             if as_json:
@@ -61,9 +73,25 @@ def audit(
             if next_round > end:
                 break
             time.sleep(max(0.0, next_round - time.monotonic()))
-    if for_s and not as_json:
+    except KeyboardInterrupt:
+        click.echo("audit cancelled", err=True)
+    if (for_s or continuous) and not as_json:
         click.echo(f"{agreed} of {rounds} rounds: all replicas agree")
     sys.exit(0 if rounds and agreed == rounds else 1)
+
+
+def _printer() -> ShowProgress:
+    """Prints progress on standard error when it changes, at most every `PROGRESS_EVERY_S`."""
+    printed, printed_at = "", time.monotonic()
+
+    def show(progress: Mapping[str, str]) -> None:
+        nonlocal printed, printed_at
+        text = "  ".join(f"{name} {each}" for name, each in progress.items() if each)
+        if text not in ("", printed) and time.monotonic() - printed_at >= PROGRESS_EVERY_S:
+            printed, printed_at = text, time.monotonic()
+            click.echo(f"auditing: {text}", err=True)
+
+    return show
 
 
 def line(found: ClusterAudit, replicas: int) -> str:
@@ -72,6 +100,8 @@ def line(found: ClusterAudit, replicas: int) -> str:
     if found.replicas:
         first = found.replicas[0]
         words += [f"log {first.chain_hash[:16]}", f"{first.records} records"]
+        since = max(each.since_index for each in found.replicas)
+        words.append(f"changes since index {since}" if first.incremental else "full audit")
     compared = f"{len(found.replicas)} of {replicas} compared"
     if found.problems:
         words += [compared, "WRONG: " + "; ".join(found.problems)]

@@ -32,6 +32,9 @@ def handler(engine: Engine) -> grpc.GenericRpcHandler:
         reply.wall_ms = wall_ms()
         return reply
 
+    async def audit(asked: pb.AuditRequest) -> pb.AuditReply:
+        return await engine.audit(asked.at_index, asked.incremental and not asked.rederive)
+
     return grpc.method_handlers_generic_handler(
         SERVICE,
         {
@@ -51,7 +54,7 @@ def handler(engine: Engine) -> grpc.GenericRpcHandler:
                 pb.OrderWindowsRequest, lambda asked: engine.order_windows(asked.windows)
             ),
             "Fence": _unary(pb.FenceRequest, lambda asked: engine.fence(asked.epoch)),
-            "Audit": _unary(pb.AuditRequest, lambda asked: engine.audit(asked.at_index)),
+            "Audit": _unary(pb.AuditRequest, audit),
             "Export": _lines(pb.ExportRequest, lambda asked: engine.export(asked.at_index)),
             "Since": _lines(pb.SinceRequest, lambda asked: engine.since(asked.after_index)),
         },

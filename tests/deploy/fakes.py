@@ -41,6 +41,7 @@ class FakeReplica(control_pb2_grpc.ControlServicer):
     rate: float = 0.0
     stop_at: int = 1 << 60
     fork_at: int = 1 << 60
+    has_routine_audit: bool = True
     problem: str = ""
     freezes: bool = False
 
@@ -54,7 +55,7 @@ class FakeReplica(control_pb2_grpc.ControlServicer):
 
     def Status(self, request: pb.StatusRequest, context: grpc.ServicerContext) -> pb.NodeStatus:
         self._stay_frozen(context)
-        return pb.NodeStatus(node=self.name, applied_index=self._now())
+        return pb.NodeStatus(node=self.name, applied_index=self._now(), audit_progress="full 37%")
 
     def Audit(self, request: pb.AuditRequest, context: grpc.ServicerContext) -> pb.AuditReply:
         """A later index is waited for, a passed one refused."""
@@ -77,6 +78,7 @@ class FakeReplica(control_pb2_grpc.ControlServicer):
             totals_json="{}",
             records=request.at_index,
             problem=self.problem,
+            incremental=request.incremental and self.has_routine_audit,
         )
 
     def _stay_frozen(self, context: grpc.ServicerContext) -> None:

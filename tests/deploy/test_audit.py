@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import sys
+import threading
 from typing import Any
 
 import pytest
@@ -10,6 +12,7 @@ import pytest
 from deploy.audit import audit
 from deploy.node_client import Control, Endpoint, StatusPoll
 from tests.deploy.fakes import FakeNode, FakeReplica, serving, status
+from tests.deploy.test_site_cli import audited
 from tests.ports import free_addresses
 
 
@@ -82,6 +85,69 @@ def test_one_that_cannot_be_compared_is_named_and_the_others_are_no_proof(
     assert {each.node for each in found.replicas} == {"a1", "a2"}
     assert list(found.silent) == ["a3"]
     assert found.silent["a3"].startswith(why)
+
+
+@pytest.mark.parametrize("upgraded", [True, False])
+def test_a_routine_audit_becomes_a_full_one_while_a_node_runs_an_earlier_release(upgraded):
+    with serving(FakeReplica("a1"), FakeReplica("a2", has_routine_audit=upgraded)) as endpoints:
+        found = audit(endpoints, full=False)
+    assert found.ok
+    assert [each.incremental for each in found.replicas] == [upgraded, upgraded]
+
+
+@pytest.mark.parametrize(
+    ("flags", "scope"),
+    [
+        ((), "changes since"),
+        (("--no-rederive",), "changes since"),
+        (("--full",), "full audit"),
+        (("--rederive",), "full audit"),
+    ],
+)
+def test_the_command_is_routine_unless_asked_for_a_full_audit(flags, scope):
+    with serving(FakeReplica("a1")) as endpoints:
+        result = audited(endpoints, *flags)
+    assert (result.exit_code, scope in result.output) == (0, True)
+
+
+@pytest.mark.parametrize(("rounds", "exit_code"), [(0, 1), (3, 0)])
+def test_a_continuous_audit_shows_progress_and_runs_until_ctrl_c(monkeypatch, rounds, exit_code):
+    left = iter(range(rounds))
+
+    def interrupted(endpoints, *, full, show_progress):
+        if next(left, None) is None:
+            show_progress({"a1": "routine 5%", "a2": ""})
+            raise KeyboardInterrupt
+        return audit(endpoints, full=full)
+
+    monkeypatch.setattr(sys.modules["deploy.cli.audit"], "audit_cluster", interrupted)
+    monkeypatch.setattr(sys.modules["deploy.cli.audit"], "PROGRESS_EVERY_S", 0)
+    with serving(FakeReplica("a1")) as endpoints:
+        result = audited(endpoints, "--continuous", "--every", "0")
+    assert result.exit_code == exit_code
+    assert f"{rounds} of {rounds} rounds" in result.stdout
+    assert result.stderr == "auditing: a1 routine 5%\naudit cancelled\n"
+
+
+def test_an_audit_has_no_deadline_and_an_interrupt_cancels_it_on_the_node():
+    remaining, cancelled = [], threading.Event()
+
+    class Slow(FakeReplica):
+        def Audit(self, request, context):
+            context.add_callback(cancelled.set)
+            remaining.append(context.time_remaining())
+            cancelled.wait(60)
+            return super().Audit(request, context)
+
+    def interrupt(progress):
+        if remaining and progress == {"a1": "full 37%"}:
+            raise KeyboardInterrupt
+
+    with serving(Slow("a1")) as endpoints:
+        with pytest.raises(KeyboardInterrupt):
+            audit(endpoints, show_progress=interrupt)
+        assert cancelled.wait(30)
+    assert remaining[0] is None or remaining[0] > 10**9
 
 
 # --- one node -------------------------------------------------------------------------------------

@@ -24,7 +24,7 @@ from deploy.clusters.program import Program
 from deploy.topology import PLAIN, load
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementStub
-from node.storage import hard_state
+from node.storage import AuditJob, hard_state
 from tests.deploy.small import leading, stub_cluster
 from tests.node.storage.parts import WAIT_S, opened
 
@@ -61,6 +61,7 @@ def test_node_data_of_a_release_opens_with_its_records(tmp_path, release):
             assert record.refunded_minor == int(expected.get("refunded_minor", 0))
         report = store.audit(0).result(WAIT_S)
         assert report.problem == ""
+        assert store.audit(0, AuditJob(incremental=True)).result(WAIT_S).problem == ""
         reports.add(report.ledger_digest)
         store.close()
     assert len(reports) == 1
@@ -149,8 +150,9 @@ def test_a_cluster_of_a_release_starts_and_gives_every_answer(tmp_path, monkeypa
                 with grpc.secure_channel(address, tls) as channel:
                     answer = send(SettlementStub(channel), check)
             assert only(answer, check["reply"]) == check["reply"], (check["what"], answer)
-        found = audit(topology.control_endpoints)
-        assert found.ok, found
+        for full in (True, False):
+            found = audit(topology.control_endpoints, full=full)
+            assert found.ok, found
     finally:
         cluster.stop()
 

@@ -130,7 +130,7 @@ class FakeEngine:
         self.handed_to.append(target)
         return MoveReply(started=True, target=target or "n2")
 
-    async def audit(self, at_index: int) -> AuditReply:
+    async def audit(self, at_index: int, incremental: bool = False) -> AuditReply:
         if self.read_error is not None:
             raise self.read_error
         return AuditReply(
@@ -140,6 +140,7 @@ class FakeEngine:
             ledger_digest=b"\2" * 32,
             totals_json="{}",
             records=3,
+            incremental=incremental,
         )
 
     async def export(self, at_index: int) -> AsyncIterator[list[str]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -10,11 +11,16 @@ from contextlib import closing
 import psutil
 import pytest
 
+from kessai_wire.control_pb2 import AuditRequest
+from kessai_wire.control_pb2_grpc import ControlStub
+from node.audit import audit
 from node.storage import AuditFailed, AuditJob, StoreFailed, audit_job
 from node.storage.audit import Progress, audit_everything
 from node.storage.audit_checkpoint import open_checkpoint
 from node.storage.schema import connect
 from node.storage.snapshot import freeze
+from tests.node.api.fake_engine import FakeEngine
+from tests.node.api.front import front
 from tests.node.storage.parts import DATABASE, WAIT_S, log, opened, settle
 from tests.waiting import until
 
@@ -75,6 +81,22 @@ def test_an_interrupted_audit_leaves_no_worker_and_a_healthy_store(blocked, monk
         future.result(WAIT_S)
     store.close()
     assert (worker.is_running(), ear.failures) == (False, [])
+
+
+async def test_an_audit_stops_when_its_caller_disconnects(blocked):
+    store, _, _ = opened(blocked)
+
+    class Engine(FakeEngine):
+        async def audit(self, at_index, incremental=False):
+            return await audit(store, "a1", at_index, incremental)
+
+    async with front(Engine()) as channel:
+        call = ControlStub(channel).Audit(AuditRequest(incremental=True))
+        (worker,) = await asyncio.to_thread(until, workers)
+        assert not call.done()
+        await channel.close()
+        await asyncio.to_thread(until, lambda: not store.audit_progress)
+        assert not worker.is_running()
 
 
 def test_the_worker_exits_when_the_node_dies(blocked):
