@@ -7,11 +7,13 @@ import io
 import os
 import sys
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from coordinator.clocks import wall_ms
+from coordinator.log_rotation import LOG_FILE, rotate_stderr
 
 DETAIL_CHARACTERS: Final = 2000
 """Longer sentences are cut: a stranger may have had a part in them."""
@@ -28,6 +30,7 @@ class Journal:
     def __init__(self, role: str, name: str, out: io.RawIOBase | None = None) -> None:
         """`role` is "node" or "coordinator". `out` has no buffer: it would keep parts of lines."""
         self._writer = {role: name}
+        self._log_file = os.environ.get(LOG_FILE) if out is None else None
         if out is None:
             out = io.FileIO(2, "w", closefd=False)
             # Who reads a pipe may hang, and must not hold us up. A terminal belongs to others, too.
@@ -40,6 +43,8 @@ class Journal:
     def say(self, kind: str, detail: str, facts: Mapping[str, int | str] = NO_FACTS) -> None:
         """Write one event; `kind` is a short fixed word, `detail` a sentence for people, and
         `facts` what programs read."""
+        if self._log_file:
+            rotate_stderr(Path(self._log_file))
         if self._dropped and self._write("dropped", f"{self._dropped} events before this one"):
             self._dropped = 0
         if self._dropped or not self._write(kind, detail, facts):

@@ -17,6 +17,7 @@ from typing import IO, ClassVar, Final
 
 import msgspec
 
+from coordinator import log_rotation
 from coordinator.bootstrap import Plan, initialise
 from coordinator.configuration import Configuration
 from deploy import cluster_view
@@ -369,7 +370,12 @@ class ProcessCluster(DeprecatedMethods, Cluster):
                 if not clock.exists():
                     self.set_clock(name, 0)
                 command = [*faketime.under(self._faketime, clock), *command]
-        self._programs[name].start(self.command_on(name, command), folder, child_environment())
+        program, environment = self._programs[name], child_environment()
+        if not self._owned:  # an owned cluster is short-lived, and its logs may become evidence
+            environment[log_rotation.LOG_FILE] = str(program.log)
+            if name in self._etcd:
+                command = [*command, *log_rotation.etcd_options(program.log.relative_to(folder))]
+        program.start(self.command_on(name, command), folder, environment)
 
     def _launch_all(self, what: str, names: Sequence[str], *, bootstrap: bool = False) -> None:
         """Those that do not run."""

@@ -13,6 +13,7 @@ import msgspec
 
 from coordinator.bootstrap import Order
 from coordinator.configuration import majority
+from coordinator.log_rotation import BACKUPS, MAX_MIB
 from deploy.clusters import etcd
 from deploy.clusters.folder import Folder
 from deploy.clusters.processes import coordinator_command, node_command, plan_of
@@ -128,6 +129,10 @@ def _service(root: Path, name: str, image: str, command: Sequence[str]) -> dict[
         "read_only": True,
         "cap_drop": ["ALL"],
         "security_opt": ["no-new-privileges:true"],
+        "logging": {
+            "driver": "json-file",
+            "options": {"max-size": f"{MAX_MIB}m", "max-file": str(1 + BACKUPS)},
+        },
         "stop_grace_period": "30s",
     }
 
