@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
+from typing import Final
 
 import click
 from rich.console import Console
 from rich.markup import escape
 
 from coordinator.event_log import events as recorded
+from coordinator.keyvalue import RegistryError
 from coordinator.records import EventRecord
 from deploy.alarms import alarms
 from deploy.cli import options, view
@@ -33,6 +37,8 @@ from deploy.clusters.ports import PortBusy
 from deploy.clusters.processes import first_configuration
 from deploy.node_client import Control, leader_of
 from deploy.topology import Topology
+
+_FOLLOW_INTERVAL_S: Final = 0.5
 
 
 @click.command()
@@ -167,12 +173,35 @@ def logs(topology: Topology, node: str, follow: bool, lines: int) -> None:
 @topology_option
 @click.option("--json", "as_json", is_flag=True, help="For programs: one JSON document a line.")
 @click.option("--lines", "-n", default=40, show_default=True, help="How many, the newest last.")
-def events(topology: Topology, as_json: bool, lines: int) -> None:
+@click.option("--follow", "-f", is_flag=True, help="Keep printing new events until interrupted.")
+def events(topology: Topology, as_json: bool, lines: int, follow: bool) -> None:
     """Switches, handovers, set changes, alarms and consents: when, where, and why."""
     with told():
-        found = ask(topology, lambda registry: recorded(registry, topology.cluster))
-    for each in found[max(0, len(found) - lines) :] if lines > 0 else ():
+        found = _read_events(topology)
+    latest = found[-lines:] if lines > 0 else []
+    for each in itertools.chain(latest, _new_events(topology, found) if follow else ()):
         click.echo(each.to_json() if as_json else _line(each))
+
+
+def _read_events(topology: Topology) -> list[EventRecord]:
+    return ask(topology, lambda registry: recorded(registry, topology.cluster))
+
+
+def _new_events(topology: Topology, known: list[EventRecord]) -> Iterator[EventRecord]:
+    """Polls etcd forever. An outage is reported once, and retried."""
+    reachable = True
+    while True:
+        time.sleep(_FOLLOW_INTERVAL_S)
+        seen = set(known)
+        try:
+            known = _read_events(topology)
+        except RegistryError as problem:
+            if reachable:
+                click.echo(f"etcd is unavailable, retrying: {problem}", err=True)
+            reachable = False
+        else:
+            reachable = True
+            yield from (event for event in known if event not in seen)
 
 
 def _line(event: EventRecord) -> str:

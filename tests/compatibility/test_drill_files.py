@@ -64,7 +64,7 @@ SLOWER = (
     "standby-two-nodes-loss",
     "power-loss",
     "disk-lost",
-    "switch-lossy",
+    "second-switch-down",
     "intersite-cut",
     "rolling-restart",
     "active-isolated",

@@ -1,0 +1,163 @@
+"""The commands and options of the first release do what they did."""
+
+import json
+import tomllib
+from contextlib import suppress
+from unittest.mock import Mock
+
+import psutil
+import pytest
+
+from coordinator.keyvalue import RegistryError
+from coordinator.records import EventRecord
+from deploy.clusters.folder import Folder
+from deploy.clusters.program import Program
+from deploy.state import PROJECT
+from loadtest.cli.mutants import mutants
+from loadtest.model.instances import INSTANCES
+from loadtest.model.spin import Explored
+from tests.compatibility.command_line import kessai
+from tests.deploy.fakes import two_sites
+from tests.deploy.test_forced_promotion import node
+from tests.deploy.test_site_cli import known, run
+from tests.deploy.test_view import TWO
+
+
+@pytest.fixture(autouse=True)
+def clusters(tmp_path, monkeypatch):
+    monkeypatch.setattr("deploy.cli.options.CLUSTERS", tmp_path / "clusters")
+    monkeypatch.setattr("deploy.clusters.started.is_down", lambda *arguments: False)
+
+
+def test_version_is_the_projects():
+    project = tomllib.loads((PROJECT / "pyproject.toml").read_text("utf-8"))["project"]
+    assert kessai("--version").output == f"kessai {project['version']}\n"
+
+
+def test_site_status_prints_the_sites(etcd):
+    with two_sites(etcd) as two:
+        sites = json.loads(run(two, "status", "--json").stdout)
+        assert "a1 leads" in run(two, "status").stdout
+    assert [(site["name"], site["role"]) for site in sites] == [("a", "active"), ("b", "standby")]
+
+
+def test_switch_back_targets_the_topologys_active_site(monkeypatch):
+    switch = Mock(return_value=Mock(direct=False))
+    monkeypatch.setattr("deploy.site_switch.switch", switch)
+    with known(TWO) as option:
+        assert kessai("site", "switch-back", *option).exit_code == 0
+    assert switch.call_args.args[1] == "a"
+
+
+def test_a_script_confirms_data_loss_with_the_right_site_only(etcd):
+    promote = ("switch", "--to", "b", "--allow-data-loss")
+    with two_sites(etcd, node, standby=()) as two:
+        assert run(two, "switch", "--to", "b", "--confirm", "b").exit_code == 2
+        assert run(two, *promote, "--confirm", "a", typed="b\n").exit_code == 1
+        assert two.active_site() == "a"
+        two.nodes["b1"].on_fence = lambda count: two.leads("b1", 99)
+        assert run(two, *promote, "--confirm", "b").exit_code == 0
+        assert two.active_site() == "b"
+
+
+@pytest.mark.parametrize(
+    ("more", "off"), [((), False), (("--confirm-off", "b"), False), (("--confirm-off", "a"), True)]
+)
+def test_confirm_does_not_imply_that_the_old_site_is_off(more, off, monkeypatch):
+    answers = []
+
+    def ask_whether_off(promotion):
+        answers.append(promotion.confirmed("Is it off?", "a"))
+        raise RegistryError("stop here")
+
+    monkeypatch.setattr("deploy.forced_promotion.Promotion.run", ask_whether_off)
+    with known(TWO) as option:
+        kessai("site", "switch", *option, "--to", "b", "--allow-data-loss", "--confirm", "b", *more)
+    assert answers == [off]
+
+
+def test_events_follow_prints_each_event_once_across_an_outage(monkeypatch):
+    a, b, c = (EventRecord(1000, "a1", "a", "evicted", 5, 40, why) for why in "abc")
+    outage = RegistryError("timeout")
+    polls = Mock(side_effect=[[a, b], outage, outage, [a, b, c], [b, c], KeyboardInterrupt])
+    monkeypatch.setattr("deploy.cli.cluster.ask", polls)
+    monkeypatch.setattr("deploy.cli.cluster._FOLLOW_INTERVAL_S", 0)
+    with known(TWO) as option:
+        result = kessai("events", *option, "-f", "-n", 1, "--json")
+    assert [json.loads(line)["why"] for line in result.stdout.splitlines()] == ["b", "c"]
+    assert result.stderr.count("etcd is unavailable") == 1
+
+
+def test_lab_clean_removes_leftovers_and_keeps_a_run_in_progress(tmp_path, monkeypatch):
+    monkeypatch.setattr("deploy.cli.lab.RUNS", tmp_path)
+    killed, active = Folder(tmp_path / "killed"), Folder(tmp_path / "active")
+    for folder in (killed, active):
+        folder.write(folder.root / "topology.json", b"{}")
+        folder.data("a1").mkdir(parents=True)
+    leftover = Program("a1", killed.root)
+    leftover.start(["/bin/sleep", "600"], tmp_path, {})
+    process = psutil.Process(leftover.pid())
+    try:
+        with active.lock("drill"):
+            assert kessai("lab", "clean").exit_code == 0
+        process.wait(timeout=30)
+    finally:
+        with suppress(psutil.NoSuchProcess):
+            process.kill()
+    assert (killed.data("a1").exists(), active.data("a1").exists()) == (False, True)
+
+
+def test_drill_new_writes_a_valid_drill_and_overwrites_nothing(tmp_path):
+    path = tmp_path / "mine.toml"
+    assert kessai("drill", "new", path).exit_code == 0
+    assert path.read_bytes() == kessai("drill", "new").stdout_bytes
+    assert json.loads(kessai("drill", "check", path).stdout)["thresholds"]["new_leader"] is True
+    path.write_text("edited")
+    assert kessai("drill", "new", path).exit_code == 1
+    assert path.read_text() == "edited"
+    assert kessai("drill", "check", path).exit_code == 1
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("sim --planted --write", "--write"),
+        (
+            "sim --planted --bug own-log-kept --from 4 --seeds 9 --json",
+            "own-log-kept --seed 4 --days 9 --json",
+        ),
+        (
+            "drill run --planted --fault forgets-keys --seed 2",
+            "--drills replay-applied-twice --seed 2",
+        ),
+    ],
+)
+def test_planted_forwards_to_mutants(old, new, monkeypatch):
+    monkeypatch.setattr(mutants, "callback", Mock())
+    kessai(*old.split())
+    kessai("mutants", *new.split())
+    forwarded, direct = mutants.callback.call_args_list
+    assert forwarded == direct
+
+
+@pytest.mark.parametrize(
+    ("line", "status"),
+    [
+        ("sim --write", 2),
+        ("sim --planted --minutes 1", 2),
+        ("drill run demo --planted", 3),
+        ("drill run", 3),
+    ],
+)
+def test_conflicting_options_are_usage_errors(line, status):
+    assert kessai(*line.split()).exit_code == status
+
+
+def test_model_json_reports_a_violation(monkeypatch):
+    found = Explored(9, 12, 3, 1.0, 0.1, True, "agreement", (), ("a1 commits",))
+    monkeypatch.setattr("loadtest.cli.model.spin_binary", Mock())
+    monkeypatch.setattr("loadtest.cli.model.explore", lambda *arguments: found)
+    result = kessai("model", "--instance", INSTANCES[0].name, "--json")
+    (row,) = json.loads(result.stdout)
+    assert (result.exit_code, row["good"], row["verdict"]) == (1, False, "violated: agreement")
+    assert (row["instance"], row["states"], row["trail"]) == (INSTANCES[0].name, 9, ["a1 commits"])
