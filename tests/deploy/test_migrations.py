@@ -28,14 +28,14 @@ from node.storage import AuditJob, hard_state
 from tests.deploy.small import leading, stub_cluster
 from tests.node.storage.parts import WAIT_S, opened
 
-RELEASES = Path(__file__).parents[1] / "releases"
-FIRST, SECOND = "2f9998f-etcd", "a6be0eb"
+RELEASES = Path(__file__).parents[1] / "compatibility" / "releases"
+FIRST, SECOND = "2f9998f", "a6be0eb"
 
 
 def unpack(release, folder, *, whole=False):
     """The archive's checks. Unless `whole`, it stops within the first of etcd's 64 MB logs."""
     limit = -1 if whole else 2**20
-    with tarfile.open(RELEASES / f"data-{release}.tar.xz", "r|xz") as archive:
+    with tarfile.open(RELEASES / release / "data.tar.xz", "r|xz") as archive:
         for member in archive:
             if member.isfile():
                 (folder / member.name).parent.mkdir(parents=True, exist_ok=True)
