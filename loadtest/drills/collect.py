@@ -9,9 +9,10 @@ from typing import Final
 
 import msgspec
 
+from deploy.audit import ClusterAudit
 from deploy.audit import audit as audit_cluster
 from deploy.clusters.interface import Cluster
-from deploy.node_client import Control, ControlError, NodeStatus, leader_of
+from deploy.node_client import Control, ControlError, Endpoint, NodeStatus, leader_of
 from deploy.topology import Topology
 from loadtest.client import history_file
 from loadtest.client.directory import directory
@@ -23,10 +24,11 @@ from loadtest.client.transport import carry_all, monotonic_ms
 from loadtest.drills.watch import DrillFailed
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import Replicas
-from loadtest.evidence.events import EventLog
+from loadtest.evidence.events import EventLog, Stopped
 from loadtest.evidence.ledger import Audit
 
 _GIVE_UP_MS: Final = 15_000.0
+_AUDIT_ATTEMPTS: Final = 3  # a node on a busy machine may miss a status request
 _STILL_S: Final = 15.0
 
 
@@ -84,11 +86,9 @@ def take_ledgers(folder: Path, cluster: Cluster, log: EventLog) -> None:
                 log.note(f"no ledger of {name}", str(problem))
     # An audit is at one index, where those that do not count need not come to stand.
     endpoints = cluster.topology.control_endpoints
-    audited = audit_cluster(
-        {name: endpoints[name] for name, each in found.items() if each.replica in counted}
+    audited = audit_all(
+        {name: endpoints[name] for name, each in found.items() if each.replica in counted}, log
     )
-    for name, why in audited.silent.items():
-        log.note(f"no audit of {name}", why)
     replicas = Replicas(
         states=msgspec.to_builtins(statuses),
         audits=msgspec.convert(audited.replicas, tuple[Audit, ...], from_attributes=True),
@@ -102,6 +102,17 @@ def take_ledgers(folder: Path, cluster: Cluster, log: EventLog) -> None:
             log.note(f"{name} does not count", _why(each, leader))
     target = folder / bundle.REPLICAS
     target.write_bytes(msgspec.json.format(msgspec.json.encode(replicas), indent=2))
+
+
+def audit_all(endpoints: Mapping[str, Endpoint], log: EventLog) -> ClusterAudit:
+    """Audit these replicas. The drill cannot pass if one of them gives no audit."""
+    for _ in range(_AUDIT_ATTEMPTS):
+        audited = audit_cluster(endpoints)
+        if not audited.silent:
+            break
+    for name, why in audited.silent.items():
+        log.add(Stopped(f"no audit of {name}: {why}"))
+    return audited
 
 
 def _why(status: NodeStatus, leader: NodeStatus) -> str:

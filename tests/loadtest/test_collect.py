@@ -1,0 +1,19 @@
+"""A drill needs the audit of every in-sync replica."""
+
+import pytest
+
+from deploy.audit import ClusterAudit
+from loadtest.drills import collect
+from loadtest.drills.drill import Thresholds
+from loadtest.drills.verdict import Ruling, course_of, judge
+from loadtest.evidence.events import EventLog
+from tests.loadtest.test_verdict import PASSED, figures
+
+
+@pytest.mark.parametrize(("failures", "ruling"), [(1, Ruling.PASS), (9, Ruling.INCONCLUSIVE)])
+def test_a_missing_audit_is_retried_and_then_inconclusive(failures, ruling, monkeypatch):
+    silent = iter([{"a2": "timeout"}] * failures + [{}])
+    monkeypatch.setattr(collect, "audit_cluster", lambda _: ClusterAudit(1, (), (), next(silent)))
+    log = EventLog()
+    collect.audit_all({}, log)
+    assert judge(Thresholds(), figures(), course_of(log.events), PASSED).ruling is ruling
