@@ -11,8 +11,7 @@ from collections.abc import Iterator
 from typing import Final
 
 import click
-from rich.console import Console
-from rich.markup import escape
+from rich.text import Text
 
 from coordinator.event_log import events as recorded
 from coordinator.keyvalue import RegistryError
@@ -27,6 +26,7 @@ from deploy.cli.options import (
     topology_or_default,
     topology_or_none,
 )
+from deploy.cli.terminal import plain_console
 from deploy.cluster_view import Sight, ask, look
 from deploy.clusters import ClusterError, started
 from deploy.clusters.etcd import describe_alarm
@@ -132,7 +132,7 @@ def status(topology: Topology, as_json: bool) -> None:
 def _show(sight: Sight) -> None:
     """For people: a headline, the sites, the nodes, the coordinators, the alarms."""
     # Without a terminal there is no edge to keep to.
-    console = Console(highlight=False, width=None if sys.stdout.isatty() else 160)
+    console = plain_console(width=None if sys.stdout.isatty() else 160)
     console.print(view.headline(sight))
     if len(sight.topology.sites) > 1:
         console.print(view.sites(sight))
@@ -140,9 +140,9 @@ def _show(sight: Sight) -> None:
     if sight.topology.coordinators:
         console.print(view.coordinators(sight))
     for line in view.reasons(sight):
-        console.print(escape(line), style="dim", soft_wrap=True)
+        console.print(line, style="dim", soft_wrap=True)
     for alarm in alarms(sight):
-        console.print(f"[red]alarm[/]  {escape(alarm.sentence)}", soft_wrap=True)
+        console.print(Text("alarm ", "red"), alarm.sentence, soft_wrap=True)
 
 
 @click.command()

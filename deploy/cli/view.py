@@ -6,6 +6,7 @@ from collections.abc import Container, Iterator
 
 import msgspec
 from rich.table import Table
+from rich.text import Text
 
 from deploy.alarms import alarms
 from deploy.cluster_view import Sight, SiteSight, without_disks
@@ -35,14 +36,14 @@ def sites(sight: Sight) -> Table:
     return made
 
 
-def _replication(sight: Sight, site: SiteSight) -> str:
+def _replication(sight: Sight, site: SiteSight) -> str | Text:
     if site.role == "active":
-        return "settles" if sight.leader else "[red]settles nothing[/]"
+        return "settles" if sight.leader else Text("settles nothing", "red")
     if not site.role:
         return "?"
     if sight.mode == "batches":
         return f"a batch every {sight.batch_every_ms(site.name) / 1000:g} s"
-    return "in sync" if sight.mode == "in sync" else "[red]not in sync[/]"
+    return "in sync" if sight.mode == "in sync" else Text("not in sync", "red")
 
 
 def table(sight: Sight) -> Table:
@@ -57,7 +58,7 @@ def table(sight: Sight) -> Table:
     made.add_column("settled", no_wrap=True, justify="right")
     for name, each in sight.statuses.items():
         if each is None:
-            made.add_row(name, sight.topology.site_of(name), "[red]no answer[/]")
+            made.add_row(name, sight.topology.site_of(name), Text("no answer", "red"))
             continue
         peer = peers.get(name)
         made.add_row(
@@ -75,15 +76,15 @@ def table(sight: Sight) -> Table:
     return made
 
 
-def _counts(sight: Sight, status: NodeStatus, synced: Container[str]) -> str:
+def _counts(sight: Sight, status: NodeStatus, synced: Container[str]) -> str | Text:
     if status.replica in synced:
         return "yes"
-    return "never" if sight.batch_every_ms(status.site) else "[red]no[/]"
+    return "never" if sight.batch_every_ms(status.site) else Text("no", "red")
 
 
-def _role(status: NodeStatus, leader: NodeStatus | None) -> str:
+def _role(status: NodeStatus, leader: NodeStatus | None) -> str | Text:
     if status is leader:
-        return "[bold]leader[/]"
+        return Text("leader", "bold")
     return "leader, not serving" if status.role == "leader" else status.role
 
 
@@ -94,7 +95,7 @@ def coordinators(sight: Sight) -> Table:
     for each in sight.topology.coordinators:
         report = sight.report_of(each.place)
         if report is None:
-            made.add_row(each.name, each.place, "[red]never[/]")
+            made.add_row(each.name, each.place, Text("never", "red"))
             continue
         made.add_row(
             each.name,
