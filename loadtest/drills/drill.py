@@ -32,6 +32,7 @@ from loadtest.compat.drill_files import migrate
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.load_control import HEADROOM, LEAST
 from loadtest.drills.operators import BACK
+from loadtest.drills.overload import Overload
 from loadtest.drills.steps import (
     Await,
     Cutover,
@@ -54,7 +55,7 @@ from node.settings import Timings
 FOLDER: Final = Path(__file__).parent / "catalogue"
 
 STEPS: Final[Mapping[str, type[Step]]] = {
-    str(kind.__struct_config__.tag): kind for kind in Step.__subclasses__()
+    str(kind.__struct_config__.tag): kind for kind in (*Step.__subclasses__(), Overload)
 }
 """Every step that is no fault, by the name that `do` has for it."""
 
@@ -90,6 +91,9 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `resumed_ms`: from the first repair to the next completed payment. `services`: the minimum
     number of services on offer. `refused_percent`: refused requests; if `services` allows some
     services to stop, refusals for a stopped service are expected and not counted.
+
+    For each `overload` step: `goodput_percent` is the minimum goodput relative to the peak, and
+    `recovery_ms` and `leader_changes` are maximums.
     """
 
     longest_gap_ms: float | None = None
@@ -101,6 +105,9 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     resumed_ms: float | None = None
     services: int | None = None
     refused_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] = MAX_REFUSED_PERCENT
+    goodput_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] | None = None
+    recovery_ms: float | None = None
+    leader_changes: int | None = None
 
 
 class Overrides(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

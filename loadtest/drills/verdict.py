@@ -28,12 +28,14 @@ from loadtest.evidence.events import (
     Injected,
     Led,
     Observed,
+    Overloaded,
     Steady,
     Stopped,
     Typed,
     sentence,
 )
 from loadtest.evidence.metrics import Figures
+from loadtest.evidence.overload import OverloadResult
 
 _REASON_WIDTH: Final = 70
 _NOBODY: Final = "nobody"
@@ -90,6 +92,7 @@ class Course:
     fit: Fitted | None = None
     carried: tuple[Carried, ...] = ()
     observed: tuple[Observed, ...] = ()
+    overloads: tuple[OverloadResult, ...] = ()
 
     @property
     def disturbed(self) -> tuple[float, float]:
@@ -116,6 +119,8 @@ def course_of(events: Sequence[AnyEvent]) -> Course:
     ]
     observed = tuple(event for event in events if isinstance(event, Observed))
     ineffective = [event for event in observed if event.took_effect is False]
+    overloads = tuple(event.result for event in events if isinstance(event, Overloaded))
+    stopped += [Stopped(each.inconclusive) for each in overloads if each.inconclusive]
     first_ms, last_ms = min(faults, default=math.inf), max(faults, default=math.inf)
     return Course(
         leader_before=led[0].leader or _NOBODY,
@@ -133,6 +138,7 @@ def course_of(events: Sequence[AnyEvent]) -> Course:
         fit=next((event for event in events if isinstance(event, Fitted)), None),
         carried=tuple(event for event in events if isinstance(event, Carried)),
         observed=observed,
+        overloads=overloads,
     )
 
 
@@ -222,6 +228,7 @@ def _rows(
             *_within(figures.unserved, thresholds.unserved),
         ),
         *_of_the_machine(course),
+        *_of_overloads(thresholds, course.overloads),
         Row("answered", "応答件数", _answered(figures)),
         *(_of_payments(thresholds, figures) if strict else ()),
         *_of_faults(course.observed),
@@ -299,6 +306,39 @@ def _of_faults(observed: Sequence[Observed]) -> Iterator[Row]:
         others = [each for each in observed if not each.took_effect]
         count = f"{len(observed) - len(others)} of {len(observed)}"
         yield Row("faults confirmed", "障害の発生確認", "; ".join([count, *map(sentence, others)]))
+
+
+def _of_overloads(thresholds: Thresholds, overloads: Sequence[OverloadResult]) -> Iterator[Row]:
+    minimum = thresholds.goodput_percent
+    if not overloads and {minimum, thresholds.recovery_ms, thresholds.leader_changes} != {None}:
+        yield Row("overload", "過負荷", "no data", "an overload step", False)
+    for each in overloads:
+        yield Row(
+            "overload",
+            "過負荷",
+            f"{each.offered:,.0f} requests/s in {each.calls:,.0f} calls/s; "
+            f"{each.shed:,} calls shed, {each.timed_out:,} timed out",
+        )
+        yield Row(
+            "goodput under overload",
+            "過負荷時の有効スループット",
+            f"{each.goodput:,.0f}/s, {each.goodput_ratio:.1%} of the peak of {each.peak:,.0f}/s",
+            "" if minimum is None else f">= {minimum:g}%",
+            None if minimum is None else 100 * each.goodput >= minimum * each.peak,
+        )
+        yield Row(
+            "leader changes under overload",
+            "過負荷時のリーダー交代",
+            str(each.leader_changes),
+            *_within(each.leader_changes, thresholds.leader_changes),
+        )
+        recovery_ms = math.inf if each.recovery_s is None else 1000 * each.recovery_s
+        yield Row(
+            "recovery after overload",
+            "過負荷からの回復時間",
+            "did not recover" if each.recovery_s is None else f"{recovery_ms:,.0f} ms",
+            *_within(recovery_ms, thresholds.recovery_ms, " ms"),
+        )
 
 
 def _of_the_machine(course: Course) -> Iterator[Row]:

@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from loadtest.client.history_file import append_line, open_for_append
+from loadtest.evidence.overload import OverloadResult
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="event", omit_defaults=True):
@@ -119,6 +120,12 @@ class Carried(Event, frozen=True, tag="carried"):
     peak: float
 
 
+class Overloaded(Event, frozen=True, tag="overloaded"):
+    """An `overload` step has finished."""
+
+    result: OverloadResult
+
+
 class Stepped(Event, frozen=True, tag="stepped"):
     """A step of a cutover was taken, or the way back."""
 
@@ -160,6 +167,7 @@ AnyEvent = (
     | Typed
     | Stepped
     | Carried
+    | Overloaded
     | Surveyed
     | Broken
     | Stopped
@@ -195,6 +203,8 @@ def sentence(event: AnyEvent) -> str:
             return f"{replica} counts as in sync, {lag} entries behind"
         case Typed(command):
             return f"operator types: {command}"
+        case Overloaded(result):
+            return f"overload: {result}"
         case Carried(state, _, rate):
             return f"carries {rate:.0f} a second: {state}"
         case Stepped(step, took_ms, said):

@@ -1,0 +1,51 @@
+"""The drill step that overloads a cluster."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from msgspec import Meta
+
+from deploy.clusters.interface import Ability
+from loadtest.bench.overload import OverloadPlan, run_overload
+from loadtest.drills.faults.process import Kill
+from loadtest.drills.steps import Stage, Step
+from loadtest.evidence.events import Healed, Injected, Overloaded
+
+_TARGET: Final = "cluster"
+
+
+class Overload(Step, frozen=True, tag="overload"):
+    """Measure peak goodput, offer `times` that for `for_s` without waiting for responses, then drop
+    the load and time the recovery. The drill's terminals keep paying throughout.
+
+    `retries`: per failed call, after about 100 ms. `node_cpu`: limit each node to this many cores,
+    so that the generator can outrun it. `kill_leader_after_s`: kill the leader during the overload.
+    """
+
+    for_s: float = 15.0
+    times: Annotated[float, Meta(gt=0, le=10)] = 2.0
+    retries: Annotated[int, Meta(ge=0, le=100)] = 0
+    node_cpu: Annotated[float, Meta(ge=0.05, le=1024)] | None = None
+    kill_leader_after_s: Annotated[float, Meta(ge=0)] | None = None
+
+    needs = frozenset({Ability.KILL, Ability.PAUSE})
+
+    def __post_init__(self) -> None:
+        if not self.for_s > (self.kill_leader_after_s or 0):
+            raise ValueError("for_s must be above 0, and above kill_leader_after_s")
+
+    def __call__(self, stage: Stage) -> None:
+        fault = None
+        if self.kill_leader_after_s is not None:
+            # Found beforehand, because an overloaded node may not report its status in time.
+            (leader,) = stage.nemesis.find(["leader"])
+            fault = (self.kill_leader_after_s, lambda: stage.nemesis.inject(Kill(leader)))
+        number = len(stage.nemesis.done)
+        stage.log.add(Injected(number, "overload", (_TARGET,)))
+        plan = OverloadPlan(self.for_s, self.times, self.retries, self.node_cpu)
+        try:
+            result = run_overload(stage.cluster, plan, fault)
+        finally:
+            stage.log.add(Healed(number, _TARGET))
+        stage.log.add(Overloaded(result))
