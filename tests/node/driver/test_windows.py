@@ -133,7 +133,7 @@ def test_a_stop_can_let_some_terminals_close() -> None:
 def close(stan: int, service: int = 0) -> Command:
     """A daily close at terminal T2."""
     key, kind = f"T2.20170529.{stan:06d}.0500", int(Type.CLOSE)
-    return Command(key, b"close", "M1", "T2", service, "", kind, 0, "JPY", 20170529, stan)
+    return Command(key, b"close", "M0001", "T2", service, "", kind, 0, "JPY", 20170529, stan)
 
 
 async def test_C6_a_next_leader_with_a_slow_clock_sees_the_same_window(tmp_path: Path) -> None:
