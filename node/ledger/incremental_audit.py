@@ -177,7 +177,7 @@ class IncrementalAudit:
                 audit.add_total(self._sums.totals, total, "open_minor")
 
     def _add_closings(self, closings: Mapping[str, tables.Closing]) -> None:
-        periods = []
+        periods: list[str] = []
         with self._closes.editing({each.key for each in closings.values()}) as closes:
             for key, closing in closings.items():
                 total, number = closing.total, closing.close_number

@@ -160,7 +160,9 @@ def test_a_cluster_of_a_release_starts_and_gives_every_answer(tmp_path, monkeypa
 @pytest.mark.soak
 def test_etcd_follows_tls_being_turned_on_and_off_again(tmp_path, monkeypatch):
     command = migrations.etcd.command
-    monkeypatch.setattr(migrations.etcd, "command", lambda *a: [*command(*a), "--snapshot-count=1"])
+    monkeypatch.setattr(
+        migrations.etcd, "command", lambda *a, **k: [*command(*a, **k), "--snapshot-count=1"]
+    )
     with stub_cluster(tmp_path) as plain:
         plain.start()
         plain.stop()

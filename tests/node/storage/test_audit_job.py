@@ -116,3 +116,13 @@ def test_a_full_audit_reports_rising_progress(tmp_path):
         audit_everything(view, Progress(reported.append))
     assert reported == sorted(reported)
     assert {percent // 25 for percent in reported} == {0, 1, 2, 3}
+
+
+def test_an_audit_checkpoints_its_backlog_so_that_the_writer_need_not(tmp_path, monkeypatch):
+    monkeypatch.setattr(audit_job, "WAL_BYTES_KEPT", 0)
+    monkeypatch.setattr(audit_job, "MIN_FREE_BYTES", 0)
+    store, ear, _ = opened(tmp_path)
+    settle(store, ear, log(3, commands=50))
+    before = (tmp_path / DATABASE).stat().st_size
+    store.audit(0).result(WAIT_S)
+    assert (tmp_path / DATABASE).stat().st_size > before
