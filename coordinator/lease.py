@@ -36,6 +36,8 @@ class LeaseKeeper:
         self._denied = asyncio.Event()
         self.lease = 0
         """The lease held, 0 for none."""
+        self.reachable = False
+        """Whether etcd answered the last grant or renewal."""
 
     def deny(self, lease: int) -> None:
         """Some other request was told that `lease` is gone: do not wait for the next renewal."""
@@ -63,10 +65,12 @@ class LeaseKeeper:
             try:
                 self.lease, ttl_s = await self._registry.grant(self._ttl_s)
             except RegistryError:
+                self.reachable = False
                 # A grant that was carried out unheard leaves a lease that nobody renews.
                 await asyncio.sleep(BACKOFF_S[min(failures, len(BACKOFF_S) - 1)])
                 failures += 1
             else:
+                self.reachable = True
                 self._denied.clear()
                 return ttl_s
 
@@ -83,12 +87,14 @@ class LeaseKeeper:
                     stream = stream or await self._registry.renewals(self.lease)
                     left_s = await stream.renew(ttl_s / 4)
                 except RegistryError:
+                    self.reachable = False
                     if stream is not None:
                         stream.close()
                         stream = None
                     pause_s = BACKOFF_S[min(failures, len(BACKOFF_S)) - 1] if failures else 0
                     failures += 1
                     continue
+                self.reachable = True
                 if left_s <= 0:
                     return
                 failures = 0

@@ -138,6 +138,11 @@ class Session:
 
     # --- For the owner ------------------------------------------------------------------------
 
+    @property
+    def etcd_reachable(self) -> bool:
+        """Whether etcd answered the last request for this node's lease."""
+        return self._lease.reachable
+
     async def start(self) -> None:
         """Begin, whether etcd answers or not. Call once.
 

@@ -20,18 +20,15 @@ import grpc.aio
 from cryptography import x509
 
 from coordinator.identity import MERCHANT_ROLES, CertificateError, Identity, Role, read_identity
-from coordinator.identity import MONITORING_ROLES as LOOKING
-from coordinator.revocations import RevocationList, Revocations, is_revoked
+from coordinator.revocations import RevocationList, is_revoked
 from coordinator.trust import BUNDLES, CLUSTER_CA, SHOPS_CA, TrustStore, read_certificates, read_pem
 
 __all__ = [
     "CERTIFICATE",
     "CLUSTER_CA",
-    "LOOKING",
     "SHOPS_CA",
     "CertificateError",
     "Credentials",
-    "Revocations",
     "Role",
     "checked_credentials",
     "credentials",

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import Final
 
 from coordinator.configuration import majority
+from coordinator.identity import EXPIRY_WARNING
 from coordinator.records import ReportRecord
 from deploy.cluster_view import Sight, without_disks
 from deploy.clusters import etcd
@@ -41,6 +43,7 @@ def alarms(sight: Sight) -> list[Alarm]:
         *_losses(sight),
         *_etcd_members(sight),
         *_coordinators(sight),
+        *_certificates(sight),
     ]
 
 
@@ -199,3 +202,22 @@ def _coordinators(sight: Sight) -> Iterator[Alarm]:
             silent_s = (sight.at_ms - report.at_ms) / 1000
             words = f"{where} has been silent for {silent_s:.0f} s"
             yield Alarm("coordinator", words, coordinator.name)
+
+
+def _certificates(sight: Sight) -> Iterator[Alarm]:
+    soon_ms = sight.at_ms + EXPIRY_WARNING.total_seconds() * 1000
+    nodes = [each for each in sight.statuses.values() if each]
+    for what, expiries in (
+        ("the TLS certificate of", {each.node: each.certificate_expires_ms for each in nodes}),
+        ("a CA certificate trusted by", {each.node: each.ca_expires_ms for each in nodes}),
+    ):
+        if due := {name: at_ms for name, at_ms in expiries.items() if 0 < at_ms < soon_ms}:
+            names, first = ", ".join(due), datetime.fromtimestamp(min(due.values()) / 1000, UTC)
+            yield Alarm("certificate", f"{what} {names} expires on {first:%Y-%m-%d}", names)
+    if (leader := sight.leader) and leader.expiring_clients:
+        yield Alarm(
+            "certificate",
+            f"client certificates with under {EXPIRY_WARNING.days} days left: "
+            f"{leader.expiring_clients}, starting with {leader.first_expiring_client}",
+            leader.first_expiring_client,
+        )

@@ -68,6 +68,10 @@ class NodeStatus:
     overloaded: bool = False
     queue_delay_ms: int = 0
     audit_progress: str = ""
+    certificate_expires_ms: int = 0
+    ca_expires_ms: int = 0
+    expiring_clients: int = 0
+    first_expiring_client: str = ""
 
     @property
     def replica(self) -> str:

@@ -13,11 +13,11 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from itertools import accumulate
+from itertools import accumulate, product
 from typing import Any, Final
 from wsgiref.simple_server import WSGIServer
 
-from prometheus_client import CollectorRegistry, start_http_server
+from prometheus_client import CollectorRegistry, ProcessCollector, start_http_server
 from prometheus_client.core import (
     CounterMetricFamily,
     GaugeMetricFamily,
@@ -28,7 +28,8 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from coordinator.addresses import split_address
-from coordinator.tls import CERTIFICATE, CLUSTER_CA, LOOKING, CertificateError, Credentials
+from coordinator.identity import MONITORING_ROLES
+from coordinator.tls import CERTIFICATE, CLUSTER_CA, CertificateError, Credentials
 from kessai_wire.control_pb2 import NodeStatus
 from node.ledger.commands import Outcome, Service
 
@@ -64,17 +65,26 @@ class Metrics(Collector):
     """One node's numbers. Everything is called on the event loop.
 
     `status` is the engine's picture of the node; `fsyncs` how many fsyncs the store has made, and
-    the seconds they took together.
+    the seconds they took together. Counters start at zero for every service, outcome and entry of
+    `reasons`, because `increase()` misses the event that creates a series.
     """
 
     def __init__(
-        self, status: Callable[[], NodeStatus], fsyncs: Callable[[], tuple[int, float]]
+        self,
+        status: Callable[[], NodeStatus],
+        fsyncs: Callable[[], tuple[int, float]],
+        *,
+        etcd_reachable: Callable[[], bool] = lambda: False,
+        reasons: Iterable[str] = (),
     ) -> None:
+        self._etcd_reachable = etcd_reachable
         self._status = status
         self._fsyncs = fsyncs
-        self._settled: Counter[tuple[int, int]] = Counter()
+        self._settled: Counter[tuple[int, int]] = Counter(
+            dict.fromkeys(product((0, *Service), Outcome), 0)
+        )
         self._latency = Histogram(LATENCY_S)
-        self._refused: Counter[str] = Counter()
+        self._refused: Counter[str] = Counter(dict.fromkeys(reasons, 0))
         self._batches = Histogram(BATCH_COMMANDS)
         self._takeovers = 0
         self._snapshot_sent = 0
@@ -112,7 +122,14 @@ class Metrics(Collector):
     def collect(self) -> Iterable[Metric]:
         """Every family, as of now."""
         yield from self._traffic()
-        yield from self._state(self._status())
+        status = self._status()
+        yield from self._state(status)
+        yield from _certificates(status)
+        yield GaugeMetricFamily(
+            "kessai_etcd_reachable",
+            "1 if etcd answered this node's last lease request",
+            value=float(self._etcd_reachable()),
+        )
 
     def _traffic(self) -> Iterable[Metric]:
         settled = CounterMetricFamily(
@@ -211,6 +228,7 @@ def serve(metrics: Metrics, address: str, tls: Credentials | None = None) -> WSG
     """
     registry = CollectorRegistry()
     registry.register(_OnLoop(metrics))
+    ProcessCollector(registry=registry)
     host, port = split_address(address)
     if tls is None:
         server, _ = start_http_server(port, host, registry)
@@ -232,12 +250,27 @@ def serve(metrics: Metrics, address: str, tls: Credentials | None = None) -> WSG
         with suppress(OSError, CertificateError):
             if tls is not None:
                 connection.do_handshake()
-                if tls.other_end(connection).role not in LOOKING:
+                if tls.other_end(connection).role not in MONITORING_ROLES:
                     return
             answer(connection, address)
 
     server.finish_request = finish_request  # type: ignore[assignment,method-assign]
     return server
+
+
+def _certificates(status: NodeStatus) -> Iterable[Metric]:
+    family = GaugeMetricFamily(
+        "kessai_certificate_expiry_timestamp_seconds",
+        "Expiry of the node's certificate, and the earliest expiry of a trusted CA",
+        labels=("certificate",),
+    )
+    expiries = {"node": status.certificate_expires_ms, "ca": status.ca_expires_ms}
+    yield _labelled(family, {name: at_ms / 1000 for name, at_ms in expiries.items() if at_ms})
+    yield GaugeMetricFamily(
+        "kessai_client_certificates_expiring",
+        "Clients seen in the last 24 hours whose certificates have under 14 days left",
+        value=status.expiring_clients,
+    )
 
 
 def _labelled(

@@ -23,15 +23,18 @@ from coordinator.etcd import Registry
 from coordinator.journal import Journal, complain
 from coordinator.keyvalue import UnsupportedVersion
 from coordinator.records import Keys, NodeRecord
+from coordinator.revocations import REVOKED_FILE, Revocations
 from coordinator.session import Session
 from coordinator.settings import over_each
-from coordinator.tls import CertificateError, Credentials, Revocations
+from coordinator.tls import CertificateError, Credentials
 from node.api import control, messages
 from node.api.access import Access
+from node.api.errors import REASONS
 from node.api.forwarding import Relay
 from node.api.server import Health, ListenError, build_server, listen, settles_or_redirects
 from node.api.settlement import SettlementService
 from node.api.shedding import COOLDOWN_S
+from node.certificate_expiry import ExpiryMonitor
 from node.driver import Progress
 from node.ledger.commands import newest_format
 from node.metrics import Metrics, serve
@@ -167,11 +170,16 @@ class Node:
         )
         self._driver = engine.driver
         self._metrics = metrics = Metrics(
-            engine.status, lambda: (self._store.fsyncs, self._store.fsync_seconds)
+            engine.status,
+            lambda: (self._store.fsyncs, self._store.fsync_seconds),
+            etcd_reachable=lambda: self._session.etcd_reachable,
+            reasons=REASONS,
         )
         engine.batcher.on_batch = metrics.batch
         engine.on_serving = metrics.takeover
         engine.waits = metrics.waits
+        if self._tls is not None:
+            engine.extend_status = ExpiryMonitor(self._tls).add_to
         self._relay = Relay(settings.limits.waiting_commands, engine.leader_endpoint, self._tls)
 
         for signum in (signal.SIGTERM, signal.SIGINT):
@@ -233,7 +241,7 @@ class Node:
         """Who checks the callers of terminals' and of operators' port."""
         if self._tls is None:
             return None, None
-        path = Path(self._settings.folder) / "revoked.json"
+        path = Path(self._settings.folder) / REVOKED_FILE
         revocations = Revocations(Keys(self._settings.cluster).revoked, path, self._tls.revoke)
         session.on_news = revocations.deliver
         return Access(self._tls, self._settings.gateways), Access(self._tls)

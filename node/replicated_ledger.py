@@ -111,6 +111,7 @@ class ReplicatedLedger:
         self._course: deque[tuple[int, int, int]] = deque(maxlen=COURSE_ENTRIES)
         self.waits: Callable[[], Sequence[int]] = tuple
         """Requests answered here, by how long they waited; whoever counts them says so."""
+        self.extend_status: Callable[[NodeStatus], object] = lambda status: None
         self._unchanging = asyncio.Event()  # no change of the configuration is under way here
         self.on_serving: Callable[[], None] = lambda: None
         driver.on_answer = self._on_answer
@@ -303,6 +304,7 @@ class ReplicatedLedger:
         said.queue_delay_ms = round(1000 * self.admission.delay_s(now))
         if self._serving:
             said.open_windows.extend(self.windows.open_at(self.batcher.stamps.next()))
+        self.extend_status(said)
         return said
 
     # -- what etcd tells ------------------------------------------------------------------------

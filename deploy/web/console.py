@@ -290,6 +290,13 @@ _TO_DO: Final[dict[str, tuple[str, str, Pair, str, str]]] = {
     ),
     "halted": ("amber", "{} が自ら停止", NONE, "kessai logs {} --lines 50", "disk-lost"),
     "not-in-sync": ("amber", "{} は同期外", NONE, "", "node-lost"),
+    "certificate": (
+        "amber",
+        "{} の証明書の期限が間近",
+        NONE,
+        "kessai certificates check",
+        "certificates",
+    ),
     "next-loss": ("amber", "次の故障で決済停止のおそれ", NONE, "", "two-nodes-lost"),
     "etcd-away": (
         "bad",

@@ -18,7 +18,8 @@ from deploy.cli.options import cluster_of, told, topology_option
 from deploy.cli.site import operator
 from deploy.cli.terminal import plain_console
 from deploy.clusters import ClusterError, started
-from deploy.cutover import STEPS, WORDS, Cutover, Step
+from deploy.clusters.folder import Folder
+from deploy.cutover import STEPS, WORDS, Cutover, Step, carry_over
 from deploy.cutover_steps import Operator
 from deploy.inputs.values import did_you_mean
 from deploy.service_windows import local, read
@@ -95,6 +96,7 @@ def plan(topology: Topology, to: str, windows: Path, name: str) -> None:
             new = find(to)
         except TopologyError as problem:
             raise ClusterError(str(problem)) from problem
+        Folder(started.CLUSTERS / topology.cluster).check_certificates(carry_over(topology, new))
         way_back_ms = 0
         if REHEARSED.exists():
             done = msgspec.json.decode(REHEARSED.read_bytes(), type=Rehearsed)

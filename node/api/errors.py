@@ -170,6 +170,13 @@ _OF_ENGINE: Final[dict[type[EngineError], Rejection]] = {
     ),
 }
 
+REASONS: Final = (
+    *(each.reason for each in (of_fields(()), UNREADABLE, EXPIRED, UNFORESEEN)),
+    *(each.reason for each in _OF_ENGINE.values()),
+    *(kind.name for kind in RefusalKind),
+)
+"""Every rejection reason that the metrics count."""
+
 
 def of_engine(error: EngineError) -> Rejection:
     """What the engine could not answer: leadership, quorum, load, disk. The same key, again."""

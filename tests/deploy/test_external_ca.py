@@ -10,21 +10,24 @@ from urllib.request import urlopen
 
 import grpc
 import pytest
+from click.testing import CliRunner
 from msgspec.structs import replace
 
 from coordinator.keyvalue import RegistryError
-from coordinator.tls import CertificateError, Credentials, Role, checked_credentials
+from coordinator.tls import CertificateError, Credentials, Role
 from deploy import certificates
 from deploy.certificate_checks import check_all
 from deploy.cluster_view import ask
 from deploy.clusters.folder import Folder
 from deploy.clusters.processes import ProcessCluster
 from deploy.topology import find
+from kessai import main
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementStub
 from tests import pki
 from tests.deploy import small
 from tests.node.api.front import sale
+from tests.waiting import until
 
 ONE_SITE = find("one-site-3node")
 
@@ -57,14 +60,24 @@ def test_a_cluster_takes_a_payment_on_rsa_intermediates_and_writes_nothing(compa
             assert SettlementStub(channel).Settle(sale(), timeout=60).outcome == pb.OUTCOME_APPROVED
         (metrics,) = (node.metrics for node in topology.nodes if node.name == leader.node)
         context = topology.credentials().to_connect()
-        with urlopen(f"https://{metrics}/metrics", timeout=60, context=context) as response:
-            page = response.read().decode()
-        assert "kessai_serving 1.0" in page
+
+        def scrape():
+            with urlopen(f"https://{metrics}/metrics", timeout=60, context=context) as response:
+                return response.read().decode()
+
+        until(lambda: "kessai_etcd_reachable 1.0" in scrape())
+        page, documented = scrape(), (pki.ROOT / "docs/operations/metrics.md").read_text()
+        for name in ("process_open_fds", *re.findall(r"kessai_\w+", documented)):
+            assert f"\n{name}" in page
+        assert 'kessai_refused_total{reason="key_reused"} 0.0' in page
+        assert 'kessai_settlements_total{outcome="declined",service="e_money"} 0.0' in page
 
         # The gateway's CA has the same root as the cluster's, but etcd does not accept it.
         shutil.copytree(company / "gateway", tmp_path / "merchant/operator")
         with pytest.raises(RegistryError):
             ask(replace(topology, tls=str(tmp_path / "merchant")), lambda etcd: etcd.list("/"))
+        cluster.stop(["e1"])
+        until(lambda: "kessai_etcd_reachable 0.0" in scrape())
     assert pki.snapshot(company) == before
 
 
@@ -82,8 +95,6 @@ def test_a_cluster_bundle_that_admits_terminals_to_etcd_is_refused(issued, compa
     assert [str(each.holder) for each in check_all(company, ONE_SITE) if not each.ok] == ["etcd/e2"]
     with pytest.raises(CertificateError, match="terminals could write to etcd"):
         prepare(company)
-    with pytest.raises(CertificateError, match="terminals could write to etcd"):
-        checked_credentials(str(company / "e2"))
 
 
 @pytest.mark.parametrize(
@@ -101,6 +112,17 @@ def test_up_explains_a_wrongly_assembled_file(issued, company, parts, message):
     (company / "a1/certificate.pem").write_bytes(content)
     with pytest.raises(CertificateError, match=f"node/a1: .*{message}"):
         prepare(company)
+
+
+def test_a_node_does_not_start_with_a_shared_root(issued, company, tmp_path):
+    root = Folder(tmp_path / "root")
+    root.prepare(replace(small.topology("one-site"), tls=str(company)), in_use=False)
+    with (company / "a1/cluster-ca.pem").open("ab") as bundle:
+        bundle.write((issued / "pki/root.pem").read_bytes())
+    command = [sys.executable, "-m", "node", root.settings("a1")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 2
+    assert "terminals could write to etcd" in done.stderr
 
 
 def test_up_explains_a_missing_address_or_usage(tmp_path):
@@ -144,6 +166,21 @@ def test_kessai_can_issue_with_an_rsa_intermediates_key(issued, company):
     own = Credentials(certificates.issue(company, "one-site", Role.OPERATOR, "night"))
     assert pki.handshake(own, Credentials(company / "a1"), strict=True) == "operator/night"
     assert (company / "cluster-ca.pem").read_bytes() == (issued / "pki/cluster-ca.pem").read_bytes()
+
+
+def test_a_cutover_is_not_planned_without_certificates_for_the_new_servers(tmp_path):
+    old, windows = tmp_path / "old.toml", tmp_path / "windows.toml"
+    old.write_text(
+        'tls = "tls"\n' + small.on_free_ports(pki.ROOT / "deploy/topologies/legacy-2node.toml")
+    )
+    certificates.create(tmp_path / "tls", find(str(old)))
+    page = (pki.ROOT / "docs/services.md").read_text()
+    blocks = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
+    windows.write_text(next(each for each in blocks if "renewal-2" in each))
+    command = f"cutover plan -t {old} --to renewed-3node --windows {windows} --window renewal-2"
+    result = CliRunner().invoke(main, command)
+    assert result.exit_code == 1
+    assert "b3/certificate.pem: No such file" in result.output
 
 
 LAUNCHER = f"""#!{sys.executable}
