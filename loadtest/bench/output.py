@@ -44,13 +44,13 @@ def as_text(results: Results) -> Iterator[str]:
 
 def as_json(results: Results) -> dict[str, Any]:
     """Every measurement, and the ratios."""
-    return {
+    document: dict[str, Any] = {
         "comparisons": [
             {
                 **asdict(each.case),
                 "rounds": asdict(each)["rounds"],
                 "ratios": [
-                    {"of": name, "to": to}
+                    {"of": name, "to": to, **asdict(each.ratio(name, to, "rate"))}
                     | {metric: _spread(each.ratio(name, to, metric)) for metric in _METRICS}
                     for name, to in each.pairs()
                 ],
@@ -68,6 +68,8 @@ def as_json(results: Results) -> dict[str, Any]:
         "idle_cores": results.idle_cores,
         "served_after_s": results.served_after_s,
     }
+    rates = {key: document[key] for key in ("comparisons", "idle_cores")}
+    return document | {"rates": rates, "catch_up": None}  # the first release's layout
 
 
 def _comparison(found: Comparison) -> Iterator[str]:

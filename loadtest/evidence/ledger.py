@@ -173,6 +173,7 @@ class Audit(msgspec.Struct, frozen=True):
     totals_json: str
     records: int
     problem: str
+    rederived: bool = True  # the totals were recomputed from all records
 
 
 @dataclass(frozen=True, slots=True)

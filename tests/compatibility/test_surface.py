@@ -8,7 +8,9 @@ import sys
 import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
+from deploy.cli.deprecated import RemovedOption
 from deploy.state import PROJECT
+from kessai import main
 from kessai_wire import control_pb2
 from tests.compatibility.releases import FIRST, RELEASES, lines
 
@@ -92,3 +94,16 @@ def test_removed_field_numbers_are_reserved(current):
     renamed = ("HandoverReply", "SwitchSiteReply")
     assert ("NodeStatus", "11") in removed
     assert {each for each in removed if each[0] not in renamed} <= reserved
+
+
+def removed_options(command):
+    yield from (each.opts[0] for each in command.params if isinstance(each, RemovedOption))
+    for child in getattr(command, "commands", {}).values():
+        yield from removed_options(child)
+
+
+def test_the_upgrade_guide_names_everything_that_was_removed():
+    guide = (PROJECT / "docs" / "upgrading.md").read_text("utf-8")
+    removed = {line for release in RELEASES for line in lines(release, "removed.txt")}
+    names = {re.split(r"[ .]", re.split(r" =|\(", line)[0])[-1] for line in removed}
+    assert {*names, *removed_options(main)} <= set(re.findall(r"[\w-]+", guide))

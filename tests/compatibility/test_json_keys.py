@@ -1,0 +1,63 @@
+"""JSON output keeps the keys of every release."""
+
+import json
+
+from coordinator.records import EventRecord
+from deploy.cli import view
+from loadtest.bench.output import as_json
+from loadtest.bench.rounds import Results
+from loadtest.cli.drill import of_played
+from loadtest.drills import record
+from loadtest.drills.runner import Played
+from tests.compatibility.command_line import kessai
+from tests.compatibility.releases import RELEASES, lines, unpack
+from tests.deploy.fakes import FakeReplica, serving
+from tests.deploy.test_site_cli import audited
+from tests.deploy.test_view import both, seen
+from tests.loadtest.conftest import centre, shop  # noqa: F401
+from tests.loadtest.test_bench import comparison
+
+KEYED_BY_NAME = ("status .nodes", ".rounds")
+DATA_AS_KEYS = ("files", "pairs", "refused_why", "rules", "totals", "unknown_resolved")
+
+
+def key_paths(value, path):
+    if isinstance(value, list):
+        for item in value:
+            yield from key_paths(item, path)
+    elif isinstance(value, dict):
+        for key, item in value.items():
+            below = f"{path}.{'*' if path.endswith(KEYED_BY_NAME) else key}"
+            yield below
+            if key not in DATA_AS_KEYS:
+                yield from key_paths(item, below)
+
+
+def current_output(folder):
+    evidence = record.read(unpack("a6be0eb", "evidence", folder / "evidence"))
+    kessai("report", evidence.folder, "--out", folder / "report.html")
+    run = Played(evidence.verdict, evidence.folder)
+    with serving(FakeReplica("a1"), FakeReplica("a2")) as endpoints:
+        audit = audited(endpoints, "--json").stdout
+    return {
+        "audit": audit,
+        "bench": json.dumps(as_json(Results([comparison(64, {"echo": [9], "cluster": [7]})]))),
+        "drill list": kessai("drill", "list", "--json").stdout,
+        "drill run": of_played(evidence.drill, [run], run.verdict.ruling),
+        "events": EventRecord(1000, "a1", "a", "evicted", 5, 40, "timeout").to_json(),
+        "report": (folder / "report.json").read_bytes(),
+        "sim": kessai("sim", "--seeds", 1, "--jobs", 1, "--json").stdout,
+        "sim --seed": kessai("sim", "--seed", 1, "--story", "--json").stdout,
+        "status": view.document(seen(both())),
+        "verify": kessai("verify", evidence.folder, "--json").stdout,
+    }
+
+
+def test_no_key_is_lost(shop, tmp_path):  # noqa: F811
+    output = {"pay": shop.run("pay", "--json").stdout, **current_output(tmp_path)}
+    current = {
+        path for name, text in output.items() for path in key_paths(json.loads(text), f"{name} ")
+    }
+    for release in RELEASES:
+        lost = lines(release, "json-keys.txt") - lines(release, "removed.txt") - current
+        assert not lost, "\n".join([release, *sorted(lost)])
