@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 import click
 
@@ -74,12 +74,12 @@ class Choice(click.Choice[str]):
 
 def _parsed(
     parse: Callable[[str], _T],
-    value: str | _T,
+    value: object,
     param: click.Parameter | None,
     ctx: click.Context | None,
 ) -> _T:
     try:
-        return parse(value) if isinstance(value, str) else value
+        return parse(value) if isinstance(value, str) else cast(_T, value)
     except ValueError as problem:
         raise click.BadParameter(str(problem), ctx, param) from problem
 

@@ -28,7 +28,7 @@ from loadtest.simulator.story import story
 
 _DAYS_TO_SHRINK: Final = 60
 _EVERY_S: Final = 5.0
-_POSITIVE: Final = click.IntRange(min=1)
+_POSITIVE: Final = params.Integer(min=1)
 _SEEDS: Final = 100
 
 

@@ -12,9 +12,12 @@ from coordinator.monitor import settings as monitor_settings
 from coordinator.monitor.settings import Switching
 from coordinator.settings import dump
 from deploy import topology
+from deploy.audit import audit
 from deploy.clusters.folder import Folder
+from deploy.clusters.processes import ProcessCluster
 from deploy.state import PROJECT
 from node import settings
+from tests.deploy.small import two_sites
 
 ONE_SITE = topology.FOLDER / "one-site-3node.toml"
 LEGACY = topology.FOLDER / "legacy-2node.toml"
@@ -307,3 +310,12 @@ def test_the_reference_page_has_every_key_with_its_default(mine):
     check(msgspec.inspect.type_info(topology.Topology))
     mine.write_text(page.partition("```toml")[2].partition("```")[0])
     assert topology.load(mine).cluster == "tiny"
+
+
+@pytest.mark.soak
+def test_a_two_site_cluster_replicates_over_ipv6(tmp_path):
+    ipv4 = two_sites("ipv6")
+    ipv6 = topology.readdressed(ipv4, {host.name: ["::1"] for host in (*ipv4.nodes, *ipv4.etcd)})
+    with ProcessCluster(ipv6, tmp_path, owned=True) as cluster:
+        cluster.start()
+        assert audit(cluster.topology.control_endpoints).ok
