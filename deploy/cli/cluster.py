@@ -17,7 +17,7 @@ from coordinator.event_log import events as recorded
 from coordinator.keyvalue import RegistryError
 from coordinator.records import EventRecord
 from deploy.alarms import alarms
-from deploy.cli import options, view
+from deploy.cli import options, params, view
 from deploy.cli.options import (
     cluster_of,
     leaders_control,
@@ -153,7 +153,7 @@ def _show(sight: Sight) -> None:
     "--lines",
     "-n",
     default=100,
-    type=click.IntRange(min=0),
+    type=params.Integer(min=0),
     show_default=True,
     help="How many to begin with.",
 )
@@ -172,7 +172,14 @@ def logs(topology: Topology, node: str, follow: bool, lines: int) -> None:
 @click.command()
 @topology_option
 @click.option("--json", "as_json", is_flag=True, help="For programs: one JSON document a line.")
-@click.option("--lines", "-n", default=40, show_default=True, help="How many, the newest last.")
+@click.option(
+    "--lines",
+    "-n",
+    type=params.INTEGER,
+    default=40,
+    show_default=True,
+    help="How many, the newest last.",
+)
 @click.option("--follow", "-f", is_flag=True, help="Keep printing new events until interrupted.")
 def events(topology: Topology, as_json: bool, lines: int, follow: bool) -> None:
     """Switches, handovers, set changes, alarms and consents: when, where, and why."""
