@@ -36,6 +36,7 @@ def alarms(sight: Sight) -> list[Alarm]:
     return [
         *_settling(sight),
         *_etcd_alarms(sight),
+        *_overload(sight),
         *_services(sight),
         *_standby(sight),
         *_proposals(sight),
@@ -65,6 +66,12 @@ def _settling(sight: Sight) -> Iterator[Alarm]:
     if len(identities) > 1:
         words = ", ".join(sorted(identities))
         yield Alarm("wrong-place", f"nodes of different clusters: {words}")
+
+
+def _overload(sight: Sight) -> Iterator[Alarm]:
+    for name, status in sight.statuses.items():
+        if status is not None and status.overloaded:
+            yield Alarm("overloaded", f"{name} is overloaded and is shedding load", name)
 
 
 def _services(sight: Sight) -> Iterator[Alarm]:

@@ -297,6 +297,7 @@ _TO_DO: Final[dict[str, tuple[str, str, Pair, str, str]]] = {
         "kessai certificates check",
         "certificates",
     ),
+    "overloaded": ("amber", "{} が過負荷、要求の一部を拒否", NONE, "kessai events", "overload"),
     "next-loss": ("amber", "次の故障で決済停止のおそれ", NONE, "", "two-nodes-lost"),
     "etcd-away": (
         "bad",

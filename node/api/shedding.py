@@ -49,10 +49,11 @@ class AdmissionQueue(Generic[Call]):
         self._capacity = limits.waiting_commands
         self._max_delay_s = limits.queue_delay_ms / 1000
         self._calls: deque[tuple[float, float, Call]] = deque()  # arrival, affordable wait, call
+        self._rejected: deque[Call] = deque()  # not handed out by `take` yet
         self._first_shed = self._last_shed = -inf
 
     def __len__(self) -> int:
-        return len(self._calls)
+        return len(self._calls) + len(self._rejected)
 
     def push(self, call: Call, now: float, remaining_s: float) -> None:
         """Queue a call whose deadline is `remaining_s` away."""
@@ -63,23 +64,23 @@ class AdmissionQueue(Generic[Call]):
 
     def take(self, most: int, now: float) -> tuple[list[Call], list[Call]]:
         """Remove up to `most` calls to serve now, and the calls to reject."""
-        calls = self._calls
+        calls, rejected = self._calls, self._rejected
         admitted: list[Call] = []
-        shed: list[Call] = []
         if self.is_backlogged():
             most = 0
         shedding = self._is_shedding(now)
-        while calls and len(shed) < SHEDS_PER_TURN:
+        while calls:
             arrival, affordable_s, call = calls[0]
             limit_s = self._max_delay_s if shedding else affordable_s
             if now - arrival > limit_s or len(calls) > self._capacity:
                 shedding = True
-                shed.append(call)
+                rejected.append(call)
             elif len(admitted) < most:
                 admitted.append(call)
             else:
                 break
             calls.popleft()
+        shed = [rejected.popleft() for _ in range(min(len(rejected), SHEDS_PER_TURN))]
         if shed:
             self.shed += len(shed)
             self._note_shedding(now)
@@ -87,6 +88,7 @@ class AdmissionQueue(Generic[Call]):
 
     def clear(self) -> None:
         self._calls.clear()
+        self._rejected.clear()
 
     def delay_s(self, now: float) -> float:
         """How long the oldest call has waited."""

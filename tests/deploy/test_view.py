@@ -288,3 +288,8 @@ def test_what_the_site_that_settles_does_not_offer() -> None:
         "COUPON, DCC",
         "degraded: standby site a is not in sync, what is settled now is only in site b",
     ]
+
+
+def test_sustained_load_shedding_is_an_alarm_and_past_shedding_is_not():
+    assert alarms(seen(both(shed=9, overloaded=True))) == ["a1 is overloaded and is shedding load"]
+    assert alarms(seen(both(shed=9))) == []

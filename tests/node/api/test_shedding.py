@@ -1,0 +1,135 @@
+"""Load shedding: the admission queue's policy, and what callers of a real server see of it."""
+
+import asyncio
+import json
+import math
+import random
+
+import grpc
+import pytest
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from coordinator.monitor.probe import GrpcLine
+from coordinator.records import PROBE_HEADER, PROBE_KEY, Reach
+from coordinator.tls import dial
+from kessai_wire import settlement_pb2 as pb
+from kessai_wire.settlement_pb2_grpc import SettlementStub
+from node.api.shedding import ALARM_AFTER_S, COOLDOWN_S, AdmissionQueue
+from node.settings import Limits
+from tests.node.api.fake_engine import FakeEngine
+from tests.node.api.front import KEY, front, refused, sale, served
+
+
+def test_a_burst_waits_as_long_as_its_callers_can_afford():
+    queue = AdmissionQueue(Limits())
+    for call in range(3):
+        queue.push(call, 0, 8)
+    assert queue.take(2, 1.99) == ([0, 1], [])
+    assert queue.take(2, 2.01) == ([], [2])
+    assert not queue.is_overloaded(2.01)
+
+
+def test_callers_without_a_deadline_do_not_starve_one_with_a_short_deadline():
+    queue = AdmissionQueue(Limits())
+    queue.push("patient", 0, math.inf)
+    queue.push("terminal", 5, 0.6)
+    assert queue.take(1, 5) == (["terminal"], ["patient"])
+
+
+def test_a_full_queue_sheds_its_oldest_calls():
+    queue = AdmissionQueue(Limits(waiting_commands=2))
+    for call in range(5):
+        queue.push(call, 0, math.inf)
+    assert queue.take(1, 0) == ([3], [0, 1, 2])
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_sustained_overload_uses_the_full_capacity_at_a_bounded_delay_and_then_clears(seed):
+    draw = random.Random(seed)
+    capacity, factor = draw.randint(1, 10), draw.randint(2, 5)
+    queue, served, shed = AdmissionQueue(Limits()), [], []
+    for tick in range(500):
+        now = tick / 100
+        for _ in range(capacity * factor):
+            queue.push(now, now, draw.choice((0.6, 2, 30, math.inf)))
+        admitted, rejected = queue.take(capacity, now)
+        served += admitted
+        shed += rejected
+        if now > 1 + ALARM_AFTER_S:
+            assert len(admitted) == capacity
+            assert now - min(admitted) <= 0.1
+            assert queue.is_overloaded(now)
+    assert served == sorted(served)
+    assert queue.shed == len(shed) == 500 * capacity * factor - len(served) - len(queue)
+    assert not queue.is_overloaded(5 + COOLDOWN_S)
+
+
+def backlogged(waiting_commands=0):
+    return FakeEngine(admission=AdmissionQueue(Limits(waiting_commands), lambda: True))
+
+
+@pytest.mark.parametrize("metadata", [(), (PROBE_HEADER,)])
+async def test_a_shed_payment_is_retryable_and_never_reaches_the_engine(metadata):
+    engine = backlogged()
+    async with front(engine) as channel:
+        error = await refused(SettlementStub(channel).Settle(sale(), metadata=metadata))
+    assert (error.code, error.reason) == (grpc.StatusCode.RESOURCE_EXHAUSTED, "OVERLOADED")
+    assert (error.advice.retry_same_key, error.advice.outcome_unknown) == (True, False)
+    assert (error.retry_after_ms, engine.asked, engine.admission.shed) == (50, [], 1)
+
+
+async def test_a_stock_retry_policy_retries_a_shed_payment():
+    engine = backlogged()
+    policy = {
+        "maxAttempts": 2,
+        # With a backoff of a few milliseconds, grpcio 1.85's client often never retries.
+        "initialBackoff": "0.5s",
+        "maxBackoff": "0.5s",
+        "backoffMultiplier": 1,
+        "retryableStatusCodes": ["RESOURCE_EXHAUSTED"],
+    }
+    config = json.dumps({"methodConfig": [{"name": [{}], "retryPolicy": policy}]})
+    options = (("grpc.service_config", config), ("grpc.enable_retries", 1))
+    async with served(engine) as address, dial(address, None, options) as channel:
+        await refused(SettlementStub(channel).Settle(sale(), timeout=60))
+    assert engine.admission.shed == 2
+
+
+async def test_probes_and_health_checks_skip_the_queue():
+    engine = backlogged()
+    async with served(engine) as address, dial(address) as channel:
+        await refused(SettlementStub(channel).Inquire(pb.InquireRequest(idempotency_key=KEY)))
+        health = await health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest())
+        line = GrpcLine(address)
+        answer = await line.inquire(PROBE_KEY, 30)
+        await line.close()
+    assert health.status == health_pb2.HealthCheckResponse.SERVING
+    assert (answer.reach, engine.reads) == (Reach.SERVES, [PROBE_KEY])
+
+
+def on_backlog_check(engine):
+    checked = asyncio.Event()
+    engine.admission.is_backlogged = lambda: checked.set() or True
+    return checked
+
+
+async def test_a_queued_payment_is_served_when_the_backlog_ends_without_further_traffic():
+    engine = FakeEngine()
+    queued = on_backlog_check(engine)
+    async with front(engine) as channel:
+        call = SettlementStub(channel).Settle(sale(), timeout=120)
+        await queued.wait()
+        assert (len(engine.admission), engine.asked) == (1, [])
+        engine.admission.is_backlogged = lambda: False
+        assert (await call).outcome == pb.OUTCOME_APPROVED
+
+
+async def test_stopping_the_server_ends_queued_calls():
+    engine = FakeEngine()
+    queued = on_backlog_check(engine)
+    async with served(engine) as address:
+        channel = dial(address)
+        call = SettlementStub(channel).Settle(sale())
+        await queued.wait()
+    assert await call.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
+    await channel.close()
