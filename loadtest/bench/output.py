@@ -30,6 +30,8 @@ _OVERLOAD_ROWS: Final = (
 def as_text(results: Results) -> Iterator[str]:
     """The lines of the summary."""
     yield "Median (min to max) of all rounds. A ratio compares measurements of the same round."
+    if results.comparisons:
+        yield "The echo is a no-op on the stock grpc.aio server, without TLS."
     for comparison in results.comparisons:
         yield from _comparison(comparison)
     for name, rounds in results.overload.items():

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, suppress
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from time import perf_counter
 from typing import Final
@@ -19,7 +21,7 @@ import uvloop
 
 from coordinator.tls import Role, dial
 from deploy.clusters.interface import Cluster
-from deploy.node_client import leader_of
+from deploy.node_client import NodeStatus, StatusPoll, leader_of
 from loadtest.bench.closed_loop import SHED, BenchError, run_unary
 from loadtest.bench.cpu_limit import cpu_limit
 from loadtest.bench.open_loop import Arrival, OpenLoopClient
@@ -29,6 +31,7 @@ from loadtest.evidence.overload import OverloadResult
 DEADLINE_S: Final = 2.0
 _PEAK_IN_FLIGHT: Final = (64, 256)
 _STATUS_TIMEOUT_S: Final = 3.0
+_SAMPLE_INTERVAL_S: Final = 0.5
 
 _AFTER_SHARE: Final = 0.3
 """The load after the overload, as a share of peak goodput."""
@@ -51,6 +54,31 @@ class OverloadPlan:
     recovery_timeout_s: float = 10.0
 
 
+class LeaderMonitor:
+    """Tracks leader changes and the peak memory of every node that has led."""
+
+    def __init__(self, leader: NodeStatus, pids: Mapping[str, int]) -> None:
+        self.memory_mib = 0.0
+        self._pids = pids
+        self._leaders = {leader.epoch: leader.node}
+        self._highest_epoch = leader.epoch
+
+    @property
+    def changes(self) -> int:
+        """Epochs are not consecutive, so this counts those seen, and an unfinished takeover."""
+        return len({*self._leaders, self._highest_epoch}) - 1
+
+    def sample(self, statuses: Mapping[str, NodeStatus | None]) -> None:
+        for status in filter(None, statuses.values()):
+            self._highest_epoch = max(self._highest_epoch, status.epoch)
+            if status.role == "leader":
+                self._leaders[status.epoch] = status.node
+        for name in self._pids.keys() & self._leaders.values():
+            with suppress(psutil.NoSuchProcess):
+                resident = psutil.Process(self._pids[name]).memory_info().rss
+                self.memory_mib = max(self.memory_mib, resident / 2**20)
+
+
 def run_overload(
     cluster: Cluster, plan: OverloadPlan, fault: tuple[float, Callable[[], object]] | None = None
 ) -> OverloadResult:
@@ -62,26 +90,26 @@ def run_overload(
     if leader.node not in pids:
         raise BenchError("an overload test needs nodes that run as processes on this machine")
     with cpu_limit(pids.values(), plan.node_cpu):
-        return uvloop.run(_experiment(cluster, plan, fault, leader.node, leader.epoch, pids))
+        return uvloop.run(_experiment(cluster, plan, fault, leader, pids))
 
 
 async def _experiment(
     cluster: Cluster,
     plan: OverloadPlan,
     fault: tuple[float, Callable[[], object]] | None,
-    leader: str,
-    epoch: int,
+    leader: NodeStatus,
     pids: Mapping[str, int],
 ) -> OverloadResult:
     endpoints, tls = cluster.topology.terminal_endpoints, cluster.topology.credentials(Role.GATEWAY)
-    memory_mib = dict.fromkeys(endpoints, 0.0)
     async with AsyncExitStack() as stack:
+        poll = stack.enter_context(closing(StatusPoll(cluster.topology.control_endpoints)))
+        monitor = LeaderMonitor(leader, pids)
+        stack.enter_context(_repeating(lambda: monitor.sample(poll.ask(_STATUS_TIMEOUT_S))))
         channels = [
             await stack.enter_async_context(dial(endpoints[name], tls))
-            for name in sorted(endpoints, key=lambda name: name != leader)
+            for name in sorted(endpoints, key=lambda name: name != leader.node)
         ]
         peak = await _peak_goodput(channels[0], plan.peak_s)
-        stack.callback(asyncio.create_task(_track_memory(pids, memory_mib)).cancel)
         try:
             async with asyncio.TaskGroup() as tasks:
                 client = OpenLoopClient(channels, tasks, DEADLINE_S, plan.retries)
@@ -93,11 +121,6 @@ async def _experiment(
                 recovery_s = await _recover(client, peak, end_s, plan.recovery_timeout_s)
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
-    statuses = cluster.statuses(_STATUS_TIMEOUT_S)
-    epochs = [status.epoch for status in statuses.values() if status]
-    if not epochs:
-        raise BenchError("no node reports its status after the overload")
-    last = leader_of(statuses)
     latencies_ms = [each.latency_s * 1000.0 for each in arrivals if each.approved_s <= end_s]
     return OverloadResult(
         peak=peak,
@@ -108,8 +131,8 @@ async def _experiment(
         p99_ms=quantile(latencies_ms, 0.99) if latencies_ms else None,
         shed=client.errors[SHED],
         timed_out=client.errors[grpc.StatusCode.DEADLINE_EXCEEDED],
-        leader_memory_mib=max(memory_mib[leader], memory_mib[last.node] if last else 0.0),
-        leader_changes=max(epoch, *epochs) - epoch,
+        leader_memory_mib=monitor.memory_mib,
+        leader_changes=monitor.changes,
         recovery_s=recovery_s,
     )
 
@@ -157,9 +180,20 @@ async def _call_later(delay_s: float, function: Callable[[], object]) -> None:
     await asyncio.to_thread(function)
 
 
-async def _track_memory(pids: Mapping[str, int], peak_mib: dict[str, float]) -> None:
-    while True:
-        for name, pid in pids.items():
-            with suppress(psutil.NoSuchProcess):
-                peak_mib[name] = max(peak_mib[name], psutil.Process(pid).memory_info().rss / 2**20)
-        await asyncio.sleep(_WINDOW_S)
+@contextmanager
+def _repeating(function: Callable[[], None]) -> Iterator[None]:
+    """Calls `function` periodically in a thread, and once more after the block."""
+    stop = threading.Event()
+
+    def repeat() -> None:
+        while not stop.wait(_SAMPLE_INTERVAL_S):
+            function()
+
+    with ThreadPoolExecutor(1) as thread:
+        repeated = thread.submit(repeat)
+        try:
+            yield
+        finally:
+            stop.set()
+    repeated.result()
+    function()

@@ -1,4 +1,4 @@
-"""The no-op that settlements are compared with: one prepared reply, on a node's own gRPC stack.
+"""The no-op that settlements are compared with: one prepared reply, on stock grpc.aio.
 
 `python -m loadtest.bench.servers HOST:PORT` prints its port once it listens.
 """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import site
 import subprocess
 import sys
@@ -27,7 +28,10 @@ def environment(folder: Path) -> dict[str, str]:
 
     Locust reads `LOCUST_*`, `~/.locust.conf`, and configuration files in its working directory.
     """
-    return child_environment() | {
+    inherited = child_environment()
+    if tls := os.environ.get("KESSAI_TLS"):  # Locust runs in another directory
+        inherited["KESSAI_TLS"] = str(Path(tls).resolve())
+    return inherited | {
         "HOME": str(folder),
         "PYTHONUSERBASE": site.getuserbase(),  # otherwise derived from HOME
         "PYTHONPATH": str(_PROJECT),

@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from xml.etree import ElementTree
 
 import grpc
@@ -28,7 +29,7 @@ from loadtest.bench.closed_loop import SHED, BenchError, run_streams, run_unary
 from loadtest.bench.cpu_limit import cpu_limit
 from loadtest.bench.open_loop import Arrival, OpenLoopClient
 from loadtest.bench.output import as_json, as_text
-from loadtest.bench.overload import recovery_time
+from loadtest.bench.overload import LeaderMonitor, recovery_time
 from loadtest.bench.plot import as_svg
 from loadtest.bench.rounds import (
     Benchmark,
@@ -153,6 +154,15 @@ async def test_retries_keep_their_key_and_leave_an_unavailable_node():
 def test_recovery_needs_two_seconds_of_timely_approvals(windows, expected):
     kinds = {"+": [Arrival(0, 1, 0.1)], "s": [Arrival(0, 1, 0.9)], "x": [Arrival(0, 1)], ".": []}
     assert recovery_time([kinds[each] for each in windows]) == expected
+
+
+def test_a_failover_is_one_leader_change_however_far_the_epoch_jumps():
+    monitor = LeaderMonitor(SimpleNamespace(node="a1", epoch=6), {})
+    changes = []
+    for role, epoch in [("follower", 6), ("leader", 18), ("leader", 18), ("follower", 25)]:
+        monitor.sample({"a1": None, "a2": SimpleNamespace(node="a2", role=role, epoch=epoch)})
+        changes.append(monitor.changes)
+    assert changes == [0, 1, 1, 2]
 
 
 def test_a_cpu_limit_pauses_a_busy_process_and_always_resumes_it():
