@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from deploy.environment import drop_grpc_variables
+
+# ruff: noqa: E402
+drop_grpc_variables()  # gRPC reads them when it is imported
+
 import click
 
 import deploy.cli
 import loadtest.cli
-from deploy.environment import drop_grpc_variables
 from deploy.signals import both_interrupt
 
 
@@ -15,7 +19,6 @@ from deploy.signals import both_interrupt
 @click.pass_context
 def main(context: click.Context) -> None:
     """Kessai (決済): a payment settlement cluster that proves its own failover."""
-    drop_grpc_variables()
     context.with_resource(both_interrupt())
 
 

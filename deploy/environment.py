@@ -34,7 +34,7 @@ def child_environment() -> dict[str, str]:
 
 
 def drop_grpc_variables() -> None:
-    """Apply the allowlist to this process's gRPC library. Call before opening any channel.
+    """Apply the allowlist to this process's gRPC library. Call before importing `grpc`.
 
     No channel option overrides variables such as `GRPC_SSL_CIPHER_SUITES`.
     """

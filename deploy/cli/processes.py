@@ -7,6 +7,8 @@ from typing import Final
 
 import click
 
+from coordinator.clocks import wall_ms
+from deploy.alarms import fresh
 from deploy.cli.options import cluster_of, told, topology_option
 from deploy.clusters import ClusterError, etcd
 from deploy.clusters.folder import Folder
@@ -39,8 +41,8 @@ def stop(topology: Topology, names: tuple[str, ...]) -> None:
 def restart(topology: Topology, names: tuple[str, ...]) -> None:
     """Restart nodes, etcd members or coordinators, one at a time.
 
-    A node that was in sync, or an etcd member that was healthy, must be so again before the next
-    one is stopped. A process that is not running is started.
+    A process that was healthy must be healthy again (a node: in sync) before the next one is
+    stopped. A process that is not running is started.
     """
     with told():
         cluster = _local_cluster(topology, names)
@@ -66,8 +68,11 @@ def _local_cluster(topology: Topology, names: tuple[str, ...]) -> ProcessCluster
     return cluster
 
 
-def _is_member(cluster: ProcessCluster, name: str) -> bool:
-    """Whether `name` is a healthy etcd member, or an in-sync node that follows the leader."""
+def _is_member(cluster: ProcessCluster, name: str, since_ms: int = 0) -> bool:
+    """Whether `name` is a healthy etcd member, an in-sync node that follows the leader, or a
+    coordinator that has reported after `since_ms`."""
+    if any(each.name == name for each in cluster.topology.coordinators):
+        return any(each.source == name and each.at_ms > since_ms for each in fresh(cluster.view()))
     for member in cluster.topology.etcd:
         if member.name == name:
             return etcd.healthy(member.client, cluster.topology.credentials(), timeout_s=3.0)
@@ -80,11 +85,12 @@ def _is_member(cluster: ProcessCluster, name: str) -> bool:
 
 def _await_rejoin(cluster: ProcessCluster, name: str) -> None:
     deadline = time.monotonic() + _REJOIN_TIMEOUT_S
-    while not _is_member(cluster, name):
+    restarted_ms = wall_ms()
+    while not _is_member(cluster, name, restarted_ms):
         if name not in cluster.running():
             raise ClusterError(f"{name} exited after its restart: see `kessai logs {name}`")
         if time.monotonic() >= deadline:
             raise ClusterError(
                 f"{name} has not rejoined after {_REJOIN_TIMEOUT_S:.0f} s: see `kessai status`"
             )
-        time.sleep(0.1)
+        time.sleep(0.2)

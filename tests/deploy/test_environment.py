@@ -54,6 +54,21 @@ def test_child_processes_inherit_none_of_it(corporate, tmp_path, monkeypatch):
         cluster.kill(["e1"])
 
 
+def test_the_cli_connects_directly(corporate, etcd):
+    script = f"""
+import kessai
+import asyncio
+from coordinator.etcd import Registry
+async def main():
+    client = Registry({etcd.endpoints}, 10_000)
+    await client.list("/nothing/")
+    await client.close()
+asyncio.run(main())
+"""
+    done = subprocess.run([sys.executable, "-c", script], cwd=PROJECT, env=os.environ | corporate)
+    assert done.returncode == 0
+
+
 def test_variables_can_be_passed_on_request(monkeypatch):
     wanted = {"KESSAI_PASS_ENV": "GRPC_TRACE, GO*", "GRPC_TRACE": "api", "GOGC": "50"}
     monkeypatch.setattr(os, "environ", wanted | {"GRPC_OTHER": "1", "https_proxy": "for-pip"})
