@@ -6,7 +6,6 @@ and exits when its standard input closes, which includes the death of its parent
 
 from __future__ import annotations
 
-import os
 import select
 import signal
 import subprocess
@@ -15,6 +14,8 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
+
+import psutil
 
 _TICK_S: Final = 0.005
 _BURST_S: Final = 0.05
@@ -27,7 +28,7 @@ def cpu_limit(pids: Iterable[int], cores: float | None) -> Iterator[None]:
     if cores is None:
         yield
         return
-    command = [sys.executable, "-I", __file__, str(cores), *map(str, pids)]
+    command = [sys.executable, "-P", __file__, str(cores), *map(str, pids)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True):
         yield
 
@@ -36,7 +37,7 @@ class _Budget:
     """A token bucket of CPU seconds for one process."""
 
     def __init__(self, pid: int, cores: float) -> None:
-        self._handle = os.pidfd_open(pid)
+        self._process = psutil.Process(pid)
         self._clock = ~pid << 3 | 2  # what clock_getcpuclockid(3) returns on Linux
         self._cores = cores
         self._paused = False
@@ -53,7 +54,7 @@ class _Budget:
     def set_paused(self, paused: bool) -> None:
         if paused != self._paused:
             self._paused = paused
-            signal.pidfd_send_signal(self._handle, signal.SIGSTOP if paused else signal.SIGCONT)
+            self._process.send_signal(signal.SIGSTOP if paused else signal.SIGCONT)
 
 
 def _main(cores: float, pids: Iterable[int]) -> None:
@@ -62,11 +63,11 @@ def _main(cores: float, pids: Iterable[int]) -> None:
     try:
         while not select.select([sys.stdin], [], [], _TICK_S)[0]:
             for budget in budgets:
-                with suppress(OSError):  # the process has exited
+                with suppress(OSError, psutil.NoSuchProcess):  # the process has exited
                     budget.enforce()
     finally:
         for budget in budgets:
-            with suppress(OSError):
+            with suppress(psutil.NoSuchProcess):
                 budget.set_paused(False)
 
 

@@ -99,7 +99,9 @@ def _settle(file: Path, payments: int) -> tuple[Entry, dict[str, Tally]]:
         connection.execute("DROP INDEX ledger_key").fetchall()
         for entry in log(payments):
             apply_payload(rows, entry.index, entry.payload)
-        rows.write(Table.TOTAL, list(rows.scan(Table.TOTAL)))
+        for table in Table:
+            if in_memory := list(rows.scan(table)):
+                rows.write(table, in_memory)
         connection.execute(LEDGER_INDEX).fetchall()
     connection.execute("PRAGMA journal_mode = WAL").fetchall()
     connection.close()

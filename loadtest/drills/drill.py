@@ -32,7 +32,7 @@ from loadtest.compat.drill_files import migrate
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.load_control import HEADROOM, LEAST
 from loadtest.drills.operators import BACK
-from loadtest.drills.overload import Overload
+from loadtest.drills.overload import Overload  # noqa: F401 (registers the step)
 from loadtest.drills.steps import (
     Await,
     Cutover,
@@ -55,7 +55,7 @@ from node.settings import Timings
 FOLDER: Final = Path(__file__).parent / "catalogue"
 
 STEPS: Final[Mapping[str, type[Step]]] = {
-    str(kind.__struct_config__.tag): kind for kind in (*Step.__subclasses__(), Overload)
+    str(kind.__struct_config__.tag): kind for kind in Step.__subclasses__()
 }
 """Every step that is no fault, by the name that `do` has for it."""
 

@@ -85,7 +85,7 @@ class OrderlyShutdown:
             process_html_filename(options)
             path = Path(options.html_file)
             path.parent.mkdir(parents=True, exist_ok=True)
-            report = get_html_report(self._environment, show_download_link=False)
+            report = get_html_report(self._environment, show_download_link=False)  # type: ignore[no-untyped-call]
             path.write_text(report, encoding="utf-8")
         if options.csv_prefix:
             # Locust does not expose its CSV writer. Wait for its next pass and make that the last:
