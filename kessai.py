@@ -1,29 +1,24 @@
-"""The front door: mounts the packages' commands under one name, nothing else."""
+"""Kessai's public entry points. They load on first use, so that none pays for another's imports."""
 
 from __future__ import annotations
 
-from deploy.environment import drop_grpc_variables
+from importlib import import_module
+from typing import TYPE_CHECKING
 
-# ruff: noqa: E402
-drop_grpc_variables()  # gRPC reads them when it is imported
+if TYPE_CHECKING:
+    from loadtest.command_line import main as main
+else:
 
-import click
+    def __getattr__(name: str) -> object:
+        if name == "main":
+            return import_module("loadtest.command_line").main
+        raise AttributeError(f"module 'kessai' has no attribute {name!r}")
 
-import deploy.cli
-import loadtest.cli
-from deploy.signals import both_interrupt
+    def __dir__() -> list[str]:
+        return [*globals(), "main"]
 
-
-@click.group(context_settings={"help_option_names": ["-h", "--help"]})
-@click.version_option(package_name="kessai", message="kessai %(version)s")
-@click.pass_context
-def main(context: click.Context) -> None:
-    """Kessai (決済): a payment settlement cluster that proves its own failover."""
-    context.with_resource(both_interrupt())
-
-
-for command in (*deploy.cli.commands, *loadtest.cli.commands):
-    main.add_command(command)
 
 if __name__ == "__main__":
+    from loadtest.command_line import main
+
     main(prog_name="kessai")
