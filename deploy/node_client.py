@@ -288,6 +288,16 @@ class StatusPoll:
             calls[name] = self._open[name].begin_status(timeout_s)
         return {name: self._answer(name, call) for name, call in calls.items()}
 
+    def wall_ms(self, name: str) -> int | None:
+        """A node's wall clock, read over the connection that `ask` opened: a node whose clock is
+        wrong may reject new TLS connections. None if it does not respond."""
+        if name not in self._open:
+            self._open[name] = Control(self._endpoints[name])
+        try:
+            return int(self._open[name].begin_status(1.0).result().wall_ms)
+        except grpc.RpcError:
+            return None
+
     def _answer(self, name: str, call: Any) -> NodeStatus | None:
         try:
             return node_status(call.result())

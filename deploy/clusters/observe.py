@@ -6,9 +6,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-import grpc
-
-from deploy.node_client import Control, Endpoint
+from deploy.node_client import StatusPoll
 from node.storage.faults import hit_marker
 
 _CLOCK_TOLERANCE_S: Final = 0.1
@@ -27,13 +25,11 @@ def disk_fault_hit(fault_file: Path, log: bytes) -> bool:
     return fault_file.exists() and hit_marker(fault_file.stat().st_mtime_ns).encode() in log
 
 
-def clock_is_offset(endpoint: Endpoint, offset_s: int) -> bool:
+def clock_is_offset(poll: StatusPoll, node: str, offset_s: int) -> bool:
     """Whether a node responds with a wall clock that differs from ours by `offset_s`."""
     sent_s = time.time()
-    try:
-        with Control(endpoint) as control:
-            wall_ms: int = control.begin_status(1.0).result().wall_ms
-    except grpc.RpcError:
+    wall_ms = poll.wall_ms(node)
+    if wall_ms is None:
         return False
     corrected_s = wall_ms / 1000 - offset_s
     return sent_s - _CLOCK_TOLERANCE_S <= corrected_s <= time.time() + _CLOCK_TOLERANCE_S

@@ -306,7 +306,7 @@ class ProcessCluster(DeprecatedMethods, Cluster):
         return observe.disk_fault_hit(self._folder.disk_fault(node), self.read_log(node))
 
     def clock_is_offset(self, node: str, offset_s: int) -> bool:
-        return observe.clock_is_offset(self.topology.control_endpoints[node], offset_s)
+        return observe.clock_is_offset(self._status_poll(), node, offset_s)
 
     # How ----------------------------------------------------------------------------------------
 
@@ -407,9 +407,12 @@ class ProcessCluster(DeprecatedMethods, Cluster):
         self._await(what, names, wait_s, lambda: all(self._ask(0.5, names).values()))
 
     def _ask(self, timeout_s: float, names: Iterable[str] = ()) -> dict[str, NodeStatus | None]:
+        return self._status_poll().ask(timeout_s, names)
+
+    def _status_poll(self) -> StatusPoll:
         if self._poll is None:
             self._poll = StatusPoll(self.topology.control_endpoints)
-        return self._poll.ask(timeout_s, names)
+        return self._poll
 
     def _await(
         self, what: str, names: Iterable[str], wait_s: float, there: Callable[[], bool]

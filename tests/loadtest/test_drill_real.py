@@ -52,7 +52,7 @@ def play(
         name="short",
         steps=steps,
         thresholds=Thresholds(**thresholds),
-        load=Load(rate=60, terminals=20),
+        load=Load(rate=60, terminals=20, min_rate=5),
     )
     wanted = Wanted(5, folder / "evidence", "test")
     teller = Teller(say, lambda second: say(f"second {second.at_s:.0f}"))
