@@ -57,7 +57,7 @@ class AdmissionQueue(Generic[Call]):
 
     def push(self, call: Call, now: float, remaining_s: float) -> None:
         """Queue a call whose deadline is `remaining_s` away."""
-        affordable_s = max(self._max_delay_s, remaining_s * DEADLINE_SHARE)
+        affordable_s = remaining_s * DEADLINE_SHARE
         if self.delay_s(now) > affordable_s:
             self._note_shedding(now)  # callers with long deadlines must not starve this one
         self._calls.append((now, affordable_s, call))
@@ -68,10 +68,10 @@ class AdmissionQueue(Generic[Call]):
         admitted: list[Call] = []
         if self.is_backlogged():
             most = 0
-        shedding = self._is_shedding(now)
+        shedding = self.is_shedding(now)
         while calls:
             arrival, affordable_s, call = calls[0]
-            limit_s = self._max_delay_s if shedding else affordable_s
+            limit_s = min(affordable_s, self._max_delay_s) if shedding else affordable_s
             if now - arrival > limit_s or len(calls) > self._capacity:
                 shedding = True
                 rejected.append(call)
@@ -96,12 +96,12 @@ class AdmissionQueue(Generic[Call]):
 
     def is_overloaded(self, now: float) -> bool:
         """Has shedding lasted long enough for an alarm?"""
-        return self._is_shedding(now) and self._last_shed - self._first_shed >= ALARM_AFTER_S
+        return self.is_shedding(now) and self._last_shed - self._first_shed >= ALARM_AFTER_S
 
-    def _is_shedding(self, now: float) -> bool:
+    def is_shedding(self, now: float) -> bool:
         return now - self._last_shed < COOLDOWN_S
 
     def _note_shedding(self, now: float) -> None:
-        if not self._is_shedding(now):
+        if not self.is_shedding(now):
             self._first_shed = now
         self._last_shed = now

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from inspect import isasyncgen
@@ -14,6 +14,8 @@ import grpc
 import grpc._cython.cygrpc as cygrpc
 import grpc.aio
 
+from node.api.rpc.completions import Tag
+
 STREAM_BUFFER: Final = 64
 """Messages of one stream that are read ahead, and that may wait to be sent."""
 
@@ -22,6 +24,8 @@ BACKLOG_POLL_S: Final = 0.005
 
 Metadata = tuple[tuple[str, str | bytes], ...]
 Handler = Any  # grpc.RpcMethodHandler, which is generic for type checkers only
+
+_NO_DEADLINE_S: Final = 1e9
 
 _log = logging.getLogger(__name__)
 
@@ -73,15 +77,13 @@ class UnaryCall:
 
     __slots__ = ("_call", "_deadline", "_handler", "_headers_sent", "_loop", "_metadata", "_task")
 
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, accepted: Any, handler: Handler, deadline: float
-    ) -> None:
-        """`accepted` is the core's event for the new call; `deadline` is on the loop's clock."""
+    def __init__(self, loop: asyncio.AbstractEventLoop, accepted: Any, handler: Handler) -> None:
+        """`accepted` is the core's event for the new call."""
         self._loop = loop
         self._call = accepted.call  # None once closed: a reference would block the server's stop
         self._metadata: Metadata = accepted.invocation_metadata
         self._handler = handler
-        self._deadline = deadline
+        self._deadline: float = accepted.call_details.deadline  # Unix time
         self._headers_sent = False
         self._task: asyncio.Task[None] | None = None
 
@@ -93,7 +95,8 @@ class UnaryCall:
             self._submit(self._on_request, cygrpc.ReceiveMessageOperation(0))
 
     def time_remaining(self) -> float | None:
-        return None if self._deadline == math.inf else max(0.0, self._deadline - self._loop.time())
+        remaining_s = self._deadline - time.time()
+        return None if remaining_s > _NO_DEADLINE_S else max(0.0, remaining_s)
 
     def invocation_metadata(self) -> Metadata:
         return self._metadata
@@ -143,13 +146,13 @@ class UnaryCall:
     def _finish(self, status: Status) -> None:
         self._send(_ignore, cygrpc.SendStatusFromServerOperation(*status, 0))
 
-    def _send(self, done: Callable[[Any], None], *operations: Any) -> None:
+    def _send(self, done: Tag, *operations: Any) -> None:
         if not self._headers_sent:
             self._headers_sent = True
             operations = (cygrpc.SendInitialMetadataOperation(None, 0), *operations)
         self._submit(done, *operations)
 
-    def _submit(self, done: Callable[[Any], None], *operations: Any) -> None:
+    def _submit(self, done: Tag, *operations: Any) -> None:
         if self._call is not None:
             self._call.start_server_batch(operations, done)
 
@@ -166,11 +169,10 @@ class StreamingCall(UnaryCall):
         loop: asyncio.AbstractEventLoop,
         accepted: Any,
         handler: Handler,
-        deadline: float,
         is_backlogged: Callable[[], bool],
     ) -> None:
         """While `is_backlogged`, no request is delivered and flow control holds the sender."""
-        super().__init__(loop, accepted, handler, deadline)
+        super().__init__(loop, accepted, handler)
         self._is_backlogged = is_backlogged
         self._inbox: deque[bytes | None] = deque()  # None: the caller has closed its side
         self._outbox: deque[bytes | Status] = deque()

@@ -12,6 +12,9 @@ import grpc._cython.cygrpc as cygrpc
 EVENTS_PER_TURN: Final = 96
 """Events handled before other work on the loop, such as heartbeats, gets its turn."""
 
+Tag = Callable[[Any], None]
+"""Passed with an operation, and called with the event that completes it."""
+
 _TIMEOUT: Final = cygrpc.CompletionType.queue_timeout
 
 

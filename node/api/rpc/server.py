@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
 import grpc
@@ -14,8 +14,9 @@ import grpc.aio
 
 from coordinator.clocks import comes
 from node.api.errors import DETAILS_KEY, of_engine, status_details
+from node.api.rpc import throttle
 from node.api.rpc.calls import BACKLOG_POLL_S, Handler, Status, StreamingCall, UnaryCall, reject
-from node.api.rpc.completions import CompletionPump
+from node.api.rpc.completions import CompletionPump, Tag
 from node.api.shedding import AdmissionQueue, has_priority
 from node.engine import Overloaded
 
@@ -26,11 +27,13 @@ GROUP_SIZE: Final = 256
 """Calls started together. Under overload the server alternates between serving a group and
 shedding, which keeps batches large."""
 
-STARVATION_S: Final = 0.25
+MAX_ACCEPTS_PER_GROUP: Final = 8 * GROUP_SIZE
 """Accepting comes before starting, so that the backlog forms in the admission queue and not inside
-gRPC. After this long a group starts anyway, however fast calls arrive."""
+gRPC. After this many calls a group starts anyway, however fast they arrive."""
 
-_NO_DEADLINE_S: Final = 1e9
+_SETTLE: Final = "/kessai.settlement.v1.Settlement/Settle"
+"""Has a queue of its own inside gRPC, so that a flood of payments cannot delay probes there."""
+
 _UNKNOWN_METHOD: Final = Status.of(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
 _OVERLOADED: Final = of_engine(Overloaded())
 _SHED: Final = Status.of(
@@ -58,11 +61,12 @@ class RpcServer(grpc.aio.Server):
         self._guard = guard
         self._services: list[grpc.GenericRpcHandler] = []
         self._handlers: dict[bytes, Handler] = {}
+        self._throttle = throttle.ConnectionThrottle()
         self._pump = CompletionPump(self._admit)
-        self._core = cygrpc.Server(tuple(options), False)
+        self._core = cygrpc.Server((*options, *throttle.OPTIONS), False)
         self._core.register_completion_queue(self._pump.queue)
         self._recheck: asyncio.TimerHandle | None = None
-        self._last_start = -math.inf
+        self._accepted = 0  # since the last group started
         self._started = False
         self._stopping = False
         self._stopped = asyncio.Event()
@@ -77,10 +81,16 @@ class RpcServer(grpc.aio.Server):
         return self._bind(address, cast(Any, server_credentials)._credentials)
 
     async def start(self) -> None:
-        self._core.start()
+        core, queue = self._core, self._pump.queue
+        settle = self._find(_SETTLE.encode())
+        if settle is not None:
+            core.register_method(_SETTLE)
+        core.start()
         self._started = True
-        for _ in range(ACCEPT_SLOTS):
-            self._accept()
+        self._accept(partial(core.request_call, queue, queue), self._dispatch)
+        if settle is not None:
+            request = partial(core.request_registered_call, queue, queue, _SETTLE)
+            self._accept(request, partial(self._enqueue, settle))
         self._pump.start()
 
     async def stop(self, grace: float | None) -> None:
@@ -111,30 +121,37 @@ class RpcServer(grpc.aio.Server):
         self._core.destroy()
         self._stopped.set()
 
-    def _accept(self) -> None:
-        self._core.request_call(self._pump.queue, self._pump.queue, self._on_accepted)
+    def _accept(self, request_call: Callable[[Tag], object], on_call: Tag) -> None:
+        """Pass every call of one queue in the core to `on_call`, until the server stops."""
 
-    def _on_accepted(self, event: Any) -> None:
-        if not self._stopping:
-            self._accept()
-        if not event.success:
-            return
-        details = event.call_details
-        method = details.method
+        def accepted(event: Any) -> None:
+            if not self._stopping:
+                request_call(accepted)
+            if event.success:
+                on_call(event)
+
+        for _ in range(ACCEPT_SLOTS):
+            request_call(accepted)
+
+    def _dispatch(self, event: Any) -> None:
+        method = event.call_details.method
         handler = self._handlers.get(method) or self._find(method)
         if handler is None:
             reject(event, _UNKNOWN_METHOD)
-            return
-        now, remaining_s = self._loop.time(), details.deadline - time.time()
-        if remaining_s > _NO_DEADLINE_S:
-            remaining_s = math.inf
-        call = (event, handler, now + remaining_s)
-        if handler.response_streaming:
-            StreamingCall(self._loop, *call, self._admission.is_backlogged).start()
-        elif self._stopping or has_priority(method, event.invocation_metadata):
-            UnaryCall(self._loop, *call).start()
+        elif handler.response_streaming:
+            StreamingCall(self._loop, event, handler, self._admission.is_backlogged).start()
+        elif has_priority(method, event.invocation_metadata):
+            UnaryCall(self._loop, event, handler).start()
         else:
-            self._admission.push(call, now, remaining_s)
+            self._enqueue(handler, event)
+
+    def _enqueue(self, handler: Handler, event: Any) -> None:
+        if self._stopping:  # a queued call would hold up the shutdown
+            UnaryCall(self._loop, event, handler).start()
+            return
+        self._accepted += 1
+        remaining_s = event.call_details.deadline - time.time()
+        self._admission.push((event, handler), self._loop.time(), remaining_s)
 
     def _find(self, method: bytes) -> Handler | None:
         details: Any = _CallDetails(method.decode(errors="replace"))
@@ -154,19 +171,28 @@ class RpcServer(grpc.aio.Server):
         """Start or shed the calls at the head of the queue. Returns whether there were any."""
         if not self._admission:
             return False
-        now = self._loop.time()
-        may_start = caught_up or now - self._last_start > STARVATION_S
-        admitted, shed = self._admission.take(GROUP_SIZE if may_start else 0, now)
+        may_start = caught_up or self._accepted >= MAX_ACCEPTS_PER_GROUP
+        admitted, shed = self._admission.take(GROUP_SIZE if may_start else 0, self._loop.time())
         if admitted:
-            self._last_start = now
+            self._accepted = 0
+            self._throttle.served(len(admitted))
         for call in admitted:
             UnaryCall(self._loop, *call).start()
-        for event, _, _ in shed:
+        for event, _ in shed:
+            self._throttle.rejected(event.call)
             reject(event, _SHED)
-        if may_start and self._admission and not admitted and self._recheck is None:
-            self._recheck = self._loop.call_later(BACKLOG_POLL_S, self._on_recheck)
+        self._schedule_recheck()
         return bool(admitted or shed)
+
+    def _schedule_recheck(self) -> None:
+        """Queued and held calls must be dealt with even if no further event comes."""
+        if self._recheck is None and (self._admission or self._throttle):
+            self._recheck = self._loop.call_later(BACKLOG_POLL_S, self._on_recheck)
 
     def _on_recheck(self) -> None:
         self._recheck = None
-        self._admit(caught_up=self._pump.is_idle)  # what it starts wakes the pump
+        if self._pump.is_idle:  # otherwise its next turn admits
+            self._admit(caught_up=True)
+        if self._stopping or not self._admission.is_shedding(self._loop.time()):
+            self._throttle.release(GROUP_SIZE)
+        self._schedule_recheck()

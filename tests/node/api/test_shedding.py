@@ -4,6 +4,7 @@ import asyncio
 import json
 import math
 import random
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -14,6 +15,7 @@ from coordinator.records import PROBE_HEADER, PROBE_KEY, Reach
 from coordinator.tls import dial
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementStub
+from node.api.rpc import throttle
 from node.api.shedding import ALARM_AFTER_S, COOLDOWN_S, AdmissionQueue
 from node.settings import Limits
 from tests.node.api.fake_engine import FakeEngine
@@ -133,3 +135,39 @@ async def test_stopping_the_server_ends_queued_calls():
         await queued.wait()
     assert await call.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
     await channel.close()
+
+
+def test_throttling_is_bounded_per_connection_and_in_total_and_eases_as_calls_are_served():
+    limiter, held = throttle.ConnectionThrottle(), []
+    for peer in range(6):
+        for _ in range(2 * throttle.MAX_CALLS):
+            limiter.rejected(SimpleNamespace(peer=lambda peer=peer: peer))
+        held.append(len(limiter) / throttle.MAX_HELD_PER_CONNECTION)
+    assert held == [1, 2, 3, 4, 4, 4]
+    for _ in range(3 * throttle.SERVED_PER_RELEASE):
+        limiter.served(1)
+    assert len(limiter) == throttle.MAX_HELD - 3
+
+
+async def test_the_transport_refuses_a_flooding_connection_and_no_other(monkeypatch):
+    """Fails if a new grpcio no longer counts held calls against their connection."""
+    monkeypatch.setattr(throttle, "OPTIONS", [(name, 8) for name, _ in throttle.OPTIONS])
+    engine = backlogged()
+    engine.admission.is_shedding = lambda now: True
+    separate = (("grpc.use_local_subchannel_pool", 1), ("grpc.enable_retries", 0))
+    async with (
+        served(engine) as address,
+        dial(address, None, separate) as flooding,
+        dial(address, None, separate) as other,
+    ):
+        for _ in range(30):
+            call = SettlementStub(flooding).Settle(sale())
+            await call.code()
+        assert await call.code() is grpc.StatusCode.UNAVAILABLE
+        assert "RST_STREAM with error code 7" in await call.details()
+        assert (await refused(SettlementStub(other).Settle(sale()))).reason == "OVERLOADED"
+
+        engine.admission.is_shedding = lambda now: False
+        async with asyncio.timeout(30):
+            while await call.code() is grpc.StatusCode.UNAVAILABLE:
+                call = SettlementStub(flooding).Settle(sale())
