@@ -52,11 +52,14 @@ def generate(root: Path) -> list[str]:
 
 
 class StubsHook(BuildHookInterface):  # type: ignore[type-arg]
-    """Hatchling's entry: generate the stubs and ship them in the wheel."""
+    """Hatchling's entry: generate the stubs and ship them in the wheel with their sources."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Called by hatchling before it collects files; `version` is the build target's."""
         build_data["artifacts"] += generate(Path(self.root))
+        if self.target_name == "wheel" and version != "editable":
+            for source in Path(self.root, "proto").glob("*.proto"):
+                build_data["force_include"][str(source)] = f"{PACKAGE}/{source.name}"
 
 
 if __name__ == "__main__":
