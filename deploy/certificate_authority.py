@@ -27,6 +27,9 @@ from coordinator.trust import read_certificates
 
 CA_DAYS: Final = 3650
 
+SHARED_NODE_NAME: Final = "kessai.internal"
+"""In every node's certificate: a balanced gRPC channel verifies one name for all its backends."""
+
 PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 
@@ -92,6 +95,8 @@ def sign(
     key = ec.generate_private_key(ec.SECP256R1())
     subject = _subject(f"{role} {name}", x509.NameAttribute(ISSUED_AT, now.isoformat()))
     names = [x509.UniformResourceIdentifier(uri(cluster, role, name)), *map(host_san, hosts)]
+    if role is Role.NODE:
+        names.append(x509.DNSName(SHARED_NODE_NAME))
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
     issuer = _key_identifier(ca.certificate) or x509.SubjectKeyIdentifier.from_public_key(
         ca.key.public_key()
