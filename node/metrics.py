@@ -8,16 +8,12 @@ at the moment of the scrape.
 
 from __future__ import annotations
 
-import asyncio
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from itertools import accumulate, product
-from typing import Any, Final
-from wsgiref.simple_server import WSGIServer
+from typing import Final
 
-from prometheus_client import CollectorRegistry, ProcessCollector, start_http_server
 from prometheus_client.core import (
     CounterMetricFamily,
     GaugeMetricFamily,
@@ -27,9 +23,6 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from coordinator.addresses import split_address
-from coordinator.identity import MONITORING_ROLES
-from coordinator.tls import CERTIFICATE, CLUSTER_CA, CertificateError, Credentials
 from kessai_wire.control_pb2 import NodeStatus
 from node.ledger.commands import Outcome, Service
 
@@ -37,8 +30,6 @@ LATENCY_S: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2
 BATCH_COMMANDS: Final = (1, 2, 4, 8, 16, 32, 64, 128, 256)
 ROLES: Final = ("unconfigured", "follower", "campaigning", "takeover", "leader", "halted")
 DEGRADED: Final = "degraded"
-
-SCRAPE_DEADLINE_S: Final = 5.0
 
 
 class Histogram:
@@ -205,57 +196,6 @@ class Metrics(Collector):
             ),
         ):
             yield _labelled(GaugeMetricFamily(name, text, labels=(label,)), values)
-
-
-class _OnLoop(Collector):
-    """The numbers as a scrape's thread gets them: read on the event loop, which changes them."""
-
-    def __init__(self, metrics: Metrics) -> None:
-        self._metrics = metrics
-        self._loop = asyncio.get_running_loop()
-
-    def collect(self) -> Iterable[Metric]:
-        async def collected() -> list[Metric]:
-            return list(self._metrics.collect())
-
-        return asyncio.run_coroutine_threadsafe(collected(), self._loop).result(SCRAPE_DEADLINE_S)
-
-
-def serve(metrics: Metrics, address: str, tls: Credentials | None = None) -> WSGIServer:
-    """Answer scrapes on `host:port` (port 0: any) in threads that end with the process.
-
-    Raises `OSError`.
-    """
-    registry = CollectorRegistry()
-    registry.register(_OnLoop(metrics))
-    ProcessCollector(registry=registry)
-    host, port = split_address(address)
-    if tls is None:
-        server, _ = start_http_server(port, host, registry)
-    else:
-        own = str(tls.folder / CERTIFICATE)
-        trusted = str(tls.folder / CLUSTER_CA)
-        server, _ = start_http_server(
-            port, host, registry, own, own, trusted, client_auth_required=True
-        )
-        # By itself it never looks at the files again, and waits for a caller who says nothing.
-        listening: Any = server.socket
-        tls.keep_fresh(listening.context)
-        listening.do_handshake_on_connect = False
-    answer = server.finish_request
-
-    def finish_request(connection: Any, address: Any) -> None:
-        # A scraper whose host has gone must not keep a thread for ever.
-        connection.settimeout(SCRAPE_DEADLINE_S)
-        with suppress(OSError, CertificateError):
-            if tls is not None:
-                connection.do_handshake()
-                if tls.other_end(connection).role not in MONITORING_ROLES:
-                    return
-            answer(connection, address)
-
-    server.finish_request = finish_request  # type: ignore[assignment,method-assign]
-    return server
 
 
 def _certificates(status: NodeStatus) -> Iterable[Metric]:

@@ -27,17 +27,18 @@ from coordinator.revocations import REVOKED_FILE, Revocations
 from coordinator.session import Session
 from coordinator.settings import over_each
 from coordinator.tls import CertificateError, Credentials
-from node.api import control, messages
+from node.api import control, http, messages
 from node.api.access import Access
 from node.api.errors import REASONS
 from node.api.forwarding import Relay
-from node.api.server import Health, ListenError, build_server, listen, settles_or_redirects
+from node.api.health import Health, payment_health
+from node.api.server import ListenError, build_server, listen
 from node.api.settlement import SettlementService
 from node.api.shedding import COOLDOWN_S
 from node.certificate_expiry import ExpiryMonitor
 from node.driver import Progress
 from node.ledger.commands import newest_format
-from node.metrics import Metrics, serve
+from node.metrics import Metrics
 from node.replicated_ledger import ReplicatedLedger
 from node.replication.interface import Event, PeerRefused
 from node.replication.messages import Offer
@@ -67,7 +68,7 @@ def make_servers(
     terminals = build_server(
         [SettlementService(engine, metrics, relay=relay).handler()],
         services=[messages.SERVICE],
-        health=Health({messages.SERVICE: lambda: settles_or_redirects(engine.status())}),
+        health=payment_health(engine.status),
         message_bytes=settings.limits.message_bytes,
         access=doors[0],
         admission=engine.admission,
@@ -203,7 +204,7 @@ class Node:
             servers = make_servers(settings, engine, metrics, self._relay, self._tls, doors)
             for server in servers:
                 await server.start()
-            serve(metrics, settings.metrics, self._tls)
+            http.serve(metrics, engine.status, settings.metrics, self._tls)
             self._store.start(self._driver)
             session.on_clock = engine.batcher.stamps.told
             self._driver.session = session

@@ -15,7 +15,8 @@ from coordinator.tls import Credentials
 from deploy import certificates
 from deploy.topology import find
 from kessai_wire.control_pb2 import NodeStatus, PeerStatus
-from node.metrics import Metrics, serve
+from node.api.http import serve
+from node.metrics import Metrics
 from tests.node.api.fake_engine import altered
 
 PICTURE = NodeStatus(
@@ -124,7 +125,7 @@ async def test_a_scrape_is_answered_with_the_numbers_of_the_event_loop() -> None
 
     metrics = Metrics(status, lambda: (0, 0.0))
     metrics.settled(1, 1, 0.003)
-    server = serve(metrics, "127.0.0.1:0")
+    server = serve(metrics, lambda: PICTURE, "127.0.0.1:0")
 
     def scrape() -> bytes:
         with urlopen(f"http://127.0.0.1:{server.server_port}/metrics", timeout=30) as page:
@@ -144,10 +145,10 @@ async def test_a_scrape_is_answered_with_the_numbers_of_the_event_loop() -> None
 async def test_who_connects_and_says_nothing_keeps_no_thread(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, secured: bool
 ) -> None:
-    monkeypatch.setattr("node.metrics.SCRAPE_DEADLINE_S", 0.01)
+    monkeypatch.setattr("node.api.http.TIMEOUT_S", 0.01)
     certificates.create(tmp_path, find("one-site-3node"))
     tls = Credentials(tmp_path / "a1") if secured else None
-    server = serve(Metrics(lambda: PICTURE, lambda: (0, 0.0)), "127.0.0.1:0", tls)
+    server = serve(Metrics(lambda: PICTURE, lambda: (0, 0.0)), lambda: PICTURE, "127.0.0.1:0", tls)
     try:
         with socket.create_connection(("127.0.0.1", server.server_port), timeout=30) as silent:
             assert await asyncio.to_thread(silent.recv, 1) == b"", "it is shown out"
@@ -159,7 +160,7 @@ async def test_who_connects_and_says_nothing_keeps_no_thread(
 async def test_watchers_read_them_and_nobody_else(tmp_path: Path) -> None:
     certificates.create(tmp_path, find("one-site-3node"))
     node = Credentials(tmp_path / "a1")
-    server = serve(Metrics(lambda: PICTURE, lambda: (0, 0.0)), "127.0.0.1:0", node)
+    server = serve(Metrics(lambda: PICTURE, lambda: (0, 0.0)), lambda: PICTURE, "127.0.0.1:0", node)
 
     def scrape(holder: str) -> bool:
         tls = Credentials(tmp_path / holder).to_connect()

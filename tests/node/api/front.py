@@ -15,7 +15,8 @@ from google.rpc import error_details_pb2, status_pb2
 from coordinator.tls import dial
 from kessai_wire import settlement_pb2 as pb
 from node.api import control, messages
-from node.api.server import Health, build_server, listen, settles_or_redirects
+from node.api.health import payment_health
+from node.api.server import build_server, listen
 from node.api.settlement import SettlementService
 from node.engine import Engine
 from tests.node.api.fake_engine import FakeEngine
@@ -63,7 +64,7 @@ async def served(
     server = build_server(
         (settlement.handler(), control.handler(engine)),
         services=(messages.SERVICE, control.SERVICE),
-        health=Health({messages.SERVICE: lambda: settles_or_redirects(engine.status())}),
+        health=payment_health(engine.status),
         message_bytes=MESSAGE_BYTES,
         admission=engine.admission,
     )

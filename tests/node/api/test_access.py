@@ -23,7 +23,8 @@ from kessai_wire import control_pb2, settlement_pb2
 from kessai_wire.settlement_pb2_grpc import SettlementStub
 from node.api.access import MAY_CALL, OPERATOR, Access
 from node.api.forwarding import CALLER_KEY, HOPS_KEY, Relay
-from node.api.server import Health, build_server, listen
+from node.api.health import Health
+from node.api.server import build_server, listen
 from node.api.settlement import SettlementService
 from node.api.shedding import AdmissionQueue
 from node.engine import NotLeader

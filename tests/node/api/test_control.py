@@ -13,7 +13,6 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from kessai_wire import control_pb2 as pb
 from kessai_wire.control_pb2 import NodeStatus, PeerStatus
 from kessai_wire.control_pb2_grpc import ControlStub
-from node.api import server
 from node.api.server import ListenError, build_server, listen
 from node.engine import AuditUnavailable, EngineError, EtcdAway, StorageDown
 from tests.node.api.fake_engine import FakeEngine, altered
@@ -152,7 +151,7 @@ async def test_health_is_looked_at_once_for_all_who_watch(monkeypatch: pytest.Mo
             self.looks += 1
             return super().status()
 
-    monkeypatch.setattr(server, "WATCH_MS", 600_000)
+    monkeypatch.setattr("node.api.health.WATCH_MS", 600_000)
     engine = Counting()
     async with front(engine) as channel:
         request = health_pb2.HealthCheckRequest(service="kessai.settlement.v1.Settlement")
@@ -161,7 +160,7 @@ async def test_health_is_looked_at_once_for_all_who_watch(monkeypatch: pytest.Mo
             assert await call.read() is not grpc.aio.EOF
         for call in calls:
             call.cancel()
-    assert engine.looks == 1
+    assert engine.looks == 2  # once per health name
 
 
 async def test_reflection_names_every_service_and_knows_its_messages() -> None:

@@ -1,0 +1,129 @@
+"""The HTTP server on the metrics port: Prometheus scrapes and load balancer health checks."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from http import HTTPStatus
+from socketserver import ThreadingMixIn
+from threading import Thread
+from typing import Any, Final, TypeVar
+from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
+from wsgiref.types import StartResponse, WSGIEnvironment
+
+from prometheus_client import CollectorRegistry, ProcessCollector, make_wsgi_app
+from prometheus_client.core import Metric
+from prometheus_client.registry import Collector
+
+from coordinator.addresses import split_address
+from coordinator.identity import MONITORING_ROLES
+from coordinator.tls import CERTIFICATE, CLUSTER_CA, CertificateError, Credentials
+from kessai_wire.control_pb2 import NodeStatus
+from node.api.health import is_ready
+
+T = TypeVar("T")
+
+TIMEOUT_S: Final = 5.0
+"""Maximum wait for a client's socket, and for the event loop."""
+
+_CHECKS: Final[Mapping[str, Callable[[NodeStatus], bool]]] = {
+    "/healthz": lambda status: True,  # getting a status proves that the event loop runs
+    "/readyz": is_ready,
+    "/leader": lambda status: status.serving,
+}
+
+_SCRAPE_FORMATS: Final = ("application/openmetrics-text", "version=0.0.4")
+"""A client that accepts one of these is a scraper. Earlier releases served those on any path."""
+
+
+class _Application(Collector):
+    """The WSGI application. It runs in request threads and reads node state on the event loop."""
+
+    def __init__(self, metrics: Collector, status: Callable[[], NodeStatus]) -> None:
+        self._metrics = metrics
+        self._status = status
+        self._loop = asyncio.get_running_loop()
+        registry = CollectorRegistry()
+        registry.register(self)
+        ProcessCollector(registry=registry)
+        self._scrape: Callable[..., Iterable[bytes]] = make_wsgi_app(registry)
+
+    def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        path, accept = environ["PATH_INFO"].rstrip("/"), environ.get("HTTP_ACCEPT", "")
+        if path in _CHECKS:  # for any method: HAProxy's default is OPTIONS
+            code = HTTPStatus.OK if self._passes(path) else HTTPStatus.SERVICE_UNAVAILABLE
+        elif path in ("", "/metrics") or any(each in accept for each in _SCRAPE_FORMATS):
+            return self._scrape(environ, start_response)
+        else:
+            code = HTTPStatus.NOT_FOUND
+        body = f"{code.phrase}\n".encode()
+        headers = [("Content-Type", "text/plain"), ("Content-Length", str(len(body)))]
+        start_response(f"{code.value} {code.phrase}", headers)
+        return [] if environ["REQUEST_METHOD"] == "HEAD" else [body]
+
+    def collect(self) -> Iterable[Metric]:
+        return self._on_loop(lambda: list(self._metrics.collect()))
+
+    def _passes(self, path: str) -> bool:
+        try:
+            return _CHECKS[path](self._on_loop(self._status))
+        except TimeoutError:
+            return False
+
+    def _on_loop(self, read: Callable[[], T]) -> T:
+        async def run() -> T:
+            return read()
+
+        return asyncio.run_coroutine_threadsafe(run(), self._loop).result(TIMEOUT_S)
+
+
+class _QuietHandler(WSGIRequestHandler):
+    def log_message(self, format: str, *args: Any) -> None:
+        """Health checks would flood the node's log."""
+
+
+class _Server(ThreadingMixIn, WSGIServer):
+    """One thread per connection. With TLS, only the monitoring roles get a response."""
+
+    daemon_threads = True
+    request_queue_size = 128
+
+    def __init__(self, address: str, tls: Credentials | None) -> None:
+        host, port = split_address(address)
+        self.address_family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
+        self._tls = tls
+        if tls is not None:
+            # Not `tls.to_listen()`, which requires TLS 1.3: scrapers may use 1.2.
+            self._context = ssl.create_default_context(
+                ssl.Purpose.CLIENT_AUTH, cafile=tls.folder / CLUSTER_CA
+            )
+            self._context.verify_mode = ssl.CERT_REQUIRED
+            self._context.load_cert_chain(tls.folder / CERTIFICATE)
+            tls.keep_fresh(self._context)
+        super().__init__((host, port), _QuietHandler)
+
+    def finish_request(self, request: Any, client_address: Any) -> None:
+        request.settimeout(TIMEOUT_S)  # an idle client must not hold a thread forever
+        with suppress(OSError, CertificateError):
+            if self._tls is None:
+                super().finish_request(request, client_address)
+                return
+            with self._context.wrap_socket(request, server_side=True) as connection:
+                if self._tls.other_end(connection).role in MONITORING_ROLES:
+                    super().finish_request(connection, client_address)
+
+
+def serve(
+    metrics: Collector,
+    status: Callable[[], NodeStatus],
+    address: str,
+    tls: Credentials | None = None,
+) -> WSGIServer:
+    """Serve on `host:port` (port 0: any) in daemon threads. Raises `OSError`."""
+    server = _Server(address, tls)
+    server.set_app(_Application(metrics, status))
+    Thread(target=server.serve_forever, name="http", daemon=True).start()
+    return server
