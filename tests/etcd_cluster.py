@@ -8,9 +8,10 @@ import urllib.request
 from contextlib import contextmanager
 from pathlib import Path
 
-from deploy.clusters import etcd
-from deploy.clusters.program import Program
+from deploy.clusters import etcd_health
 from deploy.environment import child_environment
+from deploy.local import etcd
+from deploy.local.program import Program
 from deploy.topology import PLAIN, EtcdMember, Topology
 from tests.ports import free_addresses
 from tests.waiting import until
@@ -76,7 +77,7 @@ class EtcdCluster:
 
     def leader(self) -> int:
         """The index of etcd's own leader."""
-        name = etcd.leader(self.members)
+        name = etcd_health.leader(self.members)
         assert name, "etcd has no leader"
         return int(name.removeprefix("m"))
 
@@ -91,7 +92,8 @@ class EtcdCluster:
     def wait_until_healthy(self) -> None:
         """Return once every member has a leader and answers a linearizable read."""
         until(
-            lambda: all(map(etcd.healthy, self.endpoints)), f"etcd is healthy: see {self._folder}"
+            lambda: all(map(etcd_health.healthy, self.endpoints)),
+            f"etcd is healthy: see {self._folder}",
         )
 
     def close(self) -> None:

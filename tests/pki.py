@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from coordinator.trust import BUNDLES, bundle_for
-from deploy.certificate_authority import KeyPair
+from deploy.tls.authority import KeyPair
 
 ROOT = Path(__file__).resolve().parents[1]
 RUNBOOK = (ROOT / "docs/operations/certificates.md").read_text()

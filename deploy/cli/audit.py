@@ -11,10 +11,10 @@ from typing import Final
 import click
 import msgspec
 
-from deploy.audit import ClusterAudit, ShowProgress
-from deploy.audit import audit as audit_cluster
 from deploy.cli import params
 from deploy.cli.options import told, topology_option
+from deploy.operations.audit import ClusterAudit, ShowProgress
+from deploy.operations.audit import audit as audit_cluster
 from deploy.topology import Topology
 
 PROGRESS_EVERY_S: Final = 3.0

@@ -15,13 +15,13 @@ from coordinator.keyvalue import Listing, Put, Registry, RegistryError
 from coordinator.records import Keys
 from coordinator.revocations import REVOKED_FILE, RevocationList, Revocations, read_revocations
 from coordinator.trust import read_certificates
-from deploy import certificates as directory
-from deploy.certificate_checks import check_all
-from deploy.certificates import Holder
 from deploy.cli.options import told, topology_or_default
 from deploy.cli.params import Parsed
-from deploy.cluster_view import ask
+from deploy.clusters.cluster_status import ask
 from deploy.inputs.values import InputError, clean, did_you_mean, parse_enum, quote
+from deploy.tls import certificates as directory
+from deploy.tls.certificates import Holder
+from deploy.tls.checks import check_all
 from deploy.topology import Topology
 
 

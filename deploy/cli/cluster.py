@@ -16,7 +16,6 @@ from rich.text import Text
 from coordinator.event_log import events as recorded
 from coordinator.keyvalue import RegistryError
 from coordinator.records import EventRecord
-from deploy.alarms import alarms
 from deploy.cli import options, params, view
 from deploy.cli.options import (
     cluster_of,
@@ -27,15 +26,17 @@ from deploy.cli.options import (
     topology_or_none,
 )
 from deploy.cli.terminal import plain_console
-from deploy.cluster_view import Sight, ask, look
-from deploy.clusters import ClusterError, started
-from deploy.clusters.etcd import describe_alarm
-from deploy.clusters.etcd_startup import EtcdDegraded
-from deploy.clusters.folder import Folder
-from deploy.clusters.migrations import move_legacy_folder
-from deploy.clusters.ports import PortBusy
-from deploy.clusters.processes import first_configuration
-from deploy.node_client import Control, leader_of
+from deploy.clusters import ClusterError
+from deploy.clusters.cluster_status import Sight, ask, look
+from deploy.clusters.etcd_health import describe_alarm
+from deploy.clusters.node_client import Control, leader_of
+from deploy.local import started
+from deploy.local.etcd_startup import EtcdDegraded
+from deploy.local.folder import Folder
+from deploy.local.migrations import move_legacy_folder
+from deploy.local.ports import PortBusy
+from deploy.local.processes import first_configuration
+from deploy.operations.alarms import alarms
 from deploy.topology import Topology
 
 _FOLLOW_INTERVAL_S: Final = 0.5

@@ -8,8 +8,8 @@ import click
 import msgspec
 
 from deploy.cli.options import CLUSTERS, told, topology_or_default
-from deploy.docker import engine, image
-from deploy.docker.compose import document
+from deploy.local.docker import engine, image
+from deploy.local.docker.compose import document
 from deploy.topology import Topology
 
 

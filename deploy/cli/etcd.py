@@ -11,8 +11,8 @@ import click
 
 from coordinator.tls import CERTIFICATE, CLUSTER_CA
 from deploy.cli.options import told, topology_option
-from deploy.clusters import etcd
 from deploy.environment import child_environment
+from deploy.local import etcd
 from deploy.topology import Topology
 
 _PASS_THROUGH: Final = {"ignore_unknown_options": True, "allow_interspersed_args": False}

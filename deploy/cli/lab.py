@@ -6,8 +6,8 @@ import click
 
 from deploy.cli.options import told
 from deploy.clusters import ClusterError
-from deploy.clusters.folder import Folder
-from deploy.clusters.program import end_all
+from deploy.local.folder import Folder
+from deploy.local.program import end_all
 from deploy.state import STATE
 
 RUNS = STATE / "runs"

@@ -15,10 +15,11 @@ from coordinator.bootstrap import InitialiseError
 from coordinator.configuration import SwitchRefused
 from coordinator.keyvalue import RegistryError
 from coordinator.tls import CertificateError
-from deploy.clusters import ClusterError, started
-from deploy.clusters.folder import Folder
-from deploy.clusters.processes import ProcessCluster
-from deploy.node_client import Control, leader_of
+from deploy.clusters import ClusterError
+from deploy.clusters.node_client import Control, leader_of
+from deploy.local import started
+from deploy.local.folder import Folder
+from deploy.local.processes import ProcessCluster
 from deploy.topology import DEFAULT, Topology, TopologyError, find, with_certificates
 
 CLUSTERS = started.CLUSTERS

@@ -8,12 +8,12 @@ from typing import Final
 import click
 
 from coordinator.clocks import wall_ms
-from deploy.alarms import fresh
 from deploy.cli.options import cluster_of, told, topology_option
-from deploy.clusters import ClusterError, etcd
-from deploy.clusters.folder import Folder
-from deploy.clusters.processes import ProcessCluster
-from deploy.node_client import leader_of
+from deploy.clusters import ClusterError, etcd_health
+from deploy.clusters.node_client import leader_of
+from deploy.local.folder import Folder
+from deploy.local.processes import ProcessCluster
+from deploy.operations.alarms import fresh
 from deploy.topology import Topology
 
 _REJOIN_TIMEOUT_S: Final = 120.0
@@ -75,7 +75,7 @@ def _is_member(cluster: ProcessCluster, name: str, since_ms: int = 0) -> bool:
         return any(each.source == name and each.at_ms > since_ms for each in fresh(cluster.view()))
     for member in cluster.topology.etcd:
         if member.name == name:
-            return etcd.healthy(member.client, cluster.topology.credentials(), timeout_s=3.0)
+            return etcd_health.healthy(member.client, cluster.topology.credentials(), timeout_s=3.0)
     statuses = cluster.statuses(timeout_s=3.0)
     leader, node = leader_of(statuses), statuses.get(name)
     if leader is None or node is None:

@@ -10,13 +10,13 @@ import sys
 import click
 
 from coordinator.configuration import SwitchRefused
-from deploy import site_switch
 from deploy.cli import cluster
 from deploy.cli.json_output import print_json
 from deploy.cli.options import cluster_of, told, topology_option
-from deploy.cluster_view import look
-from deploy.forced_promotion import Promotion
-from deploy.site_switch import Moved
+from deploy.clusters.cluster_status import look
+from deploy.operations import site_switch
+from deploy.operations.forced_promotion import Promotion
+from deploy.operations.site_switch import Moved
 from deploy.topology import Topology
 
 

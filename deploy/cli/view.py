@@ -8,9 +8,9 @@ import msgspec
 from rich.table import Table
 from rich.text import Text
 
-from deploy.alarms import alarms
-from deploy.cluster_view import Sight, SiteSight, without_disks
-from deploy.node_client import NodeStatus
+from deploy.clusters.cluster_status import Sight, SiteSight, without_disks
+from deploy.clusters.node_client import NodeStatus
+from deploy.operations.alarms import alarms
 
 
 def headline(sight: Sight) -> str:

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import click
 
-from deploy import service_windows
 from deploy.cli.options import leaders_control, told, topology_option
+from deploy.operations import service_windows
 from deploy.topology import Topology
 from kessai_wire.control_pb2 import WindowsReply
 from node.ledger.windows import Window, Windows, decode_windows

@@ -1,4 +1,4 @@
-"""Where a cluster runs: one interface (interface.py), and one file a kind."""
+"""Access to a running cluster: the `Cluster` interface, status snapshots and RPC clients."""
 
 
 class ClusterError(RuntimeError):

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, ClassVar, Final, NoReturn, Self, TypeVar
 from deploy.clusters import ClusterError
 
 if TYPE_CHECKING:
-    from deploy.cluster_view import Sight
-    from deploy.node_client import NodeStatus
+    from deploy.clusters.cluster_status import Sight
+    from deploy.clusters.node_client import NodeStatus
     from deploy.topology import Topology
     from kessai_wire.control_pb2 import MoveReply
     from node.storage.faults import DiskFault

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from coordinator.records import Reach
-from deploy.alarms import Alarm, alarms, fresh
-from deploy.cluster_view import Sight, without_disks
-from deploy.service_windows import local
+from deploy.clusters.cluster_status import Sight, without_disks
+from deploy.operations.alarms import Alarm, alarms, fresh
+from deploy.operations.service_windows import local
 from deploy.web.course import Course, Pair, Pause
 from deploy.web.observer import Seen
 from deploy.web.reserve import NONE, Counts, loses_a_site, next_losses, takes_over

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, Final
 
-from deploy.service_windows import local
+from deploy.operations.service_windows import local
 from node.metrics import LATENCY_S
 
 Pair = tuple[str, str]

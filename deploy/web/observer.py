@@ -14,9 +14,9 @@ from coordinator.event_log import events
 from coordinator.keyvalue import RegistryError
 from coordinator.records import EventRecord
 from coordinator.tls import CertificateError
-from deploy.cluster_view import Sight, read_from
-from deploy.clusters import etcd as etcd_member
-from deploy.node_client import Control, ControlError, NodeStatus, StatusPoll, leader_of
+from deploy.clusters import etcd_health
+from deploy.clusters.cluster_status import Sight, read_from
+from deploy.clusters.node_client import Control, ControlError, NodeStatus, StatusPoll, leader_of
 from deploy.topology import Topology
 from deploy.web.course import Course
 from kessai_wire.control_pb2 import CourseReply
@@ -109,9 +109,9 @@ class Observer:
         sight = replace(self.seen.sight, written=written, etcd_problem="")
         return replace(self.seen, sight=sight, events=found)
 
-    async def _health(self) -> dict[str, etcd_member.Health]:
+    async def _health(self) -> dict[str, etcd_health.Health]:
         members, tls = self._topology.etcd, self._topology.credentials()
-        asked = (asyncio.to_thread(etcd_member.health, each.client, tls) for each in members)
+        asked = (asyncio.to_thread(etcd_health.health, each.client, tls) for each in members)
         return dict(zip((each.name for each in members), await asyncio.gather(*asked), strict=True))
 
     def _ask_leader(self, leader: NodeStatus) -> tuple[CourseReply, tuple[Window, ...]]:

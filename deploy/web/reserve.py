@@ -9,9 +9,9 @@ from typing import Final
 
 from coordinator.configuration import majority
 from coordinator.monitor.settings import Mode
-from deploy.alarms import fresh
-from deploy.cluster_view import Sight
-from deploy.node_client import NodeStatus
+from deploy.clusters.cluster_status import Sight
+from deploy.clusters.node_client import NodeStatus
+from deploy.operations.alarms import fresh
 from deploy.state import STATE
 from deploy.topology import Topology
 from deploy.web.course import Pair

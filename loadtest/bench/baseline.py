@@ -10,7 +10,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from deploy.clusters.open import Kind, opened
+from deploy.local.open import Kind, opened
 from deploy.topology import find
 
 if __name__ == "__main__":

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Final
 
 from coordinator.tls import Role
-from deploy.clusters.folder import Folder
-from deploy.clusters.open import Kind, opened
-from deploy.clusters.processes import ProcessCluster
 from deploy.environment import child_environment
+from deploy.local.folder import Folder
+from deploy.local.open import Kind, opened
+from deploy.local.processes import ProcessCluster
 from deploy.state import STATE
 from deploy.topology import Topology
 from loadtest.bench import ledger

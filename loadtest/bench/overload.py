@@ -21,7 +21,7 @@ import uvloop
 
 from coordinator.tls import Role, dial
 from deploy.clusters.interface import Cluster
-from deploy.node_client import NodeStatus, StatusPoll, leader_of
+from deploy.clusters.node_client import NodeStatus, StatusPoll, leader_of
 from loadtest.bench.closed_loop import SHED, BenchError, run_unary
 from loadtest.bench.cpu_limit import cpu_limit
 from loadtest.bench.open_loop import Arrival, OpenLoopClient

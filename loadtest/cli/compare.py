@@ -15,7 +15,7 @@ from typing import Final
 import click
 
 from deploy.cli import params
-from deploy.clusters.open import Kind, choose, enter
+from deploy.local.open import Kind, choose, enter
 from deploy.state import PROJECT, STATE
 from deploy.topology import find as find_topology
 from loadtest.cli.console import keep_open, open_beside, watch_option

@@ -22,7 +22,7 @@ from starlette.routing import Route
 from deploy.cli import params
 from deploy.cli.options import CLUSTERS, topology_or_none
 from deploy.clusters import ClusterError
-from deploy.clusters.folder import Folder
+from deploy.local.folder import Folder
 from deploy.state import PROJECT
 from deploy.topology import Topology, with_certificates
 from deploy.web import server

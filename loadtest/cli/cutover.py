@@ -17,12 +17,13 @@ from deploy.cli import params
 from deploy.cli.options import cluster_of, told, topology_option
 from deploy.cli.site import operator
 from deploy.cli.terminal import plain_console
-from deploy.clusters import ClusterError, started
-from deploy.clusters.folder import Folder
-from deploy.cutover import STEPS, WORDS, Cutover, Step, carry_over
-from deploy.cutover_steps import Operator
+from deploy.clusters import ClusterError
 from deploy.inputs.values import did_you_mean
-from deploy.service_windows import local, read
+from deploy.local import started
+from deploy.local.folder import Folder
+from deploy.operations.cutover import STEPS, WORDS, Cutover, Step, carry_over
+from deploy.operations.cutover_steps import Operator
+from deploy.operations.service_windows import local, read
 from deploy.state import STATE
 from deploy.topology import Topology, TopologyError, find
 from loadtest.cli.drill import EXIT, Playing, play_alone

@@ -23,7 +23,7 @@ from deploy.cli.options import told
 from deploy.cli.terminal import plain_console
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK
-from deploy.clusters.open import Kind, choose, enter
+from deploy.local.open import Kind, choose, enter
 from deploy.state import STATE
 from deploy.topology import TopologyError
 from deploy.topology import find as find_topology

@@ -11,7 +11,7 @@ import click
 
 from deploy.cli import params
 from deploy.cli.json_output import print_json
-from deploy.tools.tool import ToolMissing
+from deploy.local.tools.tool import ToolMissing
 from loadtest.cli.output import markdown, show_markdown
 from loadtest.model import spin as spin_binary
 from loadtest.model.instances import INSTANCES, PLANTED, Instance, find

@@ -13,7 +13,7 @@ import click
 from msgspec.structs import replace
 
 from deploy.cli.options import told
-from deploy.clusters.open import Kind
+from deploy.local.open import Kind
 from deploy.topology import find as find_topology
 from loadtest.drills import record
 from loadtest.drills.drill import Drill, DrillError, lacking

@@ -9,11 +9,11 @@ from typing import Final
 
 import msgspec
 
-from deploy.audit import ClusterAudit
-from deploy.audit import audit as audit_cluster
 from deploy.clusters.interface import Cluster
-from deploy.node_client import Control, ControlError, Endpoint, NodeStatus, leader_of
-from deploy.topology import Topology
+from deploy.clusters.node_client import Control, ControlError, NodeStatus, leader_of
+from deploy.operations.audit import ClusterAudit
+from deploy.operations.audit import audit as audit_cluster
+from deploy.topology import Endpoint, Topology
 from loadtest.client import history_file
 from loadtest.client.directory import directory
 from loadtest.client.exchange import Manner

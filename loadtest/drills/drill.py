@@ -16,16 +16,15 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from deploy import topology_rules
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK, Ability
-from deploy.clusters.open import Kind
-from deploy.cutover import STEPS as CUTOVER_STEPS
-from deploy.cutover import as_before
 from deploy.inputs import files, schema
 from deploy.inputs.values import InputError, did_you_mean, parse_choice
+from deploy.local.open import Kind
+from deploy.operations.cutover import STEPS as CUTOVER_STEPS
+from deploy.operations.cutover import as_before
 from deploy.topology import FOLDER as TOPOLOGIES
-from deploy.topology import Topology, TopologyError, fit_defaults
+from deploy.topology import Topology, TopologyError, fit_defaults, rules
 from deploy.topology import find as find_topology
 from loadtest.client.services import OFFERED
 from loadtest.compat.drill_files import migrate
@@ -321,7 +320,7 @@ def _check_against_topology(drill: Drill) -> None:
             as_before(topology, find_topology(drill.begins_as))
     except (ClusterError, TopologyError) as problem:
         raise ValueError(f"topology: {problem}") from problem
-    for rule in topology_rules.broken(drill.changed(topology)):
+    for rule in rules.broken(drill.changed(topology)):
         raise ValueError(f"{rule} (in {drill.topology}, with this drill's overrides)")
     for step, absent in lacking(drill, topology):
         raise ValueError(f"{in_file_words(step)}: {absent} (in {drill.topology})")

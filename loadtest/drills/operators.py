@@ -13,13 +13,13 @@ from typing import Final
 from coordinator.configuration import SwitchRefused, switch_refusal
 from coordinator.keyvalue import RegistryError
 from coordinator.monitor.settings import Mode
-from deploy import cluster_view, site_switch
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, cluster_status
 from deploy.clusters.interface import NETWORK, Cluster
-from deploy.cutover import Step, as_before
-from deploy.cutover_steps import Operator
-from deploy.forced_promotion import Promotion
-from deploy.node_client import ControlError
+from deploy.clusters.node_client import ControlError
+from deploy.operations import site_switch
+from deploy.operations.cutover import Step, as_before
+from deploy.operations.cutover_steps import Operator
+from deploy.operations.forced_promotion import Promotion
 from deploy.topology import Topology
 from loadtest.drills.faults import Fault
 from loadtest.drills.watch import Lookout
@@ -121,7 +121,7 @@ class Duty:
 
     def lacks_something(self, to: str) -> bool:
         """Does it take over with loss only? Raises `RegistryError` where etcd does not say."""
-        configuration = cluster_view.read(self._topology).configuration
+        configuration = cluster_status.read(self._topology).configuration
         return configuration is None or bool(switch_refusal(configuration, to))
 
     def switch(self, to: str) -> str:

@@ -16,7 +16,7 @@ import msgspec
 
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import TERMINALS, Cluster
-from deploy.clusters.open import choose, opened
+from deploy.local.open import choose, opened
 from deploy.topology import Topology, find
 from loadtest.client.directory import directory
 from loadtest.client.request import JST, date_of
@@ -310,7 +310,7 @@ def play(
 ) -> Played:
     """Play a drill on an empty cluster of its own below `root`, of the kind that it takes.
 
-    `options` as for `deploy.clusters.open.opened`. Raises `ClusterError`, and what `Run.play` does.
+    `options` as for `deploy.local.open.opened`. Raises `ClusterError`, and what `Run.play` does.
     """
     kind = choose(drill.name, drill.needs, drill.on)
     drill = msgspec.structs.replace(drill, on=kind)

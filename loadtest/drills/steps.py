@@ -13,10 +13,10 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
-from deploy.alarms import alarms
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import SITE, Ability, Cluster
-from deploy.node_client import NodeStatus
+from deploy.clusters.node_client import NodeStatus
+from deploy.operations.alarms import alarms
 from loadtest.drills.load_control import LoadControl
 from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.operators import Duty, Rehearsal

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from deploy.cutover import VERIFY_TERMINALS
+from deploy.operations.cutover import VERIFY_TERMINALS
 from loadtest.client import history_file
 from loadtest.client.history import Heard, Result
 from loadtest.client.request import Dcc, Request, Type

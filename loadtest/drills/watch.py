@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from deploy.clusters.interface import Cluster
-from deploy.node_client import NodeStatus, leader_of
+from deploy.clusters.node_client import NodeStatus, leader_of
 from deploy.topology import Topology
 from loadtest.evidence.events import LAG_MAX, Admitted, EventLog
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from deploy.tools.tool import Tool, ToolMissing
+from deploy.local.tools.tool import Tool, ToolMissing
 from loadtest.model.instances import Instance
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from deploy.clusters import ClusterError
-from deploy.clusters.processes import node_command
+from deploy.local.processes import node_command
 from deploy.topology import Topology, find
 from loadtest.checkers import Verdict
 from loadtest.cli.output import Markers, markdown

@@ -10,7 +10,7 @@ from itertools import pairwise
 from typing import Final
 
 from deploy.clusters.interface import SITE
-from deploy.clusters.open import Kind
+from deploy.local.open import Kind
 from deploy.topology import Topology
 from loadtest.checkers import Verdict
 from loadtest.client.history import SETTLED, History, Result

@@ -19,7 +19,7 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
-from deploy.cluster_view import without_disks
+from deploy.clusters.cluster_status import without_disks
 from deploy.state import STATE
 from deploy.topology import Topology
 from deploy.web.course import Pair, steps, top_of

@@ -16,8 +16,8 @@ import msgspec
 
 from coordinator.configuration import majority
 from coordinator.keyvalue import RegistryError
-from deploy.cluster_view import Sight, read_from
 from deploy.clusters import ClusterError
+from deploy.clusters.cluster_status import Sight, read_from
 from deploy.clusters.interface import (
     SITE,
     SWITCH,
@@ -31,7 +31,7 @@ from deploy.clusters.interface import (
     SwitchDown,
     SwitchLoss,
 )
-from deploy.node_client import NodeStatus, leader_of, node_status
+from deploy.clusters.node_client import NodeStatus, leader_of, node_status
 from deploy.topology import Topology
 from kessai_wire.control_pb2 import MoveReply
 from loadtest.evidence.events import Entry

@@ -18,7 +18,7 @@ from coordinator.bootstrap import InitialiseError, Plan, initialise
 from coordinator.clocks import Stamp
 from coordinator.configuration import Configuration, ReplicaId, SwitchRefused, majority
 from coordinator.keyvalue import RegistryError
-from deploy.forced_promotion import NotFenced, Promoted, promote
+from deploy.operations.forced_promotion import NotFenced, Promoted, promote
 from kessai_wire.control_pb2 import FenceReply, MoveReply, NodeStatus, WindowsReply
 from loadtest.simulator.context import Ground, Outsider
 from loadtest.simulator.events import Happened, Kind, Told

@@ -117,7 +117,7 @@ def key_lines(path, kind):
 
 
 def file_lines():
-    from deploy import service_windows
+    from deploy.operations import service_windows
     from deploy.topology import Topology
     from loadtest.drills.drill import STEPS, Drill, Usual
     from loadtest.drills.faults import FAULTS

@@ -10,23 +10,23 @@ import pytest
 
 from coordinator.keyvalue import RegistryError
 from coordinator.records import EventRecord
-from deploy.clusters.folder import Folder
-from deploy.clusters.program import Program
+from deploy.local.folder import Folder
+from deploy.local.program import Program
 from deploy.state import PROJECT
 from loadtest.cli.mutants import mutants
 from loadtest.model.instances import INSTANCES
 from loadtest.model.spin import Explored
 from tests.compatibility.command_line import kessai
+from tests.deploy.cli.test_site_cli import known, run
 from tests.deploy.fakes import two_sites
-from tests.deploy.test_forced_promotion import node
-from tests.deploy.test_site_cli import known, run
-from tests.deploy.test_view import TWO
+from tests.deploy.operations.test_forced_promotion import node
+from tests.deploy.operations.test_status import TWO
 
 
 @pytest.fixture(autouse=True)
 def clusters(tmp_path, monkeypatch):
     monkeypatch.setattr("deploy.cli.options.CLUSTERS", tmp_path / "clusters")
-    monkeypatch.setattr("deploy.clusters.started.is_down", lambda *arguments: False)
+    monkeypatch.setattr("deploy.local.started.is_down", lambda *arguments: False)
 
 
 def test_version_is_the_projects():
@@ -43,7 +43,7 @@ def test_site_status_prints_the_sites(etcd):
 
 def test_switch_back_targets_the_topologys_active_site(monkeypatch):
     switch = Mock(return_value=Mock(direct=False))
-    monkeypatch.setattr("deploy.site_switch.switch", switch)
+    monkeypatch.setattr("deploy.operations.site_switch.switch", switch)
     with known(TWO) as option:
         assert kessai("site", "switch-back", *option).exit_code == 0
     assert switch.call_args.args[1] == "a"
@@ -70,7 +70,7 @@ def test_confirm_does_not_imply_that_the_old_site_is_off(more, off, monkeypatch)
         answers.append(promotion.confirmed("Is it off?", "a"))
         raise RegistryError("stop here")
 
-    monkeypatch.setattr("deploy.forced_promotion.Promotion.run", ask_whether_off)
+    monkeypatch.setattr("deploy.operations.forced_promotion.Promotion.run", ask_whether_off)
     with known(TWO) as option:
         kessai("site", "switch", *option, "--to", "b", "--allow-data-loss", "--confirm", "b", *more)
     assert answers == [off]

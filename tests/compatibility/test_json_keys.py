@@ -11,9 +11,9 @@ from loadtest.drills import record
 from loadtest.drills.runner import Played
 from tests.compatibility.command_line import kessai
 from tests.compatibility.releases import RELEASES, lines, unpack
+from tests.deploy.cli.test_site_cli import audited
 from tests.deploy.fakes import FakeReplica, serving
-from tests.deploy.test_site_cli import audited
-from tests.deploy.test_view import both, seen
+from tests.deploy.operations.test_status import both, seen
 from tests.loadtest.conftest import centre, shop  # noqa: F401
 from tests.loadtest.test_bench import comparison
 

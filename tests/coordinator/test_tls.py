@@ -24,7 +24,7 @@ from coordinator.identity import read_identity
 from coordinator.keyvalue import Changed, Listing
 from coordinator.revocations import UNREADABLE, Revocations
 from coordinator.tls import RELOAD_S, CertificateError, Credentials, Role
-from deploy import certificates
+from deploy.tls import certificates
 from deploy.topology import find
 from tests import pki
 

@@ -19,10 +19,9 @@ import msgspec
 from coordinator.configuration import Configuration, ReplicaId
 from coordinator.event_log import events
 from coordinator.records import EventRecord, Keys, LeaderRecord
-from deploy import site_switch
-from deploy.cluster_view import Written, ask, read
-from deploy.node_client import Endpoint
-from deploy.topology import PLAIN, Node, Site, Topology
+from deploy.clusters.cluster_status import Written, ask, read
+from deploy.operations import site_switch
+from deploy.topology import PLAIN, Endpoint, Node, Site, Topology
 from kessai_wire import control_pb2 as pb
 from kessai_wire import control_pb2_grpc
 from tests.etcd_cluster import EtcdCluster

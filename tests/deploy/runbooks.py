@@ -12,12 +12,12 @@ import time
 
 from markdown_it import MarkdownIt
 
-from deploy.alarms import alarms
-from deploy.clusters.folder import Folder
-from deploy.clusters.processes import ProcessCluster
-from deploy.clusters.program import end_all
+from deploy.local.folder import Folder
+from deploy.local.processes import ProcessCluster
+from deploy.local.program import end_all
+from deploy.local.tools.tool import TOOLS
+from deploy.operations.alarms import alarms
 from deploy.state import PROJECT
-from deploy.tools.tool import TOOLS
 from tests.ports import free_port
 from tests.waiting import until
 

@@ -10,8 +10,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from deploy.clusters.processes import ProcessCluster
-from deploy.node_client import NodeStatus, leader_of
+from deploy.clusters.node_client import NodeStatus, leader_of
+from deploy.local.processes import ProcessCluster
 from deploy.topology import PLAIN, Coordinator, EtcdMember, Node, Site, Topology
 from tests.ports import free_addresses
 from tests.waiting import until

@@ -16,14 +16,14 @@ from msgspec.structs import replace
 
 from coordinator.records import Keys
 from coordinator.tls import Credentials, Role
-from deploy import certificates
-from deploy.audit import audit
-from deploy.cluster_view import ask
-from deploy.clusters.etcd import healthy
+from deploy.clusters.cluster_status import ask
+from deploy.clusters.etcd_health import healthy
 from deploy.clusters.interface import Ability
-from deploy.clusters.processes import ProcessCluster, node_command
-from deploy.node_client import Control
-from deploy.tools import faketime
+from deploy.clusters.node_client import Control
+from deploy.local.processes import ProcessCluster, node_command
+from deploy.local.tools import faketime
+from deploy.operations.audit import audit
+from deploy.tls import certificates
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementStub
 from node.ledger.commands import LOG_FORMATS, decode_batch, newest_format

@@ -11,10 +11,10 @@ from contextlib import closing, suppress
 import pytest
 
 from coordinator.keyvalue import OutcomeUnknown, QuotaExceeded, Unavailable
-from deploy.cluster_view import ask
-from deploy.clusters.folder import Folder
+from deploy.clusters.cluster_status import ask
 from deploy.clusters.interface import Ability
-from deploy.clusters.processes import ProcessCluster
+from deploy.local.folder import Folder
+from deploy.local.processes import ProcessCluster
 from deploy.state import PROJECT
 from loadtest.client.request import JST
 from tests.deploy.runbooks import (

@@ -9,9 +9,9 @@ from typing import Any
 
 import msgspec
 
-from deploy.cluster_view import Sight
+from deploy.clusters.cluster_status import Sight
 from deploy.clusters.interface import Ability, Cluster, Impairment
-from deploy.node_client import NodeStatus, PeerStatus
+from deploy.clusters.node_client import NodeStatus, PeerStatus
 from deploy.topology import Topology
 from kessai_wire.control_pb2 import MoveReply
 from loadtest.drills.targets import within

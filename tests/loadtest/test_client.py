@@ -11,7 +11,7 @@ import grpc
 import pytest
 from msgspec.structs import replace
 
-from deploy.network.layout import Layout
+from deploy.local.network.layout import Layout
 from loadtest.client import history_file
 from loadtest.client.directory import directory
 from loadtest.client.exchange import Begin, Exchange, Given, Manner, NoAnswer, Refused

@@ -2,7 +2,7 @@
 
 import pytest
 
-from deploy.audit import ClusterAudit
+from deploy.operations.audit import ClusterAudit
 from loadtest.drills import collect
 from loadtest.drills.drill import Thresholds
 from loadtest.drills.verdict import Ruling, course_of, judge

@@ -13,7 +13,7 @@ from typing import Any
 import psutil
 import pytest
 
-from deploy.clusters.processes import ProcessCluster
+from deploy.local.processes import ProcessCluster
 from deploy.state import PROJECT
 from deploy.topology import Topology
 from loadtest.drills import record, runner
@@ -141,7 +141,7 @@ def generators() -> list[str]:
     ("drill", "on", "rate"), [("switch-lossy", "netns", 60), ("clock-wrong", "processes", 20)]
 )
 def test_a_drill_of_the_catalogue_passes(drill: str, on: str, rate: int) -> None:
-    """Those with docker are in tests/deploy/test_containers.py."""
+    """Those with docker are in tests/deploy/local/test_containers.py."""
     asked = ["drill", "run", drill, "--on", on, "--rate", str(rate)]
     done = subprocess.run([sys.executable, "kessai.py", *asked], cwd=PROJECT, check=False)
     assert done.returncode == 0

@@ -2,7 +2,8 @@
 
 import pytest
 
-from deploy.clusters import ClusterError, observe
+from deploy.clusters import ClusterError
+from deploy.local import observe
 from kessai_wire.control_pb2 import MoveReply
 from loadtest.drills import drill
 from loadtest.drills.drill import DrillError, Thresholds

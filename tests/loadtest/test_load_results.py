@@ -19,7 +19,7 @@ import grpc
 import psutil
 import pytest
 
-from deploy import certificates
+from deploy.tls import certificates
 from deploy.topology import find
 from loadtest.client.history import Heard, Intent, Mark, Result, Unsent, gathered
 from loadtest.client.services import Service

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from deploy.clusters.open import Kind, choose
+from deploy.local.open import Kind, choose
 from loadtest.checkers import Finding, Verdict, checkers
 from loadtest.cli import mutants
 from loadtest.drills import drill as drills

@@ -10,7 +10,7 @@ import pytest
 
 from coordinator.configuration import SwitchRefused
 from coordinator.monitor.settings import Mode, Switching
-from deploy.node_client import NodeStatus
+from deploy.clusters.node_client import NodeStatus
 from deploy.topology import Operators, Topology, find
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.network import Lossy, SwitchDown

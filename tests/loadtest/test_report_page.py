@@ -21,7 +21,7 @@ from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import before_after, compare
 from loadtest.reports.model import Comparison, DrillReport, Ending
-from tests.deploy.pages import browser, can_be_used_by_all
+from tests.deploy.web.pages import browser, can_be_used_by_all
 from tests.loadtest.told_drill import add_unheard, play, seal
 
 pytestmark = pytest.mark.soak

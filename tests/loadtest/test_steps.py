@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from deploy.clusters import ClusterError
-from deploy.node_client import NodeStatus
+from deploy.clusters.node_client import NodeStatus
 from deploy.topology import Topology
 from loadtest.client.services import OFFERED
 from loadtest.drills.faults import Fault

@@ -5,10 +5,10 @@ import time
 import pytest
 
 from coordinator.tls import Credentials, Role
-from deploy import certificates
-from deploy.alarms import alarms
-from deploy.cluster_view import Sight
-from deploy.node_client import node_status
+from deploy.clusters.cluster_status import Sight
+from deploy.clusters.node_client import node_status
+from deploy.operations.alarms import alarms
+from deploy.tls import certificates
 from deploy.topology import find
 from kessai_wire.control_pb2 import NodeStatus
 from node.certificate_expiry import FORGET_S, REFRESH_S, ExpiryMonitor
@@ -52,7 +52,7 @@ def test_a_nodes_certificate_raises_an_alarm_until_it_is_renewed(tmp_path):
 
 
 def test_an_expiring_ca_raises_an_alarm(tmp_path, monkeypatch):
-    monkeypatch.setattr("deploy.certificate_authority.CA_DAYS", 3)
+    monkeypatch.setattr("deploy.tls.authority.CA_DAYS", 3)
     (alarm,) = Leader(tmp_path).alarms()
     assert alarm.startswith("a CA certificate trusted by a1 expires")
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from coordinator.settings import dump, over_each
 from coordinator.tls import Credentials
-from deploy import certificates
+from deploy.tls import certificates
 from deploy.topology import find
 from node.__main__ import raise_file_limit
 from node.process import Node, make_servers

@@ -12,7 +12,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from coordinator.tls import Credentials
-from deploy import certificates
+from deploy.tls import certificates
 from deploy.topology import find
 from kessai_wire.control_pb2 import NodeStatus, PeerStatus
 from node.api.http import serve

@@ -8,7 +8,7 @@ from typing import Final
 
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import SITE, Cluster
-from deploy.node_client import leader_of
+from deploy.clusters.node_client import leader_of
 from loadtest.drills.faults import Fault
 from loadtest.drills.targets import TargetKind
 from loadtest.drills.watch import PromiseBroken

@@ -18,7 +18,7 @@ from msgspec.structs import replace as with_fields
 
 from coordinator.configuration import ReplicaId
 from coordinator.tls import CLUSTER_CA, SHOPS_CA, Credentials
-from deploy import certificates
+from deploy.tls import certificates
 from deploy.topology import find
 from node.replication.log import Entry
 from node.replication.messages import Ack, Append, Message

@@ -1,0 +1,219 @@
+"""What all nodes and etcd say of a cluster at one moment."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import dataclass, field, replace
+from typing import TypeVar
+
+from coordinator.configuration import Configuration
+from coordinator.etcd import Registry as Etcd
+from coordinator.event_log import record
+from coordinator.keyvalue import Get, Registry, RegistryError
+from coordinator.records import (
+    EventRecord,
+    Keys,
+    LeaderRecord,
+    NodeRecord,
+    ReportRecord,
+)
+from coordinator.transactions import seen_in_outcome
+from deploy.clusters import etcd_health
+from deploy.clusters.node_client import NodeStatus, StatusPoll, leader_of
+from deploy.topology import Endpoint, Topology
+
+_Answer = TypeVar("_Answer")
+
+
+@dataclass(frozen=True, slots=True)
+class Written:
+    """`revision` is the configuration's. Records that cannot be read are left out."""
+
+    configuration: Configuration | None
+    revision: int
+    leader: LeaderRecord | None
+    nodes: tuple[NodeRecord, ...]
+    reports: tuple[ReportRecord, ...]
+
+
+def ask(topology: Topology, question: Callable[[Registry], Awaitable[_Answer]]) -> _Answer:
+    """The answer of etcd to `question`, over a connection of its own. Raises what it raises."""
+
+    async def asked() -> _Answer:
+        registry = Etcd(
+            topology.etcd_endpoints, topology.timings.etcd_deadline_ms, topology.credentials()
+        )
+        try:
+            return await question(registry)
+        finally:
+            await registry.close()
+
+    return asyncio.run(asked())
+
+
+def read(topology: Topology) -> Written:
+    """What is there now. Raises `RegistryError` where etcd is away."""
+    return ask(topology, lambda registry: read_from(registry, topology.cluster))
+
+
+async def read_from(registry: Registry, cluster: str) -> Written:
+    """What is there now, over a connection that there is. Raises `RegistryError`."""
+    keys = Keys(cluster)
+    outcome = await registry.transact((), (Get(keys.configuration), Get(keys.leader)))
+    seen = seen_in_outcome(keys, outcome)
+    nodes = [NodeRecord.from_json(pair.value) for pair in (await registry.list(keys.nodes)).pairs]
+    reports = [
+        ReportRecord.from_json(pair.value) for pair in (await registry.list(keys.reports)).pairs
+    ]
+    return Written(
+        seen.configuration,
+        seen.configuration_revision,
+        seen.leader,
+        tuple(node for node in nodes if node is not None),
+        tuple(report for report in reports if report is not None),
+    )
+
+
+def put_on_record(
+    topology: Topology, by: str, site: str, kind: str, why: str, epoch: int = 0, index: int = 0
+) -> None:
+    """An event for `kessai events`. Raises `RegistryError`."""
+    event = EventRecord(time.time_ns() // 1_000_000, by, site, kind, epoch, index, why)
+    ask(topology, lambda registry: record(registry, topology.cluster, event))
+
+
+Statuses = Mapping[str, NodeStatus | None]
+
+
+def without_disks(text: str) -> str:
+    """`text` with the nodes' names alone where it names replicas, node/disk: for people."""
+    return re.sub(r"/[0-9a-f]{32}\b", "", text)
+
+
+@dataclass(frozen=True, slots=True)
+class SiteSight:
+    """One site: its role (active, standby, or empty where nobody knows), and who counts there."""
+
+    name: str
+    role: str
+    nodes: tuple[str, ...]
+    in_sync: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Sight:
+    """`statuses` and `etcd` (healthy or not) by name. `written` is None where etcd did not answer,
+    and `etcd_problem` says why; `at_ms` is the wall clock. `etcd_alarms` has the alarm
+    (such as NOSPACE) of each member that is running but rejects writes."""
+
+    topology: Topology
+    statuses: Statuses
+    written: Written | None = None
+    etcd: Mapping[str, bool] = field(default_factory=dict)
+    etcd_problem: str = ""
+    at_ms: int = 0
+    etcd_alarms: Mapping[str, str] = field(default_factory=dict)
+
+    def with_etcd_health(self, checks: Mapping[str, etcd_health.Health]) -> Sight:
+        """A copy with the results of these health checks, by member name."""
+        return replace(
+            self,
+            etcd={name: check.ok for name, check in checks.items()},
+            etcd_alarms={name: check.alarm for name, check in checks.items() if check.alarm},
+        )
+
+    @property
+    def leader(self) -> NodeStatus | None:
+        """Who leads and serves."""
+        return leader_of(self.statuses)
+
+    @property
+    def active_site(self) -> str:
+        """By the leader, or else by etcd; empty where neither says."""
+        if self.leader is not None:
+            return self.leader.active_site
+        configuration = self.written.configuration if self.written else None
+        return configuration.active_site if configuration else ""
+
+    @property
+    def mode(self) -> str:
+        """How settlements are replicated: in sync, degraded, batches, one site; empty where nobody
+        knows."""
+        if len(self.topology.sites) == 1:
+            return "one site"
+        if self.leader is not None and self.leader.mode:
+            return self.leader.mode
+        standby = [site for site in self.sites() if site.role == "standby"]
+        if not standby:
+            return ""
+        if any(site.in_sync for site in standby):
+            return "in sync"
+        return "batches" if any(self.batch_every_ms(site.name) for site in standby) else "degraded"
+
+    def batch_every_ms(self, site: str) -> int:
+        """How often `site` is sent what was settled, as the standby that it is; 0: in real time."""
+        is_standby = self.active_site not in ("", site)
+        return self.topology.site(site).batch_every_ms if is_standby else 0
+
+    def sites(self) -> tuple[SiteSight, ...]:
+        """Each site of the topology, in its order."""
+        active, leader = self.active_site, self.leader
+        configuration = self.written.configuration if self.written else None
+        found = []
+        for site in self.topology.sites:
+            role = "" if not active else "active" if site.name == active else "standby"
+            in_sync: tuple[str, ...] = ()
+            if leader is not None:
+                in_sync = leader.in_sync if role == "active" else leader.standby_in_sync
+            elif configuration is not None:
+                members = configuration.in_sync.get(site.name, frozenset())
+                in_sync = tuple(sorted(map(str, members)))
+            nodes = tuple(node.name for node in site.nodes)
+            found.append(SiteSight(site.name, role, nodes, in_sync))
+        return tuple(found)
+
+    def report_of(self, place: str) -> ReportRecord | None:
+        """The last report from `place`."""
+        reports = self.written.reports if self.written else ()
+        return next((report for report in reports if report.place == place), None)
+
+    def given_up(self) -> frozenset[str]:
+        """The disks, as node/disk, that a promotion with loss left behind."""
+        configuration = self.written.configuration if self.written else None
+        if configuration is not None:
+            return frozenset(map(str, configuration.given_up))
+        return frozenset(self.leader.given_up) if self.leader else frozenset()
+
+
+def look(topology: Topology, timeout_s: float = 1.0) -> Sight:
+    """Ask nodes, etcd members and etcd's records at the same time; nobody's silence is an error."""
+    problem = ""
+    found: Written | None = None
+    tls = topology.credentials()
+    with ThreadPoolExecutor(2 + len(topology.etcd)) as pool:
+        asked = pool.submit(read, topology)
+        healthy = {
+            member.name: pool.submit(etcd_health.health, member.client, tls, timeout_s)
+            for member in topology.etcd
+        }
+        statuses = ask_statuses(topology.control_endpoints, timeout_s)
+        try:
+            found = asked.result()
+        except RegistryError as caught:
+            problem = str(caught)
+        etcd = {name: answer.result() for name, answer in healthy.items()}
+    sight = Sight(topology, statuses, found, {}, problem, time.time_ns() // 1_000_000)
+    return sight.with_etcd_health(etcd)
+
+
+def ask_statuses(
+    endpoints: Mapping[str, Endpoint], timeout_s: float
+) -> dict[str, NodeStatus | None]:
+    """The status of each node (by name), asked at the same moment; None for the silent ones."""
+    with closing(StatusPoll(endpoints)) as poll:
+        return poll.ask(timeout_s)

@@ -1,0 +1,85 @@
+"""Queries the health, alarms and leadership of etcd members over HTTP."""
+
+from __future__ import annotations
+
+import http.client
+import json
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordinator.tls import Credentials
+from deploy.topology import EtcdMember
+
+NOSPACE: Final = "NOSPACE"
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """The result of a health check. `problem` is etcd's reason, or the connection error."""
+
+    problem: str = ""
+
+    @property
+    def ok(self) -> bool:
+        """The member has a leader, no alarm, and answers a linearizable read."""
+        return not self.problem
+
+    @property
+    def alarm(self) -> str:
+        """NOSPACE or CORRUPT if the member is running but rejects writes; otherwise empty."""
+        return self.problem.removeprefix("ALARM ") if self.problem.startswith("ALARM ") else ""
+
+
+def health(client: str, tls: Credentials | None = None, timeout_s: float = 1.0) -> Health:
+    """Check the member at `client` (`host:port`)."""
+    reply = request(client, tls, timeout_s, "GET", "/health")
+    return Health("" if reply.get("health") == "true" else reply.get("reason") or "unhealthy")
+
+
+def healthy(client: str, tls: Credentials | None = None, timeout_s: float = 1.0) -> bool:
+    """Whether the member at `client` passes its health check."""
+    return health(client, tls, timeout_s).ok
+
+
+def describe_alarm(alarm: str) -> str:
+    """What an etcd alarm means for the cluster, and which runbook applies."""
+    state, runbook = (
+        ("is full", "etcd-full") if alarm == NOSPACE else ("is faulty", "etcd-restored")
+    )
+    return (
+        f"etcd {state} ({alarm}) and rejects writes, so failover is impossible now: "
+        f"see docs/operations/{runbook}.md"
+    )
+
+
+def leader(
+    members: Iterable[EtcdMember], tls: Credentials | None = None, timeout_s: float = 1.0
+) -> str:
+    """The name of the member that says it leads, in the highest term if several do; empty if none
+    does. Each may take `timeout_s` to answer."""
+    found = []
+    for member in members:
+        said = request(member.client, tls, timeout_s, "POST", "/v3/maintenance/status", "{}")
+        if "leader" in said and said["leader"] == said["header"]["member_id"]:
+            found.append((int(said["raftTerm"]), member.name))
+    return max(found)[1] if found else ""
+
+
+def request(
+    client: str, tls: Credentials | None, timeout_s: float, method: str, path: str, body: str = ""
+) -> dict[str, Any]:
+    """A member's JSON response. If the request fails, only `reason` is set."""
+    connection = (
+        http.client.HTTPSConnection(client, timeout=timeout_s, context=tls.to_connect())
+        if tls
+        else http.client.HTTPConnection(client, timeout=timeout_s)
+    )
+    try:
+        connection.request(method, path, body)
+        said = json.loads(connection.getresponse().read())
+    except (OSError, http.client.HTTPException, ValueError) as problem:
+        return {"reason": str(problem) or type(problem).__name__}
+    finally:
+        connection.close()
+    return said if isinstance(said, dict) else {}

@@ -1,0 +1,1 @@
+"""Runs a cluster on this machine: as processes, in network namespaces or in containers."""

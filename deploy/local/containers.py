@@ -1,0 +1,212 @@
+"""A cluster of containers: each program in one of its own, on a network of their own.
+
+A container's first process is known, signalled and waited for like any program; when it is gone, so
+is the container. What the cluster keeps on disk is where it is for processes, under the same path.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import os
+import subprocess
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any, ClassVar, Final
+
+from docker import DockerClient
+from docker.errors import APIError, NotFound
+from docker.types import EndpointConfig, IPAMConfig, IPAMPool
+
+from deploy.clusters import ClusterError
+from deploy.clusters.interface import SITE, TERMINALS, Ability, Cut, Impairment, Loss
+from deploy.local.docker import engine
+from deploy.local.docker.compose import ETCD, PYTHON, addresses, mounts
+from deploy.local.network.network import has_dropped, part, ruleset
+from deploy.local.processes import ProcessCluster, coordinator_command, node_command
+from deploy.local.program import Program, ProgramFailed
+from deploy.local.tools import nft
+from deploy.topology import Topology, readdressed
+
+IMAGE: Final = "KESSAI_IMAGE"
+"""The environment variable that names the image of all programs."""
+
+OWNER: Final = "kessai.root"
+"""The label that says below which folder a container's or network's cluster is kept."""
+
+
+class Container(Program):
+    """A program in a container."""
+
+    def __init__(self, name: str, root: Path, cluster: DockerCluster) -> None:
+        super().__init__(name, root)
+        self._root = root
+        self._cluster = cluster
+        self._container: Any = None
+
+    def start(self, command: Sequence[str], folder: Path, environment: Mapping[str, str]) -> None:
+        super().start(command, folder, environment)
+        self._cluster.restore_faults(self.name)
+
+    def _run(self, command: Sequence[str], folder: Path, environment: Mapping[str, str]) -> int:
+        cluster, client, name = self._cluster, self._cluster.client, self._cluster.network
+        endpoint = EndpointConfig(client.api._version, ipv4_address=cluster.addresses[self.name])
+        self.log.touch()  # Docker would make a folder of it
+        seen = mounts(self._root, self.name) | {self.log: "rw", self._root / "harm": "ro"}
+        written = ["sh", "-c", 'exec "$@" >>"$0" 2>&1', str(self.log), *command]
+        if self._container is not None:
+            with suppress(NotFound):  # its address is free only when Docker has put it away
+                self._container.wait(condition="removed")
+        try:
+            self._container = container = client.containers.create(
+                os.environ[IMAGE],
+                written,
+                name=f"{name}-{self.name}-{next(cluster.serial)}",
+                hostname=self.name,
+                user=f"{os.getuid()}:{os.getgid()}",
+                labels={OWNER: str(self._root)},
+                network=name,
+                networking_config={name: endpoint},
+                volumes={
+                    str(path): {"bind": str(path), "mode": mode} for path, mode in seen.items()
+                },
+                auto_remove=True,
+                use_config_proxy=False,  # etcd's peers would use ~/.docker/config.json's proxy
+            )
+            container.start()
+            container.reload()
+        except APIError as problem:
+            raise ProgramFailed(f"{self.name} cannot be started: {problem}") from problem
+        pid: int = container.attrs["State"]["Pid"]
+        return pid
+
+
+class DockerCluster(ProcessCluster):
+    """Its containers run the image that `KESSAI_IMAGE` names. The network stands as long as the
+    `with` block lasts."""
+
+    ABLE: ClassVar = (ProcessCluster.ABLE - {Ability.CLOCK}) | {Ability.CUT, Ability.LOSS}
+
+    def __init__(self, topology: Topology, root: Path, **options: Any) -> None:
+        self.client = engine.connect()
+        engine.check_local(self.client)
+        self.serial = itertools.count(1)
+        self.network = f"kessai-{hashlib.sha256(str(root.resolve()).encode()).hexdigest()[:8]}"
+        self._wrong: Collection[Impairment] = ()
+        remove(self.client, root.resolve())
+        subnet = self._make_network(root.resolve())
+        self.addresses = {TERMINALS: f"{subnet}.1", **addresses(topology, subnet)}
+        hosts = {name: (address,) for name, address in self.addresses.items()}
+        super().__init__(
+            readdressed(topology, hosts),
+            root,
+            command=partial(node_command, python=PYTHON),
+            watcher=partial(coordinator_command, python=PYTHON),
+            **options,
+        )
+
+    def take_away(self) -> None:
+        self.set_network(())
+        remove(self.client, self.root)
+        self.client.close()
+
+    def set_network(self, wrong: Collection[Impairment]) -> None:
+        """By rules at the receiving end."""
+        for each in wrong:
+            if each.needs not in self.abilities:
+                self._lacks(each.needs)
+        before, self._wrong = self._wrong, tuple(wrong)
+        for name in {name for each in (*wrong, *before) for name in self._members(each)}:
+            self.harm(name)
+
+    def restore_faults(self, name: str) -> None:
+        """Apply the current network faults to a new container. Only that needs root."""
+        if any(self._drops(name, self._wrong)):
+            self.harm(name)
+
+    def harm(self, name: str) -> None:
+        """Have a host lose what it is to lose now; one that does not run is told when it starts."""
+        where = self._enter(name)
+        if where is None:
+            return
+        done = subprocess.run(
+            [*where, *nft.command(nft.find()), "-f", "-"],
+            input=ruleset(self._drops(name, self._wrong)),
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        if done.returncode:
+            raise ClusterError(f"the network of {name} cannot be changed: {done.stderr}")
+
+    def impairment_hit(self, impairment: Impairment) -> bool:
+        return any(
+            has_dropped(where, self._drops(name, self._wrong), [*self._drops(name, [impairment])])
+            for name in self._members(impairment)
+            if (where := self._enter(name)) is not None
+        )
+
+    def _enter(self, host: str) -> list[str] | None:
+        """The command prefix that enters a host's network namespace; None if it is not running."""
+        if host == TERMINALS:
+            return []
+        pid = self.pid(host)
+        return None if pid is None else ["nsenter", f"--net=/proc/{pid}/ns/net", "--"]
+
+    def _drops(self, host: str, impairments: Collection[Impairment]) -> Iterator[str]:
+        for each in impairments:
+            if isinstance(each, Cut | Loss) and host in self._members(each):
+                sources = ", ".join(self.addresses[name] for name in self._hosts(each.src))
+                share = part(each.share) + " " if isinstance(each, Loss) else ""
+                yield f"ip saddr {{ {sources} }} {share}drop"
+
+    def _members(self, wrong: Impairment) -> tuple[str, ...]:
+        return self._hosts(wrong.dst) if isinstance(wrong, Cut | Loss) else ()
+
+    def _hosts(self, name: str) -> tuple[str, ...]:
+        if name.startswith(SITE):
+            return self.topology.at(name.removeprefix(SITE))
+        if name not in self.addresses:
+            raise ClusterError(f"no {name!r} here; expected one of {', '.join(self.addresses)}")
+        return (name,)
+
+    def _program_of(self, name: str) -> Program:
+        return Container(name, self.root, self)
+
+    @cached_property
+    def _etcd_binary(self) -> Path:
+        return ETCD
+
+    def _addresses(self, running: Collection[str]) -> Iterator[tuple[str, str]]:
+        yield from ()  # nobody else is on this network
+
+    def _make_network(self, root: Path) -> str:
+        """The first three numbers of its addresses."""
+        for third in range(128, 256):
+            subnet = f"198.18.{third}"
+            pool = IPAMPool(subnet=f"{subnet}.0/24", gateway=f"{subnet}.1")
+            try:
+                self.client.networks.create(
+                    self.network,
+                    driver="bridge",
+                    ipam=IPAMConfig(pool_configs=[pool]),
+                    labels={OWNER: str(root)},
+                )
+            except APIError as problem:
+                if "overlaps" not in str(problem):
+                    raise ClusterError(f"no network can be made: {problem}") from problem
+            else:
+                return subnet
+        raise ClusterError("198.18.128.0 to 198.18.255.0 are all in use by Docker's networks")
+
+
+def remove(client: DockerClient, root: Path) -> None:
+    """Remove what a cluster below `root` has left in Docker, however it ended."""
+    whose = {"label": f"{OWNER}={root}"}
+    for container in client.containers.list(all=True, filters=whose, sparse=True):
+        with suppress(APIError):  # it is being removed, as it ended
+            container.remove(force=True)
+    for network in client.networks.list(filters=whose):
+        network.remove()

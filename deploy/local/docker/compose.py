@@ -1,0 +1,149 @@
+"""A cluster as a compose file: JSON, which is YAML too. `kessai compose` prints it."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+from zlib import crc32
+
+import msgspec
+
+from coordinator.bootstrap import Order
+from coordinator.configuration import majority
+from coordinator.log_rotation import BACKUPS, MAX_MIB
+from deploy.local import etcd
+from deploy.local.folder import Folder
+from deploy.local.processes import coordinator_command, node_command, plan_of
+from deploy.topology import Topology, readdressed
+
+ETCD: Final = Path("/usr/bin/etcd")
+PYTHON: Final = "python3"
+"""Where the image has them."""
+
+INIT: Final = "init"
+
+USER: Final = (os.getuid() or 10001, os.getgid() or 10001)
+"""Whose containers are: never root's, nor anybody else's."""
+
+
+def mounts(root: Path, name: str) -> dict[Path, str]:
+    """What the container of a program sees of its cluster's folder, under the same path, and
+    whether it may write there: its own settings, key and data, and no other one's."""
+    folder = Folder(root)
+    own = {
+        folder.settings(name): "ro",
+        root / "certificates" / ("operator" if name == INIT else name): "ro",
+        folder.data(name): "rw",
+    }
+    return {path: mode for path, mode in own.items() if path.exists()}
+
+
+def subnet(cluster: str) -> str:
+    """The same for a cluster whenever its file is made: etcd knows its members by address."""
+    return f"198.18.{96 + crc32(cluster.encode()) % 31}"
+
+
+def addresses(topology: Topology, subnet: str) -> dict[str, str]:
+    """An address for each program, by its name."""
+    names = [name for place in topology.places() for name in topology.at(place)]
+    return {name: f"{subnet}.{number}" for number, name in enumerate(names, 10)}
+
+
+def document(topology: Topology, root: Path, image: str) -> dict[str, Any]:
+    """The compose file of a cluster kept below `root`, which is made ready for it: settings,
+    certificates, folders for data."""
+    root = root.resolve()
+    hosts = addresses(topology, subnet(topology.cluster))
+    topology = readdressed(topology, {name: (address,) for name, address in hosts.items()})
+    topology = msgspec.structs.replace(topology, tls=str(root / "certificates"))
+    folder = Folder(root)
+    folder.prepare(topology, in_use=False)
+    order = Order(
+        topology.cluster,
+        topology.etcd_endpoints,
+        topology.timings.etcd_deadline_ms,
+        str(root / "certificates" / "operator"),
+        plan_of(topology),
+    )
+    folder.write(folder.settings(INIT), msgspec.json.encode(order))
+    # A member without data beside a majority with data is a replacement.
+    with_data = [each for each in topology.etcd if etcd.has_data(folder.data(each.name))]
+    exists = len(with_data) >= majority(len(topology.etcd))
+    commands: dict[str, Sequence[str]] = {
+        member.name: etcd.command(
+            ETCD,
+            topology,
+            member,
+            folder.data(member.name),
+            join=exists and member not in with_data,
+        )
+        for member in topology.etcd
+    }
+    commands |= {
+        node.name: node_command(folder.settings(node.name), PYTHON) for node in topology.nodes
+    }
+    commands |= {
+        each.name: coordinator_command(folder.settings(each.name), PYTHON)
+        for each in topology.coordinators
+    }
+    services = {
+        name: _service(root, name, image, command)
+        | {"networks": {"centre": {"ipv4_address": hosts[name]}}, "restart": "unless-stopped"}
+        for name, command in commands.items()
+    }
+    for node in topology.nodes:
+        alive = shlex.quote(str(folder.data(node.name) / "alive"))
+        test = _escape(f'at=$(stat -c %Y {alive}) && [ "$(date +%s)" -lt $((at + 10)) ]')
+        services[node.name]["healthcheck"] = {"test": ["CMD-SHELL", test], "interval": "10s"}
+    make = [PYTHON, "-m", "coordinator.bootstrap", str(folder.settings(INIT))]
+    patiently = ["sh", "-c", 'until "$@"; do sleep 1; done', "sh", *make]
+    services[INIT] = _service(root, INIT, image, patiently) | {"networks": ["centre"]}
+    for each in topology.coordinators:  # they would take a cluster without a leader for a lost site
+        services[each.name]["depends_on"] = {INIT: {"condition": "service_completed_successfully"}}
+    return {
+        "name": f"kessai-{topology.cluster}",
+        "services": services,
+        "networks": {
+            "centre": {"ipam": {"config": [{"subnet": f"{subnet(topology.cluster)}.0/24"}]}}
+        },
+    }
+
+
+def _service(root: Path, name: str, image: str, command: Sequence[str]) -> dict[str, Any]:
+    seen = mounts(root, name)
+    if os.getuid() == 0:
+        for path in seen:
+            for each in (path, *path.glob("*.pem")):
+                os.chown(each, *USER, follow_symlinks=False)  # a program may have put one there
+    return {
+        "image": image,
+        "command": [_escape(each) for each in command],
+        # Compose injects the proxies of ~/.docker/config.json, and etcd's peers would use them.
+        "environment": {"NO_PROXY": "*", "no_proxy": "*"},
+        "hostname": name,
+        "user": "{}:{}".format(*USER),
+        "volumes": [_volume(path, mode) for path, mode in seen.items()],
+        "read_only": True,
+        "cap_drop": ["ALL"],
+        "security_opt": ["no-new-privileges:true"],
+        "logging": {
+            "driver": "json-file",
+            "options": {"max-size": f"{MAX_MIB}m", "max-file": str(1 + BACKUPS)},
+        },
+        "stop_grace_period": "30s",
+    }
+
+
+def _volume(path: Path, mode: str) -> str | dict[str, Any]:
+    name = _escape(str(path))
+    if ":" in name:  # the short syntax cannot express it
+        return {"type": "bind", "source": name, "target": name, "read_only": mode == "ro"}
+    return f"{name}:{name}:{mode}"
+
+
+def _escape(text: str) -> str:
+    """Protect `text` from Compose's variable interpolation."""
+    return text.replace("$", "$$")

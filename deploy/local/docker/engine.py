@@ -1,0 +1,215 @@
+"""A Docker engine to speak to: this machine's own, or one that runs as long as a command of ours.
+
+Ours comes from Debian's packages, unpacked and not installed. It has a network of its own, which is
+where the command runs, too: the machine's network and services never hear of it. It goes on as long
+as a command uses it or containers run; one that a killed command has left ends with the next one.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import IO, Final
+
+import docker
+from docker.errors import DockerException
+
+from deploy.clusters import ClusterError
+from deploy.local.tools import apt
+from deploy.local.tools.tool import Tool, ToolMissing, version_of
+from deploy.state import STATE
+
+FOLDER: Final = STATE / "docker"
+SUBNETS: Final = "198.18.128.0/17"
+_SOCKET: Final = FOLDER / "engine.sock"
+_PID: Final = FOLDER / "engine.pid"
+_LOCK: Final = FOLDER / "engine.lock"  # held while it is started or ended
+_USED: Final = FOLDER / "engine.used"  # locked by everybody who uses it
+_PATIENCE_S: Final = 120.0
+
+
+_compose: Final = Tool(
+    packages=("docker-compose",),
+    inside="usr/libexec/docker/cli-plugins/docker-compose",
+    too_old=("bullseye", "bookworm"),  # they ship Compose v1
+    requirement="the Docker Compose plugin, v2 or later",
+)
+
+find: Final = Tool(
+    packages=("docker.io", "containerd", "runc"),
+    inside="usr/sbin/dockerd",
+).find
+
+
+def compose_command(say: Callable[[str], None]) -> tuple[str, ...]:
+    """`docker compose` if that works, or else the plugin's path. Raises `ToolMissing`."""
+    with suppress(ToolMissing):
+        version_of("docker", "compose", argument="version")
+        return "docker", "compose"
+    tool = _compose
+    with suppress(apt.AptFailed):
+        if apt.release()[0] == "ubuntu":
+            tool = replace(tool, packages=("docker-compose-v2",))
+    return (str(tool.find(say=say)),)
+
+
+def check_local(client: docker.DockerClient) -> None:
+    """Raises `ClusterError` unless the engine's containers share this host's files, process ids and
+    routes."""
+    info = client.info()
+    if client.api.base_url != "http+docker://localhost":  # the SDK's name for a Unix socket
+        kind = "a remote engine"
+    elif "name=rootless" in (info.get("SecurityOptions") or ()):
+        kind = "a rootless engine"
+    elif "Docker Desktop" in info["OperatingSystem"] or info["KernelVersion"] != os.uname().release:
+        kind = "Docker Desktop or another engine in a VM"
+    else:
+        return
+    raise ClusterError(
+        f"{kind} is not supported, because its containers cannot be reached from this host: "
+        "point DOCKER_HOST at the Unix socket of a local engine that runs as root"
+    )
+
+
+def connect(environment: Mapping[str, str] = os.environ) -> docker.DockerClient:
+    """The engine that answers where `environment` says. Raises `ClusterError` where none does."""
+    try:
+        client = docker.from_env(timeout=300, environment=environment)
+        client.ping()
+    except (DockerException, OSError) as problem:
+        raise ClusterError(
+            f"no Docker engine answers ({problem}): use `kessai docker`"
+        ) from problem
+    return client
+
+
+@dataclass(frozen=True, slots=True)
+class Engine:
+    """An engine that answers. `inside` goes before a command that is to reach its containers."""
+
+    client: docker.DockerClient
+    environment: Mapping[str, str]
+    inside: Sequence[str] = ()
+
+    def run(self, command: Sequence[str]) -> int:
+        """Run `command` there and return its exit status."""
+        # In a session of its own, so that it hears each signal once: from us.
+        try:
+            process = subprocess.Popen(
+                [*self.inside, *command], env=self.environment, start_new_session=True
+            )
+        except OSError as problem:
+            raise ClusterError(f"cannot run {problem.filename}: {problem.strerror}") from problem
+        for number in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(number, lambda heard, _: process.send_signal(heard))
+        return process.wait()
+
+
+@contextmanager
+def running(say: Callable[[str], None]) -> Iterator[Engine]:
+    """This machine's engine, or one of ours, which is started unless it runs. Raises
+    `ClusterError`."""
+    try:
+        existing = connect(os.environ)
+    except ClusterError as problem:
+        if os.geteuid() != 0:
+            raise ClusterError(
+                f"cannot connect to a Docker engine ({problem.__cause__}): join the `docker` "
+                "group, or run this as root to use a private engine"
+            ) from problem
+    else:
+        yield Engine(existing, os.environ)
+        return
+    dockerd = find(say=say)
+    FOLDER.mkdir(parents=True, exist_ok=True)
+    programs = f"{dockerd.parent}:{dockerd.parents[1] / 'bin'}"
+    # DOCKER_TLS_VERIFY, DOCKER_CONTEXT and the like describe some other engine.
+    environment = {key: value for key, value in os.environ.items() if not key.startswith("DOCKER_")}
+    environment["PATH"] = f"{programs}:{os.environ['PATH']}"
+    environment["DOCKER_HOST"] = f"unix://{_SOCKET}"
+    with _USED.open("a") as used:
+        with _locked():
+            client = _found(environment)
+            if client is None:
+                say("starting a Docker engine of our own")
+                client = _start(dockerd, environment)
+            fcntl.flock(used, fcntl.LOCK_SH)
+        pid = int(_PID.read_text())
+        # Who runs there ends with us, however we end: it could not go on without us.
+        inside = ("setpriv", "--pdeathsig", "KILL", "nsenter", f"--net=/proc/{pid}/ns/net", "--")
+        try:
+            yield Engine(client, environment, inside)
+        finally:
+            with _locked():
+                _end_unless_used(client, used, pid, say)
+            client.close()
+
+
+@contextmanager
+def _locked() -> Iterator[None]:
+    with _LOCK.open("a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+def _end_unless_used(
+    client: docker.DockerClient, used: IO[str], pid: int, say: Callable[[str], None]
+) -> None:
+    try:
+        fcntl.flock(used, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return
+    if client.containers.list(sparse=True):
+        say("our Docker engine goes on as long as containers run")
+        return
+    os.kill(pid, signal.SIGTERM)
+    with suppress(ChildProcessError):  # an earlier command's
+        os.waitpid(pid, 0)
+    _await(lambda: not Path(f"/proc/{pid}").exists(), "end")
+
+
+def _start(dockerd: Path, environment: Mapping[str, str]) -> docker.DockerClient:
+    settings = FOLDER / "daemon.json"  # /etc/docker/daemon.json could conflict with the flags
+    settings.write_text("{}")
+    daemon = [
+        *(str(dockerd), "--host", environment["DOCKER_HOST"], "--pidfile", str(_PID)),
+        *("--config-file", str(settings)),
+        *("--data-root", str(FOLDER / "data"), "--exec-root", str(FOLDER / "run")),
+        *("--iptables=false", "--ip6tables=false", "--bip", "198.18.127.1/24"),
+        *("--default-address-pool", f"base={SUBNETS},size=24"),
+    ]
+    with (FOLDER / "engine.log").open("wb") as log:
+        engine = subprocess.Popen(
+            ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh", *daemon],
+            env=environment,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+        )
+    _await(lambda: engine.poll() is not None or _found(environment) is not None, "start")
+    client = _found(environment)
+    if client is None:
+        raise ClusterError(f"the Docker engine did not start: see {FOLDER / 'engine.log'}")
+    return client
+
+
+def _found(environment: Mapping[str, str]) -> docker.DockerClient | None:
+    try:
+        return connect(environment)
+    except ClusterError:
+        return None
+
+
+def _await(there: Callable[[], bool], what: str) -> None:
+    deadline = time.monotonic() + _PATIENCE_S
+    while not there():
+        if time.monotonic() > deadline:
+            raise ClusterError(f"the Docker engine does not {what}: see {FOLDER / 'engine.log'}")
+        time.sleep(0.05)

@@ -1,0 +1,147 @@
+"""The image of all programs of a cluster, made without a registry where need be."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from importlib import import_module
+from pathlib import Path
+from typing import Final
+
+import docker
+from docker.errors import DockerException, ImageNotFound
+
+from deploy.clusters import ClusterError
+from deploy.local import etcd
+from deploy.local.docker.engine import FOLDER
+from deploy.local.tools.apt import AptFailed, release
+from deploy.local.tools.tool import Tool
+from deploy.state import PROJECT
+
+PACKAGES: Final = frozenset(
+    {"aetcd", "apsw", "cffi", "cryptography", "googleapis-common-protos", "grpcio"}
+    | {"grpcio-health-checking", "grpcio-reflection", "grpcio-status", "msgspec"}
+    | {"prometheus-client", "protobuf", "pycparser", "sortedcontainers", "typing-extensions"}
+    | {"uvloop"}
+)
+"""What nodes and coordinators need of deploy/requirements.lock, in the versions named there."""
+
+BASE_IMAGE: Final = "KESSAI_BASE_IMAGE"
+"""Names an image with glibc and a supported `python3`, to use instead of bootstrapping one."""
+
+_BASE_ADVICE: Final = f"set {BASE_IMAGE} to an image with glibc and Python 3.11 to 3.13"
+_OURS: Final = ("node", "coordinator", "kessai_wire")
+
+_mmdebstrap: Final = Tool(
+    packages=("mmdebstrap",),
+    inside="usr/bin/mmdebstrap",
+).find
+
+
+def build(client: docker.DockerClient, say: Callable[[str], None]) -> str:
+    """Its name. An image of the same content is not made again. Raises `ClusterError`."""
+    binary = etcd.find(say=say)
+    name = f"kessai:{_digest(binary)}"
+    try:
+        client.images.get(name)
+        return name
+    except ImageNotFound:
+        say(f"building {name}")
+    FOLDER.mkdir(parents=True, exist_ok=True)
+    try:
+        base = os.environ.get(BASE_IMAGE) or _debian(client, say)
+        probe = ["python3", "-c", "import sys; print('%d.%d' % sys.version_info[:2])"]
+        # The engine's default log driver may be one that cannot be read back.
+        output = client.containers.run(base, probe, remove=True, log_config={"type": "json-file"})
+        version = output.decode().strip()
+        if version not in ("3.11", "3.12", "3.13"):
+            raise ClusterError(f"{base} has Python {version}: {_BASE_ADVICE}")
+        with tempfile.TemporaryDirectory(dir=FOLDER) as work:
+            _fill(Path(work), version, binary)
+            client.images.build(path=work, tag=name, buildargs={"BASE": base}, forcerm=True)
+    except DockerException as problem:
+        raise ClusterError(f"{name} cannot be built: {problem}") from problem
+    return name
+
+
+def _packages() -> list[Path]:
+    """The directories of our packages, in a checkout or an installed wheel."""
+    return [Path(import_module(name).__path__[0]) for name in _OURS]
+
+
+def _suite() -> str:
+    try:
+        return release()[1]
+    except AptFailed as problem:
+        raise ClusterError(f"cannot build a base image: {problem}; {_BASE_ADVICE}") from problem
+
+
+def _fill(context: Path, python: str, etcd: Path) -> None:
+    """The files of the image, and the Dockerfile that puts them there."""
+    library = context / "usr" / "lib" / "kessai"
+    wanted = context / "requirements.txt"
+    wanted.write_text("\n".join(_locked()))
+    machine = subprocess.run(["uname", "-m"], capture_output=True, text=True, check=True).stdout
+    platforms = [f"--platform=manylinux_2_{n}_{machine.strip()}" for n in (17, 28, 34)]
+    platforms.append(f"--platform=manylinux2014_{machine.strip()}")
+    install = [
+        *(sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--require-hashes"),
+        *("--only-binary=:all:", "--python-version", python, *platforms),
+        *("--no-user", "--target", str(library), "-r", str(wanted)),
+    ]
+    done = subprocess.run(install, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise ClusterError(f"the packages for the image cannot be had: {done.stderr.strip()}")
+    for package in _packages():
+        shutil.copytree(
+            package, library / package.name, ignore=shutil.ignore_patterns("__pycache__")
+        )
+    binary = context / "usr" / "bin" / "etcd"
+    binary.parent.mkdir(parents=True)
+    shutil.copy(etcd, binary)
+    shutil.copy(Path(__file__).with_name("Dockerfile"), context)
+
+
+def _locked() -> Iterator[str]:
+    lock = (PROJECT / "deploy" / "requirements.lock").read_text()
+    for entry in re.split(r"\n(?=[a-z])", lock):
+        if entry.partition("==")[0] in PACKAGES:
+            yield re.sub(r"\n *#.*", "", entry)
+
+
+def _digest(etcd: Path) -> str:
+    """Changes with whatever goes into the image."""
+    found = hashlib.sha256(f"{os.environ.get(BASE_IMAGE) or _suite()} {etcd}\n".encode())
+    files = [Path(__file__).with_name("Dockerfile"), PROJECT / "deploy" / "requirements.lock"]
+    for file in files:
+        found.update(file.read_bytes())
+    for package in _packages():
+        for file in sorted(package.rglob("*.py")):
+            found.update(bytes(file.relative_to(package.parent)) + b"\n" + file.read_bytes())
+    return found.hexdigest()[:12]
+
+
+def _debian(client: docker.DockerClient, say: Callable[[str], None]) -> str:
+    """Debian with Python and nothing else, from the packages of this machine's own mirror."""
+    suite = _suite()
+    name = f"kessai-debian:{suite}"
+    try:
+        client.images.get(name)
+        return name
+    except ImageNotFound:
+        say(f"making a base image of {suite}'s packages")
+    with tempfile.TemporaryDirectory(dir=FOLDER) as work:
+        archive = Path(work) / "base.tar"
+        make = [str(_mmdebstrap(say=say)), "--variant=minbase", "--include=python3", suite]
+        done = subprocess.run([*make, str(archive)], capture_output=True, text=True, check=False)
+        if done.returncode:
+            reason = done.stderr.strip()[-500:]
+            raise ClusterError(f"cannot build a base image: {reason}\nInstead, {_BASE_ADVICE}")
+        client.api.import_image_from_file(str(archive), repository="kessai-debian", tag=suite)
+    return name

@@ -1,0 +1,127 @@
+"""Locates a supported etcd binary and builds a member's command line.
+
+etcd below 3.5.16 is refused: a stalled etcd leader of those versions that wakes up revokes leases
+it should not (etcd#15247), and 3.5.0 to 3.5.2 may disagree about the data itself.
+`python -m deploy.local.etcd` prints the path, after fetching one if there is none.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from coordinator.settings import over_each
+from coordinator.tls import CERTIFICATE, CLUSTER_CA
+from deploy.clusters.etcd_health import request
+from deploy.local.tools.tool import Tool, ToolMissing, version_of
+from deploy.topology import EtcdMember, Topology
+
+LEAST: Final = (3, 5, 16)
+_MEMBER_LIST: Final = "/v3/cluster/member/list"
+
+
+def check(etcd: Path) -> None:
+    """Raises `ToolMissing` if `etcd` is too old or not an etcd at all."""
+    need = f"Kessai needs {_REQUIRED} (leases, etcd#15247)"
+    found = re.search(r"etcd Version: (\d+)\.(\d+)\.(\d+)", version_of(etcd))
+    if found is None:
+        raise ToolMissing(f"{etcd} does not say which version of etcd it is. {need}")
+    if tuple(map(int, found.groups())) < LEAST:
+        raise ToolMissing(f"{etcd} is etcd {'.'.join(found.groups())}, which is too old. {need}")
+
+
+_OLD_SUITES: Final = frozenset({"bullseye", "bookworm", "focal", "jammy", "noble"})
+_REQUIRED: Final = f"{'.'.join(map(str, LEAST))} or later"
+
+find: Final = Tool(
+    packages=("etcd-server",),
+    inside="usr/bin/etcd",
+    check=check,
+    too_old=_OLD_SUITES,
+    variable="KESSAI_ETCD",
+    requirement=f"etcd {_REQUIRED}",
+).find
+
+
+def admin_tool(name: str) -> Tool:
+    """`etcdctl` or `etcdutl`."""
+    return Tool(
+        packages=("etcd-client" if name == "etcdctl" else "etcd-server",),
+        inside=f"usr/bin/{name}",
+        check=partial(version_of, argument="version"),
+        too_old=_OLD_SUITES,
+        variable=f"KESSAI_{name.upper()}",
+        requirement=f"{name} {_REQUIRED}",
+    )
+
+
+def command(
+    etcd: Path, topology: Topology, member: EtcdMember, data: Path, *, join: bool = False
+) -> list[str]:
+    """The command line of `member` with its data in `data`. With `join`, an empty member joins the
+    running cluster instead of bootstrapping a new one.
+
+    The least lease etcd grants is one and a half election timeouts, so these are kept well below
+    the leader's lease. fsync stays on: a promise granted by etcd must outlive a crash.
+    """
+    scheme = "https" if topology.secured else "http"
+    clients = ",".join(f"{scheme}://{each}" for each in over_each(member.client, member.paths))
+    options = {
+        "name": member.name,
+        "data-dir": data,
+        "listen-client-urls": clients,
+        "advertise-client-urls": clients,
+        "listen-peer-urls": f"{scheme}://{member.peers}",
+        "initial-advertise-peer-urls": f"{scheme}://{member.peers}",
+        "initial-cluster": ",".join(
+            f"{each.name}={scheme}://{each.peers}" for each in topology.etcd
+        ),
+        "initial-cluster-token": f"kessai-{topology.cluster}",
+        "initial-cluster-state": "existing" if join else "new",
+        "heartbeat-interval": 100,
+        "election-timeout": 500,
+        "auto-compaction-mode": "periodic",
+        "auto-compaction-retention": "10m",
+        "quota-backend-bytes": 256 * 1024 * 1024,
+        "log-level": "warn",
+    }  # fmt: skip
+    if topology.secured:
+        own = Path(topology.tls) / member.name
+        for whose in ("", "peer-"):
+            options |= {
+                f"{whose}cert-file": own / CERTIFICATE,
+                f"{whose}key-file": own / CERTIFICATE,
+                f"{whose}trusted-ca-file": own / CLUSTER_CA,
+                f"{whose}client-cert-auth": "true",
+            }
+    return [str(etcd), *(f"--{name}={value}" for name, value in options.items())]
+
+
+def has_data(data: Path) -> bool:
+    """Whether a member has a write-ahead log in `data`, and so ignores its bootstrap options."""
+    return (data / "member" / "wal").exists()
+
+
+def awaits_join(topology: Topology, member: EtcdMember) -> bool:
+    """Whether the other members list `member` as added but never started.
+
+    A member that lost its data and was not re-added must not join: it has forgotten its votes.
+    """
+    tls = topology.credentials()
+    return any(
+        not listed.get("name") and url.endswith(f"//{member.peers}")
+        for other in topology.etcd
+        if other != member
+        for listed in request(other.client, tls, 3.0, "POST", _MEMBER_LIST, "{}").get("members", ())
+        for url in listed["peerURLs"]
+    )
+
+
+if __name__ == "__main__":
+    try:
+        print(find(say=lambda line: print(f"kessai: {line}", file=sys.stderr, flush=True)))
+    except ToolMissing as refusal:
+        sys.exit(f"kessai: {refusal}")

@@ -1,0 +1,87 @@
+"""Starts a cluster's etcd members in the right order and waits for them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from coordinator.configuration import majority
+from deploy.clusters import etcd_health
+from deploy.local import etcd
+from deploy.local.folder import Folder
+from deploy.local.program import Program, ProgramFailed
+from deploy.topology import Topology
+
+_POLL_INTERVAL_S: Final = 0.05
+
+
+class EtcdDegraded(ProgramFailed):
+    """The cluster was started and is left running, but etcd needs an operator."""
+
+
+class EtcdStartup:
+    """One start of etcd. Create it before any member is launched; each wait may take `wait_s`."""
+
+    def __init__(
+        self, topology: Topology, folder: Folder, programs: Mapping[str, Program], wait_s: float
+    ) -> None:
+        self._topology = topology
+        self._members = {member.name: programs[member.name] for member in topology.etcd}
+        self._with_data = [name for name in self._members if etcd.has_data(folder.data(name))]
+        self._wait_s = wait_s
+        self.is_new = not self._with_data
+        self.alarm = ""
+        """The alarm that etcd reported at the last health check, if any."""
+
+    def start_quorum(self, launch: Callable[[Sequence[str]], None]) -> None:
+        """Launch all members and wait for a majority; in a new cluster, for all of them."""
+        quorum = majority(len(self._members))
+        if quorum <= len(self._with_data) < len(self._members):
+            launch(self._with_data)  # a replacement can only join a running cluster
+            self._await(quorum)
+        launch(list(self._members))
+        self._await(len(self._members) if self.is_new else quorum)
+
+    def await_all(self) -> None:
+        """Raises `EtcdDegraded` unless every member becomes healthy."""
+        try:
+            self._await(len(self._members))
+        except ProgramFailed as problem:
+            raise EtcdDegraded(
+                f"{problem}\nThe other processes were started: "
+                "see docs/operations/etcd-member-lost.md"
+            ) from problem
+        if self.alarm:
+            raise EtcdDegraded(etcd_health.describe_alarm(self.alarm))
+
+    def _await(self, count: int) -> None:
+        """Wait until `count` members are healthy, or report an alarm that waiting cannot clear."""
+        tls = self._topology.credentials()
+        deadline = time.monotonic() + self._wait_s
+        while True:
+            checks = {
+                each.name: etcd_health.health(each.client, tls) for each in self._topology.etcd
+            }
+            self.alarm = max(check.alarm for check in checks.values())
+            failing = [name for name, check in checks.items() if not (check.ok or check.alarm)]
+            if len(checks) - len(failing) >= count:
+                return
+            exited = [program for program in self._members.values() if not program.running()]
+            if len(checks) - len(exited) < count:
+                raise ProgramFailed(
+                    "\n".join(
+                        f"etcd member {each.name} exited; the end of {each.log}:\n"
+                        f"{each.last_words()}"
+                        for each in exited
+                    )
+                )
+            if time.monotonic() >= deadline:
+                raise ProgramFailed(
+                    f"etcd is not healthy after {self._wait_s:.0f} s:"
+                    + "".join(
+                        f"\n  {name}: {checks[name].problem} (log: {self._members[name].log})"
+                        for name in failing
+                    )
+                )
+            time.sleep(_POLL_INTERVAL_S)

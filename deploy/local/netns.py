@@ -1,0 +1,43 @@
+"""A cluster of processes on a network of its own: each host in a network namespace."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Any, ClassVar, Self
+
+from deploy.clusters.interface import Ability, Impairment
+from deploy.local.network import network
+from deploy.local.processes import ProcessCluster
+from deploy.topology import Topology
+
+
+class NetnsCluster(ProcessCluster):
+    """The network stands as long as the `with` block lasts; only after `namespaces.enter`."""
+
+    ABLE: ClassVar = ProcessCluster.ABLE | {
+        Ability.CUT,
+        Ability.LOSS,
+        Ability.DELAY,
+        Ability.SWITCHES,
+    }
+
+    def __init__(self, topology: Topology, root: Path, **options: Any) -> None:
+        self._network = network.Network(topology)
+        super().__init__(self._network.layout.topology, root, **options)
+
+    def __enter__(self) -> Self:
+        self._network.__enter__()
+        return super().__enter__()
+
+    def take_away(self) -> None:
+        self._network.__exit__()
+
+    def command_on(self, host: str, command: Sequence[str]) -> list[str]:
+        return network.command_on(host, command)
+
+    def set_network(self, wrong: Collection[Impairment]) -> None:
+        self._network.set(wrong)
+
+    def impairment_hit(self, impairment: Impairment) -> bool:
+        return self._network.hit(impairment)

@@ -1,0 +1,94 @@
+"""Lets packets wait before they leave by an interface. Not every kernel has netem for that.
+
+`python -m deploy.local.network.delay INTERFACE MILLISECONDS`, run on its host, says "ready" and
+goes on until its input ends; what waits then is still sent on in time. nftables hands the packets
+to a cable that ends here, and lets those pass that we have marked.
+"""
+
+from __future__ import annotations
+
+import select
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections import deque
+from contextlib import suppress
+from typing import Final
+
+from deploy.local.tools import nft
+
+READY: Final = "ready"
+"""What the program says when packets wait."""
+
+_MARK: Final = 75
+_BUFFER_BYTES: Final = 16 << 20
+_LARGEST: Final = 1 << 17
+_ALL: Final = 3  # ETH_P_ALL
+_OUTGOING: Final = 4  # PACKET_OUTGOING
+
+# Of linux/if_packet.h and asm-generic/socket.h; Python has no names for them.
+_SOL_PACKET, _PACKET_VNET_HDR = 263, 15
+_SO_MARK, _SO_RCVBUFFORCE = 36, 33
+
+
+def main(interface: str, delay_ms: str) -> None:
+    """Until the end of the input."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the terminal's Ctrl-C is for who started us
+    into, out = f"w{interface}", f"v{interface}"
+    _ip("link", "add", into, "up", "type", "veth", "peer", "name", out)
+    try:
+        _ip("link", "set", out, "up")
+        with _raw(out, _ALL) as source, _raw(interface, 0) as target:
+            _nft(
+                f"table netdev {into} {{ chain leaving {{\n"
+                f"type filter hook egress device {interface} priority 0\n"
+                f"meta mark != {_MARK} counter fwd to {into}\n}}\n}}"
+            )
+            print(READY, flush=True)
+            pass_on(source, target, float(delay_ms) / 1000, sys.stdin.fileno())
+    finally:
+        _ip("link", "delete", into)
+
+
+def pass_on(source: socket.socket, target: socket.socket, wait_s: float, until: int) -> None:
+    """Let packets wait, until the file `until` ends and none is left."""
+    waiting: deque[tuple[float, bytes]] = deque()
+    files: list[socket.socket | int] = [source, until]
+    while waiting or until in files:
+        left = max(0.0, waiting[0][0] - time.monotonic()) if waiting else None
+        ready = select.select(files, (), (), left)[0]
+        if until in ready:
+            files.remove(until)
+            _nft(f"delete table netdev w{target.getsockname()[0]}")
+        if source in ready:
+            packet, sender = source.recvfrom(_LARGEST)
+            if sender[2] != _OUTGOING:
+                waiting.append((time.monotonic() + wait_s, packet))
+        while waiting and waiting[0][0] <= time.monotonic():
+            with suppress(OSError):  # the interface is down: then it is lost
+                target.send(waiting.popleft()[1])
+
+
+def _raw(interface: str, protocol: int) -> socket.socket:
+    """Takes and gives whole packets, also those that the kernel has not cut up or summed yet."""
+    made = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(protocol))
+    made.bind((interface, protocol))
+    made.setsockopt(_SOL_PACKET, _PACKET_VNET_HDR, 1)
+    made.setsockopt(socket.SOL_SOCKET, _SO_MARK, _MARK)
+    with suppress(PermissionError):  # older kernels grant it to the machine's own root alone
+        made.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
+    return made
+
+
+def _ip(*words: str) -> None:
+    subprocess.run(["ip", *words], check=True)
+
+
+def _nft(rules: str) -> None:
+    subprocess.run([*nft.command(nft.find()), "-f", "-"], input=rules, text=True, check=True)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,342 @@
+"""A topology's network: built, harmed and mended while programs run in it."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from typing import Final
+
+from deploy.clusters import ClusterError
+from deploy.clusters.interface import SITE, Cut, Delay, Impairment, Loss, SwitchDown, SwitchLoss
+from deploy.local.network import delay
+from deploy.local.network.layout import ROOM, Layout, Link
+from deploy.local.network.namespaces import inside
+from deploy.local.tools import nft
+from deploy.state import PROJECT
+from deploy.topology import Topology
+
+_END_S: Final = 10.0
+_CROSSED: Final = 10
+"""The routing table for what came over the cable between two switches."""
+
+# A fresh namespace takes these over from the machine, so all of them are said. A way whose cable
+# has nobody at its other end is none: the next one is taken.
+_SETTINGS: Final = """
+cd /proc/sys/net/ipv4
+echo {forwards} > ip_forward
+for each in conf/*/rp_filter conf/*/send_redirects; do echo 0 > $each; done
+echo 1 > conf/all/ignore_routes_with_linkdown
+if [ -e ../ipv6 ]; then echo 1 > ../ipv6/conf/all/disable_ipv6; fi
+exec ip -batch -
+"""
+_IP: Final = ("ip", "-batch", "-")
+
+End = tuple[str, Link]
+"""One end of a link: its host, and the link."""
+
+
+@dataclass(frozen=True, slots=True)
+class Wrong:
+    """All that is wrong. `drops` has each host's rules, in nft's words; `down` the ends that are
+    switched off (who is at the other end sees that); `slow` by how many milliseconds packets leave
+    an end later."""
+
+    drops: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    down: frozenset[End] = frozenset()
+    slow: Mapping[End, float] = field(default_factory=dict)
+
+
+Script = tuple[str, Sequence[str], Iterable[str]]
+"""A host, a command to run there, and the lines of its input."""
+
+
+def command_on(host: str, command: Sequence[str]) -> list[str]:
+    """The command that runs `command` on a host of the network that is built, as the same
+    process."""
+    if host == ROOM:
+        return list(command)
+    return ["nsenter", f"--net=/run/netns/{host}", "--", *command]
+
+
+def check_dropping() -> None:
+    """Can packets be dropped here? Raises `ClusterError` that says what helps."""
+    command = [*nft.command(nft.find()), "-f", "-"]
+    try:
+        for rules in ([f"{part(0.5)} drop"], ()):
+            _run([(ROOM, command, [ruleset(rules)])])
+    except ClusterError as problem:
+        raise ClusterError(
+            f"{problem}. This drill drops packets, which takes the kernel's module nf_tables: "
+            "`modprobe nf_tables` as root, or choose a drill that kills or pauses programs"
+        ) from problem
+
+
+class Network:
+    """The network of `topology`, as a context: it stands between enter and exit.
+
+    Only after `namespaces.enter`, and one at a time: the process that builds it is its room, from
+    which all hosts are reached whatever fails between them. Raises `ClusterError`.
+    """
+
+    def __init__(self, topology: Topology) -> None:
+        self.layout = Layout(topology)
+        self._wrong = Wrong()
+        self._delays: dict[End, _Delay] = {}
+        self._stack = ExitStack()
+
+    def __enter__(self) -> Network:
+        if not inside():
+            raise ClusterError("a network is built in a namespace of its own: call `enter` first")
+        with ExitStack() as stack:
+            stack.callback(self._take_away)
+            _run([(ROOM, _IP, self._cables())])
+            _run(
+                [
+                    (
+                        name,
+                        ("sh", "-c", _SETTINGS.format(forwards=int(host.forwards))),
+                        self._configuration(name),
+                    )
+                    for name, host in self.layout.hosts.items()
+                ]
+            )
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *problem: object) -> None:
+        self._stack.close()
+
+    def set(self, impairments: Collection[Impairment]) -> None:
+        """Have exactly this wrong. Where that fails, the next call goes through all that may have
+        been touched."""
+        wanted, before = translated(self.layout, impairments), self._wrong
+        touched = {**before.drops, **wanted.drops}
+        self._wrong = Wrong(dict.fromkeys(touched, ("not known",)), before.down | wanted.down)
+        self._set_delays(wanted)
+        scripts: list[Script] = []
+        if wanted.drops != before.drops:
+            command = [*nft.command(nft.find()), "-f", "-"]
+            scripts += [
+                (host, command, [ruleset(wanted.drops.get(host, ()))])
+                for host in touched
+                if wanted.drops.get(host) != before.drops.get(host)
+            ]
+        changed = wanted.down ^ before.down
+        for host in {host for host, _ in changed}:
+            links = [link for each, link in changed if each == host]
+            down = [f"link set {link.label} down" for link in links if (host, link) in wanted.down]
+            up = [self._up(host, link) for link in links if (host, link) not in wanted.down]
+            scripts.append((host, _IP, [*down, *(line for lines in up for line in lines)]))
+        _run(scripts)
+        self._wrong = wanted
+
+    def hit(self, impairment: Impairment) -> bool:
+        """Whether the kernel shows an effect of this impairment: links down, or packets counted."""
+        own = translated(self.layout, [impairment])
+        for host, rules in own.drops.items():
+            if has_dropped(command_on(host, ()), self._wrong.drops.get(host, ()), rules):
+                return True
+        for host, link in own.slow:
+            if any(_packet_counts(command_on(host, ()), "netdev", f"w{link.label}")):
+                return True
+        up = {host: _links_up(host) for host in {host for host, _ in own.down}}
+        return bool(own.down) and not any(link.label in up[host] for host, link in own.down)
+
+    # How ----------------------------------------------------------------------------------------
+
+    def _cables(self) -> Iterator[str]:
+        yield from (f"netns add {name}" for name in self.layout.hosts if name != ROOM)
+        for link in self.layout.links:
+            near, far = (
+                f"{link.label} index {link.interface(end)}" + f" netns {end}" * (end != ROOM)
+                for end in link.ends
+            )
+            yield f"link add {near} type veth peer name {far}"
+
+    def _configuration(self, name: str) -> Iterator[str]:
+        yield from (f"address add {a}/32 dev lo" for a in self.layout.hosts[name].addresses)
+        yield "link set lo up"
+        for route in self.layout.routes:
+            if route.host == name and route.link is None:
+                table = _CROSSED if route.crossed else "main"
+                yield f"route add unreachable {route.to} metric {route.metric} table {table}"
+        for link in self.layout.at(name):
+            yield from self._up(name, link)
+            if any({name, link.far(name)} <= set(own) for own in self.layout.switches.values()):
+                # What one switch sends to another one is not sent back.
+                yield f"rule add priority 110 iif {link.label} lookup {_CROSSED}"
+                yield f"rule add priority 111 iif {link.label} unreachable"
+
+    def _up(self, host: str, link: Link) -> Iterator[str]:
+        """Its routes go whenever an interface is switched off."""
+        yield f"link set {link.label} up"
+        via = self.layout.hosts[link.far(host)].address
+        for route in self.layout.routes:
+            if route.host == host and route.link == link:
+                source = route.source or self.layout.hosts[host].address
+                yield (
+                    f"route replace {route.to} via {via} dev {link.label} onlink src {source} "
+                    f"metric {route.metric} table {_CROSSED if route.crossed else 'main'}"
+                )
+
+    def _set_delays(self, wanted: Wrong) -> None:
+        for end, running in list(self._delays.items()):
+            if wanted.slow.get(end) != running.delay_ms:
+                self._delays.pop(end).stop()
+        for end, delay_ms in wanted.slow.items():
+            if end not in self._delays:
+                self._delays[end] = _Delay(end, delay_ms)
+
+    def _take_away(self) -> None:
+        """The room stays, and is left as it was."""
+        self._set_delays(Wrong())
+        self._wrong = Wrong()
+        hosts = self.layout.hosts
+        lines = [f"link delete {link.label}" for link in self.layout.at(ROOM)]
+        lines += [f"netns delete {name}" for name in hosts if name != ROOM]
+        lines += [f"address delete {hosts[ROOM].address}/32 dev lo"]
+        # What a network that could not be built does not have cannot be taken away.
+        command = ["ip", "-force", "-batch", "-"]
+        subprocess.run(command, input="\n".join(lines), text=True, capture_output=True, check=False)
+
+
+class _Delay:
+    """Packets wait before they leave an end of a link, in a program (delay.py)."""
+
+    def __init__(self, end: End, delay_ms: float) -> None:
+        self.delay_ms = delay_ms
+        host, link = end
+        program = [sys.executable, "-m", delay.__name__, link.label, str(delay_ms)]
+        self._program = subprocess.Popen(
+            command_on(host, program),
+            cwd=PROJECT,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        assert self._program.stdout is not None
+        if self._program.stdout.readline().strip() != delay.READY:
+            self.stop()
+            raise ClusterError(f"packets cannot be delayed on {host}")
+
+    def stop(self) -> None:
+        """What waits is still sent on in time."""
+        try:
+            self._program.communicate(timeout=self.delay_ms / 1000 + _END_S)
+        except subprocess.TimeoutExpired:
+            self._program.kill()
+            self._program.communicate()
+
+
+def _run(scripts: Sequence[Script]) -> None:
+    """All of them at one moment. Raises `ClusterError` with what the first one says that fails."""
+    started = [
+        subprocess.Popen(
+            command_on(host, command),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+        for host, command, _ in scripts
+    ]
+    failed = []
+    for program, (host, command, lines) in zip(started, scripts, strict=True):
+        said = program.communicate("\n".join(lines) + "\n")[1]
+        if program.returncode != 0:
+            failed.append(f"{host}: {command[0]}: {said.strip() or program.returncode}")
+    if failed:
+        raise ClusterError(f"the network cannot be changed: {failed[0]}")
+
+
+def has_dropped(enter: Sequence[str], installed: Iterable[str], rules: Collection[str]) -> bool:
+    """Whether any of `rules` has dropped a packet. `installed` is the host's whole `ruleset`, and
+    `enter` the command prefix that enters its network namespace."""
+    counts = _packet_counts(enter, "ip", "kessai")
+    return any(count for rule, count in zip(installed, counts, strict=False) if rule in rules)
+
+
+def _packet_counts(enter: Sequence[str], family: str, table: str) -> list[int]:
+    listing = _output([*enter, *nft.command(nft.find()), "list", "table", family, table])
+    return [int(count) for count in re.findall(r"counter packets (\d+)", listing)]
+
+
+def _links_up(host: str) -> set[str]:
+    links = json.loads(_output(command_on(host, ("ip", "-json", "link", "show"))))
+    return {link["ifname"] for link in links if "UP" in link["flags"]}
+
+
+def _output(command: Sequence[str]) -> str:
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise ClusterError(f"cannot inspect the network: {done.stderr.strip() or done.returncode}")
+    return done.stdout
+
+
+# What is wrong, as the kernel is told -------------------------------------------------------------
+
+
+def translated(layout: Layout, impairments: Iterable[Impairment]) -> Wrong:
+    """What these make together: several losses come one after the other, delays add up. Raises
+    `ClusterError` for names that are not there."""
+    drops: dict[str, list[str]] = defaultdict(list)
+    down: set[End] = set()
+    slow: dict[End, float] = defaultdict(float)
+    for each in impairments:
+        match each:
+            case Cut(src, dst):
+                for host in _gates(layout, src, dst):
+                    drops[host].append(f"{_from(layout, src)} drop")
+            case Loss(src, dst, share):
+                for host in _gates(layout, src, dst):
+                    drops[host].append(f"{_from(layout, src)} {part(share)} drop")
+            case SwitchLoss(switch, share):
+                drops[layout.switch(switch)].append(f"{part(share)} drop")
+            case SwitchDown(switch, host):
+                name = layout.switch(switch)
+                out = [layout.link(name, host)] if host else layout.at(name)
+                down |= {(name, link) for link in out}
+            case Delay(src, dst, delay_ms):
+                here, there = (layout.routers[layout.place(name)] for name in (src, dst))
+                slow[here, layout.link(here, there)] += delay_ms
+    return Wrong({host: tuple(rules) for host, rules in drops.items()}, frozenset(down), slow)
+
+
+def ruleset(drops: Iterable[str]) -> str:
+    """For `nft -f`: from one moment on a host loses what these rules say, and nothing else."""
+    rules = "\n".join(f"{rule.removesuffix('drop')}counter drop" for rule in drops)
+    return f"""
+table ip kessai
+delete table ip kessai
+table ip kessai {{
+    chain incoming {{
+        type filter hook prerouting priority -300
+        {rules}
+    }}
+}}
+"""
+
+
+def _gates(layout: Layout, src: str, dst: str) -> tuple[str, ...]:
+    """Where it is dropped: all that comes to a place from another one comes by its router."""
+    place = layout.place(dst)
+    if dst == SITE + place and layout.place(src) != place:
+        return (layout.routers[place],)
+    return layout.members(dst)
+
+
+def _from(layout: Layout, src: str) -> str:
+    """Whatever way it takes: a host has an address for each."""
+    addresses = (each for name in layout.members(src) for each in layout.hosts[name].addresses)
+    return f"ip saddr {{ {', '.join(addresses)} }}"
+
+
+def part(share: float) -> str:
+    """In nft's words: a share of all packets."""
+    return f"numgen random mod 1000000 < {round(share * 1_000_000)}"

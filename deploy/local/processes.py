@@ -1,0 +1,472 @@
+"""A cluster of real processes on this machine: etcd members, settlement nodes, coordinators.
+
+What it keeps on disk is described in folder.py; a later command finds it there.
+"""
+
+from __future__ import annotations
+
+import secrets
+import signal
+import sys
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cached_property
+from pathlib import Path
+from typing import IO, ClassVar, Final
+
+import msgspec
+
+from coordinator import log_rotation
+from coordinator.bootstrap import Plan, initialise
+from coordinator.configuration import Configuration
+from deploy.clusters import ClusterError, cluster_status, etcd_health
+from deploy.clusters.cluster_status import Sight
+from deploy.clusters.interface import SITE, Ability, Cluster
+from deploy.clusters.node_client import Control, NodeStatus, StatusPoll, leader_of
+from deploy.environment import child_environment
+from deploy.local import etcd, observe
+from deploy.local.deprecated import DeprecatedMethods
+from deploy.local.etcd_startup import EtcdStartup
+from deploy.local.folder import Folder
+from deploy.local.migrations import EtcdPeerMigration
+from deploy.local.ports import check_free
+from deploy.local.program import Guardian, Program, ProgramFailed, end_all
+from deploy.local.tools import faketime
+from deploy.state import PROJECT
+from deploy.topology import Topology, with_certificates
+from kessai_wire.control_pb2 import MoveReply
+from node.storage import StoreRefused, set_aside
+from node.storage.faults import DiskFault
+from node.storage.recovery import DISK
+
+_LOOK_EVERY_S: Final = 0.05
+
+
+def node_command(settings: Path, python: str = sys.executable) -> list[str]:
+    """How the program of a node is started."""
+    return [python, "-m", "node", str(settings)]
+
+
+def coordinator_command(settings: Path, python: str = sys.executable) -> list[str]:
+    """How the program of a coordinator is started."""
+    return [python, "-m", "coordinator.monitor", str(settings)]
+
+
+def plan_of(topology: Topology) -> Plan:
+    """The first configuration (rule E1) that a topology asks for, with a new cluster id."""
+    return Plan(
+        sites={site.name: [node.name for node in site.nodes] for site in topology.sites},
+        active_site=topology.active_site,
+        copies_min=topology.copies_min,
+        cluster_id=secrets.token_hex(8),
+        in_batches=frozenset(site.name for site in topology.sites if site.batch_every_ms),
+    )
+
+
+def first_configuration(topology: Topology) -> tuple[Configuration, bool]:
+    """Make it, unless there is one; was it made now?
+
+    Every node of the topology must be running and empty. Raises `InitialiseError` saying which is
+    not, and `RegistryError` where etcd is away.
+    """
+    plan = plan_of(topology)
+    made = cluster_status.ask(topology, lambda etcd: initialise(etcd, topology.cluster, plan))
+    return made, made.cluster_id == plan.cluster_id
+
+
+class ProcessCluster(DeprecatedMethods, Cluster):
+    """One cluster below the folder `root`.
+
+    `owned`: it ends with this process, even if that is killed, and nobody else may start or stop it
+    meanwhile. Otherwise it goes on running after this process. `initialise` makes the first
+    configuration once all nodes answer; it does nothing if there is one. `command` and `watcher`
+    give the command lines of a node and of a coordinator. `needs`: disks that can be harmed and
+    clocks that can be moved cost time, so only a cluster that is to have them has them.
+    """
+
+    ABLE: ClassVar = frozenset(
+        {
+            Ability.KILL,
+            Ability.PAUSE,
+            Ability.NEW_DISK,
+            Ability.DISK_FAULTS,
+            Ability.CLOCK,
+            Ability.BECOME,
+        }
+    )
+
+    def __init__(
+        self,
+        topology: Topology,
+        root: Path,
+        *,
+        needs: Collection[Ability] = (),
+        owned: bool = False,
+        initialise: Callable[[Topology], object] = first_configuration,
+        command: Callable[[Path], Sequence[str]] = node_command,
+        watcher: Callable[[Path], Sequence[str]] = coordinator_command,
+        say: Callable[[str], None] = lambda line: None,
+    ) -> None:
+        costly = {Ability.DISK_FAULTS, Ability.CLOCK}
+        if costly <= set(needs):  # a slow disk sleeps, and Debian 12's libfaketime breaks that
+            raise ClusterError("disks that can be harmed or clocks that can be moved: not both")
+        self.abilities = self.ABLE - (costly - set(needs))
+        self.root = root.resolve()
+        self.served_after_s: float | None = None
+        """From the last start of all nodes until a leader served."""
+        self._folder = Folder(root)
+        self._owned = owned
+        self._initialise = initialise
+        self._command, self._watcher = command, watcher
+        self._say = say
+        self._programs: dict[str, Program] = {}
+        self._poll: StatusPoll | None = None
+        self._be(with_certificates(topology, root))
+        self._guardian: Guardian | None = None
+        self._lock: IO[str] | None = None
+
+    # Starting and stopping ----------------------------------------------------------------------
+
+    def start(self, names: Sequence[str] = (), *, wait_s: float = 60.0) -> None:
+        """Without names: etcd, its health, the nodes, their answers, the first configuration, a
+        leader; coordinators after that, since they would take a cluster without a leader for a lost
+        site. If that fails or is interrupted, what this call started is stopped again. An etcd
+        alarm or a failed minority of etcd stops nothing: `EtcdDegraded` is raised at the end.
+
+        Each step may take `wait_s`; 0 with names: do not wait.
+        """
+        if names:
+            chosen = self._chosen(names)
+            nodes = [name for name in self._nodes if name in chosen]
+            others = set(self._nodes).intersection(self.running()).difference(nodes)
+            for name in self._programs:
+                if name in chosen:
+                    self._launch(name)
+                    if name in nodes and others and wait_s:
+                        # One by one: whoever starts takes the processor from those that serve.
+                        self._await_nodes([name], wait_s)
+            if nodes and not others and wait_s:
+                self._await_nodes(nodes, wait_s)
+            return
+        with self._alone("start"):
+            before = self.running()
+            self._prepare(in_use=bool(before))
+            _ = self._etcd_binary  # whatever has to be fetched is there before anything runs
+            if Ability.CLOCK in self.abilities:
+                _ = self._faketime
+            check_free(self._addresses(before))
+            if self._owned and self._guardian is None:
+                self._guardian = Guardian(self.root)
+            startup = EtcdStartup(self.topology, self._folder, self._programs, wait_s)
+            try:
+                self._start_all(startup, wait_s)
+            except BaseException:
+                self._stop([name for name in self._programs if name not in before], 2.0)
+                raise
+            startup.await_all()
+
+    def stop(self, names: Sequence[str] = (), *, grace_s: float = 10.0) -> None:
+        """SIGTERM, and SIGKILL for what is left after `grace_s`."""
+        if names:
+            self._stop(self._chosen(names), grace_s)
+            return
+        with self._alone("stop"):
+            # First those who would switch sites when the nodes fall silent.
+            self._stop(self._coordinators, grace_s)
+            self._stop(self._nodes, grace_s)
+            # Together they would wait for one another: each tries to pass its leadership on.
+            for name in self._etcd:
+                self._stop([name], grace_s)
+            if self._guardian is not None:
+                self._guardian.dismiss()
+                self._guardian = None
+        if self._poll is not None:
+            self._poll.close()
+            self._poll = None
+        if self._lock is not None:
+            self._lock.close()
+            self._lock = None
+
+    def clear(self) -> None:
+        """End whatever a crashed run left here and delete its data and logs, for a fresh start."""
+        with self._alone("clear"):
+            end_all(self.root)
+            self._folder.clear()
+
+    def become(self, topology: Topology) -> None:
+        running, before = self.running(), self._programs
+        self._be(topology)
+        for name in running:
+            if name not in self._programs:
+                before[name].kill()
+        self._prepare(in_use=False)
+
+    def _be(self, topology: Topology) -> None:
+        self.topology = topology
+        self._nodes = [node.name for node in topology.nodes]
+        self._etcd = [member.name for member in topology.etcd]
+        self._coordinators = [each.name for each in topology.coordinators]
+        # In the order in which they are started.
+        names = (*self._etcd, *self._nodes, *self._coordinators)
+        before = self._programs
+        self._programs = {name: before.get(name) or self._program_of(name) for name in names}
+        if self._poll is not None:
+            self._poll.close()
+            self._poll = None
+
+    def _prepare(self, *, in_use: bool) -> None:
+        faulty_disks = Ability.DISK_FAULTS in self.abilities
+        self._folder.prepare(self.topology, in_use=in_use, faulty_disks=faulty_disks)
+
+    # Looking at it ------------------------------------------------------------------------------
+
+    def running(self) -> tuple[str, ...]:
+        return tuple(name for name, program in self._programs.items() if program.running())
+
+    def pid(self, name: str) -> int | None:
+        return self._program(name).pid()
+
+    def log(self, name: str) -> Path:
+        """Where a program writes what it does."""
+        return self._program(name).log
+
+    def read_log(self, name: str, from_byte: int = 0) -> bytes:
+        """All of it where the log was begun anew meanwhile."""
+        try:
+            written = self.log(name).read_bytes()
+        except FileNotFoundError:
+            return b""
+        return written[from_byte if from_byte <= len(written) else 0 :]
+
+    def statuses(self, timeout_s: float = 1.0) -> dict[str, NodeStatus | None]:
+        return self._ask(timeout_s)
+
+    def view(self) -> Sight:
+        return cluster_status.look(self.topology)
+
+    def etcd_leader(self) -> str:
+        return etcd_health.leader(self.topology.etcd, self.topology.credentials())
+
+    def handover(self, leader: str) -> MoveReply:
+        with Control(self.topology.control_endpoints[leader]) as control:
+            return control.handover()
+
+    def switch_site(self, leader: str, site: str) -> MoveReply:
+        with Control(self.topology.control_endpoints[leader]) as control:
+            return control.switch_site(site)
+
+    # Hurting it ---------------------------------------------------------------------------------
+
+    def kill(self, names: Iterable[str]) -> None:
+        """SIGKILL to all of them before waiting for any."""
+        self._signal(names, signal.SIGKILL)
+        for name in self._chosen(names):
+            self._programs[name].kill()
+
+    def pause(self, names: Iterable[str]) -> None:
+        self._signal(names, signal.SIGSTOP)
+
+    def resume(self, names: Iterable[str]) -> None:
+        self._signal(names, signal.SIGCONT)
+
+    def replace_disk(self, node: str) -> None:
+        """The old one stays in the node's data folder."""
+        if self._program(node).running():
+            raise ClusterError(f"{node} is running: its disk cannot be replaced; stop it first")
+        try:
+            set_aside(self._folder.data(node))
+        except StoreRefused as problem:
+            raise ClusterError(str(problem)) from problem
+
+    def set_disk(self, node: str, fault: DiskFault | None) -> None:
+        """Through a file that the node's store looks at (node/storage/faults.py)."""
+        if Ability.DISK_FAULTS not in self.abilities:
+            self._lacks(Ability.DISK_FAULTS)
+        file = self._folder.disk_fault(self._node(node))
+        if fault is None:
+            file.unlink(missing_ok=True)
+        else:
+            self._folder.write(file, msgspec.json.encode(fault))
+
+    def set_clock(self, node: str, offset_s: int) -> None:
+        """Through a file that libfaketime looks at, within two seconds."""
+        if Ability.CLOCK not in self.abilities:
+            self._lacks(Ability.CLOCK)
+        self._folder.write(self._folder.clock(self._node(node)), faketime.moved_by(offset_s))
+
+    def is_paused(self, name: str) -> bool:
+        pid = self.pid(name)
+        return pid is not None and observe.is_suspended(pid)
+
+    def has_empty_disk(self, node: str) -> bool:
+        return not (self._folder.data(node) / DISK).exists()
+
+    def disk_fault_hit(self, node: str) -> bool:
+        return observe.disk_fault_hit(self._folder.disk_fault(node), self.read_log(node))
+
+    def clock_is_offset(self, node: str, offset_s: int) -> bool:
+        return observe.clock_is_offset(self._status_poll(), node, offset_s)
+
+    # How ----------------------------------------------------------------------------------------
+
+    @cached_property
+    def _etcd_binary(self) -> Path:
+        return etcd.find(say=self._say)
+
+    @cached_property
+    def _faketime(self) -> Path:
+        return faketime.find(say=self._say)
+
+    def _program_of(self, name: str) -> Program:
+        return Program(name, self.root)
+
+    def _program(self, name: str) -> Program:
+        return self._programs[self._chosen([name])[0]]
+
+    def _node(self, name: str) -> str:
+        if name not in self._nodes:
+            raise ClusterError(f"{name!r} is not a node; expected one of {', '.join(self._nodes)}")
+        return name
+
+    def _chosen(self, names: Iterable[str]) -> list[str]:
+        """The programs of these names, "site:a" being all that stands there."""
+        found: dict[str, None] = {}
+        for name in names:
+            place = name.removeprefix(SITE)
+            if name in self._programs:
+                found[name] = None
+            elif name.startswith(SITE) and place in self.topology.places():
+                found |= dict.fromkeys(self.topology.at(place))
+            else:
+                known = (*self._programs, *(SITE + each for each in self.topology.places()))
+                raise ClusterError(f"no {name!r} here; expected one of {', '.join(known)}")
+        return list(found)
+
+    def _signal(self, names: Iterable[str], number: signal.Signals) -> None:
+        chosen = self._chosen(names)
+        hit = [name for name in chosen if self._programs[name].signal(number)]
+        if not hit:
+            raise ClusterError(f"not running: {', '.join(chosen)}")
+
+    def _launch(self, name: str, *, bootstrap: bool = False) -> None:
+        """Start a process unless it is running. `bootstrap`: etcd is known to be new."""
+        folder, settings = PROJECT, self._folder.settings(name)
+        if name in self._etcd:
+            folder = self.root
+            member = self.topology.etcd[self._etcd.index(name)]
+            data = self._folder.data(name)
+            is_replacement = not bootstrap and not etcd.has_data(data)
+            join = is_replacement and etcd.awaits_join(self.topology, member)
+            command: Sequence[str] = etcd.command(
+                self._etcd_binary, self.topology, member, data, join=join
+            )
+        elif name in self._coordinators:
+            command = self._watcher(settings)
+        else:
+            command = self._command(settings)
+            if Ability.CLOCK in self.abilities:
+                clock = self._folder.clock(name)
+                if not clock.exists():
+                    self.set_clock(name, 0)
+                command = [*faketime.under(self._faketime, clock), *command]
+        program, environment = self._programs[name], child_environment()
+        if not self._owned:  # an owned cluster is short-lived, and its logs may become evidence
+            environment[log_rotation.LOG_FILE] = str(program.log)
+            if name in self._etcd:
+                command = [*command, *log_rotation.etcd_options(program.log.relative_to(folder))]
+        program.start(self.command_on(name, command), folder, environment)
+
+    def _launch_all(self, what: str, names: Sequence[str], *, bootstrap: bool = False) -> None:
+        """Those that do not run."""
+        missing = [name for name in names if not self._programs[name].running()]
+        if missing:
+            self._say(f"starting {what}: {', '.join(missing)}")
+        for name in missing:
+            self._launch(name, bootstrap=bootstrap)
+
+    def _start_all(self, startup: EtcdStartup, wait_s: float) -> None:
+        EtcdPeerMigration(self._etcd_binary, self.topology, self._folder).run(self._say)
+        startup.start_quorum(
+            lambda names: self._launch_all("etcd", names, bootstrap=startup.is_new)
+        )
+        begun = time.monotonic()
+        self._launch_all("the nodes", self._nodes)
+        self._await_nodes(self._nodes, wait_s)
+        if not startup.alarm:  # an election needs a write to etcd
+            self._initialise(self.topology)
+            if leader_of(self.statuses()) is None:
+                self._say("waiting for a leader")
+                self._await("a leader", (), wait_s, lambda: leader_of(self.statuses()) is not None)
+            self.served_after_s = time.monotonic() - begun
+        self._launch_all("the coordinators", self._coordinators)
+
+    def _await_nodes(self, names: Sequence[str], wait_s: float) -> None:
+        endpoints = {name: self.topology.control_endpoints[name] for name in names}
+        what = ", ".join(f"{name} to answer at {at}" for name, at in endpoints.items())
+        self._await(what, names, wait_s, lambda: all(self._ask(0.5, names).values()))
+
+    def _ask(self, timeout_s: float, names: Iterable[str] = ()) -> dict[str, NodeStatus | None]:
+        return self._status_poll().ask(timeout_s, names)
+
+    def _status_poll(self) -> StatusPoll:
+        if self._poll is None:
+            self._poll = StatusPoll(self.topology.control_endpoints)
+        return self._poll
+
+    def _await(
+        self, what: str, names: Iterable[str], wait_s: float, there: Callable[[], bool]
+    ) -> None:
+        """Wait until `there()`. Raises `ProgramFailed`, with the end of its log, as soon as one of
+        these programs is gone."""
+        needed = [self._programs[name] for name in names]
+        deadline = time.monotonic() + wait_s
+        while not there():
+            for program in needed:
+                if not program.running():
+                    raise ProgramFailed(
+                        f"{program.name} ended while waiting for {what}; the end of {program.log}:"
+                        f"\n{program.last_words()}"
+                    )
+            if time.monotonic() >= deadline:
+                logs = ", ".join(str(program.log) for program in needed)
+                raise ProgramFailed(
+                    f"timed out after {wait_s:.0f} s waiting for {what}; "
+                    f"see {logs or self.root / 'log'}"
+                )
+            time.sleep(_LOOK_EVERY_S)
+
+    def _stop(self, names: Iterable[str], grace_s: float) -> None:
+        """All at once, in one grace."""
+        programs = [self._programs[name] for name in names]
+        for program in programs:
+            program.ask_to_stop()
+        deadline = time.monotonic() + grace_s
+        for program in programs:
+            if not program.wait(max(0.0, deadline - time.monotonic())):
+                self._say(f"{program.name} did not stop within {grace_s:.0f} s; killing it")
+                program.kill()
+            program.forget()
+
+    def _addresses(self, running: Collection[str]) -> Iterator[tuple[str, str]]:
+        """The addresses of what does not run yet."""
+        for node in self.topology.nodes:
+            if node.name not in running:
+                yield from node.addresses()
+        for member in self.topology.etcd:
+            if member.name not in running:
+                yield from member.addresses()
+
+    @contextmanager
+    def _alone(self, why: str) -> Iterator[None]:
+        """Under the cluster's lock; an owned cluster keeps it until it is stopped."""
+        if self._lock is not None:
+            yield
+            return
+        lock = self._folder.lock(why)
+        if self._owned and why != "stop":
+            self._lock = lock
+            yield
+            return
+        with lock:
+            yield

@@ -1,0 +1,174 @@
+"""Downloads packages with apt and unpacks them into a private directory, without root.
+
+The launcher runs `python -m deploy.local.tools.apt DIRECTORY PACKAGE...` before there is a virtual
+environment, so this module imports only the standard library.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+# Suites newer than a machine's own that may be asked, the nearest first.
+NEWER: Final[Mapping[str, tuple[str, ...]]] = {
+    "debian": ("trixie", "forky", "sid"),
+    "ubuntu": ("plucky", "questing", "resolute"),
+}
+_COMPONENTS: Final[Mapping[str, str]] = {"debian": "main", "ubuntu": "main universe"}
+
+
+class AptFailed(RuntimeError):
+    """The package cannot be had; the message says what was tried and what apt said."""
+
+
+def release() -> tuple[str, str]:
+    """The distribution (`debian` or `ubuntu`, also for their children) and its suite's name.
+
+    Raises `AptFailed` on anything else.
+    """
+    try:
+        said = platform.freedesktop_os_release()
+    except OSError as problem:
+        raise AptFailed("this is not Debian or Ubuntu") from problem
+    suite = said.get("UBUNTU_CODENAME") or said.get("VERSION_CODENAME", "sid")
+    for name in (said["ID"], *said.get("ID_LIKE", "").split()):
+        if name in NEWER:
+            return name, suite
+    raise AptFailed(f"this is {said['PRETTY_NAME']}, not Debian or Ubuntu")
+
+
+def mirrors(suite: str) -> tuple[str, ...]:
+    """The configured mirrors of `suite`, even if `apt-get update` has never run."""
+    command = ["apt-get", "indextargets", "--no-release-info", "--format", "$(REPO_URI)"]
+    command += ["Created-By: Packages", "Component: main"]
+    for name in (suite, "stable", "oldstable", "testing", "unstable"):  # sources may use an alias
+        if found := _run([*command, f"Release: {name}"], cwd=Path("/")).split():
+            return tuple(dict.fromkeys(found))
+    return ()
+
+
+def fetch(
+    packages: Sequence[str],
+    root: Path,
+    say: Callable[[str], None],
+    too_old: Collection[str] = (),
+) -> None:
+    """Download `packages` and unpack them into `root`; nothing of them is run.
+
+    Tries the machine's own suite first, unless that is `too_old`, then newer ones, until one has
+    the first package. Raises `AptFailed`.
+    """
+    if not (shutil.which("apt-get") and shutil.which("dpkg-deb")):
+        raise AptFailed("apt-get and dpkg-deb are needed, and not here")
+    distribution, own = release()
+    sources = mirrors(own)
+    if not sources:
+        raise AptFailed(f"apt has no mirror for {own}")
+    keyring = Path(f"/usr/share/keyrings/{distribution}-archive-keyring.gpg")
+    signed = f"[signed-by={keyring}] " if keyring.exists() else ""
+    newer = NEWER[distribution]
+    later = newer[newer.index(own) + 1 :] if own in newer else newer
+    package, *_ = packages
+    tried: list[str] = []
+    for suite in (*(() if own in too_old else (own,)), *later):
+        for mirror in sources:
+            line = f"deb {signed}{mirror} {suite} {_COMPONENTS[distribution]}"
+            with tempfile.TemporaryDirectory() as work:
+                private = _Private(Path(work), line)
+                say(f"looking for {package} in {suite} at {mirror}")
+                trouble = private.update()
+                version = private.candidate(package)
+                if version is None:
+                    tried.append(f"{suite}: {trouble or 'not there'}")
+                else:
+                    say(f"downloading {package} {version} from {suite}")
+                    private.unpack(packages, root)
+                    return
+    raise AptFailed("; ".join(tried))
+
+
+class _Private:
+    """apt with one source and every folder of its own."""
+
+    def __init__(self, folder: Path, source: str) -> None:
+        self._folder = folder.resolve()
+        for name in ("state/lists/partial", "cache/archives/partial", "parts"):
+            (self._folder / name).mkdir(parents=True, exist_ok=True)
+        (self._folder / "status").touch()  # nothing installed: no dependency is looked for
+        (self._folder / "source.list").write_text(source + "\n")
+        settings = {
+            "Dir::State": "state",
+            "Dir::State::status": "status",
+            "Dir::Cache": "cache",
+            "Dir::Etc::SourceList": "source.list",
+            "Dir::Etc::SourceParts": "parts",
+            "Dir::Etc::PreferencesParts": "parts",
+        }
+        self._options = [
+            *(f"-o{key}={self._folder / value}" for key, value in settings.items()),
+            "-oDir::Etc::Preferences=/dev/null",
+            "-oAcquire::Languages=none",
+            "-oAcquire::Retries=2",
+            "-oAcquire::IndexTargets::deb::Contents-deb::DefaultEnabled=false",
+            "-oAcquire::IndexTargets::deb::DEP-11::DefaultEnabled=false",
+            # Root's apt would drop to a user who cannot write here.
+            "-oAPT::Sandbox::User=",
+        ]
+
+    def update(self) -> str:
+        """Fetch the list of packages; returns what went wrong, or nothing."""
+        try:
+            _run(["apt-get", *self._options, "-qq", "update"], cwd=self._folder)
+        except AptFailed as problem:
+            # Hooks of the machine may fail for want of root; the list decides, not the status.
+            return str(problem)
+        return ""
+
+    def candidate(self, package: str) -> str | None:
+        """The version that would be downloaded, or None."""
+        text = _run(["apt-cache", *self._options, "policy", package], cwd=self._folder)
+        match = re.search(r"Candidate: (\S+)", text)
+        return match.group(1) if match and match.group(1) != "(none)" else None
+
+    def unpack(self, packages: Sequence[str], root: Path) -> None:
+        """Download them, which apt checks against the signed list, and unpack them."""
+        _run(["apt-get", *self._options, "-qq", "download", *packages], cwd=self._folder)
+        root.mkdir(parents=True, exist_ok=True)
+        for package in self._folder.glob("*.deb"):
+            _run(["dpkg-deb", "-x", str(package), str(root)], cwd=self._folder)
+
+
+def _run(command: list[str], cwd: Path) -> str:
+    environment = {**os.environ, "LC_ALL": "C"}
+    try:
+        done = subprocess.run(
+            command,
+            cwd=cwd,
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=300,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as problem:
+        raise AptFailed(f"{command[0]}: {problem}") from problem
+    if done.returncode != 0:
+        lines = [line for line in done.stderr.splitlines() if line.startswith("E:")]
+        said = " ".join(lines or done.stderr.splitlines()[-3:]) or f"status {done.returncode}"
+        raise AptFailed(f"{command[0]} {command[-2]} {command[-1]}: {said}")
+    return done.stdout
+
+
+if __name__ == "__main__":
+    try:
+        fetch(sys.argv[2:], Path(sys.argv[1]).absolute(), print)
+    except AptFailed as failure:
+        sys.exit(f"{sys.argv[2]} could not be fetched: {failure}")

@@ -1,0 +1,128 @@
+"""Programs and libraries that are not ours: those of this machine, or fetched with apt."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from deploy.clusters import ClusterError
+from deploy.environment import child_environment
+from deploy.local.tools import apt
+from deploy.state import STATE
+
+TOOLS: Final = STATE / "tools"
+
+
+class ToolMissing(ClusterError):
+    """There is none that may be used; the message says what was seen, and what helps."""
+
+
+def version_of(*command: str | Path, argument: str = "--version") -> str:
+    """A program's version output. Raises `ToolMissing` if it cannot be run."""
+    try:
+        return subprocess.run(
+            [*command, argument],
+            env=child_environment(),
+            capture_output=True,
+            text=True,
+            timeout=20,
+            check=True,
+        ).stdout
+    except (OSError, subprocess.SubprocessError) as problem:
+        raise ToolMissing(f"{command[-1]} cannot be run: {problem}") from problem
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Tool:
+    """One of them. `packages` has its own package first, then libraries that come with it; `inside`
+    is where it lies in there, and below / (a pattern).
+
+    `check` raises `ToolMissing` for one that may not be used, as those of the suites in `too_old`.
+    `variable` names the environment variable that overrides the search. `requirement` tells the
+    user what to install, if the package name is not enough.
+    """
+
+    packages: tuple[str, ...]
+    inside: str
+    check: Callable[[Path], object] = version_of
+    too_old: Collection[str] = ()
+    variable: str = ""
+    requirement: str = ""
+
+    def find(
+        self,
+        tools: Path = TOOLS,
+        say: Callable[[str], None] = lambda line: None,
+        system: Path = Path("/"),
+    ) -> Path:
+        """Its path: the first good one on PATH, below `system`, or in `tools`; else one that is
+        fetched now. `say` hears a line about each step that takes time. Raises `ToolMissing`."""
+        if override := os.environ.get(self.variable):
+            path = Path(shutil.which(override) or override).absolute()
+            try:
+                self.check(path)
+            except ToolMissing as problem:
+                raise ToolMissing(f"{self.variable}: {problem}") from problem
+            return path
+        on_path = shutil.which(Path(self.inside).name)
+        for found in (*([Path(on_path)] if on_path else []), *system.glob(self.inside)):
+            try:
+                self.check(found)
+            except ToolMissing as problem:
+                say(f"{problem}; using another one")
+            else:
+                return found
+        fetched = self._fetched(tools)
+        if fetched is None:
+            with _alone(tools):
+                fetched = self._fetched(tools) or self._fetch(tools, say)
+        return fetched
+
+    def _fetched(self, tools: Path) -> Path | None:
+        for found in sorted(tools.glob(f"[!.]*/{self.inside}"), reverse=True):
+            try:
+                self.check(found)
+            except ToolMissing:
+                continue
+            return found
+        return None
+
+    def _fetch(self, tools: Path, say: Callable[[str], None]) -> Path:
+        """Put in place whole or not at all."""
+        name = self.packages[0]
+        say(f"no usable {name} found; fetching it with apt")
+        with tempfile.TemporaryDirectory(prefix=".", dir=tools) as work:
+            root = Path(work) / "root"
+            try:
+                apt.fetch(self.packages, root, say, self.too_old)
+            except apt.AptFailed as problem:
+                advice = f"install {self.requirement or name}"
+                if self.variable:
+                    advice += f", or set {self.variable} to its path"
+                raise ToolMissing(f"{name} could not be fetched: {problem}; {advice}") from problem
+            for found in root.glob(self.inside):
+                self.check(found)
+            shutil.rmtree(tools / name, ignore_errors=True)
+            root.rename(tools / name)
+        found_now = self._fetched(tools)
+        if found_now is None:
+            raise ToolMissing(f"the package {name} has no {self.inside}")
+        say(f"{name} is in {tools / name}")
+        return found_now
+
+
+@contextmanager
+def _alone(tools: Path) -> Iterator[None]:
+    """One installation at a time; the second waits and then finds what the first one installed."""
+    tools.mkdir(parents=True, exist_ok=True)
+    with (tools / ".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield

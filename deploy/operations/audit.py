@@ -1,0 +1,170 @@
+"""The audit of a whole cluster: every replica's digests at one and the same index, compared.
+
+While terminals are settling the replicas never stand still together, so an index a little ahead is
+chosen and each replica takes its picture when it gets there. In a quiet cluster nothing would ever
+get there, and the index of this moment does.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass
+from typing import Any, Final
+
+import grpc
+
+from deploy.clusters.node_client import Control, ControlError, NodeAudit, NodeStatus
+from deploy.topology import Endpoint
+
+_LOOK_EVERY_S: Final = 0.1
+_AHEAD_S: Final = 0.5  # how far ahead the index is chosen while terminals are settling
+_PATIENCE_S: Final = 5.0  # so long a node may be silent, or not at the index yet
+_STATUS_EVERY_S: Final = 0.5
+_ROUNDS: Final = 5
+_PASSED_CODES: Final = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.OUT_OF_RANGE)
+
+ShowProgress = Callable[[Mapping[str, str]], None]
+"""Receives the progress of each node that is still auditing, such as {"a1": "full 37%"}."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterAudit:
+    """`problems`: what the replicas disagree on, or what does not add up on one of them.
+
+    `silent`: the nodes that could not be compared, each with why.
+    """
+
+    index: int
+    replicas: tuple[NodeAudit, ...]
+    problems: tuple[str, ...]
+    silent: Mapping[str, str]
+
+    @property
+    def ok(self) -> bool:
+        """Everything was compared and nothing was found: silence is no proof."""
+        return bool(self.replicas) and not self.problems and not self.silent
+
+
+def audit(
+    endpoints: Mapping[str, Endpoint],
+    *,
+    full: bool = True,
+    show_progress: ShowProgress = lambda progress: None,
+) -> ClusterAudit:
+    """Runs a full or routine audit of the nodes (name to control endpoint) and compares them.
+
+    There is no timeout while a node responds to status requests; one that does not is listed in
+    `silent`. An exception, such as `KeyboardInterrupt`, cancels the audit on every node.
+    """
+    with ExitStack() as stack:
+        controls = {
+            name: stack.enter_context(Control(endpoint)) for name, endpoint in endpoints.items()
+        }
+        silent: dict[str, str] = {}
+        _statuses(controls, silent)
+        for name in silent:
+            del controls[name]
+        for ahead in range(1, _ROUNDS + 1):
+            index = _choose(controls, ahead)
+            calls = {
+                name: control.begin_audit(index, incremental=not full)
+                for name, control in controls.items()
+            }
+            gathered = _gather(controls, calls, index, show_progress)
+            if gathered is None:
+                continue
+            found, failed = gathered
+            if len({each.incremental for each in found.values()}) > 1:
+                full = True  # a rolling upgrade: earlier releases only have the full audit
+                continue
+            return ClusterAudit(index, tuple(found.values()), compare(found), silent | failed)
+        missed = dict.fromkeys(controls, "never stood at the same index as the others")
+        return ClusterAudit(0, (), (), {**silent, **missed})
+
+
+def compare(found: Mapping[str, NodeAudit]) -> tuple[str, ...]:
+    """What is wrong with these audits, in words; they must be of one index."""
+    problems = [f"{name}: {audit.problem}" for name, audit in found.items() if audit.problem]
+    for what in ("index", "chain_hash", "ledger_digest", "totals_json", "records"):
+        sides: dict[str, list[str]] = {}
+        for name, audit in found.items():
+            sides.setdefault(str(getattr(audit, what)), []).append(name)
+        if len(sides) > 1:
+            told = "; ".join(
+                f"{', '.join(names)}: {value[:16] or 'none'}" for value, names in sides.items()
+            )
+            problems.append(f"{what.replace('_', ' ')} differs: {told}")
+    return tuple(problems)
+
+
+def _statuses(controls: Mapping[str, Control], silent: dict[str, str]) -> dict[str, NodeStatus]:
+    """Each node's status; unresponsive nodes are added to `silent`."""
+    statuses = {}
+    for name, control in controls.items():
+        try:
+            statuses[name] = control.status()
+        except ControlError as problem:
+            silent[name] = str(problem)
+    return statuses
+
+
+def _highest_applied(controls: Mapping[str, Control]) -> int:
+    return max((each.applied_index for each in _statuses(controls, {}).values()), default=0)
+
+
+def _choose(controls: Mapping[str, Control], ahead: int) -> int:
+    """An index that every replica will be able to stop at; `ahead` times the usual way ahead."""
+    before = _highest_applied(controls)
+    time.sleep(_LOOK_EVERY_S)
+    after = _highest_applied(controls)
+    if after == before:
+        return after
+    return after + 1 + int((after - before) / _LOOK_EVERY_S * _AHEAD_S * ahead)
+
+
+def _gather(
+    controls: Mapping[str, Control],
+    calls: Mapping[str, Any],
+    index: int,
+    show_progress: ShowProgress,
+) -> tuple[dict[str, NodeAudit], dict[str, str]] | None:
+    """The replies, and why the other nodes gave none.
+
+    None if another index must be chosen, because a node had passed this one or none reached it.
+    """
+    found: dict[str, NodeAudit] = {}
+    failed: dict[str, str] = {}
+    deadlines = dict.fromkeys(calls, time.monotonic() + _PATIENCE_S)
+    next_status, reached = 0.0, False
+    try:
+        while waiting := [name for name in calls if name not in found and name not in failed]:
+            if done := next((name for name in waiting if calls[name].done()), None):
+                try:
+                    found[done] = controls[done].audited(calls[done])
+                except ControlError as problem:
+                    if problem.code in _PASSED_CODES:
+                        return None
+                    failed[done] = str(problem)
+            elif (now := time.monotonic()) < next_status:
+                time.sleep(_LOOK_EVERY_S / 5)
+            else:
+                statuses = _statuses({name: controls[name] for name in waiting}, {})
+                next_status = time.monotonic() + _STATUS_EVERY_S
+                show_progress({name: each.audit_progress for name, each in statuses.items()})
+                for name in waiting:
+                    status = statuses.get(name)
+                    if status is not None and status.applied_index >= index:
+                        deadlines[name], reached = time.monotonic() + _PATIENCE_S, True
+                    elif now > deadlines[name]:
+                        if status is None:
+                            failed[name] = "stopped answering during the audit"
+                        elif reached or found:
+                            failed[name] = f"is at {status.applied_index}, not at {index}"
+                        else:
+                            return None
+    finally:
+        for call in calls.values():
+            call.cancel()
+    return found, failed

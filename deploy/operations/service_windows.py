@@ -1,0 +1,177 @@
+"""Reads files of service windows (利用制限), applies them and formats their notices."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from datetime import date, datetime, time, timedelta
+from pathlib import Path
+from typing import Annotated, Final
+
+import msgspec
+
+from deploy.clusters import ClusterError
+from deploy.clusters.node_client import Control
+from deploy.inputs import files, schema
+from deploy.inputs.values import JST, InputError
+from kessai_wire import control_pb2
+from node.ledger.commands import Service
+from node.ledger.services import WORDINGS
+from node.ledger.windows import Act, Stop, Window, Windows, decode_windows, encode_windows
+
+Name = Annotated[
+    str,
+    msgspec.Meta(
+        pattern="^[A-Za-z0-9-]{1,40}$",
+        description='1 to 40 ASCII letters, digits and hyphens in quotes, such as "night-1"',
+    ),
+]
+
+
+class FileStop(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What a window stops. `from` is a time of day; the default is the start of the window."""
+
+    what: tuple[Act, ...]
+    services: tuple[schema.ServiceName, ...] = ()
+    passes: tuple[Name, ...] = ()
+    since: time | None = msgspec.field(default=None, name="from")
+
+
+class FileWindow(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One `[[window]]` table."""
+
+    id: Name
+    start: datetime
+    end: datetime
+    stop: tuple[FileStop, ...]
+    reserve: date | None = None
+    passes: tuple[Name, ...] = ()
+
+
+class File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A window file. An empty file (`None`) is a mistake; `window = []` is deliberate."""
+
+    window: tuple[FileWindow, ...] | None = None
+
+
+def read(path: Path, revision: int, in_force: Collection[Window] = ()) -> Windows:
+    """Read and check a window file, as the next `revision`. Raises `ClusterError`.
+
+    A window that differs from one `in_force` only in its end is not checked again: an earlier
+    release may have accepted it, and while it is open nothing else about it can be changed.
+    """
+    windows: dict[str, Window] = {}
+    try:
+        tables = files.load(path, File).window
+        if tables is None:
+            raise InputError(f"{path}: has no [[window]]; to remove all windows, write window = []")
+        for table in tables:
+            with files.naming(f"{path}: {table.id}"):
+                if table.id in windows:
+                    raise InputError("two windows have this id")
+                window = windows[table.id] = _window(table)
+                if all(
+                    msgspec.structs.replace(each, end_ms=window.end_ms) != window
+                    for each in in_force
+                ):
+                    _check(table)
+    except InputError as problem:
+        raise ClusterError(str(problem)) from problem
+    return Windows(revision, tuple(windows.values()))
+
+
+def _check(table: FileWindow) -> None:
+    if not table.stop or not all(stop.what for stop in table.stop):
+        raise InputError('stop: expected something to stop, such as [{ what = ["PAY"] }]')
+    if table.reserve and table.reserve < table.start.date():
+        raise InputError(f"reserve: expected {table.start.date()} or later, not {table.reserve}")
+
+
+def _window(table: FileWindow) -> Window:
+    start_ms, end_ms = _epoch_ms(table.start), _epoch_ms(table.end)
+    if end_ms <= start_ms:
+        raise InputError(f"end: expected a time after {local(start_ms)}, not {local(end_ms)}")
+    stops = []
+    for stop in table.stop:
+        from_ms = start_ms if stop.since is None else _epoch_ms(_next(table.start, stop.since))
+        if from_ms >= end_ms:
+            hours = f"{local(start_ms)} to {local(end_ms)}"
+            raise InputError(f"from: expected a time within the window ({hours}), not {stop.since}")
+        services = tuple(Service[name] for name in stop.services)
+        stops.append(Stop(from_ms, stop.what, services, stop.passes))
+    reserve_ms = 0
+    if table.reserve:
+        reserve_ms = _epoch_ms(datetime.combine(table.reserve, table.start.timetz()))
+    return Window(table.id, start_ms, end_ms, tuple(stops), reserve_ms, table.passes)
+
+
+def _next(after: datetime, clock: time) -> datetime:
+    """The first moment, at or after `after`, with this time of day."""
+    found = datetime.combine(after.date(), clock, JST)
+    return found if found >= after else found + timedelta(days=1)
+
+
+def _epoch_ms(moment: datetime) -> int:
+    return round(moment.timestamp() * 1000)
+
+
+def order(
+    control: Control, change: Callable[[Windows, int], tuple[Window, ...]]
+) -> control_pb2.WindowsReply:
+    """Have the leader put into force what `change` makes of the windows there are, at its time.
+    Raises `ClusterError` with its reason."""
+    reply = control.windows()
+    now = decode_windows(reply.windows)
+    wanted = Windows(now.revision + 1, change(now, reply.now_ms))
+    reply = control.order_windows(encode_windows(wanted))
+    if reply.refused:
+        raise ClusterError(f"nothing is changed: {reply.refused}")
+    return reply
+
+
+def local(at_ms: int, form: str = "%Y-%m-%d %H:%M") -> str:
+    """A time for people, in Japan."""
+    return datetime.fromtimestamp(at_ms / 1000, JST).strftime(form)
+
+
+_ACTS: Final = {
+    Act.PAY: ("payments", "決済"),
+    Act.CLOSE: ("daily close", "日計"),
+    Act.INTERIM: ("interim totals", "中間計"),
+}
+
+
+def notice(window: Window) -> str:
+    """What shops are told of a window (お知らせ), in Japanese and English."""
+    japanese, english = ["【サービス利用制限のお知らせ】"], ["Services will be restricted"]
+    for stop in window.stops:
+        hours = f"{local(stop.start_ms)} – {local(window.end_ms)}"
+        names = [WORDINGS[service] for service in stop.services]
+        acts = [_ACTS[act] for act in stop.acts]
+        whose_ja = "・".join(each.name_ja for each in names) or "全サービス"
+        whose = ", ".join(each.name for each in names) or "all services"
+        japanese.append(f"{hours}  {whose_ja}: {'・'.join(ja for _, ja in acts)}は停止します。")
+        english.append(f"{hours}  {whose}: no {', '.join(en for en, _ in acts)}.")
+        for each in names if Act.PAY in stop.acts else ():
+            japanese.append(f"  {each.name_ja}: {each.fallback_ja}。")
+            english.append(f"  {each.name}: {each.fallback}.")
+    if window.reserve_ms:
+        japanese.append(f"予備日: {local(window.reserve_ms)}")
+        english.append(f"Reserve date: {local(window.reserve_ms)}")
+    return "\n".join([*japanese, "", *english])
+
+
+def postponed(window: Window) -> Window:
+    """The same on its reserve date. Raises `ClusterError` if it has none."""
+    if not window.reserve_ms:
+        raise ClusterError(f"{window.id} has no reserve date")
+    later_ms = window.reserve_ms - window.start_ms
+    stops = [
+        msgspec.structs.replace(stop, start_ms=stop.start_ms + later_ms) for stop in window.stops
+    ]
+    return msgspec.structs.replace(
+        window,
+        start_ms=window.reserve_ms,
+        end_ms=window.end_ms + later_ms,
+        stops=tuple(stops),
+        reserve_ms=0,
+    )

@@ -1,0 +1,166 @@
+"""A switch of the active site that loses nothing: through the leader, or past one that is gone.
+
+With a leader it is planned (H2): the leader drains, so no request fails. Without one the guarded
+transaction is sent to etcd directly (E5), and the standby's replicas take over.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from coordinator import site_switch
+from coordinator.clocks import stamp
+from coordinator.configuration import SwitchRefused
+from coordinator.keyvalue import RegistryError
+from deploy.clusters import cluster_status
+from deploy.clusters.cluster_status import ask, put_on_record
+from deploy.clusters.node_client import Control, ControlError, NodeStatus, leader_of
+from deploy.topology import Topology
+
+WAIT_S: Final = 20.0
+"""How long a new leader may take to serve before that is called a failure."""
+
+_LOOK_EVERY_S: Final = 0.05
+PATIENCE_S: Final = 2.0
+"""After so long without a leader the switch goes to etcd directly: a handover is shorter."""
+
+_CALLED_OFF_S: Final = 0.5  # by then a switch that was begun shows in the leader's status
+
+
+@dataclass(frozen=True, slots=True)
+class Moved:
+    """The switch is done: `leader` serves in `to_site`; `direct`: no leader was there to ask."""
+
+    from_site: str
+    to_site: str
+    leader: str
+    epoch: int
+    took_ms: int
+    direct: bool
+
+
+def switch(
+    topology: Topology,
+    to: str,
+    *,
+    by: str,
+    say: Callable[[str], None] = lambda line: None,
+    wait_s: float = WAIT_S,
+) -> Moved:
+    """Make `to` the active site and wait until somebody serves there.
+
+    Raises `SwitchRefused` with the reason, `ControlError`, and `RegistryError` where etcd is away.
+    """
+    check_site(topology, to)
+    began = time.monotonic()
+    before = _leader(topology)
+    if before is None:
+        return _direct(topology, to, by, say, began, wait_s)
+    with suppress(RegistryError):  # a switch does not fail for want of that line
+        why = f"asked {before.node} to switch to site {to}"
+        about = before.epoch, before.commit_index
+        put_on_record(topology, by, before.site, "switch-asked", why, *about)
+    try:
+        with Control(topology.control_endpoints[before.node]) as control:
+            begun = control.switch_site(to)
+    except ControlError as problem:
+        # It may have begun; what becomes of it shows in who leads where.
+        say(f"{before.node} did not say whether it switches: {problem}")
+    else:
+        if not begun.started:
+            raise SwitchRefused(f"{before.node} does not switch: {begun.reason}")
+        say(f"{before.node} drains, {begun.target} is to lead in site {to}")
+    after = await_leader_in(topology, to, wait_s, before)
+    return Moved(before.active_site, to, after.node, after.epoch, _since_ms(began), direct=False)
+
+
+def check_site(topology: Topology, to: str) -> None:
+    """Raises `SwitchRefused` for a site that the topology does not have, or the only one."""
+    names = [site.name for site in topology.sites]
+    if to not in names:
+        raise SwitchRefused(f"no site {to!r} here; expected one of {', '.join(names)}")
+    if len(names) == 1:
+        raise SwitchRefused(f"{to} is the only site: there is none to switch to")
+
+
+def await_leader_in(
+    topology: Topology, site: str, wait_s: float, before: NodeStatus | None
+) -> NodeStatus:
+    """Wait until somebody serves in `site`, active by then.
+
+    Raises `SwitchRefused` if the leader of `before` goes on instead, or nobody serves in time.
+    """
+    began = time.monotonic()
+    while True:
+        now = leader_of(_statuses(topology))
+        waited_s = time.monotonic() - began
+        if now is not None and now.site == site and now.active_site == site:
+            return now
+        if (
+            before is not None
+            and now is not None
+            and (now.node, now.epoch) == (before.node, before.epoch)
+            and not now.manoeuvre
+            and waited_s > _CALLED_OFF_S
+        ):
+            raise SwitchRefused(
+                f"the switch was called off, {now.node} goes on in site {now.active_site}: "
+                f"{now.reason or 'it took too long'}"
+            )
+        if waited_s > wait_s:
+            where = f"{now.node} still leads in site {now.site}" if now else "nobody leads"
+            raise SwitchRefused(
+                f"the switch to site {site} has begun, but after {wait_s:.0f} s nobody serves "
+                f"there; {where}: see `kessai status` and `kessai events`"
+            )
+        time.sleep(_LOOK_EVERY_S)
+
+
+def _direct(
+    topology: Topology,
+    to: str,
+    by: str,
+    say: Callable[[str], None],
+    began: float,
+    wait_s: float,
+) -> Moved:
+    say("no leader answers: the switch goes to etcd directly")
+    why = f"{by} asked for it, and no leader answered"
+    try:
+        made = ask(
+            topology,
+            lambda registry: site_switch.switch(
+                registry, topology.cluster, to, by=by, why=why, stamp=stamp()
+            ),
+        )
+    except SwitchRefused as problem:
+        raise SwitchRefused(
+            f"{problem.reason} (no leader answers: if that cannot be mended, --allow-data-loss "
+            f"shows what would be given up)"
+        ) from problem
+    say(f"site {to} is active since revision {made.revision}; waiting for its leader")
+    after = await_leader_in(topology, to, wait_s, None)
+    old = next((name for name in sorted(made.configuration.in_sync) if name != to), "")
+    return Moved(old, to, after.node, after.epoch, _since_ms(began), direct=True)
+
+
+def _leader(topology: Topology) -> NodeStatus | None:
+    """Who leads; a moment without anybody may be a handover, which is not worth a hard switch."""
+    began = time.monotonic()
+    while True:
+        leader = leader_of(_statuses(topology))
+        if leader is not None or time.monotonic() - began > PATIENCE_S:
+            return leader
+        time.sleep(_LOOK_EVERY_S)
+
+
+def _statuses(topology: Topology) -> dict[str, NodeStatus | None]:
+    return cluster_status.ask_statuses(topology.control_endpoints, 1.0)
+
+
+def _since_ms(began: float) -> int:
+    return int((time.monotonic() - began) * 1000)

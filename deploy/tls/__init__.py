@@ -1,0 +1,1 @@
+"""Issues, renews and checks a cluster's certificates."""

@@ -1,0 +1,217 @@
+"""A cluster's certificate directory: its layout, and issuing and renewing certificates in it.
+
+cluster-ca.pem, shops-ca.pem    the CA bundles, each with its `.key` if Kessai is the CA
+revoked.json                    a copy of the revocation list
+a1/, e1/, ...                   one directory per server process (see coordinator/tls.py)
+operator/, watcher/, gateway/   the default client certificates, named `all`
+ROLE/NAME/                      other clients, such as terminal/M42/T7/
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from coordinator.addresses import split_address
+from coordinator.identity import ALL, CertificateError, Role, read_identity
+from coordinator.revocations import RevocationList, is_revoked
+from coordinator.tls import CERTIFICATE
+from coordinator.trust import (
+    BUNDLES,
+    TrustStore,
+    bundle_for,
+    is_issued_by,
+    read_certificates,
+    read_pem,
+)
+from deploy.tls.authority import KeyPair, generate_ca, load_ca, sign, upgrade_ca
+from deploy.topology import Topology
+
+DAYS: Final = 90
+
+SERVER_ROLES: Final = frozenset({Role.NODE, Role.COORDINATOR, Role.ETCD})
+
+CLIENT_KEY: Final = "client-key.pem"
+CLIENT_CERTIFICATE: Final = "client-cert.pem"
+"""The two parts of `certificate.pem`, for clients that cannot read a combined file (Java)."""
+
+
+class Holder(NamedTuple):
+    """The subject of a certificate, and the hosts at which it accepts connections."""
+
+    role: Role
+    name: str
+    hosts: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        return f"{self.role}/{self.name}"
+
+    @property
+    def required(self) -> bool:
+        """Whether the cluster cannot start without this certificate."""
+        return self.role in SERVER_ROLES or (self.role, self.name) == (Role.OPERATOR, ALL)
+
+    def file(self, folder: Path) -> Path:
+        """The holder's `certificate.pem` in a cluster's certificate directory."""
+        return folder_of(folder, self.role, self.name) / CERTIFICATE
+
+
+def holders(topology: Topology) -> Iterator[Holder]:
+    """Every process of the topology, and the default clients."""
+    for node in topology.nodes:
+        addresses = (node.terminals, node.peers)
+        yield Holder(Role.NODE, node.name, (*map(_host, addresses), *node.paths))
+    for member in topology.etcd:
+        hosts = [_host(member.client), _host(member.peers), *member.paths]
+        if hosts[1].startswith("127."):  # etcd also checks a peer's source address
+            hosts.append("127.0.0.1")
+        yield Holder(Role.ETCD, member.name, tuple(hosts))
+    for coordinator in topology.coordinators:
+        yield Holder(Role.COORDINATOR, coordinator.name)
+    for role in (Role.OPERATOR, Role.WATCHER, Role.GATEWAY):
+        yield Holder(role, ALL)
+
+
+def inventory(folder: Path, topology: Topology) -> list[Holder]:
+    """The required holders, and every client that has a certificate in `folder`."""
+    found = [each for each in holders(topology) if each.required or each.file(folder).exists()]
+    for role in sorted(set(Role) - SERVER_ROLES):
+        for path in sorted((folder / role).glob("*/*" if role is Role.TERMINAL else "*")):
+            # Kubernetes mounts a secret's files through hidden directories.
+            if not path.name.startswith(".") and (path / CERTIFICATE).exists():
+                found.append(Holder(role, path.relative_to(folder / role).as_posix()))
+    return found
+
+
+def folder_of(folder: Path, role: Role, name: str = ALL) -> Path:
+    """A holder's own directory."""
+    if role in SERVER_ROLES:
+        return folder / name
+    return folder / role if name == ALL else folder / role / name
+
+
+def has_ca_key(folder: Path) -> bool:
+    """Whether Kessai can issue certificates in `folder`."""
+    return any((folder / name).with_suffix(".key").exists() for name in BUNDLES)
+
+
+def create(folder: Path, topology: Topology) -> None:
+    """Create any missing CA, and a new key and certificate for each of the topology's holders.
+
+    Raises `CertificateError`, also rather than replace a certificate from another CA.
+    """
+    for holder in holders(topology):
+        _refuse_foreign(folder, holder)
+    cas = {name: _open_ca(folder / name, topology.cluster) for name in BUNDLES}
+    TrustStore(folder).check_separation()
+    for holder in holders(topology):
+        _issue(folder, cas[bundle_for(holder.role)], topology.cluster, holder)
+
+
+def issue(folder: Path, cluster: str, role: Role, name: str, hosts: Iterable[str] = ()) -> Path:
+    """Issue or replace one certificate, and return its directory. Raises `CertificateError`."""
+    holder, bundle = Holder(role, name, tuple(hosts)), folder / bundle_for(role)
+    _refuse_foreign(folder, holder)
+    if not bundle.exists():
+        raise CertificateError(f"{folder} has no CA: run `kessai certificates create` first")
+    if role is Role.TERMINAL and not holder.file(folder).exists():
+        terminal = name.partition("/")[2]
+        for other in (folder / role).glob(f"*/{terminal}/{CERTIFICATE}"):
+            raise CertificateError(duplicate_terminal(terminal, other.parents[1].name))
+    _issue(folder, _open_ca(bundle, cluster), cluster, holder)
+    return holder.file(folder).parent
+
+
+def renew(
+    folder: Path, topology: Topology, revoked: RevocationList
+) -> Iterator[tuple[Holder, bool | CertificateError]]:
+    """Replace every certificate in `folder` that is not revoked. Yields each holder with True
+    (renewed), False (revoked) or the error that prevented its renewal."""
+    cas: dict[str, KeyPair] = {}
+    for holder in inventory(folder, topology):
+        try:
+            if is_revoked(read_identity(read_certificates(holder.file(folder))[0]), revoked):
+                yield holder, False
+                continue
+            _refuse_foreign(folder, holder)
+            if (bundle := bundle_for(holder.role)) not in cas:
+                cas[bundle] = _open_ca(folder / bundle, topology.cluster)
+            _issue(folder, cas[bundle], topology.cluster, holder)
+        except CertificateError as problem:
+            yield holder, problem
+        else:
+            yield holder, True
+
+
+def duplicate_terminal(terminal: str, merchant: str) -> str:
+    """The error message for a terminal ID that `merchant` already uses."""
+    return (
+        f"terminal ID {terminal} already belongs to merchant {merchant}; IDs must be unique across "
+        "merchants, because totals and idempotency keys are kept per terminal ID"
+    )
+
+
+def _host(address: str) -> str:
+    return split_address(address)[0]
+
+
+def _refuse_foreign(folder: Path, holder: Holder) -> None:
+    path, bundle = holder.file(folder), folder / bundle_for(holder.role)
+    if not path.exists():
+        return
+    if bundle.exists():
+        try:
+            certificate = read_certificates(path)[0]
+        except CertificateError:
+            return  # a damaged file is repaired by issuing it again
+        if is_issued_by(certificate, read_certificates(bundle)):
+            return
+    raise CertificateError(
+        f"{path} was not issued by a CA in {bundle}, and is left unchanged: renew it with its own "
+        "CA, or delete it to get a new one from Kessai"
+    )
+
+
+def _open_ca(bundle: Path, cluster: str) -> KeyPair:
+    name, key_file = f"{cluster} {bundle.stem}", bundle.with_suffix(".key")
+    if not bundle.exists():
+        if key_file.exists():
+            raise CertificateError(
+                f"{bundle} is missing: restore it, or delete {key_file.name} to create a new CA"
+            )
+        ca = generate_ca(name)
+        _write(key_file, ca.key_pem)
+        _write(bundle, ca.certificate_pem)
+        return ca
+    stored = load_ca(bundle)
+    if (ca := upgrade_ca(stored, name)) is not stored:
+        _write(bundle, read_pem(bundle).replace(stored.certificate_pem, ca.certificate_pem))
+    return ca
+
+
+def _issue(folder: Path, ca: KeyPair, cluster: str, holder: Holder) -> None:
+    pair = sign(ca, cluster, holder.role, holder.name, hosts=holder.hosts, days=DAYS)
+    files = {name: read_pem(folder / name) for name in BUNDLES}
+    if holder.role not in SERVER_ROLES:
+        files |= {CLIENT_KEY: pair.key_pem, CLIENT_CERTIFICATE: pair.certificate_pem}
+    files[CERTIFICATE] = pair.key_pem + pair.certificate_pem
+    for name, content in files.items():
+        _write(holder.file(folder).with_name(name), content)
+
+
+def _write(path: Path, content: bytes) -> None:
+    """Replace a file atomically. Only the directory's owner can read it, even if root writes it."""
+    part = path.with_suffix(".part")
+    try:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        part.unlink(missing_ok=True)
+        with open(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            file.write(content)
+            if os.geteuid() == 0:
+                owner = path.parent.stat()
+                os.fchown(file.fileno(), owner.st_uid, owner.st_gid)
+        part.replace(path)
+    except OSError as problem:
+        raise CertificateError(f"cannot write {path}: {problem.strerror}") from problem

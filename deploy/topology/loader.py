@@ -1,0 +1,89 @@
+"""Finds, reads and validates topology files."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Container, Mapping
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from deploy.inputs import files, schema
+from deploy.inputs.values import InputError, did_you_mean
+from deploy.topology import rules
+from deploy.topology.model import Topology
+from node.settings import Timings
+
+FOLDER: Final = Path(__file__).resolve().parents[1] / "topologies"
+DEFAULT: Final = FOLDER / "renewed-3node.toml"
+
+_SLOW_TIMINGS: Final = Timings(suspicion_ms=500, eviction_ms=1500)
+"""Fallback defaults. They were the first release's defaults, so its files keep their timings."""
+
+_log: Final = logging.getLogger(__name__)
+
+
+class TopologyError(ValueError):
+    """A topology that cannot be used; the message names the file, and what was expected."""
+
+
+def load(path: Path) -> Topology:
+    """Read and check a topology file (docs/topology.md). Raises `TopologyError`."""
+    try:
+        raw = files.read_toml(path)
+        if _drop_obsolete_key(raw):
+            _log.warning("%s: switching.move_leader_ms is obsolete and ignored; remove it", path)
+        with files.naming(path):
+            topology = schema.convert(raw, Topology)
+            if topology.secured:
+                with files.naming("tls"):
+                    folder = files.resolve(topology.tls, path.parent)
+                topology = msgspec.structs.replace(topology, tls=str(folder))
+    except InputError as problem:
+        raise TopologyError(str(problem)) from problem
+    timings = fit_defaults(topology.timings, raw.get("timings", ()))
+    topology = msgspec.structs.replace(topology, timings=timings)
+    check(topology, path)
+    return topology
+
+
+def decode(data: bytes) -> Topology:
+    """Decode a `topology.json` stored by any release. Raises `msgspec.MsgspecError`."""
+    raw = msgspec.json.decode(data, type=dict[str, object])
+    _drop_obsolete_key(raw)
+    return msgspec.convert(raw, Topology)
+
+
+def _drop_obsolete_key(raw: Mapping[str, object]) -> bool:
+    """Remove `switching.move_leader_ms`, and return whether it was present."""
+    switching = raw.get("switching")
+    return isinstance(switching, dict) and switching.pop("move_leader_ms", None) is not None
+
+
+def fit_defaults(timings: Timings, given: Container[str]) -> Timings:
+    """Raise the default of an omitted timeout if it is too short for the `given` keys."""
+    suspicion_ms, eviction_ms = timings.suspicion_ms, timings.eviction_ms
+    if "suspicion_ms" not in given and suspicion_ms < 3 * timings.heartbeat_ms:
+        suspicion_ms = _SLOW_TIMINGS.suspicion_ms
+    if "eviction_ms" not in given and eviction_ms <= suspicion_ms:
+        eviction_ms = _SLOW_TIMINGS.eviction_ms
+    return msgspec.structs.replace(timings, suspicion_ms=suspicion_ms, eviction_ms=eviction_ms)
+
+
+def find(name: str) -> Topology:
+    """Load the built-in topology `name`, or the file at that path. Raises `TopologyError`."""
+    for path in (FOLDER / f"{name}.toml", Path(os.path.expanduser(name))):
+        if os.path.exists(path):
+            return load(path)
+    known = sorted(each.stem for each in FOLDER.glob("*.toml"))
+    hint = did_you_mean(name, known) or f" ({', '.join(known)})"
+    raise TopologyError(f"{name}: cannot be read: No such file or built-in topology{hint}")
+
+
+def check(topology: Topology, path: Path) -> None:
+    """The rules that shapes alone do not say (deploy/topology/rules.py). Raises `TopologyError`;
+    `path` is for the message."""
+    for expected in rules.broken(topology):
+        raise TopologyError(f"{path}: {expected}")

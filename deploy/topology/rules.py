@@ -1,0 +1,163 @@
+"""What must be so in a topology beyond the shapes of its parts."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final
+
+from coordinator.addresses import split_address
+from coordinator.configuration import majority
+from coordinator.settings import over_each
+from coordinator.tls import Role
+from deploy.topology.model import Coordinator, EtcdMember, Node, Topology
+from node.ledger.commands import Service
+
+NAMESPACES: Final = ipaddress.ip_network("198.18.0.0/15")
+"""Set aside for tests of networks (RFC 2544): what hosts in network namespaces are given."""
+
+WITNESS: Final = "witness"
+"""The place that is no site: it only helps to decide between the two."""
+
+
+def broken(topology: Topology) -> Iterator[str]:
+    """The rules that `topology` breaks, the most telling first. Ask for the first one only: a rule
+    may lean on those before it."""
+    yield from _names(topology)
+    yield from _places(topology)
+    yield from _addresses(topology)
+    yield from _standby(topology)
+    yield from _times(topology)
+
+
+def _names(topology: Topology) -> Iterator[str]:
+    sites = [site.name for site in topology.sites]
+    if len(sites) > 2 or not sites:
+        yield f"expected one or two sites, not {len(sites)}"
+    if len(topology.etcd) not in (1, 3, 5):
+        yield (
+            f"expected 1, 3 or 5 etcd members, so that one side of a split is a majority, "
+            f"not {len(topology.etcd)}"
+        )
+    programs = [each.name for each in topology.nodes]
+    programs += [each.name for each in topology.etcd]
+    programs += [each.name for each in topology.coordinators]
+    for what, names in (
+        ("site", [*sites, WITNESS]),
+        ("program", [*Role, *programs]),  # certificates lie side by side
+        ("gateway", [each.name for each in topology.gateways]),
+    ):
+        name, count = max(Counter(names).items(), key=lambda each: each[1], default=("", 0))
+        if count > 1:
+            yield f"the name {name!r} is taken: expected another one for a {what}"
+    for site in topology.sites:
+        if not site.nodes:
+            yield f"expected at least one node in site {site.name!r}"
+    if topology.active_site not in sites:
+        yield (
+            f"active_site: expected one of the sites ({', '.join(sites)}), "
+            f"not {topology.active_site!r}"
+        )
+    for terminal in (each for gateway in topology.gateways for each in gateway.terminals):
+        if not re.fullmatch(r"[A-Za-z0-9*-]+/[A-Za-z0-9*-]+", terminal):
+            yield f"gateways: expected SHOP/TERMINAL, not {terminal!r}"
+
+
+def _places(topology: Topology) -> Iterator[str]:
+    sites = [site.name for site in topology.sites]
+    known = (*sites, WITNESS)
+    placed: tuple[EtcdMember | Coordinator, ...] = (*topology.etcd, *topology.coordinators)
+    for each in placed:
+        if each.place not in known:
+            yield (
+                f"place of {each.name}: expected a site or the witness ({', '.join(known)}), "
+                f"not {each.place!r}"
+            )
+    watched = sorted(each.place for each in topology.coordinators)
+    if len(sites) == 1:
+        if watched:
+            yield "expected no coordinators: with one site there is nothing to switch to"
+        return
+    if watched and watched != sorted(known):
+        yield f"expected one coordinator in each of {', '.join(known)}: two of three must agree"
+    for site in sites:
+        here = [each.name for each in topology.etcd if each.place == site]
+        if not here:
+            yield f"expected an etcd member in site {site!r}, so that it can hold without others"
+        if len(here) > len(topology.etcd) // 2:
+            yield (
+                f"expected no majority of etcd in site {site!r} ({', '.join(here)}): "
+                f"with that site lost, nobody could be granted the lead"
+            )
+
+
+def _addresses(topology: Topology) -> Iterator[str]:
+    seen: dict[str, str] = {}
+    hosts: tuple[Node | EtcdMember, ...] = (*topology.nodes, *topology.etcd)
+    for host in hosts:
+        for whose, address in host.addresses():
+            try:
+                for each in over_each(address, host.paths):
+                    _check(each, topology.secured)
+                    if each in seen:
+                        yield f"{whose}: {each} is already used for {seen[each]}"
+                    seen[each] = whose
+            except ValueError as problem:
+                yield f"{whose}: {problem}"
+
+
+def _check(address: str, certified: bool) -> None:
+    """Nothing that is not `certified` leaves this machine and its own network namespaces."""
+    host, port = split(address)
+    try:
+        found = ipaddress.ip_address(host)
+    except ValueError as problem:
+        raise ValueError(f"expected an IP address before the port, not {address!r}") from problem
+    if not (certified or found.is_loopback or found in NAMESPACES):
+        raise ValueError(
+            f"expected a loopback address (127.0.0.1:{port}) or, in network namespaces, one of "
+            f"{NAMESPACES}, not {address!r}; others need certificates: `tls`"
+        )
+
+
+def split(address: str) -> tuple[str, int]:
+    """Split a listening address, whose port must be unprivileged. Raises `ValueError`."""
+    host, port = split_address(address)
+    if port < 1024:
+        raise ValueError(f"expected a port from 1024 to 65535, not {port}")
+    return host, port
+
+
+def _standby(topology: Topology) -> Iterator[str]:
+    for site in topology.sites:
+        if site.batch_every_ms and site.name == topology.active_site:
+            yield f"batch_every_ms: expected none for {site.name!r}, the active site at first"
+        if unknown := set(site.services) - Service.__members__.keys():
+            yield f"services: expected some of {', '.join(Service.__members__)}, not {unknown}"
+    counted = [site for site in topology.sites if not site.batch_every_ms]
+    possible = sum(majority(len(site.nodes)) for site in counted)
+    if not 1 <= topology.copies_min <= possible:
+        yield (
+            f"copies_min: expected 1 to {possible}, the copies that majorities of the nodes make "
+            f"(without a site that is fed in batches), not {topology.copies_min}"
+        )
+
+
+def _times(topology: Topology) -> Iterator[str]:
+    timings, switching = topology.timings, topology.switching
+    if timings.suspicion_ms < 3 * timings.heartbeat_ms:
+        yield (
+            f"suspicion_ms: expected at least three heartbeats ({3 * timings.heartbeat_ms}), "
+            "so that one late message does not cause a failover"
+        )
+    if timings.eviction_ms <= timings.suspicion_ms:
+        yield f"eviction_ms: expected more than suspicion_ms ({timings.suspicion_ms})"
+    if timings.lease_ms % 1000 or timings.lease_ms < 2000:
+        yield "lease_ms: expected whole seconds, 2000 or more, as etcd grants them"
+    if switching.fresh_ms < switching.probe_ms + switching.probe_deadline_ms:
+        yield (
+            "fresh_ms: expected at least probe_ms and probe_deadline_ms together: a report must be "
+            "fresh until the next one can be there"
+        )

@@ -1,0 +1,155 @@
+"""The commands around a cluster, against real nodes and a real etcd."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+import deploy.cli.options
+from deploy.local.folder import Folder
+from deploy.local.processes import ProcessCluster
+from deploy.topology import DEFAULT, load
+from kessai import main
+from tests.deploy.small import on_free_ports
+
+
+class Shell:
+    """Runs commands for one topology, as `kessai COMMAND -t FILE` would."""
+
+    def __init__(self, file: Path, home: Path) -> None:
+        self.file = file
+        self.root = home / "renewed"
+
+    def run(self, command: str, *arguments: str) -> Result:
+        return CliRunner().invoke(main, [command, "-t", str(self.file), *arguments])
+
+
+@pytest.fixture(scope="module")
+def shell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:
+    """A cluster that `up` has started; the tests run in the file's order."""
+    folder = tmp_path_factory.mktemp("cli")
+    file = folder / "mine.toml"
+    # A busy machine may starve a leader for a second: nobody is to switch but these tests.
+    file.write_text(on_free_ports(DEFAULT).replace('mode = "automatic"', 'mode = "manual"'))
+    patch = pytest.MonkeyPatch()
+    patch.setattr(deploy.cli.options, "CLUSTERS", folder / "home")
+    made = Shell(file, folder / "home")
+    up = made.run("up")
+    assert up.exit_code == 0, up.output
+    for node in load(file).nodes:
+        assert node.terminals in up.output
+    yield made
+    down = made.run("down")
+    assert down.exit_code == 0
+    assert down.output.startswith("stopped e1, e2, e3, a1, a2, a3, b1, b2, b3, ca, cb, cw")
+    assert made.run("down").output == "nothing was running\n"
+    gone = made.run("status")
+    assert gone.exit_code == 2
+    assert gone.output == "Error: renewed is not up: `kessai up` with the same option starts it\n"
+    logs = (made.root / "log").glob("[ab]?.log")
+    assert not [log for log in logs if "Traceback" in log.read_text()]
+    patch.undo()
+
+
+def document(result: Result) -> dict[str, object]:
+    found: dict[str, object] = json.loads(result.output)
+    return found
+
+
+def test_stop_and_restart_act_on_the_named_processes_only(shell):
+    cluster = ProcessCluster(Folder(shell.root).topology(), shell.root)
+    before = {name: cluster.pid(name) for name in cluster.running()}
+    assert "unknown process 'b9'" in shell.run("stop", "b1", "b9").output
+    assert shell.run("stop", "cw").output == "stopped cw\n"
+    assert shell.run("stop", "cw").output == "cw was not running\n"
+    assert shell.run("restart", "cw", "b3").output == "started cw\nrestarted b3\n"
+    assert cluster.running() == tuple(before)
+    assert {name for name, pid in before.items() if cluster.pid(name) != pid} == {"cw", "b3"}
+
+
+def test_status(shell: Shell) -> None:
+    result = shell.run("status")
+    assert result.exit_code == 0
+    assert re.match(r"renewed: ([ab])[123] leads epoch \d+ in site \1", result.output)
+    as_json = document(shell.run("status", "--json"))
+    assert as_json["leader"] in ("a1", "a2", "a3")
+    assert isinstance(as_json["nodes"], dict)
+    assert list(as_json["nodes"]) == ["a1", "a2", "a3", "b1", "b2", "b3"]
+    assert isinstance(as_json["alarms"], list)
+
+
+def test_up_again_and_init_again_change_nothing(shell: Shell) -> None:
+    cluster = ProcessCluster(Folder(shell.root).topology(), shell.root)
+    before = [cluster.pid(name) for name in cluster.running()]
+    assert "renewed is up already, and nothing was started" in shell.run("up").output
+    again = shell.run("init")
+    assert again.exit_code == 0
+    assert "was there already, and is left as it is" in again.output
+    assert [cluster.pid(name) for name in cluster.running()] == before
+
+
+def test_audit(shell: Shell) -> None:
+    result = shell.run("audit")
+    assert result.exit_code == 0, result.output
+    assert result.output.endswith("all 6 agree\n")
+    as_json = document(shell.run("audit", "--json"))
+    assert as_json["ok"] is True
+
+
+def test_handover(shell: Shell) -> None:
+    for _ in range(10):
+        leader = document(shell.run("status", "--json"))["leader"]
+        target = "a2" if leader != "a2" else "a3"
+        result = shell.run("handover", target)
+        if result.exit_code == 0:
+            break  # on a busy machine one may take longer than handover_ms, and is called off
+        assert "handover" in result.output or "hand over" in result.output
+    assert f"-> {target} (" in result.output
+    assert document(shell.run("status", "--json"))["leader"] == target
+    nobody = shell.run("handover", "b9")
+    assert (nobody.exit_code, "does not hand over" in nobody.output) == (1, True)
+
+
+def site(shell: Shell, *arguments: str) -> Result:
+    """One of the `kessai site` commands, tried again where a busy machine calls it off."""
+    for _ in range(10):
+        words = ["site", arguments[0], "-t", str(shell.file), *arguments[1:]]
+        result = CliRunner().invoke(main, words)
+        if result.exit_code == 0 or "is the active one already" in result.output:
+            break
+    return result
+
+
+def test_a_switch_of_the_sites_there_and_back(shell: Shell) -> None:
+    assert site(shell, "switch", "--to", "c").exit_code == 1
+    there = site(shell, "switch", "--to", "b")
+    assert "site a -> site b: b" in there.output
+    as_json = document(shell.run("status", "--json"))
+    assert as_json["active_site"] == "b"
+    assert as_json["mode"] == "in sync"
+    assert "site b is the active one already" in site(shell, "switch", "--to", "b").output
+    back = site(shell, "switch", "--to", "a")
+    assert "site b -> site a: a" in back.output
+    assert document(shell.run("status", "--json"))["active_site"] == "a"
+    told = shell.run("events", "-n", "500").output
+    assert told.count("switch-asked") >= 2
+    assert shell.run("audit").output.endswith("all 6 agree\n")
+
+
+def test_a_disk_that_counts_is_not_put_aside(shell: Shell) -> None:
+    result = shell.run("new-disk", "b3")
+    assert result.exit_code == 1
+    assert "the disk of b3 counts: it is in the in-sync set of site b" in result.output
+
+
+def test_logs(shell: Shell) -> None:
+    assert len(shell.run("logs", "a1", "-n", "1").output.splitlines()) == 1
+    assert shell.run("logs", "a1", "-n", "0").output == ""
+    unknown = shell.run("logs", "b9")
+    assert unknown.exit_code == 1
+    assert "no 'b9' here; expected one of" in unknown.output

@@ -1,0 +1,180 @@
+"""Clusters stored by earlier releases open with every answer intact."""
+
+from __future__ import annotations
+
+import json
+import os
+import tarfile
+from pathlib import Path
+
+import grpc
+import pytest
+from click.testing import CliRunner
+from google.protobuf import json_format
+from msgspec.structs import replace
+
+from coordinator.tls import Role
+from deploy.cli import options
+from deploy.cli.cluster import up
+from deploy.clusters import ClusterError
+from deploy.local import migrations
+from deploy.local.folder import Folder
+from deploy.local.migrations import EtcdPeerMigration, move_legacy_folder, registered_scheme
+from deploy.local.program import Program
+from deploy.operations.audit import audit
+from deploy.topology import PLAIN, load
+from kessai_wire import settlement_pb2 as pb
+from kessai_wire.settlement_pb2_grpc import SettlementStub
+from node.storage import AuditJob, hard_state
+from tests.deploy.small import leading, stub_cluster
+from tests.node.storage.parts import WAIT_S, opened
+
+RELEASES = Path(__file__).parents[2] / "compatibility" / "releases"
+FIRST, SECOND = "2f9998f", "a6be0eb"
+
+
+def unpack(release, folder, *, whole=False):
+    """The archive's checks. Unless `whole`, it stops within the first of etcd's 64 MB logs."""
+    limit = -1 if whole else 2**20
+    with tarfile.open(RELEASES / release / "data.tar.xz", "r|xz") as archive:
+        for member in archive:
+            if member.isfile():
+                (folder / member.name).parent.mkdir(parents=True, exist_ok=True)
+                (folder / member.name).write_bytes(archive.extractfile(member).read(limit))
+            if member.name.endswith(".wal") and not whole:
+                break
+    return json.loads((folder / "answers.json").read_text())["checks"]
+
+
+@pytest.mark.parametrize("release", [FIRST, SECOND])
+def test_node_data_of_a_release_opens_with_its_records(tmp_path, release):
+    checks = unpack(release, tmp_path)
+    stored = [each["reply"] for each in checks if each["reply"].get("found")]
+    assert len(stored) >= 41
+    reports = set()
+    for node in ("a1", "a2", "a3", "a1"):  # a1 again, after its migration
+        store, _, recovered = opened(tmp_path / "data" / node)
+        assert recovered.notes == ()
+        for expected in stored:
+            record = store.inquire(expected["reply"]["idempotency_key"])
+            assert record.receipt.rrn == expected["reply"]["rrn"]
+            assert record.captured_minor == int(expected.get("captured_minor", 0))
+            assert record.refunded_minor == int(expected.get("refunded_minor", 0))
+        report = store.audit(0).result(WAIT_S)
+        assert report.problem == ""
+        assert store.audit(0, AuditJob(incremental=True)).result(WAIT_S).problem == ""
+        reports.add(report.ledger_digest)
+        store.close()
+    assert len(reports) == 1
+    high_water = (tmp_path / "data/a1/disk/high-water").read_bytes()
+    assert high_water[11] == high_water[hard_state.SLOT_BYTES + 11] == hard_state.FORMAT_VERSION
+
+
+@pytest.mark.parametrize(("release", "scheme"), [(FIRST, "http"), (SECOND, "https")])
+def test_the_peer_scheme_is_read_from_stopped_etcd_data(tmp_path, release, scheme):
+    unpack(release, tmp_path)
+    member = load(tmp_path / "topology.toml").etcd[0]
+    assert registered_scheme(tmp_path / "data/e1", member) == scheme
+    assert registered_scheme(tmp_path / "data/missing", member) is None
+
+
+def test_a_failed_or_killed_etcd_migration_is_rolled_back(tmp_path):
+    unpack(SECOND, tmp_path)
+    database = tmp_path / "data/e1/member/snap/db"
+    before, names = database.read_bytes(), set(os.listdir(tmp_path / "data"))
+    backup = tmp_path / "data" / migrations.BACKUP
+    backup.mkdir()
+    (tmp_path / "data/e1").rename(backup / "e1")
+    database.parent.mkdir(parents=True)
+    database.write_bytes(b"half migrated")
+    topology = replace(load(tmp_path / "topology.toml"), tls=PLAIN)
+    with pytest.raises(ClusterError, match=r"e1 did not become healthy.*rolled back"):
+        EtcdPeerMigration(Path("/bin/false"), topology, Folder(tmp_path)).run(print)
+    assert database.read_bytes() == before
+    assert set(os.listdir(tmp_path / "data")) == names
+
+
+def test_a_legacy_folder_is_moved_only_when_stopped_and_never_over_a_ledger(tmp_path):
+    legacy, root, said = tmp_path / "tokyo", tmp_path / "clusters/tokyo", []
+    (legacy / "data/a1").mkdir(parents=True)
+    program = Program("a1", legacy)
+    program.start(["sleep", "600"], tmp_path, os.environ)
+    try:
+        with pytest.raises(ClusterError, match=f"full stop.*kill {program.pid()}"):
+            move_legacy_folder(root, said.append)
+    finally:
+        program.kill()
+    move_legacy_folder(root, said.append)
+    assert not legacy.exists()
+    (legacy / "data/a2").mkdir(parents=True)
+    move_legacy_folder(root, said.append)
+    assert os.listdir(root / "data") == ["a1"]
+    assert [line.split()[0] for line in said] == ["moved", "warning:"]
+
+
+def send(stub, check):
+    method = pb.DESCRIPTOR.services_by_name["Settlement"].methods_by_name[check["rpc"]]
+    request = json_format.ParseDict(check["request"], getattr(pb, method.input_type.name)())
+    try:
+        reply = getattr(stub, check["rpc"])(request, timeout=60, wait_for_ready=True)
+    except grpc.RpcError as refusal:
+        return {"status": refusal.code().name}
+    return json_format.MessageToDict(reply, preserving_proto_field_name=True)
+
+
+def only(found, expected):
+    """`found` without the fields that `expected` does not mention."""
+    if isinstance(found, dict) and isinstance(expected, dict):
+        return {key: only(found.get(key), value) for key, value in expected.items()}
+    return found
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("release", "at"), [(FIRST, "one-site"), (SECOND, "clusters/one-site")])
+def test_a_cluster_of_a_release_starts_and_gives_every_answer(tmp_path, monkeypatch, release, at):
+    monkeypatch.setattr(options, "CLUSTERS", tmp_path / "clusters")
+    checks = unpack(release, tmp_path / at, whole=True)
+    file = tmp_path / at / "topology.toml"
+    cluster = options.cluster_of(load(file))
+    topology = cluster.topology
+    try:
+        result = CliRunner().invoke(up, ["--topology", str(file)], catch_exceptions=False)
+        assert result.exit_code == 0, result.output
+        assert ("migrating etcd" in result.output) == (release == FIRST)
+        cluster.stop()
+        cluster.start()
+        tls = topology.credentials(Role.GATEWAY).channel()
+        for check in checks:
+            answer = {"status": "UNAVAILABLE"}
+            while answer == {"status": "UNAVAILABLE"}:  # a failover on a busy machine
+                address = topology.terminal_endpoints[leading(cluster).node]
+                with grpc.secure_channel(address, tls) as channel:
+                    answer = send(SettlementStub(channel), check)
+            assert only(answer, check["reply"]) == check["reply"], (check["what"], answer)
+        for full in (True, False):
+            found = audit(topology.control_endpoints, full=full)
+            assert found.ok, found
+    finally:
+        cluster.stop()
+
+
+@pytest.mark.soak
+def test_etcd_follows_tls_being_turned_on_and_off_again(tmp_path, monkeypatch):
+    command = migrations.etcd.command
+    monkeypatch.setattr(
+        migrations.etcd, "command", lambda *a, **k: [*command(*a, **k), "--snapshot-count=1"]
+    )
+    with stub_cluster(tmp_path) as plain:
+        plain.start()
+        plain.stop()
+        folder, said = Folder(tmp_path), []
+        secured = replace(plain.topology, tls=str(tmp_path / "certificates"))
+        folder.prepare(secured, in_use=False)
+        for topology in (secured, secured, plain.topology):
+            EtcdPeerMigration(plain._etcd_binary, topology, folder).run(said.append)
+        assert [line.split()[-1] for line in said] == ["https", "http"]
+        plain.start()
+        assert plain.etcd_leader()
+    for purged in folder.data("e1").glob("member/wal/*.wal"):
+        purged.unlink()
+    assert registered_scheme(folder.data("e1"), secured.etcd[0]) == "http"

@@ -1,0 +1,288 @@
+"""deploy/local/network: who reaches whom on a real network, while equipment fails."""
+
+from __future__ import annotations
+
+import ipaddress
+import itertools
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from deploy.clusters import ClusterError
+from deploy.clusters.interface import Cut, Delay, Loss, SwitchDown, SwitchLoss
+from deploy.local.network.layout import Layout
+from deploy.local.network.network import Network
+from deploy.state import PROJECT
+from deploy.topology import DEFAULT, FOLDER, Topology, check, load
+from deploy.topology.rules import NAMESPACES, split
+from tests.deploy.local.netns_inside import Inside
+from tests.waiting import until
+
+# Whoever must answer is waited for; whoever must not is given this long to be heard after all.
+PATIENCE_S, SILENCE_S = 20.0, 0.6
+MANY = 600
+
+# Pairs within a site, between the sites, and from the other places into site a.
+PAIRS = [("a1", "a2"), ("a1", "b1"), ("b1", "a1"), ("cw", "a3"), ("terminals", "a1")]
+APART = Cut("site:a", "site:b"), Cut("site:b", "site:a")
+
+
+@pytest.fixture(scope="module")
+def built() -> Iterator[Inside]:
+    with Inside() as made:
+        yield made
+
+
+@pytest.fixture
+def net(built: Inside) -> Iterator[Inside]:
+    yield built
+    built.set()
+    assert reach(built) == ["ok"] * len(PAIRS)
+
+
+def reach(net: Inside, patience_s: float = PATIENCE_S) -> list[str]:
+    """What comes of trying each of `PAIRS`, with datagrams."""
+    return net.probe(*((here, "udp", there, patience_s) for here, there in PAIRS))
+
+
+def counted(
+    net: Inside, here: str, there: str, count: int = MANY, switch: int = 0
+) -> tuple[int, float]:
+    (found,) = net.probe((here, "count", there, count), switch=switch)
+    answered, median_ms = found.split()
+    return int(answered), float(median_ms)
+
+
+@pytest.mark.parametrize("path", sorted(FOLDER.glob("*.toml")), ids=lambda path: path.stem)
+def test_everybody_reaches_everybody(path: Path) -> None:
+    """Also where a site has one switch, or there is only one site."""
+    with Inside(path) as net:
+        hosts = [name for name, host in net.layout.hosts.items() if not host.forwards]
+        third = set(net.layout.places.get("witness", ()))  # has no link to the terminals
+        pairs = [
+            (here, there)
+            for here, there in itertools.permutations(hosts, 2)
+            if "terminals" not in (here, there) or third.isdisjoint((here, there))
+        ]
+        found = net.probe(*((here, "tcp", there, PATIENCE_S) for here, there in pairs))
+        assert [pair for pair, came in zip(pairs, found, strict=True) if came != "ok"] == []
+        for each in third:
+            assert net.probe((each, "tcp", "terminals", PATIENCE_S)) == ["unreachable"]
+
+
+def test_a_cut_is_silent_and_the_room_sees_into_both_sides(net: Inside) -> None:
+    net.set(*APART)
+    assert reach(net, SILENCE_S) == ["ok", "silent", "silent", "ok", "ok"]
+    assert net.probe(("a1", "tcp", "b1", SILENCE_S)) == ["silent"]
+    assert net.probe(("room", "tcp", "a1", 20.0), ("b1", "tcp", "room", 20.0)) == ["ok", "ok"]
+
+
+def test_a_connection_outlives_a_cut(net: Inside) -> None:
+    assert net.probe(("a1", "hold", "b1", PATIENCE_S)) == ["ok"]
+    net.set(*APART)
+    assert net.probe(("a1", "talk", "b1", SILENCE_S)) == ["silent"]
+    net.set()
+    assert net.probe(("a1", "talk", "b1", PATIENCE_S)) == ["ok"]
+
+
+@pytest.mark.parametrize(("wrong", "hears"), [(APART[0], 0), (APART[1], 30)])
+def test_one_direction_only(net: Inside, wrong: Cut, hears: int) -> None:
+    # b1 counts what comes to it from a1, whether or not its answers get back.
+    before = counter(net, "b1", "Udp", "InDatagrams")
+    net.set(wrong)
+    assert counted(net, "a1", "b1", 30)[0] == 0
+    assert counter(net, "b1", "Udp", "InDatagrams") - before == hears
+
+
+def counter(net: Inside, host: str, protocol: str, name: str) -> int:
+    """What a host's kernel has counted."""
+    text = net.run(host, "cat", "/proc/net/snmp")
+    names, values = (line.split() for line in text.splitlines() if line.startswith(f"{protocol}:"))
+    return int(values[names.index(name)])
+
+
+def test_a_host_apart_from_some_is_silent_to_them_whichever_way(net: Inside) -> None:
+    net.set(Cut("a1", "a2"), Cut("a2", "a1"))
+    for switch in (0, 1, 2):
+        assert counted(net, "a1", "a2", 20, switch)[0] == 0
+        assert counted(net, "a1", "a3", 20, switch)[0] == 20
+
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_one_switch_down_and_everything_goes_on_at_once(net: Inside, number: int) -> None:
+    assert net.probe(("a1", "hold", "a2", PATIENCE_S)) == ["ok"]
+    net.set(SwitchDown(f"switch:a/{number}"))
+    assert net.probe(("a1", "talk", "a2", PATIENCE_S)) == ["ok"]
+    assert counted(net, "a1", "a2", 200)[0] == 200
+    assert counted(net, "terminals", "a1", 200)[0] == 200
+    net.set()
+    assert counted(net, "a1", "a2", 200)[0] == 200
+
+
+def test_both_switches_down_and_a_site_is_unreachable_but_for_the_room(net: Inside) -> None:
+    net.set(SwitchDown("switch:a/1"), SwitchDown("switch:a/2"))
+    assert reach(net) == ["unreachable"] * len(PAIRS)
+    assert net.probe(("room", "tcp", "a1", 20.0), ("b1", "tcp", "b2", 20.0)) == ["ok", "ok"]
+    net.set(SwitchDown("switch:a/1"))
+    assert reach(net) == ["ok"] * len(PAIRS)
+
+
+def test_a_port_down_and_the_host_is_reached_by_the_other_one(net: Inside) -> None:
+    one, other = SwitchDown("switch:a/1", "a1"), SwitchDown("switch:a/2", "a2")
+    net.set(one)
+    assert counted(net, "a2", "a1", 200)[0] == 200
+    net.set(one, other)  # no switch has both of them any more
+    assert counted(net, "a1", "a2", 200)[0] == 200
+    net.set(one, SwitchDown("switch:a/2", "a1"))
+    assert reach(net) == ["unreachable", "unreachable", "unreachable", "ok", "unreachable"]
+    for switch in ("sa1", "sa2"):  # nothing went in a circle until its time was up
+        assert counter(net, switch, "Icmp", "OutTimeExcds") == 0
+
+
+def test_a_lossy_switch_loses_its_share_and_nothing_moves(net: Inside) -> None:
+    net.set(SwitchLoss("switch:a/1", 0.4))
+    expected = MANY * 0.6**2  # there and back
+    assert counted(net, "a1", "a2")[0] == pytest.approx(expected, abs=MANY * 0.1)
+    for here in ("a2", "terminals"):  # to the address that is bound to the other one
+        assert counted(net, here, "a1", 200, 2)[0] == 200
+    net.set(SwitchLoss("switch:a/1", 0.4), SwitchDown("switch:a/1"))
+    assert counted(net, "a1", "a2", 200)[0] == 200
+
+
+def test_a_slow_and_lossy_way_between_the_sites(net: Inside) -> None:
+    ways = ("site:a", "site:b"), ("site:b", "site:a")
+    net.set(*(Delay(*way, 30) for way in ways), *(Loss(*way, 0.3) for way in ways))
+    answered, median_ms = counted(net, "a1", "b1")
+    assert answered == pytest.approx(MANY * 0.49, abs=MANY * 0.1)
+    assert median_ms >= 60
+    net.set(Delay("site:a", "site:b", 10), Delay("site:a", "site:b", 15))
+    answered, median_ms = counted(net, "a1", "b1", 200)
+    assert answered == 200
+    assert 25 <= median_ms < 60
+    assert net.probe(("a1", "tcp", "b1", PATIENCE_S)) == ["ok"]
+
+
+def test_names_that_are_not_there_change_nothing(net: Inside) -> None:
+    with pytest.raises(AssertionError, match="no 'b9' here; expected one of site:a"):
+        net.set(*APART, Cut("a1", "b9"))
+    for wrong in (SwitchDown("switch:a/3"), SwitchDown("switch:a/1", "b1")):
+        with pytest.raises(AssertionError, match="no "):
+            net.set(*APART, wrong)
+
+
+# --- what it is made of, before anything is built -------------------------------------------------
+
+TOPOLOGIES = sorted(FOLDER.glob("*.toml"))
+
+
+def addresses(topology: Topology) -> dict[str, str]:
+    """Every address of a topology by whose it is, in words that end with the host's name."""
+    found = [pair for node in topology.nodes for pair in node.addresses()]
+    return dict([*found, *(pair for member in topology.etcd for pair in member.addresses())])
+
+
+@pytest.mark.parametrize("path", TOPOLOGIES, ids=lambda path: path.stem)
+def test_addresses_are_unique_and_all_that_changes(path: Path) -> None:
+    asked = load(path)
+    made = Layout(asked)
+    given = [each for host in made.hosts.values() for each in host.addresses]
+    assert len(set(given)) == len(given)
+    assert all(ipaddress.ip_address(each) in NAMESPACES for each in given)
+    check(made.topology, path)
+    for whose, before in addresses(asked).items():
+        host = whose.rpartition(" ")[2]
+        assert addresses(made.topology)[whose] == f"{made.hosts[host].address}:{split(before)[1]}"
+    assert msgspec.structs.replace(made.topology, sites=asked.sites, etcd=asked.etcd) == asked
+
+
+@pytest.mark.parametrize(
+    ("changed", "words"),
+    [
+        ({"name": "room"}, "two hosts would be called 'room'"),
+        ({"name": "terminals"}, "two hosts would be called 'terminals'"),
+        ({"name": "sa1"}, "two hosts would be called 'sa1'"),
+        ({"place": "terminals"}, "a place cannot be called 'terminals'"),
+    ],
+)
+def test_a_name_that_is_taken_is_refused(changed: dict[str, str], words: str) -> None:
+    topology = load(DEFAULT)
+    first, *others = topology.etcd
+    renamed = msgspec.structs.replace(first, **changed)
+    with pytest.raises(ClusterError, match=words):
+        Layout(msgspec.structs.replace(topology, etcd=(renamed, *others)))
+
+
+# --- entered once, and the machine sees nothing of it ---------------------------------------------
+
+
+def machine() -> tuple[str, list[str], list[str]]:
+    """What anybody on this machine can see: mounts, named namespaces, interfaces."""
+    names = Path("/run/netns")
+    return (
+        Path("/proc/self/mountinfo").read_text(),
+        sorted(each.name for each in names.iterdir()) if names.is_dir() else [],
+        sorted(line.split(":")[0] for line in Path("/proc/net/dev").read_text().splitlines()[2:]),
+    )
+
+
+def users_of(namespaces: set[str]) -> list[str]:
+    """The processes that are in one of these network namespaces."""
+    found = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if os.readlink(process / "ns/net") in namespaces:
+                found.append(process.name)
+    return found
+
+
+@pytest.mark.parametrize("number", [None, signal.SIGKILL])
+def test_nothing_is_left_behind(number: signal.Signals | None) -> None:
+    before = machine()
+    with Inside() as made:
+        hosts = [name for name, host in made.layout.hosts.items() if not host.forwards]
+        mine = {made.run(host, "readlink", "/proc/self/ns/net").strip() for host in hosts}
+        assert len(mine) == len(hosts)
+        # Faults with programs and rules of their own, which nobody ends.
+        made.set(Delay("site:a", "site:b", 50), SwitchLoss("switch:a/1", 0.5))
+        assert users_of(mine)
+        if number is not None:
+            made.process.send_signal(number)
+            made.process.wait()
+    until(lambda: not users_of(mine), "all have seen that their input has ended")
+    assert machine() == before
+
+
+def test_the_command_line_begins_anew_once_and_a_second_network_follows_the_first() -> None:
+    code = (
+        "import sys; from deploy.local.network.namespaces import enter, inside\n"
+        "print('begun', inside(), sys.argv[1:], flush=True)\n"
+        "enter(); enter()\n"
+        "from pathlib import Path\n"
+        "from deploy.local.network.network import Network\n"
+        "from deploy.topology import DEFAULT, load\n"
+        "def seen(): return [Path('/proc/net', n).read_text() for n in ('route', 'fib_trie')]\n"
+        "for _ in range(2):\n"
+        "    with Network(load(DEFAULT)): pass\n"
+        "    print('198.18' in ''.join(seen()), len(open('/proc/net/dev').readlines()))\n"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", code, "x", "-y"], cwd=PROJECT, capture_output=True, text=True
+    )
+    begun, again, first, second = done.stdout.splitlines()
+    assert (begun, again) == ("begun False ['x', '-y']", "begun True ['x', '-y']"), done.stderr
+    assert first == second
+    assert first.startswith("False")
+
+
+def test_nothing_is_built_on_the_machine_itself() -> None:
+    before = machine()
+    with pytest.raises(ClusterError, match="call `enter` first"), Network(load(DEFAULT)):
+        pass
+    assert machine() == before

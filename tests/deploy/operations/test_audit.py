@@ -1,0 +1,171 @@
+"""What nodes answer to an operator: their status, evidence, and an audit at one index."""
+
+from __future__ import annotations
+
+import json
+import sys
+import threading
+from typing import Any
+
+import pytest
+
+from deploy.clusters.node_client import Control, StatusPoll
+from deploy.operations.audit import audit
+from deploy.topology import Endpoint
+from tests.deploy.cli.test_site_cli import audited
+from tests.deploy.fakes import FakeNode, FakeReplica, serving, status
+from tests.ports import free_addresses
+
+
+def test_a_quiet_cluster_is_audited_where_it_stands() -> None:
+    with serving(*(FakeReplica(name) for name in ("a1", "a2", "a3"))) as endpoints:
+        found = audit(endpoints)
+    assert found.ok
+    assert found.index == 40
+    assert {each.node for each in found.replicas} == {"a1", "a2", "a3"}
+    assert all(each.index == 40 for each in found.replicas)
+
+
+def test_a_busy_cluster_is_audited_a_little_ahead() -> None:
+    moving = [FakeReplica(name, applied=100, rate=300) for name in ("a1", "a2", "a3")]
+    with serving(*moving) as endpoints:
+        found = audit(endpoints)
+    assert found.ok
+    assert found.index > 100
+    assert len({each.chain_hash for each in found.replicas}) == 1
+
+
+def test_a_cluster_that_falls_quiet_meanwhile_is_asked_again() -> None:
+    # Moving while the index is chosen, it stops before it gets there.
+    slowing = [FakeReplica(name, applied=0, rate=200, stop_at=80) for name in ("a1", "a2")]
+    with serving(*slowing) as endpoints:
+        found = audit(endpoints)
+    assert found.ok
+    assert found.index <= 80
+
+
+@pytest.mark.parametrize(
+    ("second", "problems"),
+    [
+        ({"fork_at": 30}, ["chain hash differs: ", "ledger digest differs: "]),
+        ({"problem": "7 is not 8"}, ["a2: 7 is not 8"]),
+    ],
+)
+def test_another_history_and_what_a_replica_finds_wrong_in_itself_is_told(
+    second: dict[str, Any], problems: list[str]
+) -> None:
+    with serving(FakeReplica("a1"), FakeReplica("a2", **second)) as endpoints:
+        found = audit(endpoints)
+    assert not found.ok
+    assert len(found.problems) == len(problems)
+    for told, words in zip(found.problems, problems, strict=True):
+        assert told.startswith(words)
+        assert "a2" in told
+
+
+@pytest.mark.parametrize(
+    ("third", "why"),
+    [
+        ({"applied": 12}, "is at 12, not at 40"),
+        ({"freezes": True}, "stopped answering during the audit"),
+        ({"applied": 0, "rate": 5}, "is at "),
+        (None, ""),
+    ],
+)
+def test_one_that_cannot_be_compared_is_named_and_the_others_are_no_proof(
+    third: dict[str, Any] | None, why: str
+) -> None:
+    replicas = [FakeReplica("a1"), FakeReplica("a2")]
+    if third is not None:
+        replicas.append(FakeReplica("a3", **third))
+    with serving(*replicas) as endpoints:
+        (nobody,) = free_addresses(1)
+        found = audit({"a3": Endpoint(nobody), **endpoints})
+    assert not found.ok
+    assert found.problems == ()
+    assert {each.node for each in found.replicas} == {"a1", "a2"}
+    assert list(found.silent) == ["a3"]
+    assert found.silent["a3"].startswith(why)
+
+
+@pytest.mark.parametrize("upgraded", [True, False])
+def test_a_routine_audit_becomes_a_full_one_while_a_node_runs_an_earlier_release(upgraded):
+    with serving(FakeReplica("a1"), FakeReplica("a2", has_routine_audit=upgraded)) as endpoints:
+        found = audit(endpoints, full=False)
+    assert found.ok
+    assert [each.incremental for each in found.replicas] == [upgraded, upgraded]
+
+
+@pytest.mark.parametrize(
+    ("flags", "scope"),
+    [
+        ((), "changes since"),
+        (("--no-rederive",), "changes since"),
+        (("--full",), "full audit"),
+        (("--rederive",), "full audit"),
+    ],
+)
+def test_the_command_is_routine_unless_asked_for_a_full_audit(flags, scope):
+    with serving(FakeReplica("a1")) as endpoints:
+        result = audited(endpoints, *flags)
+    assert (result.exit_code, scope in result.output) == (0, True)
+
+
+@pytest.mark.parametrize(("rounds", "exit_code"), [(0, 1), (3, 0)])
+def test_a_continuous_audit_shows_progress_and_runs_until_ctrl_c(monkeypatch, rounds, exit_code):
+    left = iter(range(rounds))
+
+    def interrupted(endpoints, *, full, show_progress):
+        if next(left, None) is None:
+            show_progress({"a1": "routine 5%", "a2": ""})
+            raise KeyboardInterrupt
+        return audit(endpoints, full=full)
+
+    monkeypatch.setattr(sys.modules["deploy.cli.audit"], "audit_cluster", interrupted)
+    monkeypatch.setattr(sys.modules["deploy.cli.audit"], "PROGRESS_EVERY_S", 0)
+    with serving(FakeReplica("a1")) as endpoints:
+        result = audited(endpoints, "--continuous", "--every", "0")
+    assert result.exit_code == exit_code
+    assert f"{rounds} of {rounds} rounds" in result.stdout
+    assert result.stderr == "auditing: a1 routine 5%\naudit cancelled\n"
+
+
+def test_an_audit_has_no_deadline_and_an_interrupt_cancels_it_on_the_node():
+    remaining, cancelled = [], threading.Event()
+
+    class Slow(FakeReplica):
+        def Audit(self, request, context):
+            context.add_callback(cancelled.set)
+            remaining.append(context.time_remaining())
+            cancelled.wait(60)
+            return super().Audit(request, context)
+
+    def interrupt(progress):
+        if remaining and progress == {"a1": "full 37%"}:
+            raise KeyboardInterrupt
+
+    with serving(Slow("a1")) as endpoints:
+        with pytest.raises(KeyboardInterrupt):
+            audit(endpoints, show_progress=interrupt)
+        assert cancelled.wait(30)
+    assert remaining[0] is None or remaining[0] > 10**9
+
+
+# --- one node -------------------------------------------------------------------------------------
+
+
+def test_evidence_may_be_of_any_size() -> None:
+    # One entry of a busy log, and many of them in one message: gRPC's own limit is 4 MiB.
+    lines = tuple(json.dumps({"index": index, "keys": "k" * 3_000_000}) for index in (1, 2, 3))
+    with serving(FakeNode(status("a1"), holds=lines)) as endpoints, Control(endpoints["a1"]) as a1:
+        assert tuple(a1.since(0)) == lines
+
+
+def test_nodes_are_asked_again_and_again_over_one_connection() -> None:
+    with serving(FakeNode(status("a1"))) as endpoints:
+        poll = StatusPoll(endpoints)
+        found = poll.ask(5.0)["a1"]
+        assert found is not None
+        assert found.node == "a1"
+    assert poll.ask(5.0) == {"a1": None}
+    poll.close()

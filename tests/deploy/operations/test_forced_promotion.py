@@ -1,0 +1,322 @@
+"""Promotion with loss shows, asks, fences, promotes, and writes it all down."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from coordinator.configuration import Configuration, ReplicaId, SwitchRefused
+from deploy.operations import forced_promotion
+from deploy.operations.forced_promotion import Promoted, Promotion
+from deploy.operations.promotion_rules import Overtaken, check_loss, choose, going, sides
+from kessai_wire.control_pb2 import FenceReply
+from tests.deploy.fakes import FakeNode, Two, fence, record, status, two_sites
+from tests.etcd_cluster import EtcdCluster
+
+BY = "kumi@counter"
+OLD = ("a1", "a2", "a3")
+
+
+class Says:
+    """A person who types the names of these sites, and remembers which were asked for."""
+
+    def __init__(self, *names: str) -> None:
+        self.asked: list[str] = []
+        self._names = names
+
+    def __call__(self, question: str, site: str) -> bool:
+        self.asked.append(site)
+        return site in self._names
+
+
+def node(name: str) -> FakeNode:
+    """Site a has settled up to 45, site b has the log up to 42 and knows that 40 are committed."""
+    says = status(name, leads=name == "a1")
+    says.mode = "degraded"
+    if name[0] == "a":
+        says.commit_index = 45
+        holds = tuple(record(index) for index in range(38, 46))
+        return FakeNode(says, fenced=fence(name, index=45), holds=holds)
+    reply = fence(name, index=42)
+    reply.commit_index = 40
+    return FakeNode(says, fenced=reply)
+
+
+def promote(two: Two, person: Says, keep: Path) -> Promoted:
+    return Promotion(two.topology, "b", BY, person, keep, say=two.said.append).run()
+
+
+def keys(path: Path | None) -> list[str]:
+    assert path is not None
+    return [json.loads(line)["key"] for line in path.read_text().splitlines()]
+
+
+def lost(done: Promoted) -> list[str]:
+    """The keys on the final list."""
+    assert done.lost is not None
+    return keys(done.lost.path)
+
+
+def test_it_shows_asks_fences_and_promotes(etcd: EtcdCluster, tmp_path: Path) -> None:
+    person = Says("b")
+    with two_sites(etcd, node, standby=()) as two:
+        done = promote(two, person, tmp_path)
+        assert person.asked == ["b"]
+        assert done.fenced
+        assert done.survivors == ("b1/db1", "b2/db2", "b3/db3")
+        # Before the fence, what b does not know to be committed; after it, what its logs lack.
+        assert two.said[0].startswith("site b lacks 5 settlements above index 40, 5 of them appr")
+        assert "site a settles at this moment" in two.said[1]
+        assert done.lost is not None
+        assert (done.lost.count, done.lost.amounts_minor) == (3, {"JPY": 300})
+        assert keys(done.lost.path) == ["k43", "k44", "k45"]
+        assert list(tmp_path.iterdir()) == [done.lost.path]
+
+        found = two.written()
+        assert found.configuration is not None
+        assert found.revision == done.revision
+        assert found.configuration.active_site == "b"
+        assert found.configuration.in_sync["a"] == frozenset()
+        assert {str(each) for each in found.configuration.active_set} == set(done.survivors)
+        assert found.configuration.given_up == {ReplicaId(name, f"d{name}") for name in OLD}
+        promoted, given_up = two.events()
+        assert (promoted.source, promoted.kind) == (BY, "promotion-with-loss")
+        assert (given_up.source, given_up.kind) == (BY, "given-up")
+        assert done.lost.sha256 in given_up.why
+        assert "3 settlements above index 42" in given_up.why
+        (epoch,) = two.nodes["a2"].asked
+        assert isinstance(epoch, int)
+        assert epoch < done.revision
+        assert found.leader is None
+
+
+def test_a_leader_elected_in_between_makes_it_begin_again(
+    etcd: EtcdCluster, tmp_path: Path
+) -> None:
+    with two_sites(etcd, node, standby=()) as two:
+
+        def elected_again(count: int) -> None:
+            if count == 1:  # after the first vow a leader of site a wins, and settles one more
+                two.take_key("a3")
+                two.nodes["a3"].says.commit_index = 46
+                two.nodes["a3"].fenced = fence("a3", index=46)
+                two.nodes["a3"].holds = (*two.nodes["a3"].holds, record(46))
+
+        two.nodes["a3"].on_fence = elected_again
+        done = promote(two, Says("b"), tmp_path)
+        assert any(line.startswith("again: another leader was elected") for line in two.said)
+        assert lost(done) == ["k43", "k44", "k45", "k46"]
+        assert len(two.nodes["a3"].asked) == 2
+        assert [event.kind for event in two.events()] == ["promotion-with-loss", "given-up"]
+
+
+def test_the_list_does_not_come_from_another_disk_than_the_one_that_vowed(
+    etcd: EtcdCluster, tmp_path: Path
+) -> None:
+    with two_sites(etcd, node, standby=()) as two:
+
+        def back_with_a_new_disk(count: int) -> None:
+            two.nodes["a3"].says.disk_id = "another"
+
+        # The first to be asked for the list: its log is the longest.
+        two.nodes["a3"].fenced = fence("a3", index=46)
+        two.nodes["a3"].on_fence = back_with_a_new_disk
+        two.nodes["a3"].holds = (record(50),)
+        done = promote(two, Says("b"), tmp_path)
+        assert lost(done) == ["k43", "k44", "k45"]
+        assert "a3, which may have had more, could not be asked (it has another disk" in (
+            two.events()[1].why
+        )
+
+
+def test_what_was_shown_before_is_not_taken_for_the_final_list(
+    etcd: EtcdCluster, tmp_path: Path
+) -> None:
+    with two_sites(etcd, node, standby=()) as two:
+
+        def back_with_new_disks(count: int) -> None:
+            for name in OLD:
+                two.nodes[name].says.disk_id = "another"
+
+        two.nodes["a1"].on_fence = back_with_new_disks
+        done = promote(two, Says("b"), tmp_path)
+        assert done.lost is None
+    (shown,) = tmp_path.iterdir()
+    assert shown.name.endswith("-preview.jsonl")
+    assert len(keys(shown)) == 5
+
+
+def test_a_list_that_cannot_be_written_is_told_and_the_promotion_stands(
+    etcd: EtcdCluster, tmp_path: Path
+) -> None:
+    with two_sites(etcd, node, standby=()) as two:
+
+        def no_folder(count: int) -> None:
+            keep = tmp_path / "keep"
+            for path in keep.iterdir():
+                path.unlink()
+            keep.rmdir()
+            keep.write_text("a file where the folder was")
+
+        two.nodes["a1"].on_fence = no_folder
+        done = promote(two, Says("b"), tmp_path / "keep")
+        assert done.lost is None
+        assert "could not be asked" in two.events()[1].why
+
+
+def test_a_silent_site_needs_a_person_who_vouches(etcd: EtcdCluster, tmp_path: Path) -> None:
+    with two_sites(etcd, node, standby=(), silent=OLD) as two:
+        person = Says("b")
+        with pytest.raises(SwitchRefused, match="not confirmed that site a is off"):
+            promote(two, person, tmp_path)
+        assert person.asked == ["b", "a"]
+        assert two.written().leader is None  # the key was given back
+        assert two.said[0] == (
+            "nobody in site a can be asked: what site b lacks cannot be listed. Site b has what "
+            "was settled up to index 40; how far site a came is unknown"
+        )
+        done = promote(two, Says("b", "a"), tmp_path)
+        assert not done.fenced
+        assert done.lost is None
+        promoted, given_up = two.events()
+        assert "confirmed to be off by kumi@counter" in promoted.why
+        assert "nobody there can be asked" in given_up.why
+    assert list(tmp_path.iterdir()) == []
+
+
+# --- the list, kept for the books -----------------------------------------------------------------
+
+
+def test_it_is_added_up_and_kept(tmp_path: Path) -> None:
+    lines = [record(1), record(2), record(3, outcome=2), record(4, currency="USD")]
+    path = tmp_path / "given-up" / "a-to-b.jsonl"
+    found = forced_promotion.write(7, iter(lines), path)
+    assert (found.count, found.approved) == (4, 3)
+    assert found.amounts_minor == {"JPY": 200, "USD": 100}
+    assert path.read_text().splitlines() == lines
+    assert found.sha256 == hashlib.sha256(path.read_bytes()).hexdigest()
+    assert found.words() == (
+        f"4 settlements above index 7, 3 of them approved (JPY 200, USD 100); keys in {path} "
+        f"(SHA-256 {found.sha256})"
+    )
+
+
+def test_a_list_that_breaks_off_is_none(tmp_path: Path) -> None:
+    def breaks() -> Iterator[str]:
+        yield record(1)
+        raise RuntimeError("gone")
+
+    path = tmp_path / "list.jsonl"
+    path.write_text("of earlier")
+    with pytest.raises(RuntimeError, match="gone"):
+        forced_promotion.write(7, breaks(), path)
+    assert path.read_text() == "of earlier"
+
+
+# --- what is decided once both sites were asked for a vow -----------------------------------------
+
+SITES = {name: name[0] for name in ("a1", "a2", "a3", "b1", "b2", "b3")}
+
+
+def replicas(*names: str) -> frozenset[ReplicaId]:
+    """Replicas of these nodes, each on its first disk."""
+    return frozenset(ReplicaId(name, f"d{name}") for name in names)
+
+
+DEGRADED = Configuration("id", "a", {"a": replicas("a1", "a2", "a3"), "b": frozenset()}, 2)
+
+
+def vow(node: str, epoch: int = 5, index: int = 10, commit: int = 9) -> FenceReply:
+    return FenceReply(
+        promised=True, disk_id=f"d{node}", last_epoch=epoch, last_index=index, commit_index=commit
+    )
+
+
+@pytest.mark.parametrize(
+    ("names", "holds"), [("a1 a2 b1", True), ("a2 b1", False), ("b1 b2 b3", False)]
+)
+def test_two_of_three_vows_hold_the_old_site(names: str, holds: bool) -> None:
+    found = {name: vow(name) for name in names.split()}
+    assert sides(found, SITES, "b").holds(DEGRADED) is holds
+    for each in found.values():
+        each.disk_id = "another"
+    assert not sides(found, SITES, "b").holds(DEGRADED)
+
+
+def test_a_later_vow_means_that_somebody_was_elected_in_between() -> None:
+    later = FenceReply(promised=False)
+    with pytest.raises(Overtaken, match="a later epoch"):
+        sides({"a1": vow("a1"), "a2": later}, SITES, "b")
+
+
+def test_the_list_is_asked_of_the_log_that_a_takeover_would_choose() -> None:
+    found = {"a1": vow("a1", 5, 40, 39), "a2": vow("a2", 6, 12, 8), "a3": vow("a3", 6, 12, 11)}
+    donors = sides(found, SITES, "b").donors()
+    assert [node for node, _ in donors] == ["a3", "a2", "a1"]
+
+
+def test_whoever_goes_on_is_the_new_set_and_the_old_disks_are_given_up() -> None:
+    fencing = sides({name: vow(name) for name in ("a1", "a2", "b1", "b2")}, SITES, "b")
+    ends, configuration = going(DEGRADED, "b", fencing, replicas("a3"))
+    assert ends.survivors == configuration.active_set == replicas("b1", "b2")
+    assert configuration.given_up == replicas("a1", "a2", "a3")
+    with pytest.raises(SwitchRefused, match="no replica of site b answers: start its nodes first"):
+        going(DEGRADED, "b", sides({"a1": vow("a1")}, SITES, "b"), frozenset())
+
+
+@pytest.mark.parametrize(
+    ("configuration", "to", "words"),
+    [
+        (None, "b", "never initialised"),
+        (DEGRADED, "a", "site a is the active one already"),
+        (DEGRADED.with_set("b", replicas("b1", "b2")), "b", "nothing would be lost"),
+    ],
+)
+def test_a_promotion_that_may_not_be_is_refused(
+    configuration: Configuration | None, to: str, words: str
+) -> None:
+    with pytest.raises(SwitchRefused, match=words):
+        check_loss(configuration, to)
+    assert check_loss(DEGRADED, "b") == DEGRADED
+
+
+@pytest.mark.parametrize(
+    ("ends", "survivors", "index"),
+    [
+        ([("b1", 5, 10, 9), ("b2", 5, 10, 9), ("b3", 5, 10, 9)], "b1 b2 b3", 10),
+        # What only the longest has is not sure to stay: of three two vote, of two one is enough.
+        ([("b1", 5, 12, 9), ("b2", 5, 11, 9), ("b3", 5, 10, 9)], "b1 b2 b3", 11),
+        ([("b1", 5, 12, 9), ("b2", 5, 11, 9)], "b1 b2", 11),
+        # Who lacks what was committed may not be elected.
+        ([("b1", 5, 12, 11), ("b2", 5, 12, 10), ("b3", 5, 8, 8)], "b1 b2", 12),
+        # A long log of an older epoch is no proof, unless it knows of all that was committed.
+        ([("b1", 6, 12, 11), ("b2", 5, 20, 9), ("b3", 6, 12, 11)], "b1 b3", 12),
+        ([("b1", 6, 12, 11), ("b2", 5, 11, 11)], "b1 b2", 11),
+        # A disk that was given up stays out.
+        ([("b1", 5, 10, 9), ("b2", 5, 10, 9), ("a3", 6, 99, 99)], "b1 b2", 10),
+        ([("a3", 5, 10, 9)], "", 0),
+        ([], "", 0),
+    ],
+)
+def test_who_survives_and_what_surely_stays(
+    ends: list[tuple[str, int, int, int]], survivors: str, index: int
+) -> None:
+    found = choose({each[0]: vow(*each) for each in ends}, replicas("a3"))
+    if not survivors:
+        assert found is None
+        return
+    assert found is not None
+    assert found.survivors == replicas(*survivors.split())
+    assert found.index == index
+
+
+def test_up_to_where_the_logs_of_both_sites_are_the_same() -> None:
+    ends = choose({"b1": vow("b1", 5, 10, 8), "b2": vow("b2", 5, 10, 8)}, frozenset())
+    assert ends is not None
+    # Another leader wrote the end of the third: perhaps over what these have uncommitted.
+    others = (vow("a1", 5, 40, 39), vow("a1", 5, 9, 9), vow("a1", 7, 40, 39))
+    assert [ends.shared_with(other) for other in others] == [10, 9, 8]

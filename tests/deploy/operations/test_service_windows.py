@@ -1,0 +1,116 @@
+"""Window files and `kessai window apply`."""
+
+import re
+from contextlib import nullcontext
+
+import click
+import pytest
+from msgspec.structs import replace
+
+from deploy.cli import windows as cli
+from deploy.clusters import ClusterError
+from deploy.operations.service_windows import read
+from kessai_wire.control_pb2 import WindowsReply
+from node.ledger.commands import Service
+from node.ledger.windows import Act, Stop, Window, Windows, decode_windows, encode_windows
+
+TEXT = """\
+[[window]]
+id = "night"
+start = 2017-05-29T03:00:00
+end = 2017-05-29T04:40:00
+reserve = 2017-06-10
+stop = [{ what = ["PAY"], services = ["E_MONEY"], from = 03:30:00 }]
+"""
+START, MINUTE, DAY = 1_495_994_400_000, 60_000, 86_400_000
+STOP = Stop(START + 30 * MINUTE, (Act.PAY,), (Service.E_MONEY,))
+NIGHT = Window("night", START, START + 100 * MINUTE, (STOP,), START + 12 * DAY)
+
+
+@pytest.fixture
+def file(tmp_path):
+    return tmp_path / "windows.toml"
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("E_MONEY", "e-money"),
+        ('["PAY"]', '"pay"'),
+        ("T03:00:00", "T03:00:00+09:00"),
+        ("29T03:00:00", "28T18:00:00Z"),
+        ("2017-05-29T03:00:00", '"2017/05/29 3:00"'),
+        ("2017-05-29T03:00:00", '"2017-05-29 03:00"'),
+        ("2017-06-10", '"2017/6/10"'),
+        ("03:30:00", '"3:30"'),
+        ("03:30:00", '"03:30:00+09:00"'),
+        ("03:30:00", '"18:30Z"'),
+    ],
+)
+def test_other_spellings_give_the_same_window(file, old, new):
+    assert old in TEXT
+    file.write_text(TEXT.replace(old, new))
+    assert read(file, 1).windows == (NIGHT,)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ("E_MONEY", "E_MONY", "did you mean 'e-money'"),
+        ("PAY", "PAYS", "window[0].stop[0].what[0]: expected one of PAY, CLOSE, INTERIM"),
+        ('"PAY"', "", "night: stop: expected something to stop"),
+        ("reserve", "reserved", "did you mean 'reserve'"),
+        ("06-10", "05-28", "night: reserve: expected 2017-05-29 or later"),
+        ("03:30", "04:40", "night: from: expected a time within the window"),
+        ("04:40", "03:00", "night: end: expected a time after 2017-05-29 03:00"),
+        ("T03:00:00", "", "window[0].start: expected a date and time"),
+        ("T04:40", "T24:00", '"2017-05-29 03:00"'),
+        ("2017-05-29T03:00:00", "2017/05/29 3:00", "line 3"),
+        ("night", "更改1", "window[0].id: expected 1 to 40 ASCII letters"),
+        ("night", r"night\n", "window[0].id: expected 1 to 40 ASCII letters"),
+        ("reserve", 'passes = [""]\nreserve', "window[0].passes[0]: expected 1 to 40"),
+        ("[[window]]", f"{TEXT}[[window]]", "night: two windows have this id"),
+    ],
+)
+def test_a_mistake_is_refused_when_the_file_is_read(file, old, new, message):
+    file.write_text(TEXT.replace(old, new))
+    with pytest.raises(ClusterError, match=rf"windows\.toml: .*{re.escape(message)}"):
+        read(file, 1)
+
+
+class FakeLeader:
+    stored = Windows(1, (NIGHT,))
+    now_ms = START - DAY
+
+    def windows(self):
+        return WindowsReply(windows=encode_windows(self.stored), now_ms=self.now_ms)
+
+    def order_windows(self, encoded):
+        assert not self.stored.refusal(decode_windows(encoded), self.now_ms)
+        self.stored = decode_windows(encoded)
+        return self.windows()
+
+
+@pytest.fixture
+def leader(monkeypatch):
+    fake = FakeLeader()
+    monkeypatch.setattr(cli, "leaders_control", lambda *_: nullcontext(fake))
+    return fake
+
+
+def test_only_an_explicit_empty_list_removes_all_windows(file, leader, capsys):
+    file.write_text("# nothing\n")
+    with pytest.raises(click.ClickException, match=r"window = \[\]"):
+        cli.apply.callback(None, file)
+    assert leader.stored.windows == (NIGHT,)
+    file.write_text("window = []")
+    cli.apply.callback(None, file)
+    assert leader.stored.windows == ()
+    assert "removed night: planned, 2017-05-29 03:00" in capsys.readouterr().err
+
+
+def test_an_open_window_that_an_earlier_release_accepted_can_be_extended(file, leader):
+    leader.stored, leader.now_ms = Windows(1, (replace(NIGHT, reserve_ms=START - DAY),)), START
+    file.write_text(TEXT.replace("06-10", "05-28").replace("04:40", "05:00"))
+    cli.apply.callback(None, file)
+    assert leader.stored.windows[0].end_ms == START + 120 * MINUTE

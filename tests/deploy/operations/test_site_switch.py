@@ -1,0 +1,112 @@
+"""Planned switches through the leader, direct ones without, and refusals."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+import pytest
+
+from coordinator.configuration import SwitchRefused
+from deploy.operations import site_switch
+from kessai_wire import control_pb2 as pb
+from tests.deploy.fakes import FakeNode, Two, status, two_sites
+from tests.etcd_cluster import EtcdCluster
+
+BY = "kumi@counter"
+A_SITE = ("a1", "a2", "a3")
+
+
+def led(on_switch: Callable[[str], pb.MoveReply], reason: str = "") -> Callable[[str], FakeNode]:
+    """Nodes of which a1 leads, and does this when it is told to switch."""
+
+    def make(name: str) -> FakeNode:
+        says = status(name, leads=name == "a1")
+        says.reason = reason
+        return FakeNode(says, on_switch=on_switch)
+
+    return make
+
+
+def following(name: str) -> FakeNode:
+    return FakeNode(status(name))
+
+
+@pytest.mark.parametrize("dies", [False, True])
+def test_a_planned_switch_goes_through_the_leader(etcd: EtcdCluster, dies: bool) -> None:
+    box: list[Two] = []
+
+    def switched(site: str) -> pb.MoveReply:
+        box[0].leads("b2", 9)
+        if dies:
+            raise RuntimeError("lost in the middle")
+        return pb.MoveReply(started=True, target="b2")
+
+    with two_sites(etcd, led(switched)) as two:
+        box.append(two)
+        moved = site_switch.switch(two.topology, "b", by=BY, say=two.said.append)
+        assert (moved.from_site, moved.to_site, moved.leader, moved.epoch) == ("a", "b", "b2", 9)
+        assert not moved.direct
+        assert two.nodes["a1"].asked == ["b"]
+        (event,) = two.events()
+        assert (event.source, event.kind, event.epoch) == (BY, "switch-asked", 5)
+        if dies:
+            assert two.said[0].startswith("a1 did not say whether it switches: ")
+        else:
+            assert two.said == ["a1 drains, b2 is to lead in site b"]
+
+
+@pytest.mark.parametrize(
+    ("started", "reason", "words"),
+    [
+        (False, "a set change is on its way", "a1 does not switch: a set change is on its way"),
+        (True, "called off: b1 did not catch up", "called off, a1 goes on in site a: called off"),
+    ],
+)
+def test_what_the_leader_refuses_or_calls_off_is_told(
+    etcd: EtcdCluster, started: bool, reason: str, words: str
+) -> None:
+    reply = pb.MoveReply(started=started, reason=reason, target="b1")
+    with (
+        two_sites(etcd, led(lambda site: reply, reason if started else "")) as two,
+        pytest.raises(SwitchRefused, match=words),
+    ):
+        site_switch.switch(two.topology, "b", by=BY)
+
+
+def test_an_only_site_has_none_to_switch_to(etcd: EtcdCluster) -> None:
+    with two_sites(etcd) as two:
+        alone = msgspec.structs.replace(two.topology, sites=two.topology.sites[:1])
+        with pytest.raises(SwitchRefused, match="a is the only site"):
+            site_switch.switch(alone, "a", by=BY)
+
+
+def test_without_a_leader_it_goes_to_etcd(etcd: EtcdCluster) -> None:
+    with two_sites(etcd, following, silent=A_SITE) as two:
+
+        def say(line: str) -> None:
+            two.said.append(line)
+            if "is active since" in line:
+                two.leads("b3", 11)
+
+        moved = site_switch.switch(two.topology, "b", by=BY, say=say)
+        assert moved.direct
+        assert (moved.from_site, moved.leader, moved.epoch) == ("a", "b3", 11)
+        assert two.said[0] == "no leader answers: the switch goes to etcd directly"
+        assert two.active_site() == "b"
+        assert [event.kind for event in two.events()] == ["site-switch"]
+
+
+def test_without_a_leader_and_without_a_standby_in_sync(etcd: EtcdCluster) -> None:
+    with two_sites(etcd, following, silent=A_SITE, standby=("b1",)) as two:
+        with pytest.raises(SwitchRefused, match="site b is not in sync"):
+            site_switch.switch(two.topology, "b", by=BY)
+        assert two.active_site() == "a"
+
+
+def test_nobody_comes_to_lead(etcd: EtcdCluster) -> None:
+    with (
+        two_sites(etcd, following, silent=A_SITE) as two,
+        pytest.raises(SwitchRefused, match="after 1 s nobody serves there; nobody leads"),
+    ):
+        site_switch.switch(two.topology, "b", by=BY, wait_s=1.0)

@@ -1,0 +1,295 @@
+"""What is shown of a cluster, and what an operator is told of it."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from io import StringIO
+
+import msgspec
+import pytest
+from rich.console import Console
+from rich.table import Table
+
+from coordinator.configuration import Configuration, ReplicaId
+from coordinator.records import ReportRecord
+from deploy.cli import view
+from deploy.clusters.cluster_status import Sight, Written
+from deploy.clusters.etcd_health import Health
+from deploy.clusters.node_client import NodeStatus, PeerStatus, leader_of
+from deploy.operations.alarms import alarms as raised_by
+from deploy.topology import DEFAULT, FOLDER, Topology, load
+from tests.coordinator.monitor.test_failover_policy import report as what_is_seen_from
+from tests.deploy.small import status
+
+ONE = load(FOLDER / "one-site-3node.toml")
+TWO = load(DEFAULT)
+LEGACY = load(FOLDER / "legacy-2node.toml")
+NOW_MS = 1_000_000
+
+
+def alarms(sight: Sight) -> list[str]:
+    return [each.sentence for each in raised_by(sight)]
+
+
+def cluster() -> dict[str, NodeStatus | None]:
+    return {"a1": status("a1", "leader"), "a2": status("a2"), "a3": status("a3")}
+
+
+def both(**changed: object) -> dict[str, NodeStatus | None]:
+    """Two sites, all in sync; `changed` in what the leader says."""
+    leader = status(
+        "a1",
+        "leader",
+        standby_in_sync=("b1/db1", "b2/db2", "b3/db3"),
+        mode="in sync",
+        peers=tuple(
+            PeerStatus(name, f"d{name}", True, 0, 3, name[0], "streaming")
+            for name in ("a2", "a3", "b1", "b2", "b3")
+        ),
+        **changed,
+    )
+    others = {name: status(name) for name in ("a2", "a3", "b1", "b2", "b3")}
+    return {"a1": leader, **others}
+
+
+def report(place: str, **changed: object) -> ReportRecord:
+    """A report of half a second ago."""
+    made = what_is_seen_from(place, revision=3)
+    return msgspec.structs.replace(made, **{"at_ms": NOW_MS - 500, "nodes": (), **changed})
+
+
+def seen(
+    statuses: dict[str, NodeStatus | None],
+    *,
+    topology: Topology = TWO,
+    reports: tuple[ReportRecord, ...] = tuple(map(report, ("a", "b", "witness"))),
+    configuration: Configuration | None = None,
+    etcd: tuple[bool, bool, bool] = (True, True, True),
+) -> Sight:
+    written = Written(configuration, 3, None, (), reports)
+    return Sight(
+        topology, statuses, written, dict(zip(("e1", "e2", "e3"), etcd, strict=True)), "", NOW_MS
+    )
+
+
+BEHIND = PeerStatus("a3", "da3", True, 1000, 3)
+
+
+@pytest.mark.parametrize(
+    ("changed", "raised"),
+    [
+        ({}, []),
+        (
+            {"a1": status("a1", "campaigning", reason="etcd does not answer")},
+            ["nobody settles: etcd does not answer"],
+        ),
+        (
+            {"a1": status("a1", "leader", in_sync=("a1/da1", "a2/da2")), "a3": None},
+            [
+                "a3 does not answer, and is not in sync",
+                "one more loss stops settling: 2 in sync, copies_min 2",
+            ],
+        ),
+        ({"a1": status("a1", "leader", peers=(BEHIND,))}, ["a3 is 1000 entries behind"]),
+        ({"a2": status("a2", "halted", reason="disk full")}, ["a2 has halted: disk full"]),
+        (
+            {"a3": status("a3", cluster_id="c2")},
+            ["nodes of different clusters: c1, c2"],
+        ),
+    ],
+)
+def test_the_alarms_of_one_site(changed: dict[str, NodeStatus | None], raised: list[str]) -> None:
+    assert alarms(seen({**cluster(), **changed}, topology=ONE)) == raised
+
+
+def text(part: Table) -> list[list[str]]:
+    """The rows of a table in words, without its head."""
+    out = StringIO()
+    Console(file=out, width=160).print(part)
+    return [line.split() for line in out.getvalue().splitlines()[1:]]
+
+
+def test_the_leader_serves_and_is_of_the_latest_epoch() -> None:
+    assert leader_of({**cluster(), "a1": status("a1", "leader", serving=False)}) is None
+    leader = leader_of({**cluster(), "a2": status("a2", "leader", epoch=6)})
+    assert leader is not None
+    assert leader.node == "a2"
+
+
+def test_two_sites_at_a_glance() -> None:
+    sight = seen(both())
+    assert alarms(sight) == []
+    assert view.headline(sight) == "renewed: a1 leads epoch 5 in site a, in sync"
+    assert text(view.sites(sight)) == [
+        ["a", "active", "settles", "3", "of", "3", "a1", "a2", "a3"],
+        ["b", "standby", "in", "sync", "3", "of", "3", "b1", "b2", "b3"],
+    ]
+    rows = text(view.table(sight))
+    assert [row[0] for row in rows] == ["a1", "a2", "a3", "b1", "b2", "b3"]
+    assert rows[5] == ["b3", "b", "follower", "5", "yes", "90", "90", "0", "streaming", "1"]
+    assert text(view.coordinators(sight))[2] == (
+        ["cw", "witness", "0.5", "s", "ago", "automatic", "e:1", "site", "a", "serves"]
+    )
+
+
+def test_people_read_names_not_disks_and_programs_read_everything() -> None:
+    change = f"evict b1/{'0a' * 16} b2/{'1b' * 16} (configuration 108)"
+    sight = seen(both(last_set_change=change))
+    assert list(view.reasons(sight)) == ["last set change  evict b1 b2 (configuration 108)"]
+    found = json.loads(view.document(sight))
+    assert (found["nodes"]["a1"]["last_set_change"], found["mode"]) == (change, "in sync")
+    assert found["nodes"]["b3"]["disk_id"] == "db3"
+    assert found["coordinators"][2]["report"]["place"] == "witness"
+    assert found["etcd"] == {"e1": True, "e2": True, "e3": True}
+
+
+def test_degraded() -> None:
+    statuses = both(last_set_change="site b dropped: silent for 1500 ms")
+    assert statuses["a1"] is not None
+    statuses["a1"] = replace(statuses["a1"], standby_in_sync=(), mode="degraded")
+    statuses["b1"] = None
+    far = PeerStatus("b1", "db1", False, 4_748, 34_000, "b", "probing")
+    statuses["a1"] = replace(statuses["a1"], peers=(far, *statuses["a1"].peers[3:]))
+    statuses["b2"] = status("b2", snapshot="takes in a snapshot at 80: 40 of 120 MB")
+    sight = seen(statuses)
+    assert alarms(sight) == [
+        "degraded: standby site b is not in sync, what is settled now is only in site a "
+        "(site b dropped: silent for 1500 ms)",
+        "b1 does not answer (silent for 34 s), and is not in sync",
+        "b2 is not in sync: takes in a snapshot at 80: 40 of 120 MB",
+        "b3 is not in sync (streaming)",
+    ]
+    assert text(view.sites(sight))[1] == ["b", "standby", "not", "in", "sync", "0", "of", "3", "-"]
+    assert list(view.reasons(sight)) == ["last set change  site b dropped: silent for 1500 ms"]
+
+
+def test_what_one_more_loss_would_do() -> None:
+    statuses = both()
+    leader = statuses["a1"]
+    assert leader is not None
+
+    def with_sets(active: int, standby: int) -> list[str]:
+        changed = replace(
+            leader,
+            in_sync=leader.in_sync[:active],
+            standby_in_sync=leader.standby_in_sync[:standby],
+        )
+        return [each for each in alarms(seen({**statuses, "a1": changed})) if "not in" not in each]
+
+    assert with_sets(3, 3) == []
+    assert with_sets(3, 2) == [
+        "one more loss in the standby site makes a switch impossible: 2 in sync there, copies_min 2"
+    ]
+    assert with_sets(3, 1) == ["no switch is possible: 1 in sync in the standby site, copies_min 2"]
+    assert with_sets(2, 3) == []
+    assert with_sets(1, 3) == [
+        "the loss of the standby site stops settling: 1 in sync in the active one, copies_min 2"
+    ]
+    assert with_sets(2, 0) == ["one more loss stops settling: 2 in sync, copies_min 2"]
+
+
+def test_coordinators_that_are_silent_or_propose() -> None:
+    reports = (
+        report("a", at_ms=NOW_MS - 12_000, proposal="switch to c"),
+        report("b", proposal="switch to b: site a has served nobody for 1300 ms"),
+    )
+    sight = seen(both(), reports=reports)
+    assert alarms(sight) == [
+        "proposed: switch to b: site a has served nobody for 1300 ms",
+        "coordinator ca at a has been silent for 12 s",
+        "coordinator cw at witness has not reported: is it running?",
+    ]
+    assert text(view.coordinators(sight))[2] == ["cw", "witness", "never"]
+
+
+def test_etcd_members_away() -> None:
+    assert alarms(seen(both(), etcd=(True, False, True))) == [
+        "etcd member down: e2; another failure loses quorum and disables failover"
+    ]
+    sight = replace(
+        seen(both(), etcd=(False, False, True)), written=None, etcd_problem="no member answers"
+    )
+    assert alarms(sight) == [
+        "etcd is unreachable, so failover is impossible now: no member answers"
+    ]
+    (alarm,) = alarms(seen(both(), etcd=(False, False, False)))
+    assert alarm.endswith("failover is impossible now")
+
+
+def test_a_full_etcd_is_not_reported_as_members_down():
+    full = Health("ALARM NOSPACE")
+    sight = seen(both()).with_etcd_health({"e1": full, "e2": Health("refused"), "e3": full})
+    # Over its quota, etcd may also reject read-only transactions.
+    for each in (sight, replace(sight, written=None, etcd_problem="database space exceeded")):
+        first, second = alarms(each)
+        assert "is full (NOSPACE) and rejects writes, so failover is impossible now" in first
+        assert second == "etcd member down: e2"
+
+
+def test_a_disk_that_was_given_up_needs_a_person() -> None:
+    configuration = Configuration(
+        "c1",
+        "b",
+        {"a": frozenset(), "b": frozenset([ReplicaId("b1", "db1"), ReplicaId("b2", "db2")])},
+        2,
+        given_up=frozenset([ReplicaId("a2", "da2")]),
+    )
+    found = alarms(seen(both(), configuration=configuration))
+    assert found == [
+        "the disk of a2 was given up and never counts again: `kessai new-disk a2` keeps its "
+        "files aside and takes the node back"
+    ]
+
+
+def test_without_a_leader_etcd_says_who_counts() -> None:
+    configuration = Configuration(
+        "c1", "b", {"a": frozenset(), "b": frozenset([ReplicaId("b1", "db1")])}, 1
+    )
+    statuses: dict[str, NodeStatus | None] = dict.fromkeys(("a1", "a2", "a3", "b1", "b2", "b3"))
+    sight = seen(statuses, configuration=configuration)
+    assert view.headline(sight) == "renewed: no leader, degraded"
+    assert [(site.role, site.in_sync) for site in sight.sites()] == [
+        ("standby", ()),
+        ("active", ("b1/db1",)),
+    ]
+    assert text(view.sites(sight))[1][:4] == ["b", "active", "settles", "nothing"]
+    active = {"a": frozenset([ReplicaId("a1", "da1")]), "b": frozenset[ReplicaId]()}
+    old = Configuration("c1", "a", active, 1)
+    assert seen(dict.fromkeys(statuses), topology=LEGACY, configuration=old).mode == "batches"
+
+
+def legacy(**changed: object) -> dict[str, NodeStatus | None]:
+    """Two in the active site, and one that is fed in batches; `changed` in what a1 says."""
+    b1 = PeerStatus("b1", "db1", True, 1200, 3, "b", "in batches")
+    said: dict[str, object] = {"mode": "batches", "copies_min": 1, "peers": (b1,), **changed}
+    leader = status("a1", "leader", in_sync=("a1/da1", "a2/da2"), **said)
+    return {"a1": leader, "a2": status("a2"), "b1": status("b1")}
+
+
+def test_a_standby_that_is_fed_in_batches_is_no_alarm_and_said_in_words() -> None:
+    sight = seen(legacy(), topology=LEGACY)
+    assert alarms(sight) == []
+    assert alarms(seen({**legacy(), "b1": None}, topology=LEGACY)) == ["b1 does not answer"]
+    b1 = PeerStatus("b1", "db1", True, 1200, 3, "b", "snapshot")
+    assert alarms(seen(legacy(peers=(b1,)), topology=LEGACY)) == ["b1 is 1200 entries behind"]
+    assert view.headline(sight) == "legacy: a1 leads epoch 5 in site a, standby in batches"
+    assert text(view.sites(sight))[1][:7] == ["b", "standby", "a", "batch", "every", "5", "s"]
+    assert text(view.table(sight))[2][:5] == ["b1", "b", "follower", "5", "never"]
+
+
+def test_what_the_site_that_settles_does_not_offer() -> None:
+    leader = replace(
+        status("b1", "leader"), active_site="b", in_sync=("b1/db1",), copies_min=1, mode="degraded"
+    )
+    sight = seen({"a1": None, "a2": None, "b1": leader}, topology=LEGACY)
+    assert alarms(sight)[:2] == [
+        "site b settles and offers CREDIT only; refused: UNIONPAY, J_DEBIT, E_MONEY, POINT, "
+        "COUPON, DCC",
+        "degraded: standby site a is not in sync, what is settled now is only in site b",
+    ]
+
+
+def test_sustained_load_shedding_is_an_alarm_and_past_shedding_is_not():
+    assert alarms(seen(both(shed=9, overloaded=True))) == ["a1 is overloaded and is shedding load"]
+    assert alarms(seen(both(shed=9))) == []

@@ -1,0 +1,239 @@
+"""`kessai certificates`, and what a gateway may do with its own."""
+
+from __future__ import annotations
+
+import itertools
+import re
+import shutil
+import ssl
+from contextlib import suppress
+from pathlib import Path
+
+import grpc
+import pytest
+from click.testing import CliRunner, Result
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from coordinator.revocations import is_revoked, read_revocations
+from coordinator.tls import Credentials, Role
+from deploy.cli.certificates import parse_holder, parse_serial
+from deploy.clusters.etcd_health import healthy
+from deploy.inputs.values import InputError
+from deploy.local.folder import Folder
+from deploy.local.processes import ProcessCluster
+from deploy.tls import certificates
+from deploy.topology import Site, load
+from kessai import main
+from kessai_wire import settlement_pb2 as pb
+from kessai_wire.settlement_pb2_grpc import SettlementStub
+from node.api.access import table
+from node.settings import Gateway
+from tests import pki
+from tests.deploy import small
+from tests.node.api import front
+from tests.waiting import until
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+def run(*arguments: str) -> Result:
+    return CliRunner().invoke(main, ["certificates", *arguments])
+
+
+def test_what_is_made_is_good_until_it_is_another_ones(tmp_path: Path) -> None:
+    options = ("-t", "one-site-3node", "--folder", str(tmp_path))
+    assert run("create", *options).exit_code == 0
+    assert run("check", *options).exit_code == 0
+    till = run("issue", "terminal/M42/T7", *options).output.strip()
+    (tmp_path / "a1" / "certificate.pem").write_bytes(Path(till, "certificate.pem").read_bytes())
+    (tmp_path / "a2" / "certificate.pem").unlink()
+    found = run("check", *options)
+    assert found.exit_code == 1
+    assert re.search(r"a1 +was issued to terminal/M42/T7", found.output)
+    assert re.search(r"a2 .*certificate.pem: No such file", found.output)
+    assert re.search(r"a3 +ok", found.output)
+
+
+def test_nobody_gets_the_place_of_another_holder(tmp_path: Path) -> None:
+    options = ("-t", "one-site-3node", "--folder", str(tmp_path))
+    assert run("create", *options).exit_code == 0
+    for holder in ("watcher/a1", "gateway/operator", "terminal/a1/a2", "operator/e1"):
+        assert run("issue", holder, *options).exit_code == 0
+    for holder in ("node/a1", "terminal/M42", "terminal/../a1", "operator/../a1"):
+        assert run("issue", holder, *options).exit_code == 2
+    assert run("check", *options).exit_code == 0
+
+
+def test_only_what_can_be_somebodys_name_is_revoked() -> None:
+    """Else it would be said that a terminal is shut out which is not."""
+    for holder in ("terminal/M42", "terminal/T7/M42/", "till/M42/T7", "node"):
+        assert run("revoke", holder, "-t", "one-site-3node").exit_code == 2
+
+
+def test_the_page_says_who_may_call_what() -> None:
+    page = (ROOT / "docs" / "operations" / "certificates.md").read_text()
+    assert table() in page
+
+
+@pytest.fixture
+def cli(tmp_path):
+    """Runs `kessai certificates` on the directory `tls`, for a topology with one etcd member."""
+    text = small.on_free_ports(ROOT / "deploy/topologies/one-site-3node.toml")
+    path = tmp_path / "cluster.toml"
+    path.write_text(f'tls = "{tmp_path}/tls"\n' + "[[etcd]]".join(text.split("[[etcd]]")[:2]))
+
+    def invoke(*arguments, status=0):
+        result = run(*arguments, "-t", str(path))
+        assert result.exit_code == status, result.output
+        return result.output
+
+    invoke("create")
+    return invoke
+
+
+def test_a_terminal_id_belongs_to_one_merchant(cli, tmp_path):
+    cli("issue", "terminal/M42/T7")
+    cli("issue", "terminal/M42/T7")
+    assert "belongs to merchant M42" in cli("issue", "terminal/M43/T7", status=1)
+    shutil.move(tmp_path / "tls/terminal/M42", tmp_path)
+    cli("issue", "terminal/M43/T7")
+    shutil.move(tmp_path / "M42", tmp_path / "tls/terminal")
+    assert "belongs to merchant M42" in cli("check", status=1)
+
+
+def test_clients_also_get_separate_key_and_certificate_files(cli):
+    own = Path(cli("issue", "terminal/M42/T7").strip())
+    certificate, key = own / "client-cert.pem", own / "client-key.pem"
+    ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(certificate, key)
+    assert "PRIVATE" not in certificate.read_text()
+    assert key.stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.parametrize("holder", ["terminal/M42/T7", "gateway/east", "watcher/night"])
+def test_an_expiring_client_is_reported_until_it_is_renewed(cli, monkeypatch, holder):
+    with monkeypatch.context() as patch:
+        patch.setattr(certificates, "DAYS", 1)
+        cli("issue", holder)
+    assert "certificates renew" in cli("create")
+    assert f"{holder} expires on" in cli("check", status=1)
+    cli("renew", "--offline")
+    assert f"{holder} ok" in cli("check")
+
+
+def test_check_fails_on_an_empty_directory_and_on_an_expiring_ca(cli, tmp_path, monkeypatch):
+    shutil.rmtree(tmp_path / "tls")
+    assert "No such file" in cli("check", status=1)
+    monkeypatch.setattr("deploy.tls.authority.CA_DAYS", 3)
+    cli("create")
+    assert "trusts a CA that expires" in cli("check", status=1)
+
+
+def test_renewal_without_the_revocation_list_changes_nothing(cli, tmp_path):
+    before = pki.snapshot(tmp_path / "tls")
+    assert "--offline" in cli("renew", status=1)
+    assert pki.snapshot(tmp_path / "tls") == before
+
+
+def test_revoke_warns_of_its_limits_and_renewal_skips_what_it_revoked(cli, tmp_path):
+    topology, saved = load(tmp_path / "cluster.toml"), tmp_path / "tls/revoked.json"
+    stolen = Path(cli("issue", "terminal/M42/T7").strip())
+    first, second = (
+        Credentials(Path(cli("issue", "gateway/east").strip())).identity for _ in range(2)
+    )
+    before = pki.snapshot(stolen)
+    with ProcessCluster(topology, tmp_path / "root", owned=True) as cluster:
+        Folder(tmp_path / "root").prepare(topology, in_use=False)
+        cluster.start(["e1"])
+        until(lambda: healthy(topology.etcd_endpoints[0], topology.credentials()))
+        assert "did you mean 'terminal/M42/T7'" in cli("revoke", "terminal/m42/t7")
+        assert "Warning" not in cli("revoke", "terminal/M42/T7")
+        assert "etcd ignores revocations" in cli("revoke", "watcher/all")
+        cli("revoke", "gateway/east", "--serial", f"{first.serial:x}")
+        assert is_revoked(first, read_revocations(saved))
+        assert not is_revoked(second, read_revocations(saved))
+        saved.unlink()  # as if they had been revoked from another host
+        assert "gateway/east renewed" in cli("renew")
+    assert "terminal/M42/T7 revoked" in cli("renew", "--offline")
+    assert "terminal/M42/T7 revoked" in cli("check")
+    assert pki.snapshot(stolen) == before
+
+
+def test_off_and_tilde_are_not_directory_names(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    sample = (ROOT / "deploy/topologies/one-site-3node.toml").read_text()
+    for tls, status in (("off", 2), ("OFF", 2), ("~/certs", 0)):
+        Path("t.toml").write_text(f'tls = "{tls}"\n{sample}')
+        assert run("create", "-t", "t.toml").exit_code == status
+    assert run("check", "-t", "t.toml", "--folder=~/certs").exit_code == 0
+    assert {path.name for path in tmp_path.iterdir()} == {"home", "t.toml"}
+
+
+@given(st.sampled_from(Role), st.text("aZ7-/.*# ", max_size=8))
+def test_an_accepted_holder_round_trips_and_stays_in_the_directory(role, name):
+    with suppress(InputError):
+        holder = parse_holder(f"{role.upper()}/{name}")
+        assert parse_holder(str(holder)) == holder
+        assert holder.file(Path("/tls")).resolve().is_relative_to("/tls")
+
+
+@given(st.binary(min_size=1, max_size=20))
+def test_serial_numbers_are_read_as_tools_print_them(serial):
+    for text in (serial.hex(":"), serial.hex("-"), f"serial={serial.hex().upper()}"):
+        assert parse_serial(text) == int.from_bytes(serial)
+
+
+# --- `[[gateways]]`, as a real node keeps to them -------------------------------------------------
+
+REFUSED = grpc.StatusCode.PERMISSION_DENIED
+OFTEN = grpc.StatusCode.RESOURCE_EXHAUSTED
+
+
+def sale(shop: str, terminal: str, stan: int) -> pb.SettleRequest:
+    return front.sale(merchant_id=shop, terminal_id=terminal, stan=stan)
+
+
+def test_a_gateway_speaks_for_its_terminals_and_not_more_often_than_it_may(tmp_path: Path) -> None:
+    made_of = small.topology("gates")
+    made_of = replace(
+        made_of,
+        tls="",
+        copies_min=1,
+        sites=(Site("a", made_of.nodes[:1]),),
+        etcd=made_of.etcd[:1],
+        gateways=(Gateway("east", ("M42/*", "M43/T7")), Gateway("slow", ("M42/*",), 0.5)),
+    )
+    with ProcessCluster(made_of, tmp_path, owned=True) as cluster:
+        cluster.start()
+
+        def connect(name: str) -> SettlementStub:
+            own = certificates.issue(tmp_path / "certificates", "gates", Role.GATEWAY, name)
+            credentials = Credentials(own).channel()
+            return SettlementStub(grpc.secure_channel(made_of.nodes[0].terminals, credentials))
+
+        east, unknown, slow = connect("east"), connect("west"), connect("slow")
+        paid = [east.Settle(sale("M42", "T1", 1)), east.Settle(sale("M43", "T7", 1))]
+        assert [each.outcome for each in paid] == [pb.OUTCOME_APPROVED] * 2
+        assert east.Inquire(
+            pb.InquireRequest(idempotency_key=paid[0].idempotency_key, merchant_id="M42")
+        ).found
+        strangers = (
+            (east.Settle, sale("M43", "T8", 1)),
+            (east.Close, pb.CloseRequest(merchant_id="M43", terminal_id="T8")),
+            (east.Interim, pb.InterimRequest(merchant_id="M44", terminal_id="T7")),
+            (east.Inquire, pb.InquireRequest(idempotency_key=paid[0].idempotency_key)),
+            (unknown.Settle, sale("M42", "T1", 2)),
+        )
+        for call, request in strangers:
+            with pytest.raises(grpc.RpcError) as refused:
+                call(request)
+            assert refused.value.code() is REFUSED
+        sent = (
+            pb.SettleStreamRequest(request_id=n, request=sale("M42", "T2", n)) for n in (1, 2, 3, 4)
+        )
+        assert [reply.request_id for reply in slow.SettleStream(sent)] == [1, 2, 3, 4]
+        with pytest.raises(grpc.RpcError) as refused:
+            any(not slow.Settle(sale("M42", "T3", stan)) for stan in itertools.count(1))
+        assert refused.value.code() is OFTEN

@@ -1,0 +1,215 @@
+"""Certificates from the user's own CA, and the certificate runbook run as written."""
+
+import os
+import re
+import shutil
+import ssl
+import subprocess
+import sys
+from urllib.request import urlopen
+
+import grpc
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from coordinator.keyvalue import RegistryError
+from coordinator.tls import CertificateError, Credentials, Role
+from deploy.clusters.cluster_status import ask
+from deploy.local.folder import Folder
+from deploy.local.processes import ProcessCluster
+from deploy.tls import certificates
+from deploy.tls.checks import check_all
+from deploy.topology import find
+from kessai import main
+from kessai_wire import settlement_pb2 as pb
+from kessai_wire.settlement_pb2_grpc import SettlementStub
+from tests import pki
+from tests.deploy import small
+from tests.node.api.front import sale
+from tests.waiting import until
+
+ONE_SITE = find("one-site-3node")
+
+
+@pytest.fixture(scope="module")
+def issued(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("openssl")
+    pki.issue_with_openssl(folder)
+    return folder
+
+
+@pytest.fixture
+def company(issued, tmp_path):
+    return shutil.copytree(issued / "company", tmp_path / "company")
+
+
+def prepare(folder):
+    Folder(folder.parent / "root").prepare(replace(ONE_SITE, tls=str(folder)), in_use=False)
+
+
+def test_a_cluster_takes_a_payment_on_rsa_intermediates_and_writes_nothing(company, tmp_path):
+    before = pki.snapshot(company)
+    topology = replace(small.topology("one-site"), tls=str(company))
+    topology = replace(topology, etcd=topology.etcd[:1])
+    with ProcessCluster(topology, tmp_path / "root", owned=True) as cluster:
+        cluster.start()
+        leader = small.leading(cluster)
+        address = topology.terminal_endpoints[leader.node]
+        with grpc.secure_channel(address, Credentials(company / "gateway").channel()) as channel:
+            assert SettlementStub(channel).Settle(sale(), timeout=60).outcome == pb.OUTCOME_APPROVED
+        (metrics,) = (node.metrics for node in topology.nodes if node.name == leader.node)
+        context = topology.credentials().to_connect()
+
+        def scrape():
+            with urlopen(f"https://{metrics}/metrics", timeout=60, context=context) as response:
+                return response.read().decode()
+
+        until(lambda: "kessai_etcd_reachable 1.0" in scrape())
+        page, documented = scrape(), (pki.ROOT / "docs/operations/metrics.md").read_text()
+        for name in ("process_open_fds", *re.findall(r"kessai_\w+", documented)):
+            assert f"\n{name}" in page
+        assert 'kessai_refused_total{reason="key_reused"} 0.0' in page
+        assert 'kessai_settlements_total{outcome="declined",service="e_money"} 0.0' in page
+
+        # The gateway's CA has the same root as the cluster's, but etcd does not accept it.
+        shutil.copytree(company / "gateway", tmp_path / "merchant/operator")
+        with pytest.raises(RegistryError):
+            ask(replace(topology, tls=str(tmp_path / "merchant")), lambda etcd: etcd.list("/"))
+        cluster.stop(["e1"])
+        until(lambda: "kessai_etcd_reachable 0.0" in scrape())
+    assert pki.snapshot(company) == before
+
+
+def test_the_replication_port_rejects_a_sibling_intermediate(company):
+    assert pki.handshake(Credentials(company / "a2"), Credentials(company / "a1")) == "node/a2"
+    with pytest.raises(ssl.SSLCertVerificationError):
+        pki.handshake(Credentials(company / "gateway"), Credentials(company / "a1"))
+
+
+@pytest.mark.parametrize("trusted", [("root",), ("cluster-ca", "root"), ("cluster-ca", "shops-ca")])
+def test_a_cluster_bundle_that_admits_terminals_to_etcd_is_refused(issued, company, trusted):
+    assert all(finding.ok for finding in check_all(company, ONE_SITE))
+    bundle = b"".join((issued / f"pki/{name}.pem").read_bytes() for name in trusted)
+    (company / "e2/cluster-ca.pem").write_bytes(bundle)
+    assert [str(each.holder) for each in check_all(company, ONE_SITE) if not each.ok] == ["etcd/e2"]
+    with pytest.raises(CertificateError, match="terminals could write to etcd"):
+        prepare(company)
+
+
+@pytest.mark.parametrize(
+    ("parts", "message"),
+    [
+        (("a1.pem",), "own private key"),
+        (("a2.key", "a1.pem"), "own private key"),
+        (("a1.key",), "no valid PEM certificate"),
+        (("a2.key", "a2.pem"), "was issued to node/a2"),
+        (("a1.key", "cluster-ca.pem", "a1.pem"), "expected one URI SAN"),
+    ],
+)
+def test_up_explains_a_wrongly_assembled_file(issued, company, parts, message):
+    content = b"".join((issued / "pki" / name).read_bytes() for name in parts)
+    (company / "a1/certificate.pem").write_bytes(content)
+    with pytest.raises(CertificateError, match=f"node/a1: .*{message}"):
+        prepare(company)
+
+
+def test_a_node_does_not_start_with_a_shared_root(issued, company, tmp_path):
+    root = Folder(tmp_path / "root")
+    root.prepare(replace(small.topology("one-site"), tls=str(company)), in_use=False)
+    with (company / "a1/cluster-ca.pem").open("ab") as bundle:
+        bundle.write((issued / "pki/root.pem").read_bytes())
+    command = [sys.executable, "-m", "node", root.settings("a1")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 2
+    assert "terminals could write to etcd" in done.stderr
+
+
+def test_up_explains_a_missing_address_or_usage(tmp_path):
+    holders = [
+        each._replace(hosts=()) if each.name == "a1" else each
+        for each in certificates.holders(ONE_SITE)
+    ]
+    pki.issue_as_a6be0eb(tmp_path, holders, usages=pki.BOTH_USAGES[:1])
+    with pytest.raises(CertificateError, match=r"a1: .* name for 127.0.0.1\n.*a2: .* serverAuth"):
+        prepare(tmp_path)
+
+
+def test_up_does_not_create_a_named_directory(tmp_path):
+    with pytest.raises(CertificateError, match="kessai certificates create"):
+        prepare(tmp_path / "tls")
+    assert not (tmp_path / "tls").exists()
+
+
+@pytest.mark.parametrize("keep_keys", [True, False])
+def test_up_neither_uses_nor_needs_the_ca_keys_of_a_named_directory(tmp_path, keep_keys):
+    certificates.create(tmp_path / "tls", ONE_SITE)
+    for key in () if keep_keys else (tmp_path / "tls").glob("*.key"):
+        key.unlink()
+    before = pki.snapshot(tmp_path / "tls")
+    prepare(tmp_path / "tls")
+    assert pki.snapshot(tmp_path / "tls") == before
+
+
+def test_create_and_issue_do_not_replace_another_cas_certificates(company):
+    before = pki.snapshot(company)
+    with pytest.raises(CertificateError, match="left unchanged"):
+        certificates.create(company, ONE_SITE)
+    with pytest.raises(CertificateError, match="left unchanged"):
+        certificates.issue(company, "one-site", Role.GATEWAY, "all")
+    assert pki.snapshot(company) == before
+
+
+def test_kessai_can_issue_with_an_rsa_intermediates_key(issued, company):
+    for path in issued.glob("pki/*-ca.*"):
+        shutil.copy(path, company)
+    own = Credentials(certificates.issue(company, "one-site", Role.OPERATOR, "night"))
+    assert pki.handshake(own, Credentials(company / "a1"), strict=True) == "operator/night"
+    assert (company / "cluster-ca.pem").read_bytes() == (issued / "pki/cluster-ca.pem").read_bytes()
+
+
+def test_a_cutover_is_not_planned_without_certificates_for_the_new_servers(tmp_path):
+    old, windows = tmp_path / "old.toml", tmp_path / "windows.toml"
+    old.write_text(
+        'tls = "tls"\n' + small.on_free_ports(pki.ROOT / "deploy/topologies/legacy-2node.toml")
+    )
+    certificates.create(tmp_path / "tls", find(str(old)))
+    page = (pki.ROOT / "docs/services.md").read_text()
+    blocks = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
+    windows.write_text(next(each for each in blocks if "renewal-2" in each))
+    command = f"cutover plan -t {old} --to renewed-3node --windows {windows} --window renewal-2"
+    result = CliRunner().invoke(main, command)
+    assert result.exit_code == 1
+    assert "b3/certificate.pem: No such file" in result.output
+
+
+LAUNCHER = f"""#!{sys.executable}
+import pathlib, deploy.local.started
+deploy.local.started.CLUSTERS = pathlib.Path("clusters").resolve()
+import kessai
+kessai.main()
+"""
+
+
+@pytest.mark.soak
+def test_the_runbook_works_as_written(tmp_path):
+    """Only the ports and the state directory differ."""
+    sample = "deploy/topologies/one-site-3node.toml"
+    topology = small.on_free_ports(pki.ROOT / sample)
+    (tmp_path / sample).parent.mkdir(parents=True)
+    (tmp_path / sample).write_text(topology)
+    (tmp_path / "kessai").write_text(LAUNCHER)
+    (tmp_path / "kessai").chmod(0o700)
+    metrics = re.findall(r'metrics = "(.*)"', topology)[0]
+    script = "".join(pki.SHELL_BLOCKS).replace("127.0.0.1:7301", metrics)
+    done = subprocess.run(
+        ["bash", "-exc", f"trap './kessai down -t cluster.toml' EXIT\n{script}"],
+        cwd=tmp_path,
+        env={**os.environ, "PYTHONPATH": f"{pki.ROOT}:{pki.ROOT / 'proto'}", "no_proxy": "*"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-3000:]
+    assert "kessai_serving" in done.stdout
+    assert done.stdout.count("terminal/M42/T7 revoked: not renewed") == 4

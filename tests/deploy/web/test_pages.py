@@ -1,0 +1,112 @@
+"""What people see in a browser while something happens to the centre, or to the page itself."""
+
+from __future__ import annotations
+
+import http.client
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterable
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import expect
+
+from deploy.clusters.node_client import NodeStatus, StatusPoll
+from deploy.local.processes import ProcessCluster
+from deploy.state import PROJECT, STATE
+from deploy.topology import DEFAULT, load
+from deploy.web import observer
+from loadtest.cli.console import PORT
+from tests.deploy.small import leading, two_sites
+from tests.deploy.web.pages import LONG_MS, Served, browser, can_be_used_by_all, paying, says
+
+
+def test_the_console_goes_on_without_the_leader_and_says_when_it_hears_nothing(
+    tmp_path: Path,
+) -> None:
+    with ProcessCluster(two_sites("pages"), tmp_path, owned=True) as cluster:
+        cluster.start()
+        with browser() as started, Served(cluster) as served:
+            page = started.new_page(reduced_motion="reduce")
+            page.goto(served.url)
+            says(page, "answer", "Serving")
+            can_be_used_by_all(page)
+            before = leading(cluster).node
+            cluster.kill([before])
+            says(page, "alarms", f"{before} does not answer")
+            says(page, "answer", "leads")
+            expect(page.locator("#map .leader")).not_to_contain_text(before, timeout=LONG_MS)
+            # With the keyboard alone: the first key leads past the head, the language is a link.
+            page.keyboard.press("Tab")
+            expect(page.locator(".skip")).to_be_focused()
+            page.get_by_role("link", name="日本語").focus()
+            page.keyboard.press("Enter")
+            says(page, "answer", "稼働中")
+            can_be_used_by_all(page)
+            served.stop()
+            expect(page.locator("#no-news")).to_be_visible(timeout=LONG_MS)
+
+
+@pytest.mark.soak
+def test_a_lost_site_and_its_gap_are_seen_and_fifty_pages_cost_the_nodes_no_more(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(observer, "StatusPoll", Counting)
+    with ProcessCluster(load(DEFAULT), tmp_path, owned=True) as cluster:
+        cluster.start()
+        with browser() as started, Served(cluster) as served, paying(cluster):
+            page = started.new_page()
+            page.goto(served.url)
+            says(page, "answer", "a whole site")
+            asked, since_s = Counting.asked, time.monotonic()
+            for _ in range(50):
+                threading.Thread(target=_listen, args=(served.url,), daemon=True).start()
+            expect(page.locator("#figures")).not_to_contain_text(" 0/s", timeout=LONG_MS)
+            cluster.kill([f"site:{leading(cluster).site}"])
+            says(page, "map", "no answer")
+            expect(page.locator("#course .gone")).to_be_visible(timeout=LONG_MS)
+            says(page, "answer", "one node")
+            # Once a second, as for a single page.
+            assert 0 < Counting.asked - asked <= time.monotonic() - since_s + 2
+
+
+class Counting(StatusPoll):
+    """Counts how often all nodes are asked."""
+
+    asked = 0
+
+    def ask(self, timeout_s: float, names: Iterable[str] = ()) -> dict[str, NodeStatus | None]:
+        Counting.asked += 1
+        return super().ask(timeout_s, names)
+
+
+def _listen(url: str) -> None:
+    host = url.removeprefix("http://")
+    connection = http.client.HTTPConnection(host)
+    connection.request("GET", "/live")
+    answer = connection.getresponse()
+    while answer.read1():
+        pass
+
+
+@pytest.mark.soak
+def test_a_drill_is_watched_and_stopped_by_its_button() -> None:
+    command = [sys.executable, str(PROJECT / "kessai.py")]
+    command += ["drill", "run", "leader-crash", "--on", "processes", "--watch"]
+    before = set((STATE / "evidence").glob("*"))
+    drill = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True)
+    with drill, browser() as started:
+        assert drill.stdout is not None
+        for line in drill.stdout:
+            if line.startswith("-- kill"):
+                break
+        page = started.new_page()
+        page.goto(f"http://127.0.0.1:{PORT}/drill")
+        says(page, "whole", "live")
+        can_be_used_by_all(page)
+        page.get_by_role("button", name="Stop and heal").click()
+        assert drill.wait() == 130, "interrupted, and healed"
+    (folder,) = set((STATE / "evidence").glob("*")) - before
+    assert not (folder / "playing.json").exists()

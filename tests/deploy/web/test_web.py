@@ -1,0 +1,101 @@
+"""What the console draws and says, without a cluster or a browser."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from coordinator.records import ReportRecord
+from deploy.clusters.cluster_status import Sight, Written
+from deploy.topology import find
+from deploy.web.console import page
+from deploy.web.course import SECONDS, Course
+from deploy.web.observer import Seen
+from tests.deploy.small import status
+
+NOW_MS = 1_800_000_000_000
+NODES = ("a1", "a2", "a3", "b1", "b2", "b3")
+
+
+def course(*busy: tuple[float, float], rate: int = 100) -> Course:
+    """Entries of two payments each between these times, in seconds before now."""
+    made = Course()
+    index = 0
+    for from_s, to_s in busy:
+        for number in range(int((from_s - to_s) * rate / 2)):
+            index += 1
+            stamp_ms = int(NOW_MS - from_s * 1000 + number * 2000 / rate)
+            made.hear([(index, stamp_ms, 2)])
+    return made
+
+
+def waited(made: Course, at_s: float, requests: int) -> Course:
+    """After a pause those who waited are served at once."""
+    made._entries.append((int(NOW_MS - at_s * 1000), requests))
+    made._entries = type(made._entries)(sorted(made._entries))
+    return made
+
+
+def test_a_pause_is_one_only_if_somebody_waited() -> None:
+    lost = waited(course((60, 30), (26, 0)), 26, 400).pause(NOW_MS, settles=True)
+    assert lost is not None
+    assert round(lost.seconds) == 4
+    two_loads = course((60, 30), (26, 0)).pause(NOW_MS, settles=True)
+    assert two_loads is None or two_loads.seconds < 0.1
+    quiet = course((60, 30)).pause(NOW_MS, settles=True)
+    assert quiet is None or quiet.seconds < 0.1
+    stopped = course((60, 30)).pause(NOW_MS, settles=False)
+    assert stopped is not None
+    assert round(stopped.seconds) == 30
+
+
+def test_the_course_has_a_value_for_each_second_and_waits_from_counts() -> None:
+    made = course((10, 0))
+    made.look(NOW_MS - 1000, "a1", [0] * 13)
+    made.look(NOW_MS, "a1", [0, 0, 90, 0, 0, 0, 10, 0, 0, 0, 0, 0, 0])
+    assert made.waited(NOW_MS) == (5.0, 100.0)
+    assert made.rate(NOW_MS) in range(90, 110)
+    assert made.plots(NOW_MS, None)["rate"].count("H") == SECONDS
+
+
+def seen(*away: str) -> Seen:
+    """Site a settles; who is `away` neither answers nor counts."""
+    in_sync = [f"{name}/d{name}" for name in NODES if name not in away]
+    active, standby = (tuple(r for r in in_sync if r[0] == site) for site in "ab")
+    leads = status(
+        "a1", "leader", active_site="a", in_sync=active, standby_in_sync=standby, copies_min=2
+    )
+    leads = replace(leads, mode="in sync" if standby else "degraded")
+    statuses: dict[str, Any] = {name: None if name in away else status(name) for name in NODES}
+    statuses["a1"] = None if "a1" in away else leads
+    reports = tuple(
+        ReportRecord(1, "a", 0, False, -1, (), place, who, NOW_MS, "automatic", "")
+        for place, who in (("a", "ca"), ("b", "cb"), ("witness", "cw"))
+        if who not in away
+    )
+    etcd = {name: name not in away for name in ("e1", "e2", "e3")}
+    written = Written(None, 0, None, (), reports)
+    return Seen(Sight(find("renewed-3node"), statuses, written, etcd, at_ms=NOW_MS))
+
+
+@pytest.mark.parametrize(
+    ("away", "level", "left", "alarm"),
+    [
+        ((), "good", "a whole site", ""),
+        (("a3",), "good", "a whole site", "a3 が応答しません"),
+        (("b1", "b2", "b3"), "amber", "one node", "縮退運転：サイト b は同期外"),
+        (("b1", "b2", "b3", "a3"), "amber", "nothing", "縮退運転：サイト b は同期外"),
+        (("e3",), "amber", "one node", "etcd e3 停止"),
+        (("cw",), "amber", "one node", "監視役 cw が応答なし"),
+        (("a1",), "bad", "nothing", "決済停止"),
+    ],
+)
+def test_the_first_line_says_what_money_risks(
+    away: tuple[str, ...], level: str, left: str, alarm: str
+) -> None:
+    told = page(seen(*away), Course())
+    assert told["answer"]["level"] == level
+    assert told["answer"]["facts"][2][1][0] == left
+    assert [each["what"][1] for each in told["alarms"]][:1] == ([alarm] if alarm else [])
