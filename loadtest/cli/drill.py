@@ -28,9 +28,9 @@ from deploy.state import STATE
 from deploy.topology import TopologyError
 from deploy.topology import find as find_topology
 from loadtest.cli.console import keep_open, open_beside, watch_option
+from loadtest.cli.deprecated import planted_drills
 from loadtest.cli.drill_options import PagePath, rate_option, seed_option
 from loadtest.cli.output import show, show_repeats
-from loadtest.compat.options import planted_drills
 from loadtest.drills import record, targets
 from loadtest.drills.drill import FOLDER, STEPS, Drill, DrillError, catalogue, find, path_of
 from loadtest.drills.faults import FAULTS

@@ -12,10 +12,11 @@ import click
 from deploy.cli import params
 from deploy.cli.json_output import print_json
 from deploy.local.tools.tool import ToolMissing
-from loadtest.cli.output import markdown, show_markdown
+from loadtest.cli.output import show_markdown
 from loadtest.model import spin as spin_binary
 from loadtest.model.instances import INSTANCES, PLANTED, Instance, find
 from loadtest.model.spin import Explored, SpinFailed, explore
+from loadtest.reports.markdown import markdown
 
 _Results = tuple[list[dict[str, object]], list[str]]
 """The results as JSON objects, and as Markdown lines."""

@@ -14,10 +14,11 @@ import click
 from deploy.cli import params
 from deploy.cli.json_output import print_json
 from deploy.state import PROJECT, STATE
-from loadtest.cli.output import Markers, show_markdown
+from loadtest.cli.output import show_markdown
 from loadtest.drills.runner import Teller
 from loadtest.mutants import catalogue, seeds, trials
 from loadtest.mutants.mutant import Mutant
+from loadtest.reports.markdown import Markers
 
 SIMULATOR: Final = PROJECT / "docs" / "simulator.md"
 EVIDENCE: Final = PROJECT / "docs" / "evidence.md"

@@ -2,15 +2,8 @@
 
 from __future__ import annotations
 
-import re
-import shutil
-import subprocess
-import tempfile
 from collections.abc import Sequence
-from dataclasses import dataclass
-from pathlib import Path
 
-import click
 from rich.console import Console
 from rich.markdown import Markdown
 from rich.table import Table
@@ -23,41 +16,6 @@ from loadtest.drills.verdict import Ruling
 from loadtest.evidence.metrics import Spread
 from loadtest.load.plan import Progress
 from loadtest.reports.compare import seconds
-
-
-@dataclass(frozen=True, slots=True)
-class Markers:
-    """The lines of a document between which a command writes; invisible to its readers."""
-
-    begin: str
-    end: str
-
-    def fill(self, document: str, lines: Sequence[str]) -> str:
-        """The document with these lines between its markers. Raises `ValueError` without them."""
-        head, begin, rest = document.partition(self.begin)
-        _, end, tail = rest.partition(self.end)
-        if not (begin and end):
-            raise ValueError(f"the document lacks the lines {self.begin} and {self.end}")
-        return "\n".join((f"{head}{self.begin}", *lines, f"{self.end}{tail}"))
-
-    def update(self, path: Path, lines: Sequence[str]) -> None:
-        """Write these lines into the document at `path`. Raises `OSError`, `ValueError`."""
-        path.write_text(self.fill(path.read_text(encoding="utf-8"), lines), encoding="utf-8")
-
-
-def markdown(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """The heads, and one line a row."""
-    return [_line(heads), "|" + "---|" * len(heads), *map(_line, rows)]
-
-
-def escape_markdown(text: str) -> str:
-    """Users' text as one line of Markdown that renders as written."""
-    return re.sub(r"([\\`*_\[\]<>&~])", r"\\\1", " ".join(text.splitlines()))
-
-
-def _line(cells: Sequence[str]) -> str:
-    return f"| {' | '.join(cell.replace('|', '&#124;') for cell in cells)} |"
-
 
 _WIDTH = 140
 """In a narrower console the words of a table would be cut."""
@@ -153,16 +111,3 @@ def show_repeats(console: Console, played: Sequence[Played]) -> None:
             f"time terminals could not settle: {seconds(gaps)}\n"
             f"longest wait while disturbed: {seconds(waits)}"
         )
-
-
-def photograph(address: str, picture: Path, size: str = "1200,1340") -> None:
-    """Have Chromium take a picture of the top of a page. Raises `click.UsageError`."""
-    program = shutil.which("chromium") or shutil.which("google-chrome")
-    if program is None:
-        raise click.UsageError("no Chromium for the picture: apt-get install chromium")
-    with tempfile.TemporaryDirectory() as folder:
-        options = ["--headless=new", "--no-sandbox", "--hide-scrollbars", f"--window-size={size}"]
-        options += [f"--user-data-dir={folder}", f"--screenshot={picture}", address]
-        done = subprocess.run([program, *options], capture_output=True, timeout=120, check=False)
-    if done.returncode:
-        raise click.UsageError(f"{program} ended with {done.returncode}: {done.stderr.decode()}")

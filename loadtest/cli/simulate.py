@@ -16,7 +16,7 @@ import click
 
 from deploy.cli import params
 from deploy.cli.json_output import print_json
-from loadtest.compat.options import planted_simulations
+from loadtest.cli.deprecated import planted_simulations
 from loadtest.simulator import run
 from loadtest.simulator.events import Moment
 from loadtest.simulator.generator import draw

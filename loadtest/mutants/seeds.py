@@ -8,9 +8,9 @@ from functools import partial
 from itertools import count, islice
 from typing import Final
 
-from loadtest.cli.output import Markers, markdown
 from loadtest.mutants import catalogue
 from loadtest.mutants.mutant import Mutant, planted
+from loadtest.reports.markdown import Markers, markdown
 from loadtest.simulator import run
 from loadtest.simulator.generator import season_of
 

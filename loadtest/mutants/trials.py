@@ -14,13 +14,13 @@ from deploy.clusters import ClusterError
 from deploy.local.processes import node_command
 from deploy.topology import Topology, find
 from loadtest.checkers import Verdict
-from loadtest.cli.output import Markers, markdown
 from loadtest.drills import drill as drills
 from loadtest.drills.drill import Drill
 from loadtest.drills.runner import Teller, Wanted, play
 from loadtest.drills.verdict import DrillVerdict, Ruling
 from loadtest.load.generator import GeneratorFailed
 from loadtest.mutants.mutant import Mutant
+from loadtest.reports.markdown import Markers, markdown
 
 MARKERS: Final = Markers(
     "<!-- mutants: made by `kessai mutants --drills --write` -->",

@@ -19,7 +19,7 @@ from kessai import main
 from loadtest.checkers import ask_all
 from loadtest.cli import drill as command
 from loadtest.cli.drill import telling
-from loadtest.cli.output import escape_markdown, markdown, show_markdown
+from loadtest.cli.output import show_markdown
 from loadtest.drills.drill import STEPS, catalogue, load
 from loadtest.drills.faults import FAULTS
 from loadtest.drills.runner import Doing, Played, Teller, Wanted
@@ -28,6 +28,7 @@ from loadtest.evidence import bundle
 from loadtest.evidence.metrics import measure
 from loadtest.load.generator import GeneratorFailed
 from loadtest.load.plan import Progress
+from loadtest.reports.markdown import escape_markdown, markdown
 from tests.loadtest import told_drill
 
 SECOND = Progress(3.0, 59.0, 8.0, 31.0, 170, 1, 4)

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
+from deploy.cli.console import PORT
 from deploy.clusters.node_client import NodeStatus, StatusPoll
 from deploy.local.processes import ProcessCluster
 from deploy.state import PROJECT, STATE
 from deploy.topology import DEFAULT, load
 from deploy.web import observer
-from loadtest.cli.console import PORT
 from tests.deploy.small import leading, two_sites
 from tests.deploy.web.pages import LONG_MS, Served, browser, can_be_used_by_all, paying, says
 

@@ -1,0 +1,91 @@
+"""`kessai console`: serves live web pages for the running cluster."""
+
+from __future__ import annotations
+
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import click
+
+from deploy.cli import params
+from deploy.cli.options import CLUSTERS, topology_or_none
+from deploy.cli.screenshot import photograph
+from deploy.clusters import ClusterError
+from deploy.local.folder import Folder
+from deploy.state import PROJECT
+from deploy.topology import Topology, with_certificates
+from deploy.web import server
+from deploy.web.app import Tab, build_app
+from deploy.web.server import HOST
+
+PORT: Final = 7500
+_LOOKS_S: Final = 30.0  # a picture shows what was seen until then
+
+
+def console_command(make_drill_tab: Callable[[], Tab]) -> click.Command:
+    """Build the `console` command. `loadtest` supplies the tab that shows drills."""
+
+    @click.command()
+    @topology_or_none
+    @click.option(
+        "--port",
+        type=params.Integer(1, 65535),
+        default=PORT,
+        show_default=True,
+        help=f"On {HOST}, for this machine only.",
+    )
+    @click.option(
+        "--write", is_flag=True, help="Take the pictures of both pages in docs/, and end."
+    )
+    def console(topology: Topology | None, port: int, write: bool) -> None:
+        """Serve live pages for the running cluster (運用画面) and the current drill (訓練)."""
+        if write and topology is None:
+            raise click.ClickException(
+                "no cluster is up that could be photographed: `kessai up` first"
+            )
+        if not is_port_free(port):
+            raise click.ClickException(f"port {port} is in use; --port takes another")
+        now = partial(_as_it_is_now, topology) if topology else None
+        drills = make_drill_tab()
+        serving = server.server_of(build_app(topology, now, [drills]), port)
+        url = f"http://{HOST}:{port}"
+        if not write:
+            if topology is None:
+                click.echo(
+                    "no cluster is up: this shows drills only; `kessai up` first shows it, too"
+                )
+            click.echo(f"{url}{'/' if topology else drills.page.path}   (Ctrl-C ends it)")
+            serving.run()
+            return
+        beside = threading.Thread(target=serving.run)
+        beside.start()
+        try:
+            time.sleep(_LOOKS_S)
+            for path, picture in (("/", "console.png"), (drills.page.path, "drill.png")):
+                photograph(url + path, PROJECT / "docs" / picture, "1440,960")
+        finally:
+            serving.should_exit = True
+            beside.join()
+
+    return console
+
+
+def _as_it_is_now(topology: Topology) -> Topology:
+    """A cutover changes what a cluster is made of."""
+    root = CLUSTERS / topology.cluster
+    with suppress(ClusterError):
+        return with_certificates(Folder(root).topology(), root)
+    return topology
+
+
+def is_port_free(port: int) -> bool:
+    """Whether the console can listen on `port`."""
+    with suppress(OSError):
+        socket.create_server((HOST, port)).close()
+        return True
+    return False

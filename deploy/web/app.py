@@ -1,0 +1,78 @@
+"""Assembles the console web application from its tabs."""
+
+from __future__ import annotations
+
+import asyncio
+import traceback
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from starlette.applications import Starlette
+from starlette.routing import Route
+
+from deploy.topology import Topology
+from deploy.web import server
+from deploy.web.console import page as console_page
+from deploy.web.observer import Observer
+from deploy.web.server import Page
+
+_PARTS: Final = (
+    *("title", "asof", "answer", "figures", "alarms", "next"),
+    *("planned", "map", "course", "events"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Tab:
+    """A live page in the console's navigation bar, with its extra routes and background tasks."""
+
+    page: Page
+    title: str
+    title_ja: str
+    refresh_s: float
+    routes: Sequence[Route] = ()
+    tasks: Sequence[Callable[[], Coroutine[None, None, None]]] = ()
+
+
+def build_app(
+    topology: Topology | None,
+    reload: Callable[[], Topology] | None = None,
+    extra_tabs: Sequence[Tab] = (),
+) -> Starlette:
+    """Serve the cluster's status page, if there is a cluster, and `extra_tabs`.
+
+    `reload` returns the current topology, which a cutover changes.
+    """
+    tabs = [_cluster_tab(Observer(topology, reload))] if topology else []
+    tabs += extra_tabs
+
+    async def run_tasks() -> None:
+        async with asyncio.TaskGroup() as group:
+            for tab in tabs:
+                for task in tab.tasks:
+                    group.create_task(task())
+                group.create_task(_refresh(tab))
+
+    return server.application(
+        [tab.page for tab in tabs],
+        [(tab.page.path, tab.title, tab.title_ja) for tab in tabs],
+        run_tasks,
+        [route for tab in tabs for route in tab.routes],
+    )
+
+
+def _cluster_tab(observer: Observer) -> Tab:
+    page = Page(
+        "/", "console.html", _PARTS, lambda: {"s": console_page(observer.seen, observer.course)}
+    )
+    return Tab(page, "Console", "運用状況", refresh_s=1.0, tasks=[observer.run])
+
+
+async def _refresh(tab: Tab) -> None:
+    while True:
+        try:
+            await tab.page.renew()
+        except Exception:  # the browser marks this page as stale; other tabs keep updating
+            traceback.print_exc()
+        await asyncio.sleep(tab.refresh_s)
