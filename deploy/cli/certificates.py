@@ -17,7 +17,7 @@ from coordinator.revocations import REVOKED_FILE, RevocationList, Revocations, r
 from coordinator.trust import read_certificates
 from deploy.cli.options import told, topology_or_default
 from deploy.cli.params import Parsed
-from deploy.clusters.cluster_status import ask
+from deploy.clusters.cluster_status import with_etcd
 from deploy.inputs.values import InputError, clean, did_you_mean, parse_enum, quote
 from deploy.tls import certificates as directory
 from deploy.tls.certificates import Holder
@@ -192,7 +192,7 @@ def _sync(topology: Topology, folder: Path, *new_keys: str) -> RevocationList:
             await registry.transact((), [Put(prefix + key, now) for key in new_keys])
         return await registry.list(prefix)
 
-    listing = ask(msgspec.structs.replace(topology, tls=str(folder.absolute())), update)
+    listing = with_etcd(msgspec.structs.replace(topology, tls=str(folder.absolute())), update)
     merged: dict[str, datetime] = {}
     if directory.has_ca_key(folder):
         Revocations(prefix, folder / REVOKED_FILE, merged.update).deliver(listing)

@@ -27,7 +27,7 @@ from deploy.cli.options import (
 )
 from deploy.cli.terminal import plain_console
 from deploy.clusters import ClusterError
-from deploy.clusters.cluster_status import Sight, ask, look
+from deploy.clusters.cluster_status import ClusterStatus, fetch_status, with_etcd
 from deploy.clusters.etcd_health import describe_alarm
 from deploy.clusters.node_client import Control, leader_of
 from deploy.local import started
@@ -122,7 +122,7 @@ def down(topology: Topology | None) -> None:
 @click.option("--json", "as_json", is_flag=True, help="For programs: one JSON document.")
 def status(topology: Topology, as_json: bool) -> None:
     """Sites, nodes and coordinators, and what needs attention. Exit status 0: it settles."""
-    sight = look(topology)
+    sight = fetch_status(topology)
     if as_json:
         click.echo(view.document(sight).decode())
     else:
@@ -130,7 +130,7 @@ def status(topology: Topology, as_json: bool) -> None:
     sys.exit(0 if sight.leader else 1)
 
 
-def _show(sight: Sight) -> None:
+def _show(sight: ClusterStatus) -> None:
     """For people: a headline, the sites, the nodes, the coordinators, the alarms."""
     # Without a terminal there is no edge to keep to.
     console = plain_console(width=None if sys.stdout.isatty() else 160)
@@ -192,7 +192,7 @@ def events(topology: Topology, as_json: bool, lines: int, follow: bool) -> None:
 
 
 def _read_events(topology: Topology) -> list[EventRecord]:
-    return ask(topology, lambda registry: recorded(registry, topology.cluster))
+    return with_etcd(topology, lambda registry: recorded(registry, topology.cluster))
 
 
 def _new_events(topology: Topology, known: list[EventRecord]) -> Iterator[EventRecord]:
@@ -229,7 +229,7 @@ def handover(topology: Topology, target: str) -> None:
     """Change the leader as planned, to TARGET or to the replica that the leader chooses."""
     cluster = cluster_of(topology)
     with told():
-        sight = look(topology)
+        sight = fetch_status(topology)
         if sight.etcd_alarms:
             raise ClusterError(describe_alarm(max(sight.etcd_alarms.values())))
         before = sight.leader
@@ -261,7 +261,7 @@ def new_disk(topology: Topology, node: str) -> None:
     cluster = cluster_of(topology)
     with told():
         cluster.log(node)  # names what is there, if this is not
-        sight = look(topology)
+        sight = fetch_status(topology)
         status = sight.statuses.get(node)
         counted = {replica for site in sight.sites() for replica in site.in_sync}
         if status is not None and status.replica in counted:

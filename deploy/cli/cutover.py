@@ -18,8 +18,8 @@ from deploy.clusters import ClusterError
 from deploy.inputs.values import did_you_mean
 from deploy.local import started
 from deploy.local.folder import Folder
-from deploy.operations.cutover import STEPS, WORDS, Cutover, Step, carry_over
-from deploy.operations.cutover_steps import Operator
+from deploy.operations.cutover import STEP_DESCRIPTIONS, STEPS, Cutover, Step, carry_over
+from deploy.operations.cutover_steps import CutoverRunner
 from deploy.operations.service_windows import local, read
 from deploy.state import STATE
 from deploy.topology import Topology, TopologyError, find
@@ -123,7 +123,9 @@ def _show(cutover: Cutover) -> None:
     )
     for step, taken in itertools.zip_longest(STEPS, cutover.taken):
         if taken is None:
-            click.echo(f"  {'->' if step is cutover.next else '  '} {step:9} {WORDS[step]}")
+            click.echo(
+                f"  {'->' if step is cutover.next else '  '} {step:9} {STEP_DESCRIPTIONS[step]}"
+            )
             continue
         first = taken.said.partition("\n")[0]
         click.echo(
@@ -133,8 +135,8 @@ def _show(cutover: Cutover) -> None:
         click.echo(f"{cutover.begun} has begun the next step")
 
 
-def _operator(topology: Topology) -> Operator:
+def _operator(topology: Topology) -> CutoverRunner:
     pay: TestPayments = click.get_current_context().meta[_TEST_PAYMENTS]
-    return Operator(
+    return CutoverRunner(
         cluster_of(topology), by=operator(), sell=partial(pay, topology), say=click.echo
     )

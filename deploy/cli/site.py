@@ -13,10 +13,10 @@ from coordinator.configuration import SwitchRefused
 from deploy.cli import cluster
 from deploy.cli.json_output import print_json
 from deploy.cli.options import cluster_of, told, topology_option
-from deploy.clusters.cluster_status import look
+from deploy.clusters.cluster_status import fetch_status
 from deploy.operations import site_switch
 from deploy.operations.forced_promotion import Promotion
-from deploy.operations.site_switch import Moved
+from deploy.operations.site_switch import SwitchoverResult
 from deploy.topology import Topology
 
 
@@ -68,7 +68,7 @@ def switch_back(topology: Topology) -> None:
 def status(topology: Topology, as_json: bool) -> None:
     """Same as `kessai status`."""
     if as_json:
-        found = look(topology)
+        found = fetch_status(topology)
         print_json(found.sites())
         sys.exit(0 if found.leader else 1)
     click.get_current_context().invoke(cluster.status, topology=topology)
@@ -107,7 +107,7 @@ def _promote(topology: Topology, to: str, confirm: str | None, confirm_off: str 
     click.echo(f"`kessai new-disk NODE` takes the nodes of site {done.from_site} back, one by one")
 
 
-def _tell(moved: Moved) -> None:
+def _tell(moved: SwitchoverResult) -> None:
     click.echo(
         f"site {moved.from_site} -> site {moved.to_site}: {moved.leader} leads epoch "
         f"{moved.epoch} after {moved.took_ms} ms" + (", sent to etcd directly" * moved.direct)

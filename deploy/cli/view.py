@@ -8,12 +8,12 @@ import msgspec
 from rich.table import Table
 from rich.text import Text
 
-from deploy.clusters.cluster_status import Sight, SiteSight, without_disks
+from deploy.clusters.cluster_status import ClusterStatus, SiteStatus, strip_disk_ids
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms import alarms
 
 
-def headline(sight: Sight) -> str:
+def headline(sight: ClusterStatus) -> str:
     """One line: who leads where, and how settlements are replicated."""
     leader = sight.leader
     who = f"{leader.node} leads epoch {leader.epoch}" if leader else "no leader"
@@ -22,7 +22,7 @@ def headline(sight: Sight) -> str:
     return f"{sight.topology.cluster}: {who}{where}" + (f", {how}" if how else "")
 
 
-def sites(sight: Sight) -> Table:
+def sites(sight: ClusterStatus) -> Table:
     """One row a site."""
     made = _table("site", "role", "replication", "in sync", "replicas")
     for site in sight.sites():
@@ -36,7 +36,7 @@ def sites(sight: Sight) -> Table:
     return made
 
 
-def _replication(sight: Sight, site: SiteSight) -> str | Text:
+def _replication(sight: ClusterStatus, site: SiteStatus) -> str | Text:
     if site.role == "active":
         return "settles" if sight.leader else Text("settles nothing", "red")
     if not site.role:
@@ -46,7 +46,7 @@ def _replication(sight: Sight, site: SiteSight) -> str | Text:
     return "in sync" if sight.mode == "in sync" else Text("not in sync", "red")
 
 
-def table(sight: Sight) -> Table:
+def table(sight: ClusterStatus) -> Table:
     """One row a node."""
     leader = sight.leader
     peers = {peer.node: peer for peer in leader.peers} if leader else {}
@@ -76,7 +76,7 @@ def table(sight: Sight) -> Table:
     return made
 
 
-def _counts(sight: Sight, status: NodeStatus, synced: Container[str]) -> str | Text:
+def _counts(sight: ClusterStatus, status: NodeStatus, synced: Container[str]) -> str | Text:
     if status.replica in synced:
         return "yes"
     return "never" if sight.batch_every_ms(status.site) else Text("no", "red")
@@ -88,7 +88,7 @@ def _role(status: NodeStatus, leader: NodeStatus | None) -> str | Text:
     return "leader, not serving" if status.role == "leader" else status.role
 
 
-def coordinators(sight: Sight) -> Table:
+def coordinators(sight: ClusterStatus) -> Table:
     """One row a coordinator: what it last reported."""
     made = _table("coordinator", "place", "reported", "mode", "etcd")
     made.add_column("sees")
@@ -114,22 +114,22 @@ def _seen(active_site: str, unserved_ms: int) -> str:
     return f"site {active_site} serves"
 
 
-def reasons(sight: Sight) -> Iterator[str]:
+def reasons(sight: ClusterStatus) -> Iterator[str]:
     """What is under way, what was done last, and what each node says that neither leads nor
     follows. What the others say is old: `kessai events` has it with its time."""
     leader = sight.leader
     if leader is not None and leader.manoeuvre:
-        yield f"under way  {without_disks(leader.manoeuvre)}"
+        yield f"under way  {strip_disk_ids(leader.manoeuvre)}"
     if leader is not None and leader.last_set_change:
-        yield f"last set change  {without_disks(leader.last_set_change)}"
+        yield f"last set change  {strip_disk_ids(leader.last_set_change)}"
     for name, each in sight.statuses.items():
         if each is None or (leader is not None and each.role in ("leader", "follower")):
             continue
         if each.reason:
-            yield f"{name}  {without_disks(each.reason)}"
+            yield f"{name}  {strip_disk_ids(each.reason)}"
 
 
-def document(sight: Sight) -> bytes:
+def document(sight: ClusterStatus) -> bytes:
     """All of it for programs, as one JSON document."""
     leader = sight.leader
     made = {

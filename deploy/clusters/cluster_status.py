@@ -31,7 +31,7 @@ _Answer = TypeVar("_Answer")
 
 
 @dataclass(frozen=True, slots=True)
-class Written:
+class EtcdRecords:
     """`revision` is the configuration's. Records that cannot be read are left out."""
 
     configuration: Configuration | None
@@ -41,7 +41,7 @@ class Written:
     reports: tuple[ReportRecord, ...]
 
 
-def ask(topology: Topology, question: Callable[[Registry], Awaitable[_Answer]]) -> _Answer:
+def with_etcd(topology: Topology, question: Callable[[Registry], Awaitable[_Answer]]) -> _Answer:
     """The answer of etcd to `question`, over a connection of its own. Raises what it raises."""
 
     async def asked() -> _Answer:
@@ -56,12 +56,12 @@ def ask(topology: Topology, question: Callable[[Registry], Awaitable[_Answer]]) 
     return asyncio.run(asked())
 
 
-def read(topology: Topology) -> Written:
+def read(topology: Topology) -> EtcdRecords:
     """What is there now. Raises `RegistryError` where etcd is away."""
-    return ask(topology, lambda registry: read_from(registry, topology.cluster))
+    return with_etcd(topology, lambda registry: read_records(registry, topology.cluster))
 
 
-async def read_from(registry: Registry, cluster: str) -> Written:
+async def read_records(registry: Registry, cluster: str) -> EtcdRecords:
     """What is there now, over a connection that there is. Raises `RegistryError`."""
     keys = Keys(cluster)
     outcome = await registry.transact((), (Get(keys.configuration), Get(keys.leader)))
@@ -70,7 +70,7 @@ async def read_from(registry: Registry, cluster: str) -> Written:
     reports = [
         ReportRecord.from_json(pair.value) for pair in (await registry.list(keys.reports)).pairs
     ]
-    return Written(
+    return EtcdRecords(
         seen.configuration,
         seen.configuration_revision,
         seen.leader,
@@ -79,24 +79,24 @@ async def read_from(registry: Registry, cluster: str) -> Written:
     )
 
 
-def put_on_record(
+def record_event(
     topology: Topology, by: str, site: str, kind: str, why: str, epoch: int = 0, index: int = 0
 ) -> None:
     """An event for `kessai events`. Raises `RegistryError`."""
     event = EventRecord(time.time_ns() // 1_000_000, by, site, kind, epoch, index, why)
-    ask(topology, lambda registry: record(registry, topology.cluster, event))
+    with_etcd(topology, lambda registry: record(registry, topology.cluster, event))
 
 
 Statuses = Mapping[str, NodeStatus | None]
 
 
-def without_disks(text: str) -> str:
+def strip_disk_ids(text: str) -> str:
     """`text` with the nodes' names alone where it names replicas, node/disk: for people."""
     return re.sub(r"/[0-9a-f]{32}\b", "", text)
 
 
 @dataclass(frozen=True, slots=True)
-class SiteSight:
+class SiteStatus:
     """One site: its role (active, standby, or empty where nobody knows), and who counts there."""
 
     name: str
@@ -106,20 +106,20 @@ class SiteSight:
 
 
 @dataclass(frozen=True, slots=True)
-class Sight:
-    """`statuses` and `etcd` (healthy or not) by name. `written` is None where etcd did not answer,
+class ClusterStatus:
+    """`statuses` and `etcd` (healthy or not) by name. `records` is None where etcd did not answer,
     and `etcd_problem` says why; `at_ms` is the wall clock. `etcd_alarms` has the alarm
     (such as NOSPACE) of each member that is running but rejects writes."""
 
     topology: Topology
     statuses: Statuses
-    written: Written | None = None
+    records: EtcdRecords | None = None
     etcd: Mapping[str, bool] = field(default_factory=dict)
     etcd_problem: str = ""
     at_ms: int = 0
     etcd_alarms: Mapping[str, str] = field(default_factory=dict)
 
-    def with_etcd_health(self, checks: Mapping[str, etcd_health.Health]) -> Sight:
+    def with_etcd_health(self, checks: Mapping[str, etcd_health.Health]) -> ClusterStatus:
         """A copy with the results of these health checks, by member name."""
         return replace(
             self,
@@ -137,7 +137,7 @@ class Sight:
         """By the leader, or else by etcd; empty where neither says."""
         if self.leader is not None:
             return self.leader.active_site
-        configuration = self.written.configuration if self.written else None
+        configuration = self.records.configuration if self.records else None
         return configuration.active_site if configuration else ""
 
     @property
@@ -160,10 +160,10 @@ class Sight:
         is_standby = self.active_site not in ("", site)
         return self.topology.site(site).batch_every_ms if is_standby else 0
 
-    def sites(self) -> tuple[SiteSight, ...]:
+    def sites(self) -> tuple[SiteStatus, ...]:
         """Each site of the topology, in its order."""
         active, leader = self.active_site, self.leader
-        configuration = self.written.configuration if self.written else None
+        configuration = self.records.configuration if self.records else None
         found = []
         for site in self.topology.sites:
             role = "" if not active else "active" if site.name == active else "standby"
@@ -174,26 +174,31 @@ class Sight:
                 members = configuration.in_sync.get(site.name, frozenset())
                 in_sync = tuple(sorted(map(str, members)))
             nodes = tuple(node.name for node in site.nodes)
-            found.append(SiteSight(site.name, role, nodes, in_sync))
+            found.append(SiteStatus(site.name, role, nodes, in_sync))
         return tuple(found)
 
     def report_of(self, place: str) -> ReportRecord | None:
         """The last report from `place`."""
-        reports = self.written.reports if self.written else ()
+        reports = self.records.reports if self.records else ()
         return next((report for report in reports if report.place == place), None)
 
     def given_up(self) -> frozenset[str]:
         """The disks, as node/disk, that a promotion with loss left behind."""
-        configuration = self.written.configuration if self.written else None
+        configuration = self.records.configuration if self.records else None
         if configuration is not None:
             return frozenset(map(str, configuration.given_up))
         return frozenset(self.leader.given_up) if self.leader else frozenset()
 
+    @property
+    def written(self) -> EtcdRecords | None:
+        """The former name of `records`, for released callers of `Cluster.view`."""
+        return self.records
 
-def look(topology: Topology, timeout_s: float = 1.0) -> Sight:
+
+def fetch_status(topology: Topology, timeout_s: float = 1.0) -> ClusterStatus:
     """Ask nodes, etcd members and etcd's records at the same time; nobody's silence is an error."""
     problem = ""
-    found: Written | None = None
+    found: EtcdRecords | None = None
     tls = topology.credentials()
     with ThreadPoolExecutor(2 + len(topology.etcd)) as pool:
         asked = pool.submit(read, topology)
@@ -201,19 +206,17 @@ def look(topology: Topology, timeout_s: float = 1.0) -> Sight:
             member.name: pool.submit(etcd_health.health, member.client, tls, timeout_s)
             for member in topology.etcd
         }
-        statuses = ask_statuses(topology.control_endpoints, timeout_s)
+        statuses = poll_nodes(topology.control_endpoints, timeout_s)
         try:
             found = asked.result()
         except RegistryError as caught:
             problem = str(caught)
         etcd = {name: answer.result() for name, answer in healthy.items()}
-    sight = Sight(topology, statuses, found, {}, problem, time.time_ns() // 1_000_000)
+    sight = ClusterStatus(topology, statuses, found, {}, problem, time.time_ns() // 1_000_000)
     return sight.with_etcd_health(etcd)
 
 
-def ask_statuses(
-    endpoints: Mapping[str, Endpoint], timeout_s: float
-) -> dict[str, NodeStatus | None]:
+def poll_nodes(endpoints: Mapping[str, Endpoint], timeout_s: float) -> dict[str, NodeStatus | None]:
     """The status of each node (by name), asked at the same moment; None for the silent ones."""
     with closing(StatusPoll(endpoints)) as poll:
         return poll.ask(timeout_s)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, ClassVar, Final, NoReturn, Self, TypeVar
 from deploy.clusters import ClusterError
 
 if TYPE_CHECKING:
-    from deploy.clusters.cluster_status import Sight
+    from deploy.clusters.cluster_status import ClusterStatus
     from deploy.clusters.node_client import NodeStatus
     from deploy.topology import Topology
     from kessai_wire.control_pb2 import MoveReply
@@ -160,7 +160,7 @@ class Cluster(ABC):
         """What each node says of itself; None for one that does not answer."""
 
     @abstractmethod
-    def view(self) -> Sight:
+    def view(self) -> ClusterStatus:
         """What nodes, etcd members and etcd's records say at this moment; silence is no error."""
 
     @abstractmethod

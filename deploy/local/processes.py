@@ -21,7 +21,7 @@ from coordinator import log_rotation
 from coordinator.bootstrap import Plan, initialise
 from coordinator.configuration import Configuration
 from deploy.clusters import ClusterError, cluster_status, etcd_health
-from deploy.clusters.cluster_status import Sight
+from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.interface import SITE, Ability, Cluster
 from deploy.clusters.node_client import Control, NodeStatus, StatusPoll, leader_of
 from deploy.environment import child_environment
@@ -71,7 +71,7 @@ def first_configuration(topology: Topology) -> tuple[Configuration, bool]:
     not, and `RegistryError` where etcd is away.
     """
     plan = plan_of(topology)
-    made = cluster_status.ask(topology, lambda etcd: initialise(etcd, topology.cluster, plan))
+    made = cluster_status.with_etcd(topology, lambda etcd: initialise(etcd, topology.cluster, plan))
     return made, made.cluster_id == plan.cluster_id
 
 
@@ -242,8 +242,8 @@ class ProcessCluster(DeprecatedMethods, Cluster):
     def statuses(self, timeout_s: float = 1.0) -> dict[str, NodeStatus | None]:
         return self._ask(timeout_s)
 
-    def view(self) -> Sight:
-        return cluster_status.look(self.topology)
+    def view(self) -> ClusterStatus:
+        return cluster_status.fetch_status(self.topology)
 
     def etcd_leader(self) -> str:
         return etcd_health.leader(self.topology.etcd, self.topology.credentials())

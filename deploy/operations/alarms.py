@@ -11,7 +11,7 @@ from coordinator.configuration import majority
 from coordinator.identity import EXPIRY_WARNING
 from coordinator.records import ReportRecord
 from deploy.clusters import etcd_health
-from deploy.clusters.cluster_status import Sight, without_disks
+from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.clusters.node_client import NodeStatus
 from node.ledger.commands import Service
 
@@ -31,7 +31,7 @@ class Alarm:
     about: str = ""
 
 
-def alarms(sight: Sight) -> list[Alarm]:
+def alarms(sight: ClusterStatus) -> list[Alarm]:
     """Empty when all is well."""
     return [
         *_settling(sight),
@@ -48,13 +48,13 @@ def alarms(sight: Sight) -> list[Alarm]:
     ]
 
 
-def fresh(sight: Sight) -> list[ReportRecord]:
+def fresh(sight: ClusterStatus) -> list[ReportRecord]:
     """What coordinators have said just now."""
-    reports = sight.written.reports if sight.written else ()
+    reports = sight.records.reports if sight.records else ()
     return [report for report in reports if sight.at_ms - report.at_ms <= QUIET_ALARM_MS]
 
 
-def _settling(sight: Sight) -> Iterator[Alarm]:
+def _settling(sight: ClusterStatus) -> Iterator[Alarm]:
     statuses = sight.statuses
     if sight.leader is None:
         said = sorted({each.reason for each in statuses.values() if each and each.reason})
@@ -68,13 +68,13 @@ def _settling(sight: Sight) -> Iterator[Alarm]:
         yield Alarm("wrong-place", f"nodes of different clusters: {words}")
 
 
-def _overload(sight: Sight) -> Iterator[Alarm]:
+def _overload(sight: ClusterStatus) -> Iterator[Alarm]:
     for name, status in sight.statuses.items():
         if status is not None and status.overloaded:
             yield Alarm("overloaded", f"{name} is overloaded and is shedding load", name)
 
 
-def _services(sight: Sight) -> Iterator[Alarm]:
+def _services(sight: ClusterStatus) -> Iterator[Alarm]:
     if sight.leader is not None:
         offered = sight.topology.site(sight.leader.site).services
         refused = [each.name for each in Service if offered and each.name not in offered]
@@ -87,12 +87,12 @@ def _services(sight: Sight) -> Iterator[Alarm]:
             )
 
 
-def _standby(sight: Sight) -> Iterator[Alarm]:
+def _standby(sight: ClusterStatus) -> Iterator[Alarm]:
     if sight.mode != "degraded":
         return
     for site in sight.sites():
         if site.role == "standby":
-            because = without_disks(sight.leader.last_set_change) if sight.leader else ""
+            because = strip_disk_ids(sight.leader.last_set_change) if sight.leader else ""
             yield Alarm(
                 "degraded",
                 f"degraded: standby site {site.name} is not in sync, what is settled now is only "
@@ -101,12 +101,12 @@ def _standby(sight: Sight) -> Iterator[Alarm]:
             )
 
 
-def _proposals(sight: Sight) -> Iterator[Alarm]:
+def _proposals(sight: ClusterStatus) -> Iterator[Alarm]:
     for proposal in sorted({report.proposal for report in fresh(sight)} - {""}):
         yield Alarm("proposed", f"proposed: {proposal}")
 
 
-def _nodes(sight: Sight) -> Iterator[Alarm]:
+def _nodes(sight: ClusterStatus) -> Iterator[Alarm]:
     """One alarm a node, about what keeps it from counting; then those that lag."""
     leader, given_up = sight.leader, sight.given_up()
     silent_s = {peer.node: peer.silent_ms / 1000 for peer in leader.peers} if leader else {}
@@ -144,7 +144,7 @@ def _how(status: NodeStatus, leader: NodeStatus) -> str:
     return f" ({feed})" if feed else ""
 
 
-def _losses(sight: Sight) -> Iterator[Alarm]:
+def _losses(sight: ClusterStatus) -> Iterator[Alarm]:
     """What one more loss would do: to settling, and to a switch."""
     leader = sight.leader
     if leader is None:
@@ -171,14 +171,14 @@ def _losses(sight: Sight) -> Iterator[Alarm]:
         )
 
 
-def _etcd_alarms(sight: Sight) -> Iterator[Alarm]:
+def _etcd_alarms(sight: ClusterStatus) -> Iterator[Alarm]:
     for alarm in sorted(set(sight.etcd_alarms.values())):
         kind = "etcd-full" if alarm == etcd_health.NOSPACE else "etcd-faulty"
         yield Alarm(kind, etcd_health.describe_alarm(alarm))
 
 
-def _etcd_members(sight: Sight) -> Iterator[Alarm]:
-    if sight.written is None and not sight.etcd_alarms:
+def _etcd_members(sight: ClusterStatus) -> Iterator[Alarm]:
+    if sight.records is None and not sight.etcd_alarms:
         if sight.etcd_problem:
             words = "etcd is unreachable, so failover is impossible now"
             yield Alarm("etcd-away", f"{words}: {sight.etcd_problem}")
@@ -195,8 +195,8 @@ def _etcd_members(sight: Sight) -> Iterator[Alarm]:
         yield Alarm("etcd-member", words, names)
 
 
-def _coordinators(sight: Sight) -> Iterator[Alarm]:
-    if sight.written is None or sight.etcd_alarms:  # they report through etcd
+def _coordinators(sight: ClusterStatus) -> Iterator[Alarm]:
+    if sight.records is None or sight.etcd_alarms:  # they report through etcd
         return
     for coordinator in sight.topology.coordinators:
         report = sight.report_of(coordinator.place)
@@ -211,7 +211,7 @@ def _coordinators(sight: Sight) -> Iterator[Alarm]:
             yield Alarm("coordinator", words, coordinator.name)
 
 
-def _certificates(sight: Sight) -> Iterator[Alarm]:
+def _certificates(sight: ClusterStatus) -> Iterator[Alarm]:
     soon_ms = sight.at_ms + EXPIRY_WARNING.total_seconds() * 1000
     nodes = [each for each in sight.statuses.values() if each]
     for what, expiries in (

@@ -36,7 +36,7 @@ class Step(StrEnum):
 
 STEPS: Final = tuple(Step)
 
-WORDS: Final = {
+STEP_DESCRIPTIONS: Final = {
     Step.COPY: "the old standby leaves, the new site begins with a copy",
     Step.FOLLOW: "the new site is in sync: approvals are in both sites",
     Step.COMPARE: "all replicas hold the same, three times in a row",
@@ -52,14 +52,14 @@ WORDS: Final = {
 TRIAL_MS: Final = 14 * 24 * 3600 * 1000
 """So long the new site settles before the old servers may go."""
 
-ROUNDS: Final = 3
+COMPARE_ROUNDS: Final = 3
 """How often all replicas are compared."""
 
 VERIFY_TERMINALS: Final = "TEST"
 """The prefix of the terminal ids from which the verify step pays."""
 
 
-class Taken(msgspec.Struct, frozen=True):
+class StepRecord(msgspec.Struct, frozen=True):
     """A step that was taken, and what came of it."""
 
     step: Step
@@ -84,7 +84,7 @@ class Cutover(msgspec.Struct, frozen=True):
     window: Window
     way_back_ms: int
     trial_ms: int = TRIAL_MS
-    taken: tuple[Taken, ...] = ()
+    taken: tuple[StepRecord, ...] = ()
     begun: str = ""
     returning: bool = False
     sold_at_ms: int = 0
@@ -100,7 +100,7 @@ class Cutover(msgspec.Struct, frozen=True):
         """From then on the window does not last for the way back any more, if that takes twice as
         long as in the rehearsal, and as an audit of the real ledger did."""
         audits_ms = sum(each.took_ms for each in self.taken if each.step is Step.COMPARE)
-        return self.window.end_ms - 2 * (self.way_back_ms + audits_ms // ROUNDS)
+        return self.window.end_ms - 2 * (self.way_back_ms + audits_ms // COMPARE_ROUNDS)
 
     def refusal(self, now_ms: int) -> str:
         """Why the next step cannot be taken at this time, in words; "" where it can."""
@@ -122,7 +122,7 @@ class Cutover(msgspec.Struct, frozen=True):
         return ""
 
 
-def as_before(new: Topology, old: Topology) -> Topology:
+def old_system_within(new: Topology, old: Topology) -> Topology:
     """The old system, at the addresses that its nodes have in the new one.
 
     Raises `ClusterError` for a node that the new one does not have.

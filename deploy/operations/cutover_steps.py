@@ -20,13 +20,13 @@ from deploy.clusters.node_client import Control, NodeStatus, leader_of
 from deploy.operations import service_windows, site_switch
 from deploy.operations.audit import ClusterAudit, audit
 from deploy.operations.cutover import (
-    ROUNDS,
+    COMPARE_ROUNDS,
+    STEP_DESCRIPTIONS,
     STEPS,
     TRIAL_MS,
-    WORDS,
     Cutover,
     Step,
-    Taken,
+    StepRecord,
     carry_over,
     check,
     check_window,
@@ -41,7 +41,7 @@ _LOOK_EVERY_S: Final = 0.1
 
 
 @dataclass
-class Operator:
+class CutoverRunner:
     """Whoever takes steps at `cluster`. `by` stands in the records.
 
     `sell` has each service sell and take back, and returns what was refused; asked again with the
@@ -106,7 +106,7 @@ class Operator:
 
     # Steps --------------------------------------------------------------------------------------
 
-    def next(self, *, instead: bool = False) -> Taken:
+    def next(self, *, instead: bool = False) -> StepRecord:
         """Take the next step, or go on with it. `instead`: of somebody else, whose command has
         ended. Raises `ClusterError` saying why not, or what has to be so first."""
         cutover, revision = self._planned()
@@ -128,7 +128,7 @@ class Operator:
                 f"{self.by} agrees to replace the old servers, from where there is no way back; "
                 "another person has to take this step"
             )
-        self.say(f"{step}: {WORDS[step]}")
+        self.say(f"{step}: {STEP_DESCRIPTIONS[step]}")
         cutover = msgspec.structs.replace(cutover, sold_at_ms=cutover.sold_at_ms or now_ms)
         revision = self._write(msgspec.structs.replace(cutover, begun=self.by), revision)
         began = time.monotonic()
@@ -139,7 +139,7 @@ class Operator:
             self._write(again, revision)
             raise
         took_ms = int((time.monotonic() - began) * 1000)
-        taken = Taken(step, self.by, now_ms, took_ms, said)
+        taken = StepRecord(step, self.by, now_ms, took_ms, said)
         done = msgspec.structs.replace(
             cutover, taken=(*cutover.taken, taken), begun="", sold_at_ms=0
         )
@@ -171,7 +171,7 @@ class Operator:
             case Step.FOLLOW:
                 return self._follow(cutover)
             case Step.COMPARE:
-                return self._compare(cutover, ROUNDS)
+                return self._compare(cutover, COMPARE_ROUNDS)
             case Step.DRY_RUN:
                 return self._ask_guards(cutover.new_site)
             case Step.ANNOUNCE:
@@ -332,7 +332,7 @@ class Operator:
 
     def _leader(self) -> NodeStatus:
         found = self.cluster.wait(
-            lambda: leader_of(self.cluster.statuses()), site_switch.PATIENCE_S, _LOOK_EVERY_S
+            lambda: leader_of(self.cluster.statuses()), site_switch.LEADER_GRACE_S, _LOOK_EVERY_S
         )
         if found is None:
             raise ClusterError("nobody settles: see `kessai status`")
@@ -383,13 +383,13 @@ class Operator:
                 return None, 0
             return msgspec.json.decode(found.value, type=Cutover), found.mod_revision
 
-        return cluster_status.ask(self.cluster.topology, read)
+        return cluster_status.with_etcd(self.cluster.topology, read)
 
     def _write(self, cutover: Cutover, revision: int) -> int:
         """In place of what was there at `revision`; the new one. Raises `ClusterError`."""
         key = Keys(self.cluster.topology.cluster).cutover
         put = Put(key, msgspec.json.encode(cutover))
-        outcome = cluster_status.ask(
+        outcome = cluster_status.with_etcd(
             self.cluster.topology,
             lambda registry: registry.transact((Unchanged(key, revision),), (put,)),
         )

@@ -24,7 +24,12 @@ from coordinator.configuration import ReplicaId, SwitchRefused
 from coordinator.keyvalue import Registry, RegistryError
 from deploy.clusters import ClusterError, cluster_status
 from deploy.clusters.node_client import Control, ControlError
-from deploy.operations.promotion_rules import Overtaken, check_loss, going, sides
+from deploy.operations.promotion_rules import (
+    ConcurrentChange,
+    check_loss,
+    plan_promotion,
+    split_by_site,
+)
 from deploy.operations.site_switch import check_site
 from deploy.topology import Endpoint, Topology
 from kessai_wire.control_pb2 import FenceReply
@@ -33,7 +38,7 @@ from node.ledger.services import SETTLEMENT_CURRENCY
 
 
 @dataclass(frozen=True, slots=True)
-class Lost:
+class LossReport:
     """Settlements above `after_index`: how many, the approved ones among them with their amounts by
     currency (in minor units), and the file with every one of them, one JSON object a line.
 
@@ -64,7 +69,7 @@ class Lost:
         )
 
 
-def write(after_index: int, lines: Iterable[str], path: Path) -> Lost:
+def write(after_index: int, lines: Iterable[str], path: Path) -> LossReport:
     """Write the records to `path` (durably: they are for the books) and add them up.
 
     Raises what reading `lines` raises, and `OSError`; the file is then not there.
@@ -91,7 +96,7 @@ def write(after_index: int, lines: Iterable[str], path: Path) -> Lost:
         file.flush()
         os.fsync(file.fileno())
     incomplete.rename(path)
-    return Lost(after_index, count, approved, possible, amounts, path, digest.hexdigest())
+    return LossReport(after_index, count, approved, possible, amounts, path, digest.hexdigest())
 
 
 _ROUNDS: Final = 3
@@ -106,7 +111,7 @@ class NotFenced(SwitchRefused):
 
 
 @dataclass(frozen=True, slots=True)
-class Donor:
+class LossSource:
     """A node of the old site that can list what is given up: all it settled above `after_index`. It
     vowed on `disk_id`; with another disk it is another replica."""
 
@@ -116,7 +121,7 @@ class Donor:
 
 
 @dataclass(frozen=True, slots=True)
-class Promoted:
+class PromotionResult:
     """`to_site` is active since `revision`. `donors`: the one with the most comes first. `lost` is
     None where nobody could make the list."""
 
@@ -125,8 +130,8 @@ class Promoted:
     revision: int
     survivors: tuple[str, ...]
     fenced: bool
-    donors: tuple[Donor, ...]
-    lost: Lost | None = None
+    donors: tuple[LossSource, ...]
+    lost: LossReport | None = None
 
 
 async def promote(
@@ -140,18 +145,18 @@ async def promote(
     off: bool,
     stamp: Callable[[], Stamp],
     say: Callable[[str], None] = lambda line: None,
-) -> Promoted:
+) -> PromotionResult:
     """Make `to` the active site, whatever it lacks. `sites` has the site of every node; `off`: a
     person vouches that the old site is.
 
     Raises `SwitchRefused` (`NotFenced` where it may help to vouch) and `RegistryError`.
     """
 
-    async def at(epoch: int) -> Promoted:
+    async def at(epoch: int) -> PromotionResult:
         """With the leader key in our hand, at `epoch`, nobody leads anew: after the fence nothing
         is settled that is not in the list."""
-        fencing = sides(await fence(epoch), sites, to)
-        found = await cluster_status.read_from(registry, cluster)
+        fencing = split_by_site(await fence(epoch), sites, to)
+        found = await cluster_status.read_records(registry, cluster)
         configuration = check_loss(found.configuration, to)
         old = configuration.active_site
         fenced = fencing.holds(configuration)
@@ -162,9 +167,11 @@ async def promote(
                 "lost as well"
             )
         disks = {ReplicaId(each.node, each.disk) for each in found.nodes if each.site == old}
-        ends, after = going(configuration, to, fencing, disks)
+        ends, after = plan_promotion(configuration, to, fencing, disks)
         safe = "fenced" if fenced else f"confirmed to be off by {by}"
-        donors = (Donor(node, vow.disk_id, ends.shared_with(vow)) for node, vow in fencing.donors())
+        donors = (
+            LossSource(node, vow.disk_id, ends.shared_with(vow)) for node, vow in fencing.donors()
+        )
         try:
             switched = await site_switch.promote_with_loss(
                 registry,
@@ -178,8 +185,8 @@ async def promote(
                 stamp=stamp(),
             )
         except SwitchRefused as problem:
-            raise Overtaken(str(problem)) from problem
-        return Promoted(
+            raise ConcurrentChange(str(problem)) from problem
+        return PromotionResult(
             old,
             to,
             switched.revision,
@@ -196,7 +203,7 @@ async def promote(
             # So that the old site can go on at once; it would find out by itself, but later.
             with suppress(RegistryError):
                 await site_switch.return_key(registry, cluster, epoch)
-            if not isinstance(problem, Overtaken):
+            if not isinstance(problem, ConcurrentChange):
                 raise
             if attempt == _ROUNDS:
                 raise SwitchRefused(str(problem)) from problem
@@ -220,7 +227,7 @@ class Promotion:
     began: str = field(default_factory=lambda: time.strftime("%Y%m%d-%H%M%S"))
     """Names the list: those of earlier promotions are never written over."""
 
-    def run(self) -> Promoted:
+    def run(self) -> PromotionResult:
         """Show, ask, fence, promote, list. Raises `SwitchRefused`, `RegistryError`."""
         check_site(self.topology, self.to)
         configuration = cluster_status.read(self.topology).configuration
@@ -241,10 +248,10 @@ class Promotion:
             done = self._promote(off=True)
         return replace(done, lost=self._list(done))
 
-    def _promote(self, *, off: bool) -> Promoted:
+    def _promote(self, *, off: bool) -> PromotionResult:
         topology = self.topology
         sites = {node.name: site.name for site in topology.sites for node in site.nodes}
-        return cluster_status.ask(
+        return cluster_status.with_etcd(
             topology,
             lambda registry: promote(
                 registry,
@@ -271,7 +278,7 @@ class Promotion:
 
     def _show(self, old: str) -> None:
         """What would be lost as things stand, from whoever in the old site can be asked."""
-        statuses = cluster_status.ask_statuses(self.topology.control_endpoints, 1.0)
+        statuses = cluster_status.poll_nodes(self.topology.control_endpoints, 1.0)
         there = [each for each in statuses.values() if each and each.site == old]
         here = [each for each in statuses.values() if each and each.site == self.to]
         if not here:
@@ -293,11 +300,11 @@ class Promotion:
             f"{self.to} has what was settled up to index {has}; how far site {old} came is unknown"
         )
 
-    def _list(self, done: Promoted) -> Lost | None:
+    def _list(self, done: PromotionResult) -> LossReport | None:
         """From the old site's replica that has all that was ever settled there. None if nobody can
         be asked: what was shown before is then all that there is, under its own name."""
         old, short = done.from_site, ""
-        found: Lost | None = None
+        found: LossReport | None = None
         for donor in done.donors:
             try:
                 found = self._list_from(
@@ -312,7 +319,7 @@ class Promotion:
         given = found.words() if found else "what cannot be listed: nobody there can be asked"
         why = f"site {self.to} was promoted without {given}{short}"
         try:
-            cluster_status.put_on_record(self.topology, self.by, self.to, "given-up", why)
+            cluster_status.record_event(self.topology, self.by, self.to, "given-up", why)
         except RegistryError as problem:
             self.say(f"not on record in etcd ({problem}): {why}")
         return found
@@ -320,7 +327,7 @@ class Promotion:
     def _path(self, old: str, which: str = "") -> Path:
         return self.keep / f"{old}-to-{self.to}-{self.began}{which}.jsonl"
 
-    def _list_from(self, node: str, after_index: int, path: Path, disk_id: str = "") -> Lost:
+    def _list_from(self, node: str, after_index: int, path: Path, disk_id: str = "") -> LossReport:
         """`disk_id`, where given, is the one that must answer: a node may be back with another."""
         with Control(self.topology.control_endpoints[node]) as control:
             if disk_id and control.status().disk_id != disk_id:

@@ -22,7 +22,7 @@ from kessai_wire.control_pb2 import FenceReply
 
 
 @dataclass(frozen=True, slots=True)
-class Ends:
+class Survivors:
     """`survivors` can carry a site on. Whichever of them leads, it keeps everything up to `index`,
     which `epoch` wrote; `commit_index` is the highest of which one knows that it was committed."""
 
@@ -42,7 +42,9 @@ class Ends:
         return self.commit_index
 
 
-def choose(found: Mapping[str, FenceReply], given_up: frozenset[ReplicaId]) -> Ends | None:
+def choose_survivors(
+    found: Mapping[str, FenceReply], given_up: frozenset[ReplicaId]
+) -> Survivors | None:
     """The survivors among the replicas of one site (node to its answer); None if there are none.
 
     Each must hold all that any of them knows to be committed: one that lacks some of it could be
@@ -67,15 +69,15 @@ def choose(found: Mapping[str, FenceReply], given_up: frozenset[ReplicaId]) -> E
     # The worst that a takeover quorum of them can find: its members are the shortest ones.
     ranked = sorted(survivors.values(), reverse=True)
     epoch, index = ranked[majority(len(ranked)) - 1]
-    return Ends(frozenset(survivors), epoch, max(index, committed), committed)
+    return Survivors(frozenset(survivors), epoch, max(index, committed), committed)
 
 
-class Overtaken(Exception):
+class ConcurrentChange(Exception):
     """Something changed in between: look again, from the beginning."""
 
 
 @dataclass(frozen=True, slots=True)
-class Fencing:
+class FenceReplies:
     """What the replicas of the old site and of the new one vowed: node to answer, without the
     silent ones."""
 
@@ -118,28 +120,30 @@ def check_loss(configuration: Configuration | None, to: str) -> Configuration:
     return configuration
 
 
-def sides(found: Mapping[str, FenceReply], sites: Mapping[str, str], to: str) -> Fencing:
+def split_by_site(
+    found: Mapping[str, FenceReply], sites: Mapping[str, str], to: str
+) -> FenceReplies:
     """The answers by side; `sites` maps every node to its site.
 
-    Raises `Overtaken` if one has vowed a later epoch already.
+    Raises `ConcurrentChange` if one has vowed a later epoch already.
     """
     if not all(each.promised for each in found.values()):
-        raise Overtaken("somebody won a later epoch in between")
-    return Fencing(
+        raise ConcurrentChange("somebody won a later epoch in between")
+    return FenceReplies(
         {name: each for name, each in found.items() if sites[name] != to},
         {name: each for name, each in found.items() if sites[name] == to},
     )
 
 
-def going(
-    configuration: Configuration, to: str, fencing: Fencing, disks: Set[ReplicaId]
-) -> tuple[Ends, Configuration]:
+def plan_promotion(
+    configuration: Configuration, to: str, fencing: FenceReplies, disks: Set[ReplicaId]
+) -> tuple[Survivors, Configuration]:
     """Who of site `to` goes on, and in which configuration; `disks` are those that the old site is
     known to have had.
 
     Raises `SwitchRefused` if nobody can.
     """
-    ends = choose(fencing.new, configuration.given_up)
+    ends = choose_survivors(fencing.new, configuration.given_up)
     if ends is None:
         raise SwitchRefused(f"no replica of site {to} answers: start its nodes first")
     return ends, plan_with_loss(configuration, to, ends.survivors, disks)

@@ -47,7 +47,7 @@ class FileWindow(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     passes: tuple[Name, ...] = ()
 
 
-class File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class WindowFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A window file. An empty file (`None`) is a mistake; `window = []` is deliberate."""
 
     window: tuple[FileWindow, ...] | None = None
@@ -61,7 +61,7 @@ def read(path: Path, revision: int, in_force: Collection[Window] = ()) -> Window
     """
     windows: dict[str, Window] = {}
     try:
-        tables = files.load(path, File).window
+        tables = files.load(path, WindowFile).window
         if tables is None:
             raise InputError(f"{path}: has no [[window]]; to remove all windows, write window = []")
         for table in tables:

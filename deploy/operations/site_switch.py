@@ -17,7 +17,7 @@ from coordinator.clocks import stamp
 from coordinator.configuration import SwitchRefused
 from coordinator.keyvalue import RegistryError
 from deploy.clusters import cluster_status
-from deploy.clusters.cluster_status import ask, put_on_record
+from deploy.clusters.cluster_status import record_event, with_etcd
 from deploy.clusters.node_client import Control, ControlError, NodeStatus, leader_of
 from deploy.topology import Topology
 
@@ -25,14 +25,14 @@ WAIT_S: Final = 20.0
 """How long a new leader may take to serve before that is called a failure."""
 
 _LOOK_EVERY_S: Final = 0.05
-PATIENCE_S: Final = 2.0
+LEADER_GRACE_S: Final = 2.0
 """After so long without a leader the switch goes to etcd directly: a handover is shorter."""
 
 _CALLED_OFF_S: Final = 0.5  # by then a switch that was begun shows in the leader's status
 
 
 @dataclass(frozen=True, slots=True)
-class Moved:
+class SwitchoverResult:
     """The switch is done: `leader` serves in `to_site`; `direct`: no leader was there to ask."""
 
     from_site: str
@@ -50,7 +50,7 @@ def switch(
     by: str,
     say: Callable[[str], None] = lambda line: None,
     wait_s: float = WAIT_S,
-) -> Moved:
+) -> SwitchoverResult:
     """Make `to` the active site and wait until somebody serves there.
 
     Raises `SwitchRefused` with the reason, `ControlError`, and `RegistryError` where etcd is away.
@@ -63,7 +63,7 @@ def switch(
     with suppress(RegistryError):  # a switch does not fail for want of that line
         why = f"asked {before.node} to switch to site {to}"
         about = before.epoch, before.commit_index
-        put_on_record(topology, by, before.site, "switch-asked", why, *about)
+        record_event(topology, by, before.site, "switch-asked", why, *about)
     try:
         with Control(topology.control_endpoints[before.node]) as control:
             begun = control.switch_site(to)
@@ -75,7 +75,9 @@ def switch(
             raise SwitchRefused(f"{before.node} does not switch: {begun.reason}")
         say(f"{before.node} drains, {begun.target} is to lead in site {to}")
     after = await_leader_in(topology, to, wait_s, before)
-    return Moved(before.active_site, to, after.node, after.epoch, _since_ms(began), direct=False)
+    return SwitchoverResult(
+        before.active_site, to, after.node, after.epoch, _since_ms(began), direct=False
+    )
 
 
 def check_site(topology: Topology, to: str) -> None:
@@ -127,11 +129,11 @@ def _direct(
     say: Callable[[str], None],
     began: float,
     wait_s: float,
-) -> Moved:
+) -> SwitchoverResult:
     say("no leader answers: the switch goes to etcd directly")
     why = f"{by} asked for it, and no leader answered"
     try:
-        made = ask(
+        made = with_etcd(
             topology,
             lambda registry: site_switch.switch(
                 registry, topology.cluster, to, by=by, why=why, stamp=stamp()
@@ -145,7 +147,7 @@ def _direct(
     say(f"site {to} is active since revision {made.revision}; waiting for its leader")
     after = await_leader_in(topology, to, wait_s, None)
     old = next((name for name in sorted(made.configuration.in_sync) if name != to), "")
-    return Moved(old, to, after.node, after.epoch, _since_ms(began), direct=True)
+    return SwitchoverResult(old, to, after.node, after.epoch, _since_ms(began), direct=True)
 
 
 def _leader(topology: Topology) -> NodeStatus | None:
@@ -153,13 +155,13 @@ def _leader(topology: Topology) -> NodeStatus | None:
     began = time.monotonic()
     while True:
         leader = leader_of(_statuses(topology))
-        if leader is not None or time.monotonic() - began > PATIENCE_S:
+        if leader is not None or time.monotonic() - began > LEADER_GRACE_S:
             return leader
         time.sleep(_LOOK_EVERY_S)
 
 
 def _statuses(topology: Topology) -> dict[str, NodeStatus | None]:
-    return cluster_status.ask_statuses(topology.control_endpoints, 1.0)
+    return cluster_status.poll_nodes(topology.control_endpoints, 1.0)
 
 
 def _since_ms(began: float) -> int:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from coordinator.records import Reach
-from deploy.clusters.cluster_status import Sight, without_disks
+from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.operations.alarms import Alarm, alarms, fresh
 from deploy.operations.service_windows import local
 from deploy.web.course import Course, Pair, Pause
@@ -104,7 +104,7 @@ def _restricted(seen: Seen) -> int:
     )
 
 
-def _nobody(sight: Sight, counts: Counts) -> dict[str, Any]:
+def _nobody(sight: ClusterStatus, counts: Counts) -> dict[str, Any]:
     """No leader answers: nobody settles, or we cannot see who does."""
     if not sight.at_ms:
         facts = [(each, ("…", "…"), NONE) for each in (_FROM, _COPIES, _LEFT)]
@@ -128,7 +128,7 @@ def _nobody(sight: Sight, counts: Counts) -> dict[str, Any]:
             ],
         }
     leads = [each for each in sight.statuses.values() if each and each.role == "leader"]
-    why = without_disks(leads[0].reason) if leads else "no node leads"
+    why = strip_disk_ids(leads[0].reason) if leads else "no node leads"
     return {
         "level": "bad",
         "word": ("Stopped", "決済停止"),
@@ -146,7 +146,9 @@ _COPIES: Final = ("each approval is kept on", "承認 1 件の保存先")
 _LEFT: Final = ("can still lose", "失っても継続できる範囲")
 
 
-def _figures(sight: Sight, course: Course, pause: Pause | None) -> list[tuple[Pair, str, str, str]]:
+def _figures(
+    sight: ClusterStatus, course: Course, pause: Pause | None
+) -> list[tuple[Pair, str, str, str]]:
     waited = course.waited(sight.at_ms)
     long = pause is not None and pause.seconds > _SLOW_S
     rate = course.rate(sight.at_ms)
@@ -166,7 +168,7 @@ def _figures(sight: Sight, course: Course, pause: Pause | None) -> list[tuple[Pa
 # --- the centre ----------------------------------------------------------------------------------
 
 
-def _site(sight: Sight, name: str) -> dict[str, Any]:
+def _site(sight: ClusterStatus, name: str) -> dict[str, Any]:
     found = next(site for site in sight.sites() if site.name == name)
     nodes = [_node(sight, node, found.in_sync) for node in found.nodes]
     gone = all(state == "silent" for _, state, _, _ in nodes)
@@ -191,7 +193,7 @@ def _site(sight: Sight, name: str) -> dict[str, Any]:
     }
 
 
-def _node(sight: Sight, name: str, in_sync: tuple[str, ...]) -> tuple[str, str, Pair, Pair]:
+def _node(sight: ClusterStatus, name: str, in_sync: tuple[str, ...]) -> tuple[str, str, Pair, Pair]:
     status, leader = sight.statuses.get(name), sight.leader
     lag = next((peer.lag for peer in leader.peers if peer.node == name), 0) if leader else 0
     if status is None:
@@ -207,7 +209,7 @@ def _node(sight: Sight, name: str, in_sync: tuple[str, ...]) -> tuple[str, str, 
     return name, "lagging", ("not in sync", "同期外"), behind
 
 
-def _helpers(sight: Sight, places: set[str]) -> list[tuple[Pair, str, str]]:
+def _helpers(sight: ClusterStatus, places: set[str]) -> list[tuple[Pair, str, str]]:
     """etcd members and coordinators there: kind, name, "up" or "silent"."""
     reports = {report.source for report in fresh(sight)}
     found = [
@@ -220,14 +222,14 @@ def _helpers(sight: Sight, places: set[str]) -> list[tuple[Pair, str, str]]:
         if each.place in places
     ]
     found += [
-        (("watcher", "監視役"), each.name, each.name in reports or sight.written is None)
+        (("watcher", "監視役"), each.name, each.name in reports or sight.records is None)
         for each in sight.topology.coordinators
         if each.place in places
     ]
     return [(kind, name, "up" if up else "silent") for kind, name, up in found]
 
 
-def _link(sight: Sight) -> tuple[str, Pair] | None:
+def _link(sight: ClusterStatus) -> tuple[str, Pair] | None:
     """How the sites are joined; None where there is one."""
     if len(sight.topology.sites) < 2:
         return None
@@ -238,7 +240,7 @@ def _link(sight: Sight) -> tuple[str, Pair] | None:
     return kinds.get(sight.mode, ("cut", ("✕ not in sync", "✕ 同期外")))
 
 
-def _third(sight: Sight) -> list[tuple[Pair, str, str]]:
+def _third(sight: ClusterStatus) -> list[tuple[Pair, str, str]]:
     topology = sight.topology
     places = {each.place for each in topology.etcd} | {each.place for each in topology.coordinators}
     return _helpers(sight, places - {site.name for site in topology.sites})
@@ -328,7 +330,7 @@ _TO_DO: Final[dict[str, tuple[str, str, Pair, str, str]]] = {
 def _alarm(alarm: Alarm) -> dict[str, Any]:
     level, what, step, command, runbook = _TO_DO[alarm.kind]
     # Without the seconds: a sentence that changes is read aloud again and again.
-    sentence = re.sub(r" \(silent for \d+ s\)", "", without_disks(alarm.sentence))
+    sentence = re.sub(r" \(silent for \d+ s\)", "", strip_disk_ids(alarm.sentence))
     return {
         "level": level,
         "what": (sentence, what.format(alarm.about)),
@@ -364,7 +366,7 @@ _EVENTS: Final = {
 def _event(event: Any) -> tuple[str, str, Pair, str]:
     at = local(event.at_ms, "%H:%M:%S")
     tone, japanese = _EVENTS.get(event.kind, ("", event.kind))
-    why = without_disks(event.why)
+    why = strip_disk_ids(event.why)
     return f"{at}.{event.at_ms % 1000 // 10:02d}", tone, (why, f"{japanese}：{why}"), event.source
 
 

@@ -15,7 +15,7 @@ from coordinator.keyvalue import RegistryError
 from coordinator.records import EventRecord
 from coordinator.tls import CertificateError
 from deploy.clusters import etcd_health
-from deploy.clusters.cluster_status import Sight, read_from
+from deploy.clusters.cluster_status import ClusterStatus, read_records
 from deploy.clusters.node_client import Control, ControlError, NodeStatus, StatusPoll, leader_of
 from deploy.topology import Topology
 from deploy.web.course import Course
@@ -32,7 +32,7 @@ _RARELY: Final = 5
 class Seen:
     """All that the console shows, as of `sight.at_ms`."""
 
-    sight: Sight
+    sight: ClusterStatus
     events: tuple[EventRecord, ...] = ()
     windows: tuple[Window, ...] = ()
 
@@ -46,7 +46,7 @@ class Observer:
         self._now = now or (lambda: topology)
         self._missed = False
         self.course = Course()
-        self.seen = Seen(Sight(topology, dict.fromkeys(topology.control_endpoints)))
+        self.seen = Seen(ClusterStatus(topology, dict.fromkeys(topology.control_endpoints)))
         self.looks = 0
 
     async def run(self) -> None:
@@ -67,7 +67,7 @@ class Observer:
                             await self._look(registry, poll)
                         except CertificateError:  # its folder is gone, and the cluster with it
                             nobody = dict.fromkeys(self._topology.control_endpoints)
-                            gone = replace(self.seen.sight, statuses=nobody, written=None)
+                            gone = replace(self.seen.sight, statuses=nobody, records=None)
                             self.seen = replace(self.seen, sight=gone)
                         await asyncio.sleep(max(0.0, EVERY_S - (time.monotonic() - began)))
         finally:
@@ -75,12 +75,12 @@ class Observer:
 
     async def _look(self, registry: Etcd, poll: StatusPoll) -> None:
         rarely = self.looks % _RARELY == 0
-        statuses, written = await asyncio.gather(
+        statuses, records = await asyncio.gather(
             asyncio.to_thread(poll.ask, 0.8), self._read(registry)
         )
         now_ms = time.time_ns() // 1_000_000
-        sight = replace(written.sight, topology=self._topology, statuses=statuses, at_ms=now_ms)
-        seen = replace(written, sight=sight)
+        sight = replace(records.sight, topology=self._topology, statuses=statuses, at_ms=now_ms)
+        seen = replace(records, sight=sight)
         if rarely:
             seen = replace(seen, sight=seen.sight.with_etcd_health(await self._health()))
         leader = leader_of(statuses)
@@ -101,12 +101,12 @@ class Observer:
         """What etcd holds; the rest as it was."""
         name = self._topology.cluster
         try:
-            written = await read_from(registry, name)
+            records = await read_records(registry, name)
             found = tuple(await events(registry, name))
         except RegistryError as problem:
-            sight = replace(self.seen.sight, written=None, etcd_problem=str(problem))
+            sight = replace(self.seen.sight, records=None, etcd_problem=str(problem))
             return replace(self.seen, sight=sight)
-        sight = replace(self.seen.sight, written=written, etcd_problem="")
+        sight = replace(self.seen.sight, records=records, etcd_problem="")
         return replace(self.seen, sight=sight, events=found)
 
     async def _health(self) -> dict[str, etcd_health.Health]:

@@ -9,7 +9,7 @@ from typing import Final
 
 from coordinator.configuration import majority
 from coordinator.monitor.settings import Mode
-from deploy.clusters.cluster_status import Sight
+from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms import fresh
 from deploy.state import STATE
@@ -26,10 +26,10 @@ _AGREE: Final = 2  # places that must see it before a site is left
 class Counts:
     """How many replicas count, and what is left of settling after a loss."""
 
-    def __init__(self, sight: Sight) -> None:
+    def __init__(self, sight: ClusterStatus) -> None:
         sites = {site.role: len(site.in_sync) for site in sight.sites()}
         self.active, self.standby = sites.get("active", 0), sites.get("standby", 0)
-        configuration = sight.written.configuration if sight.written else None
+        configuration = sight.records.configuration if sight.records else None
         known = configuration.copies_min if configuration else 1
         self.least = sight.leader.copies_min if sight.leader else known
 
@@ -49,15 +49,15 @@ class Counts:
         return self.standby > 0 and majority(self.standby) >= self.least
 
 
-def takes_over(sight: Sight, without: str = "") -> bool:
+def takes_over(sight: ClusterStatus, without: str = "") -> bool:
     """Could another leader follow by itself, also if everything at a place was lost?"""
     left = [
         each for each in sight.topology.etcd if sight.etcd.get(each.name) and each.place != without
     ]
-    return sight.written is not None and len(left) >= majority(len(sight.topology.etcd))
+    return sight.records is not None and len(left) >= majority(len(sight.topology.etcd))
 
 
-def loses_a_site(sight: Sight, counts: Counts) -> bool:
+def loses_a_site(sight: ClusterStatus, counts: Counts) -> bool:
     """May a whole site be lost, whichever it is, and payments go on by themselves?"""
     active = sight.active_site
     watchers = [report for report in fresh(sight) if report.place != active]
@@ -70,7 +70,7 @@ def loses_a_site(sight: Sight, counts: Counts) -> bool:
     )
 
 
-def next_losses(sight: Sight) -> Iterator[Row]:
+def next_losses(sight: ClusterStatus) -> Iterator[Row]:
     """What the next loss would cost, as long as somebody settles."""
     counts, leader = Counts(sight), sight.leader
     if leader is None:
@@ -95,7 +95,7 @@ def next_losses(sight: Sight) -> Iterator[Row]:
     yield ("an etcd member", "etcd 1 台"), ("0 s", "0 秒"), more, "" if left else "amber"
 
 
-def _row(sight: Sight, what: Pair, drill: str, stops: Pair) -> Row:
+def _row(sight: ClusterStatus, what: Pair, drill: str, stops: Pair) -> Row:
     """With what the last such drill measured; no drill: it would stop payments."""
     if not drill:
         return what, stops, NONE, "bad"
@@ -105,7 +105,7 @@ def _row(sight: Sight, what: Pair, drill: str, stops: Pair) -> Row:
     return what, (f"{gap_ms / 1000:.1f} s", f"{gap_ms / 1000:.1f} 秒"), NONE, ""
 
 
-def _whole_site(sight: Sight, leader: NodeStatus, counts: Counts) -> Row:
+def _whole_site(sight: ClusterStatus, leader: NodeStatus, counts: Counts) -> Row:
     site = leader.active_site
     what = (f"all of site {site}", f"サイト {site} 全体")
     if counts.can_switch:

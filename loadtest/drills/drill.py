@@ -22,7 +22,7 @@ from deploy.inputs import files, schema
 from deploy.inputs.values import InputError, did_you_mean, parse_choice
 from deploy.local.open import Kind
 from deploy.operations.cutover import STEPS as CUTOVER_STEPS
-from deploy.operations.cutover import as_before
+from deploy.operations.cutover import old_system_within
 from deploy.topology import FOLDER as TOPOLOGIES
 from deploy.topology import Topology, TopologyError, fit_defaults, rules
 from deploy.topology import find as find_topology
@@ -317,7 +317,7 @@ def _check_against_topology(drill: Drill) -> None:
     try:
         topology = find_topology(drill.topology)
         if drill.begins_as:
-            as_before(topology, find_topology(drill.begins_as))
+            old_system_within(topology, find_topology(drill.begins_as))
     except (ClusterError, TopologyError) as problem:
         raise ValueError(f"topology: {problem}") from problem
     for rule in rules.broken(drill.changed(topology)):

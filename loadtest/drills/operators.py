@@ -17,8 +17,8 @@ from deploy.clusters import ClusterError, cluster_status
 from deploy.clusters.interface import NETWORK, Cluster
 from deploy.clusters.node_client import ControlError
 from deploy.operations import site_switch
-from deploy.operations.cutover import Step, as_before
-from deploy.operations.cutover_steps import Operator
+from deploy.operations.cutover import Step, old_system_within
+from deploy.operations.cutover_steps import CutoverRunner
 from deploy.operations.forced_promotion import Promotion
 from deploy.topology import Topology
 from loadtest.drills.faults import Fault
@@ -182,7 +182,7 @@ _HOURS_MS: Final = 6 * 3600 * 1000
 
 
 class Rehearsal:
-    """From `old` to the system that `cluster` is made of now. `sell` as for `Operator`."""
+    """From `old` to the system that `cluster` is made of now. `sell` as for `CutoverRunner`."""
 
     def __init__(
         self, cluster: Cluster, old: Topology, sell: Callable[[int], Sequence[str]], log: EventLog
@@ -192,7 +192,7 @@ class Rehearsal:
         self._sell = sell
         self._log = log
         self._planned = False
-        cluster.become(as_before(self._new, old))
+        cluster.become(old_system_within(self._new, old))
 
     def go(self, to: str) -> None:
         """Take all steps up to this one, or go back. Raises `ClusterError`."""
@@ -218,8 +218,8 @@ class Rehearsal:
             step = taken.step
             self._log.add(Stepped(step, taken.took_ms, taken.said))
 
-    def _operator(self, who: str) -> Operator:
-        return Operator(self._cluster, by=who, sell=self._sell)
+    def _operator(self, who: str) -> CutoverRunner:
+        return CutoverRunner(self._cluster, by=who, sell=self._sell)
 
 
 def _window() -> Window:

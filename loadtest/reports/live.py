@@ -19,7 +19,7 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
-from deploy.clusters.cluster_status import without_disks
+from deploy.clusters.cluster_status import strip_disk_ids
 from deploy.state import STATE
 from deploy.topology import Topology
 from deploy.web.course import Pair, steps, top_of
@@ -328,7 +328,7 @@ def _ruling(ruling: Ruling | None) -> tuple[str, Pair]:
 
 def _event(each: Recording, event: AnyEvent) -> tuple[str, Pair]:
     at = f"{_since(each, event.at_ms):+.1f}" if each.fault_ms is not None else "–"
-    words = same(without_disks(sentence(event)))
+    words = same(strip_disk_ids(sentence(event)))
     match event:
         case Injected(fault=kind, targets=targets):
             words = deed(kind, ", ".join(targets))

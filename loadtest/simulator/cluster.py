@@ -17,7 +17,7 @@ import msgspec
 from coordinator.configuration import majority
 from coordinator.keyvalue import RegistryError
 from deploy.clusters import ClusterError
-from deploy.clusters.cluster_status import Sight, read_from
+from deploy.clusters.cluster_status import ClusterStatus, read_records
 from deploy.clusters.interface import (
     SITE,
     SWITCH,
@@ -175,17 +175,17 @@ class SimulatedCluster(Cluster):
             loop.enter(lambda: found.append(node_status(life.engine.status())))
         return found[0] if found else None
 
-    def view(self) -> Sight:
+    def view(self) -> ClusterStatus:
         world, written, problem = self.world, None, ""
         loop = world.desk.loop
         registry = world.registry(world.desk.name, loop)
         try:
-            written = self._ask(loop, lambda: read_from(registry, CLUSTER))
+            written = self._ask(loop, lambda: read_records(registry, CLUSTER))
         except RegistryError as caught:
             problem = str(caught)
         healthy = {name: name in self._well() for name in self._etcd}
         at_ms = world.wall_ms()
-        return Sight(self.topology, self.statuses(), written, healthy, problem, at_ms)
+        return ClusterStatus(self.topology, self.statuses(), written, healthy, problem, at_ms)
 
     def etcd_leader(self) -> str:
         return self._etcd_leader

@@ -18,7 +18,7 @@ from coordinator.bootstrap import InitialiseError, Plan, initialise
 from coordinator.clocks import Stamp
 from coordinator.configuration import Configuration, ReplicaId, SwitchRefused, majority
 from coordinator.keyvalue import RegistryError
-from deploy.operations.forced_promotion import NotFenced, Promoted, promote
+from deploy.operations.forced_promotion import NotFenced, PromotionResult, promote
 from kessai_wire.control_pb2 import FenceReply, MoveReply, NodeStatus, WindowsReply
 from loadtest.simulator.context import Ground, Outsider
 from loadtest.simulator.events import Happened, Kind, Told
@@ -180,7 +180,7 @@ class Desk(Outsider):
     async def _promote(self, to: str) -> None:
         ground = self._ground
 
-        def make(*, off: bool) -> Awaitable[Promoted]:
+        def make(*, off: bool) -> Awaitable[PromotionResult]:
             return promote(
                 self._registry,
                 partial(self._fence, to, off),
@@ -248,7 +248,7 @@ class Desk(Outsider):
         logs.sort(key=lambda log: (log[-1].epoch, len(log)) if log else (0, 0), reverse=True)
         return logs[majority(len(logs)) - 1]
 
-    async def _list(self, promoted: Promoted) -> None:
+    async def _list(self, promoted: PromotionResult) -> None:
         """The list comes from the first that can be asked. If that is the best of all, and the old
         site was fenced, it must name everything that was settled and went."""
         loss, whole = self.losses[-1], promoted.fenced

@@ -124,7 +124,7 @@ def file_lines():
     from loadtest.load.plan import LoadPlan
 
     yield from key_lines("topology", Topology)
-    yield from key_lines("windows", service_windows.File)
+    yield from key_lines("windows", service_windows.WindowFile)
     yield from key_lines("load-plan", LoadPlan)
     yield from key_lines("drill", Drill)
     yield from key_lines("drill", Usual)

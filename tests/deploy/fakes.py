@@ -19,7 +19,7 @@ import msgspec
 from coordinator.configuration import Configuration, ReplicaId
 from coordinator.event_log import events
 from coordinator.records import EventRecord, Keys, LeaderRecord
-from deploy.clusters.cluster_status import Written, ask, read
+from deploy.clusters.cluster_status import EtcdRecords, read, with_etcd
 from deploy.operations import site_switch
 from deploy.topology import PLAIN, Endpoint, Node, Site, Topology
 from kessai_wire import control_pb2 as pb
@@ -201,7 +201,7 @@ class Two:
     topology: Topology
     said: list[str] = field(default_factory=list)
 
-    def written(self) -> Written:
+    def written(self) -> EtcdRecords:
         return read(self.topology)
 
     def active_site(self) -> str:
@@ -210,13 +210,13 @@ class Two:
         return configuration.active_site
 
     def events(self) -> list[EventRecord]:
-        return ask(self.topology, lambda registry: events(registry, self.topology.cluster))
+        return with_etcd(self.topology, lambda registry: events(registry, self.topology.cluster))
 
     def take_key(self, name: str) -> None:
         """The node wins the leader key, whoever has it."""
         record = LeaderRecord(name, f"d{name}", name[0], "", "nonce").to_json()
         key = Keys(self.topology.cluster).leader
-        ask(self.topology, lambda registry: registry.put(key, record))
+        with_etcd(self.topology, lambda registry: registry.put(key, record))
 
     def leads(self, name: str, epoch: int) -> None:
         """Another node leads from now on, in an active site of its own."""
@@ -238,7 +238,7 @@ def two_sites(
     # Fakes on a busy machine may take long to answer; nobody is to think that no leader is there.
     patience_s = 2.0 if silent else 60.0
     with (
-        patch.object(site_switch, "PATIENCE_S", patience_s),
+        patch.object(site_switch, "LEADER_GRACE_S", patience_s),
         serving(*(node for name, node in nodes.items() if name not in silent)) as endpoints,
     ):
         # Where nobody listens any more: port 1 of loopback.
@@ -267,5 +267,5 @@ def two_sites(
             2,
         )
         key = Keys(topology.cluster).configuration
-        ask(topology, lambda registry: registry.put(key, configuration.to_json()))
+        with_etcd(topology, lambda registry: registry.put(key, configuration.to_json()))
         yield Two(nodes, topology)

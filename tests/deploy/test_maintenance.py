@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from coordinator.records import Keys
 from coordinator.tls import Credentials, Role
-from deploy.clusters.cluster_status import ask
+from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.etcd_health import healthy
 from deploy.clusters.interface import Ability
 from deploy.clusters.node_client import Control
@@ -173,7 +173,9 @@ def test_without_etcd_payments_go_on_and_a_revoked_terminal_stays_out(tmp_path: 
 
         def revoke(terminal: str) -> None:
             key, now = f"{Keys('away').revoked}terminal/M42/{terminal}", datetime.now(UTC)
-            ask(cluster.topology, lambda registry: registry.put(key, now.isoformat().encode()))
+            with_etcd(
+                cluster.topology, lambda registry: registry.put(key, now.isoformat().encode())
+            )
             until(lambda: settle(terminal, leading(cluster).node, 1) is OUT)
 
         revoke("T7")

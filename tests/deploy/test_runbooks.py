@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 import pytest
 
 from coordinator.keyvalue import OutcomeUnknown, QuotaExceeded, Unavailable
-from deploy.clusters.cluster_status import ask
+from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.interface import Ability
 from deploy.local.folder import Folder
 from deploy.local.processes import ProcessCluster
@@ -264,7 +264,7 @@ def test_failover_works_again_after_etcd_reached_its_quota(book, cluster, checko
                 except QuotaExceeded:
                     return
 
-    ask(cluster.topology, fill)
+    with_etcd(cluster.topology, fill)
     book.await_alarm(cluster, "etcd is full (NOSPACE) and rejects writes")
     assert "NOSPACE" in checkout.shell("./kessai handover", status=1)
     cluster.kill(["a1"])
@@ -292,14 +292,14 @@ def test_an_etcd_member_is_restarted_or_replaced(book, cluster):
 def test_etcd_is_restored_from_an_outdated_backup(book, cluster, checkout):
     book.run(1)
     checkout.shell(f"./kessai site switch --to b && {PAY}")
-    configuration = await_healthy(cluster).written.configuration
+    configuration = await_healthy(cluster).records.configuration
     for name in ("e1", "e2"):
         cluster.kill([name])
         shutil.rmtree(cluster.root / "data" / name)
     for block in (2, 3, 4):
         book.run(block)
     await_state(cluster, lambda sight: sight.leader and sight.leader.epoch > 1_000_000_000)
-    assert await_healthy(cluster).written.configuration == configuration
+    assert await_healthy(cluster).records.configuration == configuration
     book.run(5)
     checkout.shell(PAY)
 

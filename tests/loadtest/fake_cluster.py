@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from deploy.clusters.cluster_status import Sight
+from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.interface import Ability, Cluster, Impairment
 from deploy.clusters.node_client import NodeStatus, PeerStatus
 from deploy.topology import Topology
@@ -77,8 +77,8 @@ class FakeCluster(Cluster):
         silent = dict.fromkeys(node.name for node in self.topology.nodes)
         return {**silent, "b1": status("b1", last_index=70), "a1": leads}
 
-    def view(self) -> Sight:
-        return Sight(self.topology, self.statuses())
+    def view(self) -> ClusterStatus:
+        return ClusterStatus(self.topology, self.statuses())
 
     def running(self) -> tuple[str, ...]:
         return tuple(name for name in self.up if name not in self._down)

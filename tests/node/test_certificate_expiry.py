@@ -5,7 +5,7 @@ import time
 import pytest
 
 from coordinator.tls import Credentials, Role
-from deploy.clusters.cluster_status import Sight
+from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import node_status
 from deploy.operations.alarms import alarms
 from deploy.tls import certificates
@@ -32,7 +32,9 @@ class Leader:
         return self.monitor.add_to(NodeStatus(node="a1", site="a", role="leader", serving=True))
 
     def alarms(self):
-        sight = Sight(ONE_SITE, {"a1": node_status(self.status())}, at_ms=int(time.time() * 1000))
+        sight = ClusterStatus(
+            ONE_SITE, {"a1": node_status(self.status())}, at_ms=int(time.time() * 1000)
+        )
         return [each.sentence for each in alarms(sight) if each.kind == "certificate"]
 
     def issue_and_call(self, role, name, days):

@@ -15,7 +15,7 @@ from click.testing import CliRunner, Result
 import deploy.cli.options
 from coordinator.event_log import record as record_event
 from coordinator.records import EventRecord
-from deploy.clusters.cluster_status import ask
+from deploy.clusters.cluster_status import with_etcd
 from deploy.topology import PLAIN, Endpoint, Topology, find
 from kessai import main
 from kessai_wire.control_pb2 import MoveReply
@@ -90,7 +90,9 @@ def test_events_are_listed(etcd: EtcdCluster) -> None:
     with two_sites(etcd) as two:
         for number in (0, 1):
             event = EventRecord(1000 + number, "a1", "a", "evicted", 5, 40, f"no {number}")
-            ask(two.topology, partial(record_event, cluster=two.topology.cluster, event=event))
+            with_etcd(
+                two.topology, partial(record_event, cluster=two.topology.cluster, event=event)
+            )
         (line,) = run(two, "-n", "1", group="events").output.splitlines()
         assert line.endswith("a1 at a  evicted (epoch 5, index 40): no 1")
         document = json.loads(run(two, "--json", "-n", "1", group="events").output)

@@ -17,8 +17,8 @@ from deploy.clusters import ClusterError
 from deploy.local.folder import Folder
 from deploy.local.processes import ProcessCluster
 from deploy.operations import cutover
-from deploy.operations.cutover import STEPS, Cutover, Step, Taken, as_before
-from deploy.operations.cutover_steps import Operator
+from deploy.operations.cutover import STEPS, Cutover, Step, StepRecord, old_system_within
+from deploy.operations.cutover_steps import CutoverRunner
 from deploy.operations.service_windows import local, notice, postponed, read
 from deploy.state import PROJECT
 from deploy.topology import Site, Topology, find
@@ -71,7 +71,7 @@ def night(tmp_path: Path) -> Window:
 def standing(night: Window, before: Step, **changed: object) -> Cutover:
     """A cutover whose next step is this one; it took ten minutes to go back in the rehearsal."""
     taken = tuple(
-        Taken(each, "mori", night.start_ms, 0, "") for each in STEPS[: STEPS.index(before)]
+        StepRecord(each, "mori", night.start_ms, 0, "") for each in STEPS[: STEPS.index(before)]
     )
     disks = ("a1/da1", "a2/da2")
     plan = Cutover(find("renewed-3node"), "a", "b", disks, night, 10 * MINUTE, taken=taken)
@@ -106,7 +106,7 @@ def test_the_notice_says_what_shops_do_in_both_languages(tmp_path: Path) -> None
     assert "予備日: 2017-06-10 03:00" in words
 
 
-class Desk(Operator):
+class Desk(CutoverRunner):
     """Takes steps on paper, which is etcd's."""
 
     def __init__(self, paper: list[Cutover], by: str, now_ms: int) -> None:
@@ -204,7 +204,7 @@ def test_who_goes_back_keeps_others_from_going_on(night: Window) -> None:
 def test_a_site_that_took_over_meanwhile_is_noticed(
     night: Window, step: Step, active: str, refused: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    operator = Operator(Mock(), by="mori", sell=lambda at_ms: ())
+    operator = CutoverRunner(Mock(), by="mori", sell=lambda at_ms: ())
     leads = status("x", "leader", active_site=active, mode="degraded")
     monkeypatch.setattr(operator, "_leader", lambda: leads)
     assert operator._wrong_site(standing(night, step)).startswith(refused)
@@ -274,14 +274,14 @@ print(Operator(cluster, by=sys.argv[2], sell=lambda at_ms: ()).next().step)
 @pytest.mark.soak
 def test_a_command_killed_at_any_step_goes_on_when_it_is_given_again(tmp_path: Path) -> None:
     new = two_sites("cut")
-    old = as_before(new, _old(new))
+    old = old_system_within(new, _old(new))
     with ProcessCluster(old, tmp_path, owned=True) as cluster:
         cluster.start()
-        now_ms = Operator(cluster, by="one", sell=lambda at_ms: ())._clock()[0]
+        now_ms = CutoverRunner(cluster, by="one", sell=lambda at_ms: ())._clock()[0]
         window = Window("night", now_ms, now_ms + 60 * MINUTE, (), passes=("T",))
         stops = read(written(tmp_path, EXAMPLE), 1).windows[0].stops
         window = replace(window, stops=(replace(stops[0], start_ms=now_ms),))
-        Operator(cluster, by="one", sell=lambda at_ms: ()).plan(
+        CutoverRunner(cluster, by="one", sell=lambda at_ms: ()).plan(
             new, window, way_back_ms=1, trial_ms=0
         )
         for step in STEPS:
@@ -308,7 +308,7 @@ def command(root: Path, who: str) -> subprocess.Popen[str]:
 
 
 def _paper(root: Path) -> Cutover:
-    return Operator(
+    return CutoverRunner(
         ProcessCluster(Folder(root).topology(), root), by="", sell=lambda at_ms: ()
     ).read()
 

@@ -11,8 +11,14 @@ import pytest
 
 from coordinator.configuration import Configuration, ReplicaId, SwitchRefused
 from deploy.operations import forced_promotion
-from deploy.operations.forced_promotion import Promoted, Promotion
-from deploy.operations.promotion_rules import Overtaken, check_loss, choose, going, sides
+from deploy.operations.forced_promotion import Promotion, PromotionResult
+from deploy.operations.promotion_rules import (
+    ConcurrentChange,
+    check_loss,
+    choose_survivors,
+    plan_promotion,
+    split_by_site,
+)
 from kessai_wire.control_pb2 import FenceReply
 from tests.deploy.fakes import FakeNode, Two, fence, record, status, two_sites
 from tests.etcd_cluster import EtcdCluster
@@ -46,7 +52,7 @@ def node(name: str) -> FakeNode:
     return FakeNode(says, fenced=reply)
 
 
-def promote(two: Two, person: Says, keep: Path) -> Promoted:
+def promote(two: Two, person: Says, keep: Path) -> PromotionResult:
     return Promotion(two.topology, "b", BY, person, keep, say=two.said.append).run()
 
 
@@ -55,7 +61,7 @@ def keys(path: Path | None) -> list[str]:
     return [json.loads(line)["key"] for line in path.read_text().splitlines()]
 
 
-def lost(done: Promoted) -> list[str]:
+def lost(done: PromotionResult) -> list[str]:
     """The keys on the final list."""
     assert done.lost is not None
     return keys(done.lost.path)
@@ -241,31 +247,31 @@ def vow(node: str, epoch: int = 5, index: int = 10, commit: int = 9) -> FenceRep
 )
 def test_two_of_three_vows_hold_the_old_site(names: str, holds: bool) -> None:
     found = {name: vow(name) for name in names.split()}
-    assert sides(found, SITES, "b").holds(DEGRADED) is holds
+    assert split_by_site(found, SITES, "b").holds(DEGRADED) is holds
     for each in found.values():
         each.disk_id = "another"
-    assert not sides(found, SITES, "b").holds(DEGRADED)
+    assert not split_by_site(found, SITES, "b").holds(DEGRADED)
 
 
 def test_a_later_vow_means_that_somebody_was_elected_in_between() -> None:
     later = FenceReply(promised=False)
-    with pytest.raises(Overtaken, match="a later epoch"):
-        sides({"a1": vow("a1"), "a2": later}, SITES, "b")
+    with pytest.raises(ConcurrentChange, match="a later epoch"):
+        split_by_site({"a1": vow("a1"), "a2": later}, SITES, "b")
 
 
 def test_the_list_is_asked_of_the_log_that_a_takeover_would_choose() -> None:
     found = {"a1": vow("a1", 5, 40, 39), "a2": vow("a2", 6, 12, 8), "a3": vow("a3", 6, 12, 11)}
-    donors = sides(found, SITES, "b").donors()
+    donors = split_by_site(found, SITES, "b").donors()
     assert [node for node, _ in donors] == ["a3", "a2", "a1"]
 
 
 def test_whoever_goes_on_is_the_new_set_and_the_old_disks_are_given_up() -> None:
-    fencing = sides({name: vow(name) for name in ("a1", "a2", "b1", "b2")}, SITES, "b")
-    ends, configuration = going(DEGRADED, "b", fencing, replicas("a3"))
+    fencing = split_by_site({name: vow(name) for name in ("a1", "a2", "b1", "b2")}, SITES, "b")
+    ends, configuration = plan_promotion(DEGRADED, "b", fencing, replicas("a3"))
     assert ends.survivors == configuration.active_set == replicas("b1", "b2")
     assert configuration.given_up == replicas("a1", "a2", "a3")
     with pytest.raises(SwitchRefused, match="no replica of site b answers: start its nodes first"):
-        going(DEGRADED, "b", sides({"a1": vow("a1")}, SITES, "b"), frozenset())
+        plan_promotion(DEGRADED, "b", split_by_site({"a1": vow("a1")}, SITES, "b"), frozenset())
 
 
 @pytest.mark.parametrize(
@@ -305,7 +311,7 @@ def test_a_promotion_that_may_not_be_is_refused(
 def test_who_survives_and_what_surely_stays(
     ends: list[tuple[str, int, int, int]], survivors: str, index: int
 ) -> None:
-    found = choose({each[0]: vow(*each) for each in ends}, replicas("a3"))
+    found = choose_survivors({each[0]: vow(*each) for each in ends}, replicas("a3"))
     if not survivors:
         assert found is None
         return
@@ -315,7 +321,7 @@ def test_who_survives_and_what_surely_stays(
 
 
 def test_up_to_where_the_logs_of_both_sites_are_the_same() -> None:
-    ends = choose({"b1": vow("b1", 5, 10, 8), "b2": vow("b2", 5, 10, 8)}, frozenset())
+    ends = choose_survivors({"b1": vow("b1", 5, 10, 8), "b2": vow("b2", 5, 10, 8)}, frozenset())
     assert ends is not None
     # Another leader wrote the end of the third: perhaps over what these have uncommitted.
     others = (vow("a1", 5, 40, 39), vow("a1", 5, 9, 9), vow("a1", 7, 40, 39))

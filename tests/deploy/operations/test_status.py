@@ -14,7 +14,7 @@ from rich.table import Table
 from coordinator.configuration import Configuration, ReplicaId
 from coordinator.records import ReportRecord
 from deploy.cli import view
-from deploy.clusters.cluster_status import Sight, Written
+from deploy.clusters.cluster_status import ClusterStatus, EtcdRecords
 from deploy.clusters.etcd_health import Health
 from deploy.clusters.node_client import NodeStatus, PeerStatus, leader_of
 from deploy.operations.alarms import alarms as raised_by
@@ -28,7 +28,7 @@ LEGACY = load(FOLDER / "legacy-2node.toml")
 NOW_MS = 1_000_000
 
 
-def alarms(sight: Sight) -> list[str]:
+def alarms(sight: ClusterStatus) -> list[str]:
     return [each.sentence for each in raised_by(sight)]
 
 
@@ -66,10 +66,10 @@ def seen(
     reports: tuple[ReportRecord, ...] = tuple(map(report, ("a", "b", "witness"))),
     configuration: Configuration | None = None,
     etcd: tuple[bool, bool, bool] = (True, True, True),
-) -> Sight:
-    written = Written(configuration, 3, None, (), reports)
-    return Sight(
-        topology, statuses, written, dict(zip(("e1", "e2", "e3"), etcd, strict=True)), "", NOW_MS
+) -> ClusterStatus:
+    records = EtcdRecords(configuration, 3, None, (), reports)
+    return ClusterStatus(
+        topology, statuses, records, dict(zip(("e1", "e2", "e3"), etcd, strict=True)), "", NOW_MS
     )
 
 
@@ -208,7 +208,7 @@ def test_etcd_members_away() -> None:
         "etcd member down: e2; another failure loses quorum and disables failover"
     ]
     sight = replace(
-        seen(both(), etcd=(False, False, True)), written=None, etcd_problem="no member answers"
+        seen(both(), etcd=(False, False, True)), records=None, etcd_problem="no member answers"
     )
     assert alarms(sight) == [
         "etcd is unreachable, so failover is impossible now: no member answers"
@@ -221,7 +221,7 @@ def test_a_full_etcd_is_not_reported_as_members_down():
     full = Health("ALARM NOSPACE")
     sight = seen(both()).with_etcd_health({"e1": full, "e2": Health("refused"), "e3": full})
     # Over its quota, etcd may also reject read-only transactions.
-    for each in (sight, replace(sight, written=None, etcd_problem="database space exceeded")):
+    for each in (sight, replace(sight, records=None, etcd_problem="database space exceeded")):
         first, second = alarms(each)
         assert "is full (NOSPACE) and rejects writes, so failover is impossible now" in first
         assert second == "etcd member down: e2"

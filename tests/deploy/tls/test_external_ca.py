@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from coordinator.keyvalue import RegistryError
 from coordinator.tls import CertificateError, Credentials, Role
-from deploy.clusters.cluster_status import ask
+from deploy.clusters.cluster_status import with_etcd
 from deploy.local.folder import Folder
 from deploy.local.processes import ProcessCluster
 from deploy.tls import certificates
@@ -75,7 +75,9 @@ def test_a_cluster_takes_a_payment_on_rsa_intermediates_and_writes_nothing(compa
         # The gateway's CA has the same root as the cluster's, but etcd does not accept it.
         shutil.copytree(company / "gateway", tmp_path / "merchant/operator")
         with pytest.raises(RegistryError):
-            ask(replace(topology, tls=str(tmp_path / "merchant")), lambda etcd: etcd.list("/"))
+            with_etcd(
+                replace(topology, tls=str(tmp_path / "merchant")), lambda etcd: etcd.list("/")
+            )
         cluster.stop(["e1"])
         until(lambda: "kessai_etcd_reachable 0.0" in scrape())
     assert pki.snapshot(company) == before

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from coordinator.records import ReportRecord
-from deploy.clusters.cluster_status import Sight, Written
+from deploy.clusters.cluster_status import ClusterStatus, EtcdRecords
 from deploy.topology import find
 from deploy.web.console import page
 from deploy.web.course import SECONDS, Course
@@ -76,8 +76,8 @@ def seen(*away: str) -> Seen:
         if who not in away
     )
     etcd = {name: name not in away for name in ("e1", "e2", "e3")}
-    written = Written(None, 0, None, (), reports)
-    return Seen(Sight(find("renewed-3node"), statuses, written, etcd, at_ms=NOW_MS))
+    written = EtcdRecords(None, 0, None, (), reports)
+    return Seen(ClusterStatus(find("renewed-3node"), statuses, written, etcd, at_ms=NOW_MS))
 
 
 @pytest.mark.parametrize(

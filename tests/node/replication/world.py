@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from coordinator.configuration import Configuration, ReplicaId, is_takeover_quorum, plan_with_loss
 from coordinator.election_messages import ConfigurationSeen
-from deploy.operations.promotion_rules import choose
+from deploy.operations.promotion_rules import choose_survivors
 from kessai_wire.control_pb2 import FenceReply
 from loadtest.simulator.invariants import Witness, check
 from node.replication import Identity, Log, Replica, Timings
@@ -450,7 +450,7 @@ class World:
             for replica, end in vowed.items()
             if self.nodes[replica.node].site == to
         }
-        ends = choose(answers, old.given_up)
+        ends = choose_survivors(answers, old.given_up)
         if ends is None:
             return False
         shortest = next(
