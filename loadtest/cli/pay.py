@@ -334,10 +334,12 @@ def _with_original_date(
 ) -> Request:
     """Give `--stan` without `--date` the date of the timed-out request that it retries, if any.
 
-    That request has the same STAN and content, and is unresolved or from yesterday. Anything else
-    is a new payment, since scripts may use the same STANs every day.
+    Scripts may use the same STANs every day, so only an unresolved request of yesterday with the
+    same content is taken for a retry. A doubtful case is refused: a wrong guess would charge twice,
+    or answer a new sale with an earlier approval.
     """
-    sent = [each for each in journal.requests() if each[0].stan == request.stan]
+    requests = journal.requests()
+    sent = [each for each in requests if each[0].stan == request.stan]
     if not sent:
         return request
     retry = replace(request, business_date=sent[0][0].business_date)
@@ -346,9 +348,23 @@ def _with_original_date(
         for earlier, result in sent
         if replace(earlier, memo=retry.memo, card_last4=retry.card_last4) == retry
     }
+    is_reversed = any(
+        (each.type, each.original_key, result) == (Type.REVERSAL, retry.key, Result.OK)
+        for each, result in requests
+    )
+    if retry == request or Result.UNKNOWN not in results or is_reversed:
+        return request
     recent = retry.business_date == date_of(today - datetime.timedelta(days=1))
-    is_retry = Result.UNKNOWN in results and (recent or results.isdisjoint(SETTLED))
-    return retry if is_retry else request
+    unresolved = results.isdisjoint(SETTLED)
+    if recent and unresolved:
+        click.echo(f"Retrying {retry.key}, which timed out.", err=True)
+        return retry
+    if recent or unresolved:
+        raise _NotSent(
+            f"the same request timed out as {retry.key}: add --date {retry.business_date} to "
+            f"repeat it, or --date {request.business_date} for a new payment"
+        )
+    return request
 
 
 def _send(

@@ -147,8 +147,9 @@ def test_a_retry_after_midnight_uses_the_original_key(shop, clock, follows_advic
     assert advice == "--date 20261123 --stan 1"
     shop.centre.drop_answers = 0
     clock.now += datetime.timedelta(seconds=30)
-    for _ in range(2):
-        assert shop.run("pay", *(advice if follows_advice else "--stan 1").split()).exit_code == 0
+    retry = (advice if follows_advice else "--stan 1").split()
+    assert shop.run("pay", *retry).exit_code == 0
+    assert shop.run("pay", *retry).exit_code == (0 if follows_advice else 2)
     assert list(shop.centre.ledger) == ["T0001.20261123.000001.0200"]
 
 
@@ -157,6 +158,34 @@ def test_a_script_can_use_the_same_stan_every_day(shop, clock):
         shop.run("pay", "--stan", "1")
         clock.now += datetime.timedelta(days=1)
     assert len(shop.centre.ledger) == 2
+
+
+def time_out(shop):
+    shop.centre.drop_answers = 1000
+    assert shop.run("pay", "--stan", "1", "--deadline", "0.2").exit_code == 3
+    shop.centre.drop_answers = 0
+
+
+def test_the_stan_of_a_reversed_payment_is_a_new_sale_on_the_next_day(shop, clock):
+    time_out(shop)
+    assert shop.run("reverse", "T0001.20261123.000001.0200").exit_code == 0
+    clock.now += datetime.timedelta(days=1)
+    assert shop.run("pay", "--stan", "1").exit_code == 0
+    assert "T0001.20261124.000001.0200" in shop.centre.ledger
+
+
+@pytest.mark.parametrize(("resolved", "days"), [(True, 1), (False, 3)])
+def test_a_stan_that_may_be_a_new_sale_gets_no_earlier_approval(shop, clock, resolved, days):
+    time_out(shop)
+    if resolved:
+        assert shop.run("pay", "--stan", "1").exit_code == 0
+    clock.now += datetime.timedelta(days=days)
+    done = shop.run("pay", "--stan", "1")
+    assert done.exit_code == 2
+    retry, new = re.findall(r"--date (\d+)", done.output)
+    assert retry == "20261123"
+    assert shop.run("pay", "--stan", "1", "--date", new).exit_code == 0
+    assert f"T0001.{20261123 + days}.000001.0200" in shop.centre.ledger
 
 
 def test_an_interrupted_payment_is_unknown_and_says_how_to_retry(shop, clock, monkeypatch):
