@@ -35,6 +35,11 @@ class Sample:
     failed: int = 0
 
 
+def is_shed(code: grpc.StatusCode, details: str | None) -> bool:
+    """Whether an overloaded node rejected a call, itself or with HTTP/2's REFUSED_STREAM."""
+    return code is SHED or "RST_STREAM with error code 7" in (details or "")
+
+
 def requests() -> Iterator[pb.SettleRequest]:
     """Card sales from new terminals, so that none is answered as a replay."""
     prefix = secrets.token_hex(4).upper()
@@ -59,6 +64,14 @@ def requests() -> Iterator[pb.SettleRequest]:
             yield request
 
 
+async def wait_connected(channel: grpc.aio.Channel, address: str) -> None:
+    """Keeps the handshake out of a measurement. Raises `BenchError`."""
+    try:
+        await asyncio.wait_for(channel.channel_ready(), DEADLINE_S)
+    except TimeoutError:
+        raise BenchError(f"cannot connect to {address}") from None
+
+
 async def run_unary(channel: grpc.aio.Channel, in_flight: int, seconds: float) -> Sample:
     """Counts shed requests as failed. Raises `BenchError` for any other error."""
     settle = SettlementStub(channel).Settle
@@ -70,7 +83,7 @@ async def run_unary(channel: grpc.aio.Channel, in_flight: int, seconds: float) -
             try:
                 _require_approval(await settle(next(source), timeout=DEADLINE_S))
             except grpc.aio.AioRpcError as error:
-                if error.code() is not SHED:
+                if not is_shed(error.code(), error.details()):
                     raise
                 sample.failed += 1
                 await asyncio.sleep(_SHED_BACKOFF_S)

@@ -15,7 +15,7 @@ import grpc.aio
 
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementStub
-from loadtest.bench.closed_loop import requests
+from loadtest.bench.closed_loop import SHED, is_shed, requests
 
 _MAX_BURST: Final = 64
 """Late arrivals sent in a row before responses get a turn."""
@@ -41,8 +41,9 @@ class Arrival:
 
 
 class OpenLoopClient:
-    """Sends Poisson arrivals to the first channel, and moves to the next one on UNAVAILABLE.
+    """Sends Poisson arrivals to the first node, and moves to the next when one is unavailable.
 
+    `channels` holds the connections to each node; requests are spread evenly over them.
     A failed call is retried `retries` times with the same key, without exponential backoff and
     ignoring the server's retry delay, like a badly behaved client. Leaving `tasks` waits for the
     calls in flight.
@@ -50,13 +51,13 @@ class OpenLoopClient:
 
     def __init__(
         self,
-        channels: Sequence[grpc.aio.Channel],
+        channels: Sequence[Sequence[grpc.aio.Channel]],
         tasks: asyncio.TaskGroup,
         deadline_s: float,
         retries: int = 0,
     ) -> None:
         self.errors: Counter[grpc.StatusCode] = Counter()
-        self._calls = [SettlementStub(channel).Settle for channel in channels]
+        self._calls = [[SettlementStub(each).Settle for each in node] for node in channels]
         self._current = 0
         self._tasks = tasks
         self._deadline_s = deadline_s
@@ -87,12 +88,15 @@ class OpenLoopClient:
                 await asyncio.sleep(random.uniform(*_RETRY_DELAY_S))
             arrival.attempts += 1
             used = self._current
-            call = self._calls[used % len(self._calls)](request, timeout=self._deadline_s)
+            node = self._calls[used % len(self._calls)]
+            call = node[request.stan % len(node)](request, timeout=self._deadline_s)
             code = await call.code()
             if code is grpc.StatusCode.OK:
                 if (await call).outcome == pb.OUTCOME_APPROVED:
                     arrival.approved_s = perf_counter()
                 return
+            if is_shed(code, await call.details()):
+                code = SHED
             self.errors[code] += 1
             if code is grpc.StatusCode.UNAVAILABLE and used == self._current:
                 self._current += 1

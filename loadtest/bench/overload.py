@@ -22,7 +22,7 @@ import uvloop
 from coordinator.tls import Role, dial
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import NodeStatus, StatusPoll, leader_of
-from loadtest.bench.closed_loop import SHED, BenchError, run_unary
+from loadtest.bench.closed_loop import SHED, BenchError, run_unary, wait_connected
 from loadtest.bench.cpu_limit import cpu_limit
 from loadtest.bench.open_loop import Arrival, OpenLoopClient
 from loadtest.evidence.metrics import quantile
@@ -50,6 +50,7 @@ class OverloadPlan:
     times: float = 2.0
     retries: int = 0
     node_cpu: float | None = None
+    connections: int = 1
     peak_s: float = 2.0
     recovery_timeout_s: float = 10.0
 
@@ -105,11 +106,18 @@ async def _experiment(
         poll = stack.enter_context(closing(StatusPoll(cluster.topology.control_endpoints)))
         monitor = LeaderMonitor(leader, pids)
         stack.enter_context(_repeating(lambda: monitor.sample(poll.ask(_STATUS_TIMEOUT_S))))
+
+        async def connect(node: str) -> grpc.aio.Channel:
+            channel = await stack.enter_async_context(dial(endpoints[node], tls))
+            if node == leader.node:  # the others connect after a failover
+                await wait_connected(channel, endpoints[node])
+            return channel
+
         channels = [
-            await stack.enter_async_context(dial(endpoints[name], tls))
+            [await connect(name) for _ in range(plan.connections)]
             for name in sorted(endpoints, key=lambda name: name != leader.node)
         ]
-        peak = await _peak_goodput(channels[0], plan.peak_s)
+        peak = await _peak_goodput(channels[0][0], plan.peak_s)
         try:
             async with asyncio.TaskGroup() as tasks:
                 client = OpenLoopClient(channels, tasks, DEADLINE_S, plan.retries)

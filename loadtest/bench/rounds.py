@@ -22,7 +22,14 @@ import uvloop
 
 from coordinator.tls import Credentials, dial
 from deploy.clusters.interface import Cluster
-from loadtest.bench.closed_loop import DEADLINE_S, BenchError, Sample, run_streams, run_unary
+from loadtest.bench.closed_loop import (
+    DEADLINE_S,
+    BenchError,
+    Sample,
+    run_streams,
+    run_unary,
+    wait_connected,
+)
 from loadtest.bench.open_loop import OpenLoopClient
 from loadtest.bench.overload import OverloadPlan, run_overload
 from loadtest.evidence.metrics import Spread, quantile
@@ -226,10 +233,7 @@ class Benchmark:
 async def measure(server: Server, case: Case, seconds: float) -> Measurement:
     """One measurement on a new channel. Raises `BenchError`."""
     async with dial(server.address, server.tls) as channel:
-        try:
-            await asyncio.wait_for(channel.channel_ready(), DEADLINE_S)
-        except TimeoutError:
-            raise BenchError(f"cannot connect to {server.address}") from None
+        await wait_connected(channel, server.address)
         with _cpu_time({**server.processes, "client": (psutil.Process().pid,)}) as used_s:
             start_s = perf_counter()
             sample = await _send(channel, case, seconds)
@@ -252,7 +256,7 @@ async def _send(channel: grpc.aio.Channel, case: Case, seconds: float) -> Sample
     if case.mode is Mode.STREAM:
         return await run_streams(channel, case.in_flight, seconds, case.streams)
     async with asyncio.TaskGroup() as tasks:
-        client = OpenLoopClient([channel], tasks, DEADLINE_S)
+        client = OpenLoopClient([[channel]], tasks, DEADLINE_S)
         arrivals = await client.offer(case.arrival_rate, perf_counter(), seconds)
     latencies_ms = [each.latency_s * 1000.0 for each in arrivals if each.latency_s < math.inf]
     return Sample(latencies_ms, failed=len(arrivals) - len(latencies_ms))

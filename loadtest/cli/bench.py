@@ -29,6 +29,7 @@ _MODES_OF_OPTION: Final = {
     "rate": (Mode.RATE,),
     "plot": tuple(Mode),
     "overload_seconds": (_OVERLOAD,),
+    "connections": (_OVERLOAD,),
     "node_cpu": (_OVERLOAD,),
 }
 _CATCH_UP: Final = "to test catch-up under load, run `kessai drill run long-absence`"
@@ -65,6 +66,9 @@ _SECONDS: Final = Duration(min_open=True)
     help="Arrivals per second.",
 )
 @click.option("--overload-seconds", type=_SECONDS, default=30.0, help="Length of the overload.")
+@click.option(
+    "--connections", type=Integer(1, 1000), default=1, help="Connections sharing the overload."
+)
 @click.option(
     "--node-cpu",
     type=Number(min=0.05),
@@ -109,6 +113,7 @@ def bench(
     streams: int,
     rate: Sequence[float],
     overload_seconds: float,
+    connections: int,
     node_cpu: float | None,
     topologies: Sequence[str],
     baseline: Path | None,
@@ -130,7 +135,9 @@ def bench(
         *(Case(Mode.RATE, arrival_rate=each) for each in rate),
     ]
     cases = [case for case in dict.fromkeys(cases) if case.mode in modes]
-    overload = OverloadPlan(overload_seconds, node_cpu=node_cpu, peak_s=seconds)
+    overload = OverloadPlan(
+        overload_seconds, node_cpu=node_cpu, connections=connections, peak_s=seconds
+    )
     with told():
         targets = [clusters.echo_target()] if cases else []
         targets += _cluster_targets(topologies, baseline, settled, plain)

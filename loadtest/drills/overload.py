@@ -21,6 +21,7 @@ class Overload(Step, frozen=True, tag="overload"):
 
     `retries`: per failed call, after about 100 ms. `node_cpu`: limit each node to this many cores,
     so that the generator can outrun it. `kill_leader_after_s`: kill the leader during the overload.
+    `connections`: how many the callers share.
     """
 
     for_s: float = 15.0
@@ -28,6 +29,7 @@ class Overload(Step, frozen=True, tag="overload"):
     retries: Annotated[int, Meta(ge=0, le=100)] = 0
     node_cpu: Annotated[float, Meta(ge=0.05, le=1024)] | None = None
     kill_leader_after_s: Annotated[float, Meta(ge=0)] | None = None
+    connections: Annotated[int, Meta(ge=1, le=1000)] = 1
 
     needs = frozenset({Ability.KILL, Ability.PAUSE})
 
@@ -43,7 +45,7 @@ class Overload(Step, frozen=True, tag="overload"):
             fault = (self.kill_leader_after_s, lambda: stage.nemesis.inject(Kill(leader)))
         number = len(stage.nemesis.done)
         stage.log.add(Injected(number, "overload", (_TARGET,)))
-        plan = OverloadPlan(self.for_s, self.times, self.retries, self.node_cpu)
+        plan = OverloadPlan(self.for_s, self.times, self.retries, self.node_cpu, self.connections)
         try:
             result = run_overload(stage.cluster, plan, fault)
         finally:

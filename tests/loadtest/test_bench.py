@@ -109,13 +109,33 @@ async def test_arrivals_do_not_wait_for_responses_and_are_timed_from_their_sched
 
     async with serving(hold) as address, dial(address) as channel, asyncio.TaskGroup() as tasks:
         # The generator starts a second late.
-        client = OpenLoopClient([channel], tasks, LIMIT_S)
+        client = OpenLoopClient([[channel]], tasks, LIMIT_S)
         arrivals = await client.offer(100, time.perf_counter() - 1, 1.3)
         released_s = time.perf_counter()
         release.set()
     sent = [each for each in arrivals if each.attempts]
     assert 10 < len(sent) < len(arrivals)
     assert all(released_s <= each.scheduled_s + each.latency_s < float("inf") for each in sent)
+
+
+async def test_refused_streams_count_as_shed_and_callers_stay_on_their_connections():
+    peers = Counter()
+
+    async def refuse(request, context):
+        peers[context.peer()] += 1
+        await context.abort(grpc.StatusCode.UNAVAILABLE, "Received RST_STREAM with error code 7")
+
+    async with (
+        serving(refuse) as address,
+        dial(address) as first,
+        dial(address) as second,
+        dial(address) as other_node,
+        asyncio.TaskGroup() as tasks,
+    ):
+        client = OpenLoopClient([[first, second], [other_node]], tasks, LIMIT_S, retries=1)
+        await client.offer(100, time.perf_counter(), 0.2)
+    assert client.errors == {SHED: peers.total()}
+    assert len(peers) == 2
 
 
 async def test_retries_keep_their_key_and_leave_an_unavailable_node():
@@ -136,7 +156,7 @@ async def test_retries_keep_their_key_and_leave_an_unavailable_node():
         dial(b) as second,
         asyncio.TaskGroup() as tasks,
     ):
-        client = OpenLoopClient([first, second], tasks, LIMIT_S, retries=1)
+        client = OpenLoopClient([[first], [second]], tasks, LIMIT_S, retries=1)
         await client.offer(100, time.perf_counter(), 0.2)
     assert set() < refused <= settled
 
@@ -276,7 +296,7 @@ def test_a_real_cluster_is_measured_beside_the_echo(
 def test_a_cluster_and_its_baseline_are_overloaded(tmp_path, monkeypatch):
     monkeypatch.setattr(loadtest.bench.clusters, "STATE", tmp_path)
     options = "-t one-site-3node --mode overload --rounds 1 --seconds 1 --overload-seconds 5"
-    options += " --warm-up 0 --node-cpu 0.2 --json"
+    options += " --warm-up 0 --node-cpu 0.2 --connections 8 --json"
     result = CliRunner().invoke(bench, [*options.split(), "--baseline", str(PROJECT)])
     assert result.exit_code == 0, result.output
     found = json.loads(result.stdout)["overload"]
