@@ -125,31 +125,33 @@ class Metrics(Collector):
     def _traffic(self) -> Iterable[Metric]:
         settled = CounterMetricFamily(
             "kessai_settlements",
-            "Receipts given, by service and outcome",
+            "Settlement replies, including replays, by service and outcome",
             labels=("service", "outcome"),
         )
         for (service, outcome), count in sorted(self._settled.items()):
             settled.add_metric((_service(service), Outcome(outcome).name.lower()), count)
         yield settled
-        yield self._latency.family("kessai_settlement_seconds", "From decoded request to receipt")
-        yield self._batches.family("kessai_batch_commands", "Commands in one log entry")
+        yield self._latency.family(
+            "kessai_settlement_seconds", "Latency from decoding a request to its reply"
+        )
+        yield self._batches.family("kessai_batch_commands", "Batch size: commands per log entry")
         for name, text, label, values in (
             (
                 "kessai_refused",
-                "Requests that got no receipt, by reason",
+                "Requests that failed with a gRPC error, by reason",
                 "reason",
                 {reason.lower(): count for reason, count in self._refused.items()},
             ),
             (
                 "kessai_snapshot_bytes",
-                "Bytes of snapshots, by direction",
+                "Snapshot bytes transferred, by direction",
                 "direction",
                 {"sent": self._snapshot_sent, "received": self._snapshot_received},
             ),
         ):
             yield _labelled(CounterMetricFamily(name, text, labels=(label,)), values)
         yield CounterMetricFamily(
-            "kessai_takeovers", "Leaderships begun by this process", value=self._takeovers
+            "kessai_takeovers", "Times this process became leader", value=self._takeovers
         )
         count, seconds = self._fsyncs()
         yield SummaryMetricFamily(
@@ -170,14 +172,18 @@ class Metrics(Collector):
                 "Age of the oldest queued call",
                 now.queue_delay_ms / 1e3,
             ),
-            ("kessai_epoch", "The promised epoch", now.epoch),
-            ("kessai_commit_index", "Last index known to be on a write quorum", now.commit_index),
-            ("kessai_applied_index", "Last index in the ledger", now.applied_index),
+            ("kessai_epoch", "Highest epoch (leader term) promised", now.epoch),
+            ("kessai_commit_index", "Last log index known to be committed", now.commit_index),
+            ("kessai_applied_index", "Last log index applied to the ledger", now.applied_index),
             ("kessai_last_index", "Last index in the log", now.last_index),
-            ("kessai_serving", "1 while this node settles", now.serving),
-            ("kessai_prune_index", "The log begins after this index", now.prune_index),
-            ("kessai_manoeuvre", "1 while a manoeuvre is under way", bool(now.manoeuvre)),
-            ("kessai_degraded", "1 while the standby site does not count", now.mode == DEGRADED),
+            ("kessai_serving", "1 while this node accepts payments", now.serving),
+            ("kessai_prune_index", "Last log index removed by compaction", now.prune_index),
+            (
+                "kessai_manoeuvre",
+                "1 during a leader change, site switchover or in-sync set change",
+                bool(now.manoeuvre),
+            ),
+            ("kessai_degraded", "1 while the standby site is out of sync", now.mode == DEGRADED),
         ):
             yield GaugeMetricFamily(name, text, value=float(value))
         lag = {peer.node: peer.lag for peer in now.peers}
@@ -185,12 +191,12 @@ class Metrics(Collector):
         in_sync = {"active": len(now.in_sync), "standby": len(now.standby_in_sync)}
         for name, text, label, values in (
             ("kessai_role", "1 for the node's role", "role", {r: now.role == r for r in ROLES}),
-            ("kessai_peer_lag", "Entries behind the leader", "peer", lag),
-            ("kessai_peer_connected", "1 while its stream stands", "peer", connected),
-            ("kessai_in_sync_replicas", "Replicas that count, by site", "site", in_sync),
+            ("kessai_peer_lag", "Replication lag in log entries", "peer", lag),
+            ("kessai_peer_connected", "1 while the peer is connected", "peer", connected),
+            ("kessai_in_sync_replicas", "In-sync replicas, by site", "site", in_sync),
             (
                 "kessai_window_open",
-                "1 for each service window that holds",
+                "1 for each open service window",
                 "window",
                 dict.fromkeys(now.open_windows, 1),
             ),

@@ -271,7 +271,7 @@ def _too_often(calls_s: float) -> Rejection:
     return Rejection(
         grpc.StatusCode.RESOURCE_EXHAUSTED,
         "TOO_OFTEN",
-        f"more than {calls_s:g} calls a second; nothing was settled: ask again with the same key",
+        f"rate limit of {calls_s:g} calls/s exceeded; nothing was settled: retry with the same key",
         response_code=INOPERATIVE,
         retry_same_key=True,
         retry_after_ms=math.ceil(1000 / calls_s),

@@ -94,14 +94,14 @@ def of_fields(problems: Sequence[FieldProblem]) -> Rejection:
 UNREADABLE: Final = Rejection(
     grpc.StatusCode.INVALID_ARGUMENT,
     "UNREADABLE",
-    "the bytes are not a message of this call",
+    "the request cannot be parsed as this RPC's message type",
     response_code=BAD_INPUT,
 )
 
 EXPIRED: Final = Rejection(
     grpc.StatusCode.DEADLINE_EXCEEDED,
     "EXPIRED",
-    "the deadline had passed before the request was looked at",
+    "the deadline passed before the request was processed",
     response_code=TOO_LATE,
     retry_same_key=True,
 )
@@ -109,7 +109,7 @@ EXPIRED: Final = Rejection(
 UNFORESEEN: Final = Rejection(
     grpc.StatusCode.UNAVAILABLE,
     "UNFORESEEN",
-    "the node failed; ask again with the same key, never a new one",
+    "internal error, outcome unknown: retry with the same key, never a new one",
     response_code=INOPERATIVE,
     retry_same_key=True,
     outcome_unknown=True,
@@ -131,12 +131,15 @@ def of_refusal(refusal: Refusal) -> Rejection:
     )
 
 
-_SAME_KEY: Final = "nothing was settled: ask again with the same key"
+_SAME_KEY: Final = "nothing was settled: retry with the same key"
 _DOWN: Final = grpc.StatusCode.UNAVAILABLE
 
 _OF_ENGINE: Final[dict[type[EngineError], Rejection]] = {
     NotLeader: Rejection(
-        _DOWN, "NOT_LEADER", f"this node does not lead; {_SAME_KEY}, {{where}}", retry_same_key=True
+        _DOWN,
+        "NOT_LEADER",
+        f"this node is not the leader; {_SAME_KEY}, {{where}}",
+        retry_same_key=True,
     ),
     NotProposed: Rejection(
         _DOWN,
@@ -147,8 +150,7 @@ _OF_ENGINE: Final[dict[type[EngineError], Rejection]] = {
     OutcomeUnknown: Rejection(
         _DOWN,
         "OUTCOME_UNKNOWN",
-        "the leader was lost while it settled the request: ask again with the same key, never a "
-        "new one",
+        "the leader was lost, outcome unknown: retry with the same key, never a new one",
         TOO_LATE,
         retry_same_key=True,
         outcome_unknown=True,
@@ -159,12 +161,12 @@ _OF_ENGINE: Final[dict[type[EngineError], Rejection]] = {
     Overloaded: Rejection(
         grpc.StatusCode.RESOURCE_EXHAUSTED,
         "OVERLOADED",
-        f"too many requests are waiting; {_SAME_KEY}",
+        f"the node is overloaded; {_SAME_KEY}",
         INOPERATIVE,
         retry_same_key=True,
     ),
     StorageDown: Rejection(_DOWN, "STORAGE_DOWN", "{error}", INOPERATIVE, retry_same_key=True),
-    EtcdAway: Rejection(_DOWN, "ETCD_AWAY", "{error}; nothing was done: ask again"),
+    EtcdAway: Rejection(_DOWN, "ETCD_AWAY", "{error}; nothing was done: retry"),
     AuditUnavailable: Rejection(
         grpc.StatusCode.FAILED_PRECONDITION, "AUDIT_UNAVAILABLE", "{error}"
     ),

@@ -98,5 +98,5 @@ def listen(
         return server.add_insecure_port(address)
     except RuntimeError as problem:
         raise ListenError(
-            f"{address}: cannot be listened on: is another process there?"
+            f"{address}: cannot listen; the port is in use or the address is not local"
         ) from problem

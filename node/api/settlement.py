@@ -131,7 +131,7 @@ class Conversation:
             if isinstance(error, EngineError):
                 self._reject(request_id, of_engine(error))
             else:
-                _log.error("settling failed in a way nobody foresaw", exc_info=error)
+                _log.error("SettleStream failed with an unexpected error", exc_info=error)
                 self._reject(request_id, UNFORESEEN)
             return
         receipt = answer.result()
@@ -268,7 +268,7 @@ class SettlementService:
             except grpc.aio.AioRpcError as refused:
                 await pass_back(context, refused)
             except Exception:
-                _log.exception("%s failed in a way nobody foresaw", method)
+                _log.exception("%s failed with an unexpected error", method)
                 rejection = UNFORESEEN
             self._observer.refused(rejection.reason)
             return await refuse(context, rejection)

@@ -148,7 +148,7 @@ def test_an_error_without_a_name_is_a_defect(caplog: pytest.LogCaptureFixture) -
     town.call()
     with pytest.raises(Defect):
         town.run(100)
-    assert "nobody foresaw" in caplog.text
+    assert "unexpected error" in caplog.text
 
 
 # --- the terminal ---------------------------------------------------------------------------------

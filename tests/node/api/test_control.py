@@ -59,7 +59,7 @@ async def test_handovers_and_switches_go_to_whom_they_name(named: str, taken: st
     [
         ("Audit", AuditUnavailable("index 12 has passed"), REFUSED, "", "index 12 has passed"),
         ("Fence", StorageDown("the disk is full"), DOWN, "STORAGE_DOWN", "the disk is full"),
-        ("Fence", EtcdAway("it is away"), DOWN, "ETCD_AWAY", "nothing was done: ask again"),
+        ("Fence", EtcdAway("it is away"), DOWN, "ETCD_AWAY", "nothing was done: retry"),
     ],
 )
 async def test_what_cannot_be_done_says_why(

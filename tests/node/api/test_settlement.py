@@ -176,7 +176,7 @@ async def test_what_the_engine_cannot_answer_says_to_repeat_the_same_key(
     async with front(engine) as channel:
         told = await refused(SettlementStub(channel).Settle(sale(), timeout=5))
     assert (told.code, told.reason, told.retry_after_ms) == (code, reason, wait_ms)
-    sure = "nothing was settled: ask again with the same key" in told.message
+    sure = "nothing was settled: retry with the same key" in told.message
     assert sure is not (unknown or isinstance(error, StorageDown))
     assert told.advice == pb.RetryAdvice(
         retry_same_key=True,
@@ -210,7 +210,7 @@ async def test_what_the_engine_drops_or_fails_at_unforeseen_is_an_unknown_outcom
     assert told.reason == ("UNFORESEEN" if bug else "OUTCOME_UNKNOWN")
     assert told.advice.outcome_unknown
     assert "a bug" not in told.message
-    assert ("nobody foresaw" in caplog.text) is bug
+    assert ("unexpected error" in caplog.text) is bug
 
 
 @pytest.mark.parametrize("too_late", [False, True])

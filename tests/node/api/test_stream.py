@@ -130,7 +130,7 @@ async def test_what_the_engine_drops_or_fails_at_unforeseen_is_an_unknown_outcom
     assert (reply.request_id, reply.problem.response_code) == (1, "91" if bug else "68")
     assert reply.problem.retry_same_key
     assert "a bug" not in reply.problem.message
-    assert ("nobody foresaw" in caplog.text) is bug
+    assert ("unexpected error" in caplog.text) is bug
 
 
 async def test_bytes_that_are_no_message_end_the_stream_as_bad_input() -> None:
