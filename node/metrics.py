@@ -1,9 +1,8 @@
-"""Prometheus metrics of one node: plain counters on the hot path, made into families when scraped.
+"""A node's Prometheus metrics.
 
-The objects of the client library cost microseconds and a lock each time; a settlement touches
-three of them. So the hot path adds to lists and dicts of its own, on the event loop, and a scrape,
-on the same loop, turns them into metric families. Everything else is read from the node's status
-at the moment of the scrape.
+prometheus_client's counters take a lock and microseconds per update, three times per payment. The
+hot path therefore updates plain lists and dicts, which a scrape converts on the same event loop.
+All other values come from the node's status at scrape time.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ DEGRADED: Final = "degraded"
 
 
 class Histogram:
-    """Counts by bucket. `bounds` are upper bounds, rising; one bucket more takes what is above."""
+    """A lock-free histogram with ascending upper `bounds` and an overflow bucket."""
 
     def __init__(self, bounds: Sequence[float]) -> None:
         self._bounds = tuple(bounds)
@@ -46,18 +45,17 @@ class Histogram:
         self._sum += value
 
     def family(self, name: str, text: str) -> HistogramMetricFamily:
-        """As Prometheus wants it: cumulative counts by upper bound, and the sum of all values."""
+        """For Prometheus: cumulative counts by upper bound, and the sum of all values."""
         bounds = (*map(str, map(float, self._bounds)), "+Inf")
         buckets = list(zip(bounds, map(float, accumulate(self.counts)), strict=True))
         return HistogramMetricFamily(name, text, buckets=buckets, sum_value=self._sum)
 
 
 class Metrics(Collector):
-    """One node's numbers. Everything is called on the event loop.
+    """Collects one node's metrics. Call all methods on the event loop.
 
-    `status` is the engine's picture of the node; `fsyncs` how many fsyncs the store has made, and
-    the seconds they took together. Counters start at zero for every service, outcome and entry of
-    `reasons`, because `increase()` misses the event that creates a series.
+    `fsyncs` returns the count and total seconds of fsync calls. Counters start at zero for every
+    service, outcome and entry of `reasons`: `increase()` misses the event that creates a series.
     """
 
     def __init__(
@@ -82,20 +80,20 @@ class Metrics(Collector):
         self._snapshot_received = 0
 
     def settled(self, service: int, outcome: int, seconds: float) -> None:
-        """A receipt left for `service` (0: a close of all), `seconds` after its request came."""
+        """Record a reply and its latency. `service` is 0 for a close of all services."""
         self._settled[service, outcome] += 1
         self._latency.observe(seconds)
 
     def waits(self) -> Sequence[int]:
-        """How many receipts left within each of `LATENCY_S`, and later."""
+        """Reply counts per bucket of `LATENCY_S`, then the overflow bucket."""
         return self._latency.counts
 
     def refused(self, reason: str) -> None:
-        """A request got no receipt."""
+        """Count a rejected request."""
         self._refused[reason] += 1
 
     def batch(self, commands: int) -> None:
-        """A batch of so many commands was proposed as one entry."""
+        """Record the size of a proposed batch."""
         self._batches.observe(commands)
 
     def takeover(self) -> None:
@@ -103,15 +101,15 @@ class Metrics(Collector):
         self._takeovers += 1
 
     def snapshot_sent(self, size: int) -> None:
-        """So many bytes of a snapshot left for a peer."""
+        """Count snapshot bytes sent to a peer."""
         self._snapshot_sent += size
 
     def snapshot_received(self, size: int) -> None:
-        """So many bytes of a snapshot came."""
+        """Count snapshot bytes received."""
         self._snapshot_received += size
 
     def collect(self) -> Iterable[Metric]:
-        """Every family, as of now."""
+        """The current value of every metric."""
         yield from self._traffic()
         status = self._status()
         yield from self._state(status)

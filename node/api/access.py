@@ -1,4 +1,4 @@
-"""Who may call what: the table, and the check that every call of a port with TLS goes through."""
+"""Authorisation and rate limiting of gRPC calls, by client certificate."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ PAYING: Final = frozenset({Role.TERMINAL, Role.GATEWAY, Role.NODE})
 OPERATOR: Final = frozenset({Role.OPERATOR})
 
 MAY_CALL: Final[Mapping[str, frozenset[Role]]] = {
-    # A node passes on what a terminal asks that cannot reach the leader.
+    # Nodes are included because they relay calls.
     SETTLEMENT + "Settle": PAYING,
     SETTLEMENT + "SettleStream": frozenset({Role.GATEWAY}),
-    SETTLEMENT + "Inquire": PAYING | {Role.COORDINATOR},  # of a key that no terminal has
+    SETTLEMENT + "Inquire": PAYING | {Role.COORDINATOR},  # only the health probe's key
     SETTLEMENT + "Close": PAYING,
     SETTLEMENT + "Interim": PAYING,
     CONTROL + "Status": MONITORING_ROLES,
@@ -64,49 +64,49 @@ def table() -> str:
 
 
 TERMINAL_CALLS_S: Final = 5.0
-"""How often a terminal may call; a gateway's limit is in the topology."""
+"""A terminal's rate limit in calls per second; a gateway's limit is in the topology."""
 
 BURST_S: Final = 4.0
-"""The calls of so long a time may come at once."""
+"""Token bucket size, in seconds of the rate limit."""
 
 Context = grpc.aio.ServicerContext[Any, Any]
 Handler = Any  # grpc.RpcMethodHandler, which is generic for type checkers only
 
 
 class _Caller:
-    """A terminal or gateway: whom it speaks for, and the calls that it has left."""
+    """The scope and token bucket of one terminal or gateway."""
 
-    def __init__(self, speaks_for: Callable[[str], object], calls_s: float) -> None:
-        """`speaks_for` is asked about SHOP/TERMINAL; `calls_s` 0 is no limit."""
-        self.speaks_for = speaks_for
+    def __init__(self, covers: Callable[[str], object], calls_s: float) -> None:
+        """`covers` matches MERCHANT/TERMINAL; `calls_s` 0 is no limit."""
+        self.covers = covers
         self.calls_s = calls_s
-        self._most = self._left = max(1.0, calls_s * BURST_S)
-        self._at = time.monotonic()
+        self._capacity = self._tokens = max(1.0, calls_s * BURST_S)
+        self._refilled_at = time.monotonic()
 
-    def takes(self) -> bool:
-        """Is another call within the limit?"""
+    def try_acquire(self) -> bool:
+        """Take a token; False if the rate limit is exceeded."""
         now = time.monotonic()
-        self._left = min(self._most, self._left + (now - self._at) * self.calls_s)
-        self._at = now
-        if self._left < 1:
+        self._tokens = min(self._capacity, self._tokens + (now - self._refilled_at) * self.calls_s)
+        self._refilled_at = now
+        if self._tokens < 1:
             return not self.calls_s
-        self._left -= 1
+        self._tokens -= 1
         return True
 
 
-_UNKNOWN: Final = _Caller(lambda terminal: False, 0.0)
+_UNKNOWN_GATEWAY: Final = _Caller(lambda terminal: False, 0.0)
 """A gateway that the topology does not name."""
 
 
 class Access(grpc.aio.ServerInterceptor):
-    """Lets in whom `MAY_CALL` names, for as long as the certificate counts."""
+    """Interceptor that enforces roles, terminal scopes, rate limits and certificate validity."""
 
     def __init__(self, credentials: Credentials, gateways: Iterable[Gateway] = ()) -> None:
         self._credentials = credentials
         self._guarded: dict[str, Handler] = {}
         self._gateways = {
             each.name: _Caller(
-                # An empty pattern would be everybody's.
+                # An empty pattern would match every terminal.
                 re.compile("|".join(map(translate, each.terminals)) or "(?!)").match,
                 each.calls_s,
             )
@@ -135,7 +135,7 @@ class Access(grpc.aio.ServerInterceptor):
             answer = cast("Callable[[Any, Context], Awaitable[Any]]", handler.unary_unary)
 
             async def call(request: Any, context: Context) -> Any:
-                await self._admit(method, request, context)
+                await self._authorise(method, request, context)
                 return await answer(request, context)
 
             plain: Handler = grpc.unary_unary_rpc_method_handler(
@@ -143,22 +143,22 @@ class Access(grpc.aio.ServerInterceptor):
             )
             return plain
         build: Any = grpc.unary_stream_rpc_method_handler
-        converse: Any = handler.unary_stream
+        serve_stream: Any = handler.unary_stream
         if handler.request_streaming:
-            build, converse = grpc.stream_stream_rpc_method_handler, handler.stream_stream
+            build, serve_stream = grpc.stream_stream_rpc_method_handler, handler.stream_stream
 
         async def stream(request: Any, context: Context) -> None:
-            holder = await self._admit(method, request, context)
+            holder = await self._authorise(method, request, context)
             if handler.request_streaming and (caller := self._caller(holder)):
-                context = cast(Context, _Checked(context, caller))
+                context = cast(Context, _GuardedContext(context, caller))
             await self._until_revoked(
-                holder, run_stream_handler(converse(request, context), context), context
+                holder, run_stream_handler(serve_stream(request, context), context), context
             )
 
         guarded: Handler = build(stream, handler.request_deserializer, handler.response_serializer)
         return guarded
 
-    async def _admit(self, method: str, request: Any, context: Context) -> Identity:
+    async def _authorise(self, method: str, request: Any, context: Context) -> Identity:
         roles = MAY_CALL.get(method, OPERATOR)
         (pem,) = context.auth_context()[PEER_CERTIFICATE]
         try:
@@ -168,31 +168,31 @@ class Access(grpc.aio.ServerInterceptor):
                 # presenting one must not give a node access to more RPCs than it has itself.
                 holder = self._credentials.identify(relayed_certificate(context) or pem)
         except CertificateError as unknown:
-            await refuse(context, _unknown(str(unknown)))
+            await refuse(context, _unauthenticated(str(unknown)))
         if holder.role not in roles:
             await refuse(context, _forbidden(f"{holder} may not call {method}"))
         if caller := self._caller(holder):
-            if not _concerns(caller, request):
-                await refuse(context, _NOT_ITS_OWN)
-            if not caller.takes():
-                await refuse(context, _too_often(caller.calls_s))
+            if not _in_scope(caller, request):
+                await refuse(context, _OUT_OF_SCOPE)
+            if not caller.try_acquire():
+                await refuse(context, _rate_limited(caller.calls_s))
         elif (
             holder.role is Role.COORDINATOR
             and isinstance(request, pb.InquireRequest)
             and request.idempotency_key != PROBE_KEY
         ):
-            await refuse(context, _NOT_ITS_OWN)  # a coordinator inquires only as a health probe
+            await refuse(context, _OUT_OF_SCOPE)  # a coordinator inquires only as a health probe
         return holder
 
     def _caller(self, holder: Identity) -> _Caller | None:
-        """None for one without limits."""
+        """The holder's limits, or None if it has none."""
         if holder.role is Role.GATEWAY:
-            return self._gateways.get(holder.name, None if holder.name == ALL else _UNKNOWN)
+            return self._gateways.get(holder.name, None if holder.name == ALL else _UNKNOWN_GATEWAY)
         if holder.role is not Role.TERMINAL:
             return None
         known = self._terminals.get(holder.name)
         if known is None:
-            # What became of a key it may ask without naming its shop.
+            # A terminal may omit its merchant in an inquiry.
             own = frozenset({holder.name, "/" + holder.name.partition("/")[2]})
             known = self._terminals[holder.name] = _Caller(own.__contains__, TERMINAL_CALLS_S)
         return known
@@ -211,15 +211,15 @@ class Access(grpc.aio.ServerInterceptor):
             )
             if working.done():
                 return working.result()
-            await refuse(context, _unknown(self._credentials.invalid(holder)))
+            await refuse(context, _unauthenticated(self._credentials.invalid(holder)))
         finally:
             self._credentials.closed(ended.set)
             for each in (working, waiting):
                 each.cancel()
 
 
-class _Checked:
-    """The context of a stream whose requests are a gateway's."""
+class _GuardedContext:
+    """A stream context that applies a gateway's scope and rate limit to each request."""
 
     def __init__(self, context: Context, caller: _Caller) -> None:
         self._context = context
@@ -229,18 +229,18 @@ class _Checked:
         return getattr(self._context, name)
 
     async def read(self) -> Any:
-        """The next message, not before its time; one for a stranger ends the stream."""
+        """Read a request, delayed to fit the rate limit. One out of scope aborts the stream."""
         message = await self._context.read()
         if isinstance(message, pb.SettleStreamRequest):
-            if not _concerns(self._caller, message.request):
-                await refuse(self._context, _NOT_ITS_OWN)
-            while not self._caller.takes():  # noqa: ASYNC110 - time is what it waits for
+            if not _in_scope(self._caller, message.request):
+                await refuse(self._context, _OUT_OF_SCOPE)
+            while not self._caller.try_acquire():  # noqa: ASYNC110 - tokens refill over time
                 await asyncio.sleep(1 / self._caller.calls_s)
         return message
 
 
-def _concerns(caller: _Caller, request: Any) -> bool:
-    """Does the caller speak for the terminal that a request is about?"""
+def _in_scope(caller: _Caller, request: Any) -> bool:
+    """Whether the caller may act for the request's terminal."""
     match request:
         case pb.SettleRequest() | pb.CloseRequest() | pb.InterimRequest():
             terminal = request.terminal_id
@@ -248,10 +248,10 @@ def _concerns(caller: _Caller, request: Any) -> bool:
             terminal = request.idempotency_key.partition(".")[0]
         case _:
             return True
-    return bool(caller.speaks_for(f"{request.merchant_id}/{terminal}"))
+    return bool(caller.covers(f"{request.merchant_id}/{terminal}"))
 
 
-def _unknown(problem: str) -> Rejection:
+def _unauthenticated(problem: str) -> Rejection:
     return Rejection(
         grpc.StatusCode.UNAUTHENTICATED,
         "CERTIFICATE",
@@ -264,10 +264,10 @@ def _forbidden(problem: str) -> Rejection:
     return Rejection(grpc.StatusCode.PERMISSION_DENIED, "FORBIDDEN", f"{problem}: nothing was done")
 
 
-_NOT_ITS_OWN: Final = _forbidden("the certificate does not cover this merchant and terminal")
+_OUT_OF_SCOPE: Final = _forbidden("the certificate does not cover this merchant and terminal")
 
 
-def _too_often(calls_s: float) -> Rejection:
+def _rate_limited(calls_s: float) -> Rejection:
     return Rejection(
         grpc.StatusCode.RESOURCE_EXHAUSTED,
         "TOO_OFTEN",

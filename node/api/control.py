@@ -1,4 +1,4 @@
-"""The operators' service: status, audit, export, planned moves, fence."""
+"""The Control service: status, audit, export, switchover and fencing."""
 
 from __future__ import annotations
 
@@ -12,85 +12,87 @@ from google.protobuf.message import Message
 from coordinator.clocks import wall_ms
 from kessai_wire import control_pb2 as pb
 from node.api.errors import UNREADABLE, of_engine, refuse
-from node.api.server import reads
+from node.api.server import deserializer
 from node.engine import Engine, EngineError
 
 SERVICE: Final = pb.DESCRIPTOR.services_by_name["Control"].full_name
 
-NAME_CHARACTERS: Final = 100
-"""Longer names of nodes and sites are cut: they are logged, and stand in the status."""
+MAX_NAME_LENGTH: Final = 100
+"""Longer node and site names are truncated, because they appear in logs and the status."""
 
 Context = grpc.aio.ServicerContext[Any, Any]
 Request = TypeVar("Request", bound=Message)
 
 
 def handler(engine: Engine) -> grpc.GenericRpcHandler:
-    """What a server adds to offer this service over `engine`."""
+    """The handler to register with a server."""
 
-    async def status(asked: pb.StatusRequest) -> pb.NodeStatus:
+    async def status(request: pb.StatusRequest) -> pb.NodeStatus:
         reply = engine.status()
         reply.wall_ms = wall_ms()
         return reply
 
-    async def audit(asked: pb.AuditRequest) -> pb.AuditReply:
-        return await engine.audit(asked.at_index, asked.incremental and not asked.rederive)
+    async def audit(request: pb.AuditRequest) -> pb.AuditReply:
+        return await engine.audit(request.at_index, request.incremental and not request.rederive)
 
     return grpc.method_handlers_generic_handler(
         SERVICE,
         {
             "Status": _unary(pb.StatusRequest, status),
             "Handover": _unary(
-                pb.HandoverRequest, lambda asked: engine.handover(asked.target[:NAME_CHARACTERS])
+                pb.HandoverRequest,
+                lambda request: engine.handover(request.target[:MAX_NAME_LENGTH]),
             ),
             "SwitchSite": _unary(
-                pb.SwitchSiteRequest, lambda asked: engine.switch_site(asked.site[:NAME_CHARACTERS])
+                pb.SwitchSiteRequest,
+                lambda request: engine.switch_site(request.site[:MAX_NAME_LENGTH]),
             ),
             "FinishUpgrade": _unary(
-                pb.FinishUpgradeRequest, lambda asked: engine.finish_upgrade(asked.copies_min)
+                pb.FinishUpgradeRequest, lambda request: engine.finish_upgrade(request.copies_min)
             ),
-            "Course": _unary(pb.CourseRequest, lambda asked: engine.course(asked.after_index)),
-            "Windows": _unary(pb.WindowsRequest, lambda asked: engine.read_windows()),
+            "Course": _unary(pb.CourseRequest, lambda request: engine.course(request.after_index)),
+            "Windows": _unary(pb.WindowsRequest, lambda request: engine.read_windows()),
             "OrderWindows": _unary(
-                pb.OrderWindowsRequest, lambda asked: engine.order_windows(asked.windows)
+                pb.OrderWindowsRequest, lambda request: engine.order_windows(request.windows)
             ),
-            "Fence": _unary(pb.FenceRequest, lambda asked: engine.fence(asked.epoch)),
+            "Fence": _unary(pb.FenceRequest, lambda request: engine.fence(request.epoch)),
             "Audit": _unary(pb.AuditRequest, audit),
-            "Export": _lines(pb.ExportRequest, lambda asked: engine.export(asked.at_index)),
-            "Since": _lines(pb.SinceRequest, lambda asked: engine.since(asked.after_index)),
+            "Export": _lines(pb.ExportRequest, lambda request: engine.export(request.at_index)),
+            "Since": _lines(pb.SinceRequest, lambda request: engine.since(request.after_index)),
         },
     )
 
 
 def _unary(
-    request: type[Request], answer: Callable[[Request], Awaitable[Message]]
+    message: type[Request], serve: Callable[[Request], Awaitable[Message]]
 ) -> grpc.RpcMethodHandler[Any, Any]:
-    async def call(asked: Request | None, context: Context) -> Message:
-        if asked is None:
+    async def call(request: Request | None, context: Context) -> Message:
+        if request is None:
             await refuse(context, UNREADABLE)
         try:
-            return await answer(asked)
+            return await serve(request)
         except EngineError as error:
             await refuse(context, of_engine(error))
 
     return grpc.unary_unary_rpc_method_handler(
-        call, reads(request), lambda reply: reply.SerializeToString()
+        call, deserializer(message), lambda reply: reply.SerializeToString()
     )
 
 
 def _lines(
-    request: type[Request], answer: Callable[[Request], AsyncIterator[list[str]]]
+    message: type[Request], serve: Callable[[Request], AsyncIterator[list[str]]]
 ) -> grpc.RpcMethodHandler[Any, Any]:
-    """JSON lines, some at a time."""
+    """A handler that streams JSON lines in chunks."""
 
-    async def call(asked: Request | None, context: Context) -> AsyncIterator[pb.ExportChunk]:
-        if asked is None:
+    async def call(request: Request | None, context: Context) -> AsyncIterator[pb.ExportChunk]:
+        if request is None:
             await refuse(context, UNREADABLE)
         try:
-            async for lines in answer(asked):
+            async for lines in serve(request):
                 yield pb.ExportChunk(lines=lines)
         except EngineError as error:
             await refuse(context, of_engine(error))
 
     return grpc.unary_stream_rpc_method_handler(
-        call, reads(request), pb.ExportChunk.SerializeToString
+        call, deserializer(message), pb.ExportChunk.SerializeToString
     )

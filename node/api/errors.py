@@ -1,8 +1,4 @@
-"""What is said when there is no receipt: every outcome that is not an answer, in one shape.
-
-The table of outcomes: which gRPC status, which ISO 8583 field 39 code, and what the terminal
-should do next. `node/api/messages` puts a `Rejection` into bytes, for a call's status or a stream.
-"""
+"""Maps every error to a gRPC status, an ISO 8583 response code and retry advice (docs/api.md)."""
 
 from __future__ import annotations
 
@@ -39,15 +35,14 @@ TOO_LATE: Final = "68"
 FIELDS_NAMED: Final = 32
 
 ELECTION_MS: Final = 100
-"""How long to wait before asking again when nobody is known to lead: an election is under way."""
+"""Suggested retry delay while no leader is known."""
 
 
 class Rejection(msgspec.Struct, frozen=True):
-    """Why there is no receipt, and what to do about it.
+    """An error response with retry advice.
 
-    `reason` is one of a small fixed set (google.rpc.ErrorInfo, metrics); `response_code` is field
-    39, empty where none fits; `retry_after_ms` 0 says that waiting is not what helps. `facts` are
-    names and values for programs (the metadata of google.rpc.ErrorInfo).
+    `reason` and `facts` become the reason and metadata of google.rpc.ErrorInfo; `reason` is also a
+    metric label. `response_code` is ISO 8583 field 39, or empty. `retry_after_ms` 0 means no hint.
     """
 
     code: grpc.StatusCode
@@ -63,14 +58,14 @@ class Rejection(msgspec.Struct, frozen=True):
 
 
 class Refused(Exception):
-    """Ends a call without a receipt."""
+    """Raised by a handler to fail its call with a `Rejection`."""
 
     def __init__(self, rejection: Rejection) -> None:
         super().__init__(rejection.message)
         self.rejection = rejection
 
 
-_REFUSED: Final[dict[RefusalKind, grpc.StatusCode]] = {
+_REFUSAL_CODES: Final[dict[RefusalKind, grpc.StatusCode]] = {
     RefusalKind.KEY_REUSED: grpc.StatusCode.ALREADY_EXISTS,
     RefusalKind.ORIGINAL_NOT_FOUND: grpc.StatusCode.NOT_FOUND,
     RefusalKind.SERVICE_NOT_OFFERED: grpc.StatusCode.FAILED_PRECONDITION,
@@ -80,7 +75,7 @@ _REFUSED: Final[dict[RefusalKind, grpc.StatusCode]] = {
 
 
 def of_fields(problems: Sequence[FieldProblem]) -> Rejection:
-    """Bad input: every field at fault is named, up to what fits the headers of a reply."""
+    """The rejection for invalid fields. It lists as many as fit in the trailers."""
     problems = problems[:FIELDS_NAMED]
     return Rejection(
         grpc.StatusCode.INVALID_ARGUMENT,
@@ -114,12 +109,12 @@ UNFORESEEN: Final = Rejection(
     retry_same_key=True,
     outcome_unknown=True,
 )
-"""A failure without a name, in us: nobody may assume that nothing happened."""
+"""An internal error. The request may have taken effect."""
 
 
 def of_refusal(refusal: Refusal) -> Rejection:
-    """What the ledger said no to: nothing of it went into the log."""
-    code = _REFUSED.get(refusal.kind, grpc.StatusCode.INVALID_ARGUMENT)
+    """The rejection for a request that the ledger refused without logging it."""
+    code = _REFUSAL_CODES.get(refusal.kind, grpc.StatusCode.INVALID_ARGUMENT)
     fields = (FieldProblem(refusal.field, refusal.message),) if refusal.field else ()
     return Rejection(
         code,
@@ -132,23 +127,23 @@ def of_refusal(refusal: Refusal) -> Rejection:
 
 
 _SAME_KEY: Final = "nothing was settled: retry with the same key"
-_DOWN: Final = grpc.StatusCode.UNAVAILABLE
+_UNAVAILABLE: Final = grpc.StatusCode.UNAVAILABLE
 
-_OF_ENGINE: Final[dict[type[EngineError], Rejection]] = {
+_ENGINE_REJECTIONS: Final[dict[type[EngineError], Rejection]] = {
     NotLeader: Rejection(
-        _DOWN,
+        _UNAVAILABLE,
         "NOT_LEADER",
         f"this node is not the leader; {_SAME_KEY}, {{where}}",
         retry_same_key=True,
     ),
     NotProposed: Rejection(
-        _DOWN,
+        _UNAVAILABLE,
         "NOT_PROPOSED",
         f"the leader changed before the request was proposed; {_SAME_KEY}, {{where}}",
         retry_same_key=True,
     ),
     OutcomeUnknown: Rejection(
-        _DOWN,
+        _UNAVAILABLE,
         "OUTCOME_UNKNOWN",
         "the leader was lost, outcome unknown: retry with the same key, never a new one",
         TOO_LATE,
@@ -156,7 +151,7 @@ _OF_ENGINE: Final[dict[type[EngineError], Rejection]] = {
         outcome_unknown=True,
     ),
     NoQuorum: Rejection(
-        _DOWN, "NO_QUORUM", f"{{error}}; {_SAME_KEY}", INOPERATIVE, retry_same_key=True
+        _UNAVAILABLE, "NO_QUORUM", f"{{error}}; {_SAME_KEY}", INOPERATIVE, retry_same_key=True
     ),
     Overloaded: Rejection(
         grpc.StatusCode.RESOURCE_EXHAUSTED,
@@ -165,8 +160,10 @@ _OF_ENGINE: Final[dict[type[EngineError], Rejection]] = {
         INOPERATIVE,
         retry_same_key=True,
     ),
-    StorageDown: Rejection(_DOWN, "STORAGE_DOWN", "{error}", INOPERATIVE, retry_same_key=True),
-    EtcdAway: Rejection(_DOWN, "ETCD_AWAY", "{error}; nothing was done: retry"),
+    StorageDown: Rejection(
+        _UNAVAILABLE, "STORAGE_DOWN", "{error}", INOPERATIVE, retry_same_key=True
+    ),
+    EtcdAway: Rejection(_UNAVAILABLE, "ETCD_AWAY", "{error}; nothing was done: retry"),
     AuditUnavailable: Rejection(
         grpc.StatusCode.FAILED_PRECONDITION, "AUDIT_UNAVAILABLE", "{error}"
     ),
@@ -174,15 +171,15 @@ _OF_ENGINE: Final[dict[type[EngineError], Rejection]] = {
 
 REASONS: Final = (
     *(each.reason for each in (of_fields(()), UNREADABLE, EXPIRED, UNFORESEEN)),
-    *(each.reason for each in _OF_ENGINE.values()),
+    *(each.reason for each in _ENGINE_REJECTIONS.values()),
     *(kind.name for kind in RefusalKind),
 )
 """Every rejection reason that the metrics count."""
 
 
 def of_engine(error: EngineError) -> Rejection:
-    """What the engine could not answer: leadership, quorum, load, disk. The same key, again."""
-    known = _OF_ENGINE.get(type(error))
+    """The rejection for a leadership, quorum, overload or storage error."""
+    known = _ENGINE_REJECTIONS.get(type(error))
     if known is None:
         return UNFORESEEN
     leader, retry_after_ms = error.leader_endpoint, error.retry_after_ms
@@ -202,11 +199,11 @@ ERROR_DOMAIN: Final = "kessai"
 """google.rpc.ErrorInfo's domain on every refusal."""
 
 DETAILS_KEY: Final = "grpc-status-details-bin"
-"""Where a refused call carries its details."""
+"""The trailer that carries a google.rpc.Status."""
 
 
 def stream_problem(request_id: int, rejection: Rejection) -> pb.SettleStreamReply:
-    """A rejection, for the request of a stream that earned it."""
+    """A rejection as the reply to one request of a stream."""
     return pb.SettleStreamReply(
         request_id=request_id,
         problem=pb.Problem(
@@ -227,7 +224,7 @@ def stream_problem(request_id: int, rejection: Rejection) -> pb.SettleStreamRepl
 
 
 def details_of(error: grpc.aio.AioRpcError) -> bytes:
-    """The details with which a node has refused a call; empty where no node has."""
+    """The serialized status details of an error; empty for a transport failure."""
     for key, value in error.trailing_metadata() or ():
         if key == DETAILS_KEY and isinstance(value, bytes):
             return value
@@ -275,14 +272,14 @@ def status_details(rejection: Rejection) -> bytes:
     return encoded
 
 
-MESSAGE_CHARACTERS: Final = 1000
+MAX_MESSAGE_LENGTH: Final = 1000
 """A longer message would not fit the headers of a reply; the details name every field anyway."""
 
 
 async def refuse(context: grpc.aio.ServicerContext[Any, Any], rejection: Rejection) -> NoReturn:
-    """Abort the call of `context`; raises what grpc.aio wants raised."""
+    """Abort the call with the rejection's status and details."""
     await context.abort(
         rejection.code,
-        rejection.message[:MESSAGE_CHARACTERS],
+        rejection.message[:MAX_MESSAGE_LENGTH],
         ((DETAILS_KEY, status_details(rejection)),),
     )

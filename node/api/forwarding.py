@@ -1,12 +1,11 @@
-"""Relaying (取次): a node that does not lead asks the leader in a terminal's name.
+"""Relaying (取次): a follower forwards a client's call to the leader.
 
-The leader's host, or the link of its whole site, may be cut from the terminals while all is well
-inside: then nobody sees a reason to choose another leader, and to be told where it is helps no
-terminal. One that could not reach it says so, and its request goes over the inside network: as it
-is, one hop, with what remains of its deadline. What the leader says comes back word for word.
+A partition can separate the leader from terminals but not from its peers. No failover follows, and
+a redirect is useless. A client can then ask another node to forward the request unchanged: one hop,
+within the original deadline.
 
-Safe for the same reason as any repetition (C2): the key is in the request, so a relayed one that
-was not answered is of unknown outcome, and is asked again with the same key.
+This is as safe as any retry (rule C2 in docs/protocol.md), because the request determines the
+idempotency key. A relayed call without a response has an unknown outcome.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from node.api.errors import DETAILS_KEY, details_of
 from node.engine import NotLeader, OutcomeUnknown
 
 HOPS_KEY: Final = "kessai-relay"
-"""Metadata: how many nodes may still pass this call on. More than "1" is no wish we know."""
+"""Metadata: the remaining hop count. Any value but "1" disables relaying."""
 
 _ONE_HOP: Final = "1"
 _NO_HOP: Final = ((HOPS_KEY, "0"),)
@@ -35,18 +34,17 @@ CALLER_KEY: Final = "kessai-caller-bin"
 PEER_CERTIFICATE: Final = "x509_pem_cert"
 """The key of the peer's certificate in gRPC's authentication context."""
 
-ANSWER_S: Final = 0.1
-"""So long before its deadline a caller hears that the leader did not answer: to hear nothing at
-all it would take for the silence of this node."""
+DEADLINE_MARGIN_S: Final = 0.1
+"""Time reserved to report a leader timeout, so the caller does not think this node is down."""
 
-PATIENCE_S: Final = 5.0
-"""How long the leader is waited for where the caller named no deadline."""
+DEFAULT_TIMEOUT_S: Final = 5.0
+"""Timeout of a relayed call that has no deadline."""
 
-LOOK_S: Final = 0.05
-"""How often it is looked whether those who are asked still lead."""
+LEADER_POLL_S: Final = 0.05
+"""How often to check for a leader change while calls are in flight."""
 
 
-def is_wished(metadata: Iterable[tuple[str, Any]] | None) -> bool:
+def relay_requested(metadata: Iterable[tuple[str, Any]] | None) -> bool:
     """Does the caller ask to be relayed? A call that has been relayed never does."""
     return any(key == HOPS_KEY and value == _ONE_HOP for key, value in metadata or ())
 
@@ -60,24 +58,24 @@ def relayed_certificate(context: grpc.aio.ServicerContext[Any, Any]) -> bytes:
 
 
 class Relay:
-    """Asks leaders in others' names, at most `calls` at a time, over one channel a leader.
+    """Forwards up to `calls` concurrent calls to the leader.
 
-    `leads` says at which endpoint the leader is thought to be, "" where none is known. As soon as
-    it is another, the one asked is waited for no longer: a lost one says nothing to the last.
+    `leader_endpoint` returns the leader's address, or "" if unknown. When it changes, calls to the
+    former leader are cancelled instead of being left to time out.
     """
 
     def __init__(
-        self, calls: int, leads: Callable[[], str], tls: Credentials | None = None
+        self, calls: int, leader_endpoint: Callable[[], str], tls: Credentials | None = None
     ) -> None:
-        self._bound = calls
-        self._leads = leads
+        self._max_in_flight = calls
+        self._leader_endpoint = leader_endpoint
         self._tls = tls
-        # One for each node that has led, and each certificate that we have had.
+        # Keyed by leader address and the version of this node's certificate.
         self._channels: dict[tuple[str, object], grpc.aio.Channel] = {}
-        self._asked: dict[grpc.aio.Call, str] = {}
+        self._in_flight: dict[grpc.aio.Call, str] = {}
         self._watching: asyncio.Task[None] | None = None
 
-    async def ask(
+    async def forward(
         self,
         endpoint: str,
         method: str,
@@ -86,38 +84,38 @@ class Relay:
     ) -> bytes:
         """Forward the call of `context` with its deadline and certificate; return the raw reply.
 
-        Raises `NotLeader` where nothing was sent, for want of room or time; `OutcomeUnknown` where
-        no answer came; or the leader's refusal, as `grpc.aio.AioRpcError`.
+        Raises `NotLeader` if nothing was sent (no capacity or time left), `OutcomeUnknown` if no
+        response came, or the leader's error as `grpc.aio.AioRpcError`.
         """
         remaining_s: float | None = context.time_remaining()
-        within_s = PATIENCE_S if remaining_s is None else remaining_s - ANSWER_S
-        if within_s <= 0 or len(self._asked) >= self._bound:
+        timeout_s = DEFAULT_TIMEOUT_S if remaining_s is None else remaining_s - DEADLINE_MARGIN_S
+        if timeout_s <= 0 or len(self._in_flight) >= self._max_in_flight:
             raise NotLeader(endpoint)
-        line = (endpoint, self._tls and self._tls.version)
-        if line not in self._channels:
-            self._channels[line] = dial(endpoint, self._tls)
-        question: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
-        question = self._channels[line].unary_unary(f"/{messages.SERVICE}/{method}")
+        key = (endpoint, self._tls and self._tls.version)
+        if key not in self._channels:
+            self._channels[key] = dial(endpoint, self._tls)
+        rpc: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
+        rpc = self._channels[key].unary_unary(f"/{messages.SERVICE}/{method}")
         caller = [(CALLER_KEY, pem) for pem in context.auth_context().get(PEER_CERTIFICATE, ())]
-        call = question(request, timeout=within_s, metadata=(*_NO_HOP, *caller))
-        self._asked[call] = endpoint
+        call = rpc(request, timeout=timeout_s, metadata=(*_NO_HOP, *caller))
+        self._in_flight[call] = endpoint
         self._watch()
         try:
             return await call
         except grpc.aio.AioRpcError as error:
-            if not details_of(error):  # nobody spoke: refused, broken, or too late
-                raise OutcomeUnknown(self._leads()) from error
+            if not details_of(error):  # a transport failure or timeout
+                raise OutcomeUnknown(self._leader_endpoint()) from error
             raise
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is None or task.cancelling():
                 raise  # the caller is gone
-            raise OutcomeUnknown(self._leads()) from None  # the leader is none any more
+            raise OutcomeUnknown(self._leader_endpoint()) from None  # the leader changed
         finally:
-            del self._asked[call]
+            del self._in_flight[call]
 
     async def close(self) -> None:
-        """Give up whatever is under way, and close the channels."""
+        """Cancel the calls in flight and close the channels."""
         if self._watching is not None:
             self._watching.cancel()
         channels, self._channels = self._channels, {}
@@ -126,21 +124,21 @@ class Relay:
 
     def _watch(self) -> None:
         if self._watching is None or self._watching.done():
-            self._watching = asyncio.get_running_loop().create_task(self._look())
+            self._watching = asyncio.get_running_loop().create_task(self._cancel_on_leader_change())
 
-    async def _look(self) -> None:
-        while self._asked:
-            await asyncio.sleep(LOOK_S)
-            leads = self._leads()
-            for call, endpoint in list(self._asked.items()):
-                if leads and endpoint != leads:
+    async def _cancel_on_leader_change(self) -> None:
+        while self._in_flight:
+            await asyncio.sleep(LEADER_POLL_S)
+            leader_endpoint = self._leader_endpoint()
+            for call, endpoint in list(self._in_flight.items()):
+                if leader_endpoint and endpoint != leader_endpoint:
                     call.cancel()
 
 
-async def pass_back(
+async def propagate_error(
     context: grpc.aio.ServicerContext[Any, Any], refused: grpc.aio.AioRpcError
 ) -> NoReturn:
-    """Abort the call of `context` as the leader has refused it, word for word."""
+    """Abort the call with the leader's status and details, unchanged."""
     await context.abort(
         refused.code(), refused.details() or "", ((DETAILS_KEY, details_of(refused)),)
     )

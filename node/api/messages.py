@@ -1,4 +1,4 @@
-"""Settlement messages to commands, receipts to replies: the only place that knows both sides.
+"""Converts protobuf requests to ledger commands, and receipts to protobuf replies.
 
 Every settlement passes here twice, on the leader's one Python thread, so the two hot functions
 (`settle_command`, `settle_reply`) do nothing twice and allocate little.
@@ -31,7 +31,7 @@ SERVICE: Final = pb.DESCRIPTOR.services_by_name["Settlement"].full_name
 
 _TYPE: Final = {int(kind): kind for kind in Type}
 
-TOTALS_LOOKED_AT: Final = len(Service) + 1
+MAX_TOTALS: Final = len(Service) + 1
 """One more total than there are services: enough to find a close that names one twice."""
 
 
@@ -39,7 +39,7 @@ TOTALS_LOOKED_AT: Final = len(Service) + 1
 
 
 def settle_command(request: pb.SettleRequest) -> Command | list[FieldProblem]:
-    """The command a valid request asks for, or everything that is wrong with it."""
+    """The request as a command, or all its validation errors."""
     merchant, terminal, service = request.merchant_id, request.terminal_id, request.service
     brand, kind, amount = request.brand, request.type, request.amount_minor
     currency, date, stan = request.currency, request.business_date, request.stan
@@ -63,10 +63,10 @@ def settle_command(request: pb.SettleRequest) -> Command | list[FieldProblem]:
 
 
 def close_command(request: pb.CloseRequest) -> Command | list[FieldProblem]:
-    """The command a valid close asks for, or everything that is wrong with it."""
+    """The close request as a command, or all its validation errors."""
     merchant, terminal, service = request.merchant_id, request.terminal_id, request.service
     date, stan = request.business_date, request.stan
-    expected = _totals_in(request.expected[:TOTALS_LOOKED_AT])
+    expected = _totals_in(request.expected[:MAX_TOTALS])
     problems = check_close(merchant, terminal, date, stan, service, expected)
     if problems:
         return problems
@@ -86,7 +86,7 @@ def close_command(request: pb.CloseRequest) -> Command | list[FieldProblem]:
     )
 
 
-# --- Answers to bytes ----------------------------------------------------------------------------
+# --- Receipts to replies -------------------------------------------------------------------------
 
 
 def settle_reply(receipt: Receipt) -> pb.SettleReply:
@@ -125,7 +125,7 @@ def interim_reply(interim: Interim, merchant: str) -> pb.InterimReply:
 
 
 def inquire_reply(current: Current, merchant: str = "") -> pb.InquireReply:
-    """The reply that says what became of a key; `merchant`: of no other shop's."""
+    """The reply to an inquiry. With `merchant`, other merchants' transactions are not found."""
     record = current.record
     if record is None or merchant not in ("", record.merchant):
         return pb.InquireReply(found=False, commit_index=current.commit_index)

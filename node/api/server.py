@@ -1,7 +1,6 @@
-"""gRPC servers as this cluster wants them: what is on which port, with which options.
+"""Builds a node's gRPC servers and sets their transport options.
 
-Two ports a node: terminals (settlement) and operators (control). Health and reflection are on both,
-so grpcurl and probes work everywhere.
+A node has a payment port and a control port. Both offer health checks and reflection.
 """
 
 from __future__ import annotations
@@ -23,8 +22,8 @@ from node.api.shedding import AdmissionQueue
 Request = TypeVar("Request", bound=Message)
 
 
-def reads(message: type[Request]) -> Callable[[bytes], Request | None]:
-    """A deserializer of `message`; None for other bytes, so that whoever sent them is told."""
+def deserializer(message: type[Request]) -> Callable[[bytes], Request | None]:
+    """A deserializer that returns None for malformed bytes, so the handler can report them."""
 
     def read(raw: bytes) -> Request | None:
         try:
@@ -50,7 +49,7 @@ _OPTIONS: Final = (
     ("grpc.server_max_unrequested_time_in_server", 3600),
     # By default gRPC hands a connection to another thread after every 32 new calls.
     ("grpc.http2.max_requests_per_read", 1024),
-    # A concentrator whose host vanished must not keep its stream's memory for ever.
+    # Frees the streams of clients whose host has disappeared.
     ("grpc.keepalive_time_ms", 20_000),
     ("grpc.keepalive_timeout_ms", 10_000),
     # Clients may ping a quiet connection once a second; gRPC's default is once in five minutes.
@@ -91,7 +90,7 @@ def build_server(
 def listen(
     server: grpc.aio.Server, address: str, credentials: grpc.ServerCredentials | None = None
 ) -> int:
-    """Bind `host:port` (port 0: any) and say which port it became. Raises `ListenError`."""
+    """Bind `host:port` (port 0: any) and return the bound port. Raises `ListenError`."""
     try:
         if credentials is not None:
             return server.add_secure_port(address, credentials)

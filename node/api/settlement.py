@@ -28,8 +28,8 @@ from node.api.errors import (
     refuse,
     stream_problem,
 )
-from node.api.forwarding import Relay, is_wished, pass_back
-from node.api.server import reads
+from node.api.forwarding import Relay, propagate_error, relay_requested
+from node.api.server import deserializer
 from node.engine import Engine, EngineError, NotLeader, OutcomeUnknown
 from node.ledger.admission import Refusal
 from node.ledger.commands import Command, Receipt
@@ -37,14 +37,14 @@ from node.ledger.validation import FieldProblem, check_interim, check_key
 
 
 class Observer(Protocol):
-    """Called once a request on the hot path, so it must be cheap: under a microsecond or so."""
+    """Receives per-request metrics. Runs on the hot path: keep calls under a microsecond."""
 
     def settled(self, service: int, outcome: int, seconds: float) -> None:
-        """A receipt leaves, `seconds` after its request was decoded (service 0: a close)."""
+        """Record a reply and its latency. `service` is 0 for a close of all services."""
         ...
 
     def refused(self, reason: str) -> None:
-        """A request gets no receipt, for one of the small set of reasons of `node.api.errors`."""
+        """Count a rejected request. `reason` is one of `node.api.errors.REASONS`."""
         ...
 
 
@@ -53,40 +53,40 @@ _log = logging.getLogger(__name__)
 Answer = asyncio.Future[Receipt | Refusal]
 
 
-class Conversation:
-    """One stream from its first request to its last reply."""
+class SettleStreamHandler:
+    """Serves one SettleStream call, with a limit on requests in flight."""
 
     def __init__(
         self,
         engine: Engine,
         observer: Observer,
         context: grpc.aio.ServicerContext[Any, Any],
-        bound: int,
+        max_in_flight: int,
     ) -> None:
         self._submit = engine.submit
         self._observer = observer
         self._context = context
-        self._bound = bound
-        self._under_way = 0
+        self._max_in_flight = max_in_flight
+        self._in_flight = 0
         self._waiting: set[Answer] = set()
         self._outbox: deque[pb.SettleStreamReply] = deque()
-        self._ended = False  # the caller has sent its last request
-        self._over = False  # nobody is there to hear a reply
-        # Set when the writer, or the reader, has something to look at again.
+        self._half_closed = False  # the caller has sent its last request
+        self._closed = False  # the call has ended; drop further replies
+        # Wake the writer and the reader.
         self._to_write = asyncio.Event()
-        self._room = asyncio.Event()
+        self._has_capacity = asyncio.Event()
 
     async def run(self) -> None:
-        """Until the caller has closed its side and every request has its reply."""
+        """Run until the client has half-closed and every request has its reply."""
         writer = asyncio.create_task(self._write())
         try:
             await self._read()
-            self._ended = True
+            self._half_closed = True
             self._to_write.set()
             await writer
         finally:
-            # Reached early when the call is cancelled or broken: nobody waits for these any more.
-            self._over = True
+            # If the call was cancelled or broke, abandon its pending requests.
+            self._closed = True
             for answer in self._waiting:
                 answer.cancel()
             writer.cancel()
@@ -95,19 +95,19 @@ class Conversation:
     async def _read(self) -> None:
         read = self._context.read
         while True:
-            while self._under_way >= self._bound:
-                self._room.clear()
-                await self._room.wait()
+            while self._in_flight >= self._max_in_flight:
+                self._has_capacity.clear()
+                await self._has_capacity.wait()
             message = await read()
             if message is grpc.aio.EOF:
                 return
             if message is None:
                 self._observer.refused("UNREADABLE")
                 await refuse(self._context, UNREADABLE)
-            self._under_way += 1
-            self._take(message)
+            self._in_flight += 1
+            self._on_request(message)
 
-    def _take(self, message: pb.SettleStreamRequest) -> None:
+    def _on_request(self, message: pb.SettleStreamRequest) -> None:
         started = perf_counter()
         request_id = message.request_id
         command = messages.settle_command(message.request)
@@ -120,11 +120,11 @@ class Conversation:
             self._reject(request_id, of_engine(error))
             return
         self._waiting.add(answer)
-        answer.add_done_callback(partial(self._answered, request_id, command.service, started))
+        answer.add_done_callback(partial(self._on_result, request_id, command.service, started))
 
-    def _answered(self, request_id: int, service: int, started: float, answer: Answer) -> None:
+    def _on_result(self, request_id: int, service: int, started: float, answer: Answer) -> None:
         self._waiting.discard(answer)
-        if self._over:
+        if self._closed:
             return
         error = OutcomeUnknown() if answer.cancelled() else answer.exception()
         if error is not None:
@@ -155,9 +155,9 @@ class Conversation:
         while True:
             while outbox:
                 await write(outbox.popleft())
-                self._under_way -= 1
-                self._room.set()
-            if self._ended and not self._under_way:
+                self._in_flight -= 1
+                self._has_capacity.set()
+            if self._half_closed and not self._in_flight:
                 return
             self._to_write.clear()
             await self._to_write.wait()
@@ -171,9 +171,9 @@ Context = grpc.aio.ServicerContext[Any, Any]
 class SettlementService:
     """Settle, SettleStream, Inquire, Close, Interim over one engine.
 
-    `stream_requests` bounds how many requests of one stream are under way: beyond it the stream
-    is not read, and HTTP/2 flow control holds the sender. `relay` passes on what only the leader
-    can answer, where the caller wishes it; without one, callers are told who the leader is.
+    `stream_requests` limits the requests in flight per stream; beyond it, HTTP/2 flow control
+    blocks the sender. `relay` forwards unary calls to the leader on request. Without it, callers
+    are always redirected.
     """
 
     def __init__(
@@ -191,18 +191,20 @@ class SettlementService:
 
     async def settle(self, request: pb.SettleRequest, context: Context) -> pb.SettleReply:
         """One settlement."""
-        return messages.settle_reply(await self._settled(request, messages.settle_command, context))
+        return messages.settle_reply(await self._execute(request, messages.settle_command, context))
 
     async def settle_stream(self, requests: object, context: Context) -> None:
         """Many settlements on one stream."""
-        await Conversation(self._engine, self._observer, context, self._stream_requests).run()
+        await SettleStreamHandler(
+            self._engine, self._observer, context, self._stream_requests
+        ).run()
 
     async def close(self, request: pb.CloseRequest, context: Context) -> pb.CloseReply:
         """Daily close: a command like any other, with totals in its receipt."""
-        return messages.close_reply(await self._settled(request, messages.close_command, context))
+        return messages.close_reply(await self._execute(request, messages.close_command, context))
 
     async def inquire(self, request: pb.InquireRequest, context: Context) -> pb.InquireReply:
-        """What became of a key; current (R1)."""
+        """Linearizable lookup by idempotency key (rule R1 in docs/protocol.md)."""
         if problems := check_key(request.idempotency_key):
             raise Refused(of_fields(problems))
         current = await self._engine.inquire(request.idempotency_key)
@@ -217,14 +219,14 @@ class SettlementService:
             raise Refused(of_refusal(found))
         return messages.interim_reply(found, request.merchant_id)
 
-    async def _settled(
+    async def _execute(
         self,
         request: Request,
-        asked: Callable[[Request], Command | list[FieldProblem]],
+        to_command: Callable[[Request], Command | list[FieldProblem]],
         context: Context,
     ) -> Receipt:
         started = perf_counter()
-        command = asked(request)
+        command = to_command(request)
         if not isinstance(command, Command):
             raise Refused(of_fields(command))
         # grpc.aio cancels this coroutine when the deadline passes or the caller goes away, and so
@@ -251,7 +253,7 @@ class SettlementService:
         message: type[Request],
         serve: Callable[[Request, Context], Awaitable[Message]],
     ) -> grpc.RpcMethodHandler[Any, Any]:
-        """`serve` as a server calls it: what it raises is told as a refusal."""
+        """Wrap `serve` in an RPC handler that maps its exceptions to statuses."""
 
         async def call(request: Request | None, context: Context) -> Message | bytes:
             try:
@@ -260,39 +262,39 @@ class SettlementService:
                 try:
                     return await serve(request, context)
                 except NotLeader as error:
-                    return await self._elsewhere(error, method, request, context)
+                    return await self._relay_or_redirect(error, method, request, context)
             except Refused as refused:
                 rejection = refused.rejection
             except EngineError as error:
                 rejection = of_engine(error)
             except grpc.aio.AioRpcError as refused:
-                await pass_back(context, refused)
+                await propagate_error(context, refused)
             except Exception:
                 _log.exception("%s failed with an unexpected error", method)
                 rejection = UNFORESEEN
             self._observer.refused(rejection.reason)
             return await refuse(context, rejection)
 
-        return grpc.unary_unary_rpc_method_handler(call, reads(message), _to_bytes)
+        return grpc.unary_unary_rpc_method_handler(call, deserializer(message), _to_bytes)
 
-    async def _elsewhere(
+    async def _relay_or_redirect(
         self, error: NotLeader, method: str, request: Message, context: Context
     ) -> bytes:
-        """The leader's own answer if the caller asks us to fetch it. Else raises `error`."""
+        """Relay the call to the leader if the caller requested that; otherwise raise `error`."""
         leader = error.leader_endpoint
-        if self._relay is None or not leader or not is_wished(context.invocation_metadata()):
+        if self._relay is None or not leader or not relay_requested(context.invocation_metadata()):
             raise error
-        return await self._relay.ask(leader, method, request.SerializeToString(), context)
+        return await self._relay.forward(leader, method, request.SerializeToString(), context)
 
     def handler(self) -> grpc.GenericRpcHandler:
-        """What a server adds to offer this service."""
+        """The handler to register with a server."""
         return grpc.method_handlers_generic_handler(
             messages.SERVICE,
             {
                 "Settle": self._unary("Settle", pb.SettleRequest, self.settle),
                 "SettleStream": grpc.stream_stream_rpc_method_handler(
                     self.settle_stream,
-                    reads(pb.SettleStreamRequest),
+                    deserializer(pb.SettleStreamRequest),
                     pb.SettleStreamReply.SerializeToString,
                 ),
                 "Inquire": self._unary("Inquire", pb.InquireRequest, self.inquire),
@@ -303,5 +305,5 @@ class SettlementService:
 
 
 def _to_bytes(reply: Message | bytes) -> bytes:
-    """What the leader answered to a relayed request is bytes already."""
+    """Serialize a reply. A relayed reply is already serialized."""
     return reply if isinstance(reply, bytes) else reply.SerializeToString()

@@ -15,7 +15,7 @@ from coordinator.tls import dial
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementStub
 from node.api import messages
-from node.api.forwarding import ANSWER_S, Relay
+from node.api.forwarding import DEADLINE_MARGIN_S, Relay
 from node.api.server import build_server, listen
 from node.api.settlement import SettlementService
 from node.api.shedding import AdmissionQueue
@@ -143,7 +143,7 @@ async def test_C4_a_leader_that_is_not_reached_leaves_the_outcome_unknown() -> N
 async def test_C4_a_silent_leader_is_told_of_before_the_callers_own_deadline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("node.api.forwarding.ANSWER_S", 9.7)
+    monkeypatch.setattr("node.api.forwarding.DEADLINE_MARGIN_S", 9.7)
     leader, follower = Host(FakeEngine(hold=True)), Host()
     async with pair(leader, follower) as stub:
         told = await refused(stub.Settle(sale(), timeout=10, metadata=WISH))
@@ -157,7 +157,7 @@ async def test_C4_without_time_for_an_answer_nothing_is_passed_on() -> None:
     leader, follower = Host(), Host()
     async with pair(leader, follower) as stub:
         with pytest.raises(grpc.aio.AioRpcError):
-            await stub.Settle(sale(), timeout=ANSWER_S, metadata=WISH)
+            await stub.Settle(sale(), timeout=DEADLINE_MARGIN_S, metadata=WISH)
     assert leader.engine.asked == []
 
 
