@@ -10,8 +10,12 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from deploy.local.open import Kind, opened
 from deploy.topology import find
+
+try:
+    from deploy.local.open import Kind, opened
+except ModuleNotFoundError:  # its location in release a6be0eb
+    from deploy.clusters.open import Kind, opened  # type: ignore[import-not-found,no-redef]
 
 if __name__ == "__main__":
     with opened(Kind.PROCESSES, find(sys.argv[1]), Path(sys.argv[2])) as cluster:

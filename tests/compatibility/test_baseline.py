@@ -1,0 +1,16 @@
+"""`kessai bench --baseline` runs a script of this checkout on an earlier release's modules."""
+
+import subprocess
+import sys
+
+from deploy.state import PROJECT
+
+
+def test_the_baseline_script_imports_with_the_released_module_layout(tmp_path):
+    (tmp_path / "deploy/clusters").mkdir(parents=True)
+    (tmp_path / "deploy/__init__.py").touch()
+    (tmp_path / "deploy/topology.py").write_text("find = None")
+    (tmp_path / "deploy/clusters/open.py").write_text("Kind = opened = 'released'")
+    code = "import runpy, sys; print(runpy.run_path(sys.argv[1])['opened'])"
+    command = [sys.executable, "-c", code, PROJECT / "loadtest/bench/baseline.py"]
+    assert subprocess.check_output(command, cwd=tmp_path, text=True) == "released\n"
