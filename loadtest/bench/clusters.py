@@ -18,10 +18,10 @@ from deploy.local.processes import ProcessCluster
 from deploy.state import STATE
 from deploy.topology import Topology
 from loadtest.bench import ledger
-from loadtest.bench.closed_loop import BenchError
 from loadtest.bench.rounds import ECHO, Ready, Server, Target
 from loadtest.drills.watch import Lookout, NotReached, lacking
 from loadtest.evidence.events import EventLog
+from loadtest.stress.closed_loop import BenchError
 from node.storage.recovery import DISK
 
 FRESH_MS: Final = 2000

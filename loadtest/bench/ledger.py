@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from loadtest.bench.closed_loop import BUSINESS_DATE
+from loadtest.stress.closed_loop import BUSINESS_DATE
 from node.ledger.apply import apply_payload
 from node.ledger.commands import Command, Service, Type, encode_batch, idempotency_key
 from node.ledger.tables import MemoryStorage, Table

@@ -22,7 +22,9 @@ import uvloop
 
 from coordinator.tls import Credentials, dial
 from deploy.clusters.interface import Cluster
-from loadtest.bench.closed_loop import (
+from loadtest.evidence.metrics import Spread, quantile
+from loadtest.evidence.overload import OverloadResult
+from loadtest.stress.closed_loop import (
     DEADLINE_S,
     BenchError,
     Sample,
@@ -30,10 +32,8 @@ from loadtest.bench.closed_loop import (
     run_unary,
     wait_connected,
 )
-from loadtest.bench.open_loop import OpenLoopClient
-from loadtest.bench.overload import OverloadPlan, run_overload
-from loadtest.evidence.metrics import Spread, quantile
-from loadtest.evidence.overload import OverloadResult
+from loadtest.stress.open_loop import OpenLoopClient
+from loadtest.stress.overload import OverloadPlan, run_overload
 
 ECHO: Final = "echo"
 UNARY_ECHO: Final = "unary echo"

@@ -16,10 +16,10 @@ from deploy.cli.options import TopologyFile, told
 from deploy.cli.params import Duration, Integer, Number
 from deploy.topology import PLAIN
 from loadtest.bench import clusters, output
-from loadtest.bench.overload import OverloadPlan
 from loadtest.bench.plot import as_svg
 from loadtest.bench.rounds import Benchmark, Case, Mode, Schedule, Target
 from loadtest.cli.params import ChoiceWithRemoved, OutputFile
+from loadtest.stress.overload import OverloadPlan
 
 _OVERLOAD: Final = "overload"
 _MODES: Final = (*map(str, Mode), _OVERLOAD)

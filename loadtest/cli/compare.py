@@ -19,12 +19,12 @@ from deploy.cli.screenshot import photograph
 from deploy.local.open import Kind, choose, enter
 from deploy.state import PROJECT, STATE
 from deploy.topology import find as find_topology
+from loadtest.before_after import NotPlayed, Plan, Played, Real, chosen
 from loadtest.cli.console import keep_open, open_beside, watch_option
 from loadtest.cli.drill import Playing
 from loadtest.cli.drill_options import PagePath, rate_option, seed_option
 from loadtest.cli.output import show_markdown
 from loadtest.client.request import JST
-from loadtest.drills.before_after import NotPlayed, Plan, Played, Real, chosen
 from loadtest.drills.drill import catalogue, find
 from loadtest.drills.verdict import Ruling
 from loadtest.reports import page

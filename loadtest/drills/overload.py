@@ -7,10 +7,10 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from deploy.clusters.interface import Ability
-from loadtest.bench.overload import OverloadPlan, run_overload
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.steps import Stage, Step
 from loadtest.evidence.events import Healed, Injected, Overloaded
+from loadtest.stress.overload import OverloadPlan, run_overload
 
 _TARGET: Final = "cluster"
 

@@ -6,7 +6,6 @@ drill could not be played, or a checker has no answer.
 
 from __future__ import annotations
 
-import enum
 import math
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence
@@ -36,18 +35,11 @@ from loadtest.evidence.events import (
 )
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.overload import OverloadResult
+from loadtest.evidence.ruling import Ruling as Ruling
 
 _REASON_WIDTH: Final = 70
 _NOBODY: Final = "nobody"
 _ON_THE_WAY_MS: Final = 200.0  # payments due so long before a fault may be under way
-
-
-class Ruling(enum.StrEnum):
-    """The last word. Only PASS leaves with exit status 0."""
-
-    PASS = "pass"
-    FAIL = "fail"
-    INCONCLUSIVE = "inconclusive"
 
 
 def worst(rulings: Iterable[Ruling]) -> Ruling:

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from loadtest.client.history import SETTLED, History, Result
-from loadtest.drills.verdict import Ruling
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, SLOW_MS, Figures
+from loadtest.evidence.ruling import Ruling
 from loadtest.load.schedule import Profile
 
 MIN_RATE_SHARE: Final = 0.9

@@ -25,11 +25,7 @@ from deploy.state import PROJECT
 from deploy.topology import FOLDER
 from kessai_wire import settlement_pb2 as pb
 from loadtest.bench import ledger
-from loadtest.bench.closed_loop import SHED, BenchError, run_streams, run_unary
-from loadtest.bench.cpu_limit import cpu_limit
-from loadtest.bench.open_loop import Arrival, OpenLoopClient
 from loadtest.bench.output import as_json, as_text
-from loadtest.bench.overload import LeaderMonitor, recovery_time
 from loadtest.bench.plot import as_svg
 from loadtest.bench.rounds import (
     Benchmark,
@@ -45,6 +41,10 @@ from loadtest.bench.rounds import (
 )
 from loadtest.bench.servers import REPLY, SERVICE
 from loadtest.cli.bench import bench
+from loadtest.stress.closed_loop import SHED, BenchError, run_streams, run_unary
+from loadtest.stress.cpu_limit import cpu_limit
+from loadtest.stress.open_loop import Arrival, OpenLoopClient
+from loadtest.stress.overload import LeaderMonitor, recovery_time
 from node.api.server import build_server, listen
 from node.storage import Store
 from tests.deploy import small

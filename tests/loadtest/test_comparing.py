@@ -14,10 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from deploy.local.open import Kind
-from loadtest.cli import compare
-from loadtest.cli.compare import AFTER_FAILED, ALL_GOOD, NOT_KNOWN, exit_status
-from loadtest.cli.compare import compare as command
-from loadtest.drills.before_after import (
+from loadtest.before_after import (
     QUICK,
     NotPlayed,
     Plan,
@@ -25,6 +22,9 @@ from loadtest.drills.before_after import (
     chosen,
     comparable,
 )
+from loadtest.cli import compare
+from loadtest.cli.compare import AFTER_FAILED, ALL_GOOD, NOT_KNOWN, exit_status
+from loadtest.cli.compare import compare as command
 from loadtest.drills.drill import Drill, DrillError, catalogue
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.network import SwitchDown

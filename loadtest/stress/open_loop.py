@@ -15,7 +15,7 @@ import grpc.aio
 
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementStub
-from loadtest.bench.closed_loop import SHED, is_shed, requests
+from loadtest.stress.closed_loop import SHED, is_shed, requests
 
 _MAX_BURST: Final = 64
 """Late arrivals sent in a row before responses get a turn."""

@@ -22,11 +22,11 @@ import uvloop
 from coordinator.tls import Role, dial
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import NodeStatus, StatusPoll, leader_of
-from loadtest.bench.closed_loop import SHED, BenchError, run_unary, wait_connected
-from loadtest.bench.cpu_limit import cpu_limit
-from loadtest.bench.open_loop import Arrival, OpenLoopClient
 from loadtest.evidence.metrics import quantile
 from loadtest.evidence.overload import OverloadResult
+from loadtest.stress.closed_loop import SHED, BenchError, run_unary, wait_connected
+from loadtest.stress.cpu_limit import cpu_limit
+from loadtest.stress.open_loop import Arrival, OpenLoopClient
 
 DEADLINE_S: Final = 2.0
 _PEAK_IN_FLIGHT: Final = (64, 256)
