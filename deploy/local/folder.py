@@ -68,15 +68,19 @@ class Folder:
         Raises `ClusterError` if another topology is written here and `in_use` by processes.
         """
         written = self.root / "topology.json"
-        content = msgspec.json.format(msgspec.json.encode(topology), indent=2)
-        if in_use and written.exists() and written.read_bytes() != content:
+        # An earlier release's file lacks newer keys. It is kept, so that a rollback can read it.
+        changed = self._stored_topology() != topology
+        if in_use and changed and written.exists():
             raise ClusterError(
                 f"{self.root} runs a cluster of another topology: `kessai down` stops it"
             )
         self.check_certificates(topology)
-        self.write(written, content)
         if self._issues_certificates(topology):
             certificates.create(Path(topology.tls), topology)
+        elif topology.secured:
+            certificates.add_new_servers(Path(topology.tls), topology)
+        if changed:
+            self.write(written, msgspec.json.format(msgspec.json.encode(topology), indent=2))
         for node in topology.nodes:
             settings = topology.settings(node.name, self.data(node.name))
             if faulty_disks:
@@ -97,12 +101,29 @@ class Folder:
 
     def check_certificates(self, topology: Topology) -> None:
         """Raise `CertificateError` if the topology names a certificate directory of the user's on
-        which it cannot start. Such a directory is never written to."""
+        which it cannot start. No file in such a directory is ever replaced."""
         if topology.secured and not self._issues_certificates(topology):
             require_usable(Path(topology.tls), topology)
 
     def _issues_certificates(self, topology: Topology) -> bool:
-        return topology.secured and Path(topology.tls).resolve() == self.root / "certificates"
+        """Whether `tls` is the cluster's own directory, or a new and empty one."""
+        if not topology.secured:
+            return False
+        folder = Path(topology.tls).resolve()
+        if folder == self.root / "certificates":
+            return True
+        if (stored := self._stored_topology()) and stored.tls == topology.tls:
+            return False  # if it is empty now, a new CA would lock every terminal out
+        try:
+            return not any(folder.iterdir())
+        except OSError as problem:
+            return isinstance(problem, FileNotFoundError)
+
+    def _stored_topology(self) -> Topology | None:
+        try:
+            return self.topology()
+        except ClusterError:
+            return None
 
     def write(self, path: Path, content: bytes) -> None:
         """Write a file so that nobody ever reads half of it."""

@@ -110,6 +110,23 @@ def create(folder: Path, topology: Topology) -> None:
         _issue(folder, cas[bundle_for(holder.role)], topology.cluster, holder)
 
 
+def new_servers(folder: Path, topology: Topology) -> list[Holder]:
+    """The processes that have no directory in `folder`, if it holds the key to issue them one."""
+    return [
+        each
+        for each in holders(topology)
+        if each.role in SERVER_ROLES
+        and os.path.exists((folder / bundle_for(each.role)).with_suffix(".key"))
+        and not os.path.lexists(each.file(folder).parent)
+    ]
+
+
+def add_new_servers(folder: Path, topology: Topology) -> None:
+    """Issue certificates to `new_servers`, changing no existing file. Raises `CertificateError`."""
+    for holder in new_servers(folder, topology):
+        _issue(folder, load_ca(folder / bundle_for(holder.role)), topology.cluster, holder)
+
+
 def issue(folder: Path, cluster: str, role: Role, name: str, hosts: Iterable[str] = ()) -> Path:
     """Issue or replace one certificate, and return its directory. Raises `CertificateError`."""
     holder, bundle = Holder(role, name, tuple(hosts)), folder / bundle_for(role)

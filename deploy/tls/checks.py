@@ -15,7 +15,7 @@ from coordinator.revocations import REVOKED_FILE, is_revoked, read_revocations
 from coordinator.tls import Credentials
 from coordinator.trust import read_certificates
 from deploy.tls.authority import host_san
-from deploy.tls.certificates import Holder, duplicate_terminal, holders, inventory
+from deploy.tls.certificates import Holder, duplicate_terminal, holders, inventory, new_servers
 from deploy.topology import Topology
 
 
@@ -53,10 +53,10 @@ def check_all(folder: Path, topology: Topology) -> Iterator[Finding]:
 
 def require_usable(folder: Path, topology: Topology) -> None:
     """Raise `CertificateError` unless the cluster can start on the certificates in `folder`."""
-    problems = []
+    problems, issued_at_start = [], new_servers(folder, topology)
     for holder in holders(topology):
         try:
-            if holder.required:
+            if holder.required and holder not in issued_at_start:
                 _verify(folder, topology.cluster, holder)
         except CertificateError as problem:
             problems.append(f"  {holder}: {problem}\n")

@@ -22,7 +22,7 @@ from deploy.local.folder import Folder
 from deploy.local.migrations import EtcdPeerMigration, move_legacy_folder, registered_scheme
 from deploy.local.program import Program
 from deploy.operations.audit import audit
-from deploy.topology import PLAIN, load
+from deploy.topology import PLAIN, find, load
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementStub
 from node.storage import AuditJob, hard_state
@@ -178,3 +178,16 @@ def test_etcd_follows_tls_being_turned_on_and_off_again(tmp_path, monkeypatch):
     for purged in folder.data("e1").glob("member/wal/*.wal"):
         purged.unlink()
     assert registered_scheme(folder.data("e1"), secured.etcd[0]) == "http"
+
+
+def test_up_accepts_a_running_cluster_that_an_earlier_release_started(tmp_path):
+    folder, topology = Folder(tmp_path), find("one-site-3node")
+    folder.prepare(topology, in_use=False)
+    path = tmp_path / "topology.json"
+    stored = json.loads(path.read_text())
+    del stored["limits"]["queue_delay_ms"]
+    path.write_text(json.dumps(stored))
+    folder.prepare(topology, in_use=True)
+    assert json.loads(path.read_text()) == stored, "a rollback must still be able to read it"
+    with pytest.raises(ClusterError, match="another topology"):
+        folder.prepare(replace(topology, copies_min=1), in_use=True)

@@ -137,10 +137,38 @@ def test_up_explains_a_missing_address_or_usage(tmp_path):
         prepare(tmp_path)
 
 
-def test_up_does_not_create_a_named_directory(tmp_path):
+@pytest.mark.parametrize("exists", [False, True])
+def test_up_fills_a_missing_or_empty_directory_but_not_a_lost_one(tmp_path, exists):
+    folder = tmp_path / "tls"
+    if exists:
+        folder.mkdir()
+    prepare(folder)
+    assert {each.message for each in check_all(folder, ONE_SITE)} == {"ok"}
+    shutil.rmtree(folder)
     with pytest.raises(CertificateError, match="kessai certificates create"):
-        prepare(tmp_path / "tls")
-    assert not (tmp_path / "tls").exists()
+        prepare(folder)
+    assert not folder.exists()
+
+
+def test_a_new_server_gets_a_certificate_and_no_file_is_replaced(tmp_path):
+    folder = tmp_path / "tls"
+    folder.mkdir()
+    pki.issue_as_a6be0eb(folder, [e for e in certificates.holders(ONE_SITE) if e.name != "a3"])
+    before = pki.snapshot(folder)
+    Folder(tmp_path / "root").check_certificates(replace(ONE_SITE, tls=str(folder)))
+    assert pki.snapshot(folder) == before
+    prepare(folder)
+    del before[folder]  # its modification time
+    assert before.items() < pki.snapshot(folder).items()
+    assert pki.handshake(Credentials(folder / "a3"), Credentials(folder / "a1")) == "node/a3"
+
+
+def test_a_missing_server_is_reported_without_the_ca_key(company):
+    shutil.rmtree(company / "a3")
+    before = pki.snapshot(company)
+    with pytest.raises(CertificateError, match="node/a3"):
+        prepare(company)
+    assert pki.snapshot(company) == before
 
 
 @pytest.mark.parametrize("keep_keys", [True, False])
@@ -176,6 +204,7 @@ def test_a_cutover_is_not_planned_without_certificates_for_the_new_servers(tmp_p
         'tls = "tls"\n' + small.on_free_ports(pki.ROOT / "deploy/topologies/legacy-2node.toml")
     )
     certificates.create(tmp_path / "tls", find(str(old)))
+    (tmp_path / "tls" / "cluster-ca.key").unlink()
     page = (pki.ROOT / "docs/services.md").read_text()
     blocks = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
     windows.write_text(next(each for each in blocks if "renewal-2" in each))
