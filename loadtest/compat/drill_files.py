@@ -7,6 +7,23 @@ from typing import Any, Final
 
 _RENAMED_KEYS: Final = {"limits": "thresholds", "ground": "on"}
 _SWITCH: Final = re.compile(r"(standby-)?(switch-\d+|all-switches)|switch:.+")
+_EARLIER_ALARM_TEXTS: Final = {
+    "etcd is unreachable": "etcd does not answer",
+    "so failover is impossible now": "so nobody could take over",
+    "etcd member down": "etcd member away",
+    "etcd members down": "etcd members away",
+    "; another failure loses quorum and disables failover": (
+        ": one more, and nobody could take over"
+    ),
+}
+
+
+def alarm_contains(alarm: str, text: str) -> bool:
+    """Whether `text` is in the alarm, as this release or an earlier one words it."""
+    earlier = alarm
+    for current, old in _EARLIER_ALARM_TEXTS.items():
+        earlier = earlier.replace(current, old)
+    return text in alarm or text in earlier
 
 
 def migrate(drill: dict[str, Any]) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from deploy.clusters import ClusterError
 from deploy.clusters.interface import SITE, Ability, Cluster
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms import alarms
+from loadtest.compat.drill_files import alarm_contains
 from loadtest.drills.load_control import LoadControl
 from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.operators import Duty, Rehearsal
@@ -302,7 +303,7 @@ class Alarm(Step, frozen=True, tag="alarm"):
 
         def look() -> list[str]:
             raised[:] = [each.sentence for each in alarms(stage.cluster.view())]
-            return [each for each in raised if self.contains in each]
+            return [each for each in raised if alarm_contains(each, self.contains)]
 
         found = stage.cluster.wait(look, self.within_s, LOOK_EVERY_S)
         if not found:

@@ -1,6 +1,7 @@
 """Drill files of every release load with their original meaning."""
 
 import tomllib
+from dataclasses import replace
 
 import msgspec
 import pytest
@@ -8,11 +9,13 @@ import pytest
 from deploy.topology import find as find_topology
 from loadtest.drills.drill import from_plain, load
 from loadtest.drills.faults.network import Lossy, LossySwitch
-from loadtest.drills.steps import Await, Heal, Operators, Whole
+from loadtest.drills.steps import Alarm, Await, Heal, Operators, Whole
 from loadtest.drills.verdict import Ruling
 from loadtest.evidence.events import sentence
 from loadtest.simulator.drill import play_drill
 from tests.compatibility.releases import FIRST, unpack
+from tests.deploy.operations.test_status import both, seen
+from tests.loadtest.test_steps import Play
 
 
 def old_drill(*steps, **keys):
@@ -86,3 +89,16 @@ def test_await_times_out_on_another_in_sync_set_size(size, tmp_path):
     verdict, _ = play_drill(drill, seed=1, keep=tmp_path)
     assert verdict.ruling is not Ruling.PASS
     assert "caught-up replicas" in verdict.course.broken + verdict.course.unplayed
+
+
+def test_an_alarm_step_also_matches_the_wording_of_earlier_releases():
+    def is_raised(text, status):
+        play = Play()
+        play.cluster.view = lambda: status
+        return not play.play(Alarm(text)).broken
+
+    one_down = seen(both(), etcd=(True, False, True))
+    unreachable = replace(one_down, records=None, etcd_problem="timed out")
+    assert is_raised("etcd member away: e2: one more, and nobody could take over", one_down)
+    assert is_raised("etcd does not answer, so nobody could take over", unreachable)
+    assert not is_raised("etcd member away: e1", one_down)

@@ -76,6 +76,11 @@ def test_a_process_that_survives_is_inconclusive_even_if_no_failover_follows(fau
     assert run(fault, Await(active="b"), running=lambda: ("a2",)).ruling is Ruling.INCONCLUSIVE
 
 
+def test_stopping_a_process_that_is_already_down_is_inconclusive():
+    assert run(Stop("a2")).ruling is Ruling.PASS
+    assert run(Stop("a2"), running=lambda: ("a1",)).ruling is Ruling.INCONCLUSIVE
+
+
 def test_a_probe_that_fails_confirms_nothing():
     def broken(name):
         raise ClusterError("no access")

@@ -149,6 +149,7 @@ def stage() -> Stage:
 def test_a_fault_and_its_healing(
     stage: Stage, fault: Fault, done: list[str], healed: list[str]
 ) -> None:
+    stage.cluster.up += ("cw",)
     assert stage.inject(fault) == done
     assert stage.heal() == healed
     assert stage.heal_whatever_happened() == []

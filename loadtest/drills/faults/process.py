@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from deploy.clusters import ClusterError
 from deploy.clusters.interface import Ability, Cluster
 from loadtest.drills.faults import Fault
 from loadtest.drills.targets import PROCESSES, TargetKind, within
@@ -60,6 +61,8 @@ class Stop(Fault, frozen=True, tag="stop"):
     words = ("{} stopped", "{} 停止")
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
+        if not any(_running(cluster, name) for name in names):
+            raise ClusterError(f"not running: {', '.join(names)}")
         cluster.stop(names)
 
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
