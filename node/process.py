@@ -65,8 +65,9 @@ def make_servers(
 
     Raises `ListenError` for an address in use.
     """
+    nodes = (settings, *settings.others)
     terminals = build_server(
-        [SettlementService(engine, metrics, relay=relay).handler()],
+        [SettlementService(engine, metrics, relay=relay, nodes=nodes).handler()],
         services=[messages.SERVICE],
         health=payment_health(engine.status),
         message_bytes=settings.limits.message_bytes,
@@ -89,7 +90,7 @@ def make_servers(
 
 RECORDED = frozenset(
     {"alarm", "breach", "fenced", "follower", "handover", "in-sync", "rolled-back", "serving"}
-    | {"halted", "overload", "set-change", "snapshot", "switch", "window", "windows"}
+    | {"failover", "halted", "overload", "set-change", "snapshot", "switch", "window", "windows"}
 )
 """Events of the core that operators find in etcd, not only in the node's own log."""
 

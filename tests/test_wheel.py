@@ -29,7 +29,16 @@ def test_the_wheel_takes_no_name_of_others_and_works_elsewhere(tmp_path: Path) -
         packed.extractall(site)
     names = {path.name for path in site.iterdir() if path.suffix != ".dist-info"}
     # `proto` would overwrite the package of proto-plus, which Google's client libraries need.
-    assert names == {"kessai.py", "kessai_wire", "node", "coordinator", "deploy", "loadtest"}
+    assert names == {
+        "kessai.py",
+        "kessai-stubs",
+        "kessai_client",
+        "kessai_wire",
+        "node",
+        "coordinator",
+        "deploy",
+        "loadtest",
+    }
     for name in ("settlement", "control"):
         assert "option go_package" in (site / "kessai_wire" / f"{name}.proto").read_text()
 

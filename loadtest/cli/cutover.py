@@ -17,9 +17,9 @@ from deploy.state import STATE
 from deploy.topology import Topology, find
 from loadtest.cli.drill import EXIT, Playing, play_alone
 from loadtest.cli.drill_options import rate_option, seed_option
+from loadtest.client.batch import send_batch
 from loadtest.client.directory import directory
 from loadtest.client.request import JST, date_of
-from loadtest.client.transport import ask_once
 from loadtest.drills import record
 from loadtest.drills.drill import find as find_drill
 from loadtest.drills.operators import BACK
@@ -35,7 +35,7 @@ def _sell(topology: Topology, at_ms: int) -> Sequence[str]:
     date = date_of(datetime.datetime.fromtimestamp(at_ms / 1000, JST))
     folder = STATE / "cutover" / f"{datetime.datetime.now(JST):%Y%m%d-%H%M%S}"
     folder.mkdir(parents=True)
-    return sold(at_ms // 1000 % 10_000_000, date, folder, partial(ask_once, directory(topology)))
+    return sold(at_ms // 1000 % 10_000_000, date, folder, partial(send_batch, directory(topology)))
 
 
 cutover = cutover_group(_sell)

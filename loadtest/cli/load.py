@@ -24,12 +24,12 @@ from deploy.cli.options import knock, told, topology_option
 from deploy.cli.params import INTEGER, Duration, Integer, Number
 from deploy.state import STATE
 from deploy.topology import Topology
+from kessai_client.endpoints import Directory
 from loadtest.cli.output import progress_line
 from loadtest.cli.params import ChoiceWithRemoved, OutputFile
 from loadtest.client import history_file
 from loadtest.client.directory import directory
 from loadtest.client.request import JST, date_of
-from loadtest.client.routing import Directory
 from loadtest.drills.verdict import Ruling, worst
 from loadtest.evidence.metrics import Figures, NothingMeasured, measure
 from loadtest.load.generator import Generator, GeneratorFailed, environment, web_page

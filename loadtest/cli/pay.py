@@ -23,14 +23,17 @@ from deploy.cli.options import knock, topology_option
 from deploy.inputs import values
 from deploy.state import STATE
 from deploy.topology import Topology
+from kessai_client import wire
+from kessai_client.call import CallContext, RecordedCall
+from kessai_client.exceptions import JournalError
+from kessai_client.journal import TerminalJournal
+from kessai_client.retry import RetryPolicy
+from kessai_client.transport import ChannelPool, monotonic_ms, run_call
+from kessai_client.validation import field_problems
 from kessai_wire import settlement_pb2 as pb
-from loadtest.client import wire
 from loadtest.client.directory import directory
-from loadtest.client.exchange import Manner
-from loadtest.client.history import SETTLED, Heard, Intent, Line, Result
-from loadtest.client.journal import JournalError, TerminalJournal
+from loadtest.client.history import SETTLED, Intent, Result, ResultRecord
 from loadtest.client.receipt import money, receipt
-from loadtest.client.recorded import Asking, Surroundings
 from loadtest.client.request import (
     JST,
     REVERSIBLE,
@@ -44,8 +47,7 @@ from loadtest.client.request import (
     date_of,
 )
 from loadtest.client.services import Service
-from loadtest.client.transport import Lines, carry, monotonic_ms
-from node.api import errors, messages
+from node.api import errors
 from node.ledger.tables import terminal_of
 from node.ledger.validation import FieldProblem, check_inquiry, check_key
 
@@ -191,7 +193,7 @@ def pay(
             card_write=values.parse_enum(card_write, CardWrite) if card_write else 0,
             memo=memo,
         )
-    _exit_if_invalid(_validate(request), as_json)
+    _exit_if_invalid(field_problems(request), as_json)
     knock(topology)
     with _journal(terminal) as journal:
         if stan and not date:
@@ -204,12 +206,12 @@ def pay(
         click.echo(f"Interrupted: the outcome is unknown.\n{_retry_advice(request)}", err=True)
         sys.exit(_EXIT[Result.UNKNOWN])
     if as_json:
-        _print_json(heard, call.word.answer)
+        _print_json(heard, call.attempt.response)
     else:
-        _print_slip([*receipt(request, heard), *_total_lines(call.word.answer)])
+        _print_slip([*receipt(request, heard), *_total_lines(call.attempt.response)])
         if heard.result is Result.UNKNOWN:
             click.echo(_retry_advice(request))
-        if request.type in REVERSIBLE and (heard.result is Result.UNKNOWN or call.take_back):
+        if request.type in REVERSIBLE and (heard.result is Result.UNKNOWN or call.needs_reversal):
             click.echo(f"Paid by other means 別手段で支払済: kessai reverse {request.key}")
     sys.exit(_EXIT[heard.result])
 
@@ -231,7 +233,7 @@ def reverse(topology: Topology, key: str) -> None:
     with _journal(terminal_of(key)) as journal:
         payments = journal.reversible(key) if journal.path.exists() else []
         # Earlier releases also journaled invalid requests, which cannot have been settled.
-        payments = [each for each in payments if _is_reversible(each)]
+        payments = [each for each in payments if not field_problems(replace(each, memo=""))]
         if not payments:
             raise click.ClickException(f"this terminal has never asked for a payment {key}")
         knock(topology)
@@ -266,7 +268,7 @@ def inquire(topology: Topology, key: str, merchant: str, as_json: bool) -> None:
     with _journal("inquiries") as journal:
         intent = journal.begin(Request(merchant, "", 0, call=Call.INQUIRE, target=key))
     heard, call = _send(topology, journal, intent, _DEADLINE_S)
-    answer = call.word.answer
+    answer = call.attempt.response
     if as_json:
         _print_json(heard, answer)
     if not isinstance(answer, pb.InquireReply):
@@ -289,25 +291,6 @@ def _reject_payment_options() -> None:
         raise click.UsageError(f"--close cannot be combined with {', '.join(given)}")
 
 
-def _validate(request: Request) -> list[FieldProblem]:
-    """Run the server's validation on a payment or close, which may not have a STAN yet."""
-    placeholder = 2 if replace(request, stan=1).key == request.original_key else 1
-    message = wire.encode(replace(request, stan=request.stan or placeholder))
-    if isinstance(message, pb.CloseRequest):
-        checked = messages.close_command(message)
-    else:
-        assert isinstance(message, pb.SettleRequest)
-        checked = messages.settle_command(message)
-    return checked if isinstance(checked, list) else []
-
-
-def _is_reversible(payment: Request) -> bool:
-    try:
-        return not _validate(replace(payment, memo=""))  # a reversal carries no memo
-    except ValueError:  # a number that does not fit its protobuf field
-        return False
-
-
 def _exit_if_invalid(problems: list[FieldProblem], as_json: bool) -> None:
     """Report invalid fields as the server would, without repeating their values."""
     if not problems:
@@ -315,7 +298,9 @@ def _exit_if_invalid(problems: list[FieldProblem], as_json: bool) -> None:
     rejection = errors.of_fields(problems)
     code, detail = rejection.code.name, rejection.message
     if as_json:
-        _print_json(Heard("", "", Result.REFUSED, 0.0, 0.0, 0.0, 0, "", code=code, detail=detail))
+        _print_json(
+            ResultRecord("", "", Result.REFUSED, 0.0, 0.0, 0.0, 0, "", code=code, detail=detail)
+        )
     else:
         _print_slip(["REFUSED エラー", f"{code}: {detail}"])
     sys.exit(_EXIT[Result.REFUSED])
@@ -369,26 +354,26 @@ def _with_original_date(
 
 def _send(
     topology: Topology, journal: TerminalJournal, intent: Intent, deadline_s: float
-) -> tuple[Heard, Asking]:
+) -> tuple[ResultRecord, RecordedCall]:
     """Send a journaled request, and retry until it gets a response or the deadline passes."""
 
-    def record(line: Line) -> None:
+    def record(line: Intent | ResultRecord) -> None:
         try:
             journal.record(line)
         except JournalError as problem:  # must not hide an approval from the operator
             click.echo(f"Warning: the result was not journaled: {problem}", err=True)
 
     nodes = directory(topology)
-    call = Asking(
+    call = RecordedCall(
         intent.ask,
         intent.request,
         intended_ms=intent.intended_ms,
-        compass=nodes.compass(),
-        manner=Manner(deadline_ms=deadline_s * 1000.0),
-        around=Surroundings(monotonic_ms, random.SystemRandom().random, record),
+        selector=nodes.selector(),
+        policy=RetryPolicy(deadline_ms=deadline_s * 1000.0),
+        context=CallContext(monotonic_ms, random.SystemRandom().random, record),
     )
-    with Lines(nodes.tls) as lines:
-        carry(call, lines, within_ms=deadline_s * 1000.0)
+    with ChannelPool(nodes.tls) as lines:
+        run_call(call, lines, within_ms=deadline_s * 1000.0)
     assert call.last is not None, "every call ends with a result"
     return call.last, call
 
@@ -401,7 +386,7 @@ def _retry_advice(request: Request) -> str:
     )
 
 
-def _total_lines(answer: wire.Answer | None) -> list[str]:
+def _total_lines(answer: wire.Response | None) -> list[str]:
     return [
         f"{Service(total.service).name}  count {total.count}  "
         f"captured {money(total.captured_minor, 'JPY')}  "
@@ -435,7 +420,7 @@ def _print_slip(lines: Iterable[str]) -> None:
     click.echo("-" * 48)
 
 
-def _print_json(heard: Heard, answer: wire.Answer | None = None) -> None:
+def _print_json(heard: ResultRecord, answer: wire.Response | None = None) -> None:
     document: dict[str, Any] = msgspec.to_builtins(heard)
     if heard.reply is not None:
         document["reply"]["outcome_name"] = _outcome_name(heard.reply.outcome)

@@ -1,15 +1,15 @@
-"""The nodes of a topology as terminals are told of them."""
+"""Builds a client's node directory from a topology."""
 
 from __future__ import annotations
 
 from coordinator.settings import over_each
 from coordinator.tls import Role
 from deploy.topology import Topology
-from loadtest.client.routing import Directory
+from kessai_client.endpoints import Directory
 
 
 def directory(topology: Topology) -> Directory:
-    """All nodes of all sites, in the topology's order; any terminal may be played."""
+    """List every node in topology order, with a gateway certificate for all terminals."""
     return Directory(
         endpoints=tuple(node.terminals for node in topology.nodes),
         sites={node.terminals: site.name for site in topology.sites for node in site.nodes},

@@ -1,57 +1,37 @@
-"""What every terminal intended and heard: the evidence that the checkers start from. Pure data.
+"""The history of a load test: every request and result, as input for the checkers.
 
-An intent is written before the first attempt is sent and holds the whole request, so whoever reads
-it can repeat it. All `*_ms` are milliseconds of this machine's monotonic clock, which its processes
-share. How it is kept on disk is in loadtest/client/history_file.py.
+Times are on the machine's monotonic clock. `history_file` reads and writes the files.
 """
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 import msgspec
 
-from loadtest.client.request import Request, Type
+from kessai_client.records import SETTLED, Intent, Reply, Result, ResultRecord
+from kessai_client.request import Type
 
-
-class Result(enum.StrEnum):
-    """What became of an ask, as its terminal sees it. MISMATCH is an answer to a close. REVERSED:
-    it was never heard, but the customer paid otherwise, and it is certain that it charges nothing.
-    """
-
-    OK = "ok"
-    DECLINED = "declined"
-    MISMATCH = "mismatch"
-    READ = "read"
-    REFUSED = "refused"
-    UNKNOWN = "unknown"
-    REVERSED = "reversed"
-
-
-SETTLED = frozenset({Result.OK, Result.DECLINED, Result.MISMATCH})
-"""Answers that the ledger must hold under the key of their request."""
-
-
-class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The centre's answer, as heard; fields as in proto/settlement.proto."""
-
-    key: str
-    outcome: int
-    response_code: str
-    rrn: str
-    approval_code: str
-    state: int
-    balance_minor: int | None
-    settled_at_ms: int
-    index: int
-    reason: str
-    replayed: bool = False
+__all__ = [
+    "SETTLED",
+    "Header",
+    "Heard",
+    "History",
+    "Intent",
+    "Line",
+    "Mark",
+    "Reply",
+    "Result",
+    "ResultRecord",
+    "Stall",
+    "Unsent",
+    "gathered",
+]
 
 
 class Header(msgspec.Struct, frozen=True, tag="header", tag_field="kind"):
-    """First line: which run this is. `unix_at_zero_ms` turns monotonic times into dates."""
+    """Identifies a run. `unix_at_zero_ms` converts its monotonic times to Unix time."""
 
     run: str
     seed: int
@@ -60,78 +40,43 @@ class Header(msgspec.Struct, frozen=True, tag="header", tag_field="kind"):
     terminals: int = 0
 
 
-class Intent(msgspec.Struct, frozen=True, tag="intent", tag_field="kind", omit_defaults=True):
-    """Written before sending. `again` marks the deliberate repetition of a key already asked;
-    `instead_of` the ask that this reversal takes the place of: no customer came with it.
-    """
-
-    ask: str
-    key: str
-    intended_ms: float
-    written_ms: float
-    request: Request
-    again: bool = False
-    instead_of: str = ""
-
-
-class Heard(msgspec.Struct, frozen=True, tag="heard", tag_field="kind", omit_defaults=True):
-    """Written when an answer came, or (UNKNOWN) when the deadline passed without one.
-
-    An ask that stayed unknown may get a second line later, with `resolved` saying how it was heard
-    after all. `code` is the gRPC status of a refusal.
-    """
-
-    ask: str
-    key: str
-    result: Result
-    intended_ms: float
-    sent_ms: float
-    heard_ms: float
-    attempts: int
-    endpoint: str
-    reply: Reply | None = None
-    code: str = ""
-    detail: str = ""
-    resolved: str = ""
-
-
 class Unsent(msgspec.Struct, frozen=True, tag="unsent", tag_field="kind"):
-    """Slots of one terminal whose intended start had come but which were never sent."""
+    """Counts a terminal's scheduled requests that were due but never sent."""
 
     terminal: str
     slots: int
 
 
 class Mark(msgspec.Struct, frozen=True, tag="mark", tag_field="kind"):
-    """A moment worth finding again: load began, arrivals stopped, drained."""
+    """A named point in a run, such as the start of load or the end of draining."""
 
     name: str
     at_ms: float
 
 
 class Stall(msgspec.Struct, frozen=True, tag="stall", tag_field="kind"):
-    """The load generator itself stood still: who looks for gaps must know of its own."""
+    """A pause of the load generator itself, which must not count as downtime."""
 
     at_ms: float
     for_ms: float
 
 
-Line = Header | Intent | Heard | Unsent | Mark | Stall
+Line = Header | Intent | ResultRecord | Unsent | Mark | Stall
 
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """Everything read from one or more files."""
+    """The records of one or more history files, by type."""
 
     headers: tuple[Header, ...]
     intents: tuple[Intent, ...]
-    heard: tuple[Heard, ...]
+    heard: tuple[ResultRecord, ...]
     unsent: tuple[Unsent, ...]
     marks: tuple[Mark, ...]
     stalls: tuple[Stall, ...] = ()
 
-    def final(self) -> dict[str, Heard]:
-        """The last word on each ask; an ask without any is absent."""
+    def final(self) -> dict[str, ResultRecord]:
+        """Return the last result of each call that has one, by call ID."""
         final = {line.ask: line for line in self.heard}
         reversals = {
             intent.request.original_key: final[intent.ask]
@@ -149,8 +94,7 @@ class History:
         return final
 
     def unresolved(self) -> tuple[Intent, ...]:
-        """Intents of which nothing final was heard: their results are unknown, and it is right to
-        ask again. Never for what its terminal has begun to reverse."""
+        """Return the intents to retry: their outcome is unknown and no reversal has begun."""
         final = self.final()
         reversed_keys = {intent.request.original_key for intent in self._reversals()}
         return tuple(
@@ -161,7 +105,7 @@ class History:
         )
 
     def customers(self) -> tuple[Intent, ...]:
-        """Intents that somebody came with."""
+        """Return the intents without automatic reversals."""
         return tuple(intent for intent in self.intents if not intent.instead_of)
 
     def _reversals(self) -> Iterator[Intent]:
@@ -169,15 +113,20 @@ class History:
 
 
 def gathered(lines: Sequence[Line]) -> History:
-    """The history that these lines are; answers in the order in which they were heard, since a
-    later word on an ask may stand in a file that is read before the earlier one's."""
+    """Group lines into a history. Results are sorted by time, since a call can span files."""
     return History(
         headers=tuple(each for each in lines if isinstance(each, Header)),
         intents=tuple(each for each in lines if isinstance(each, Intent)),
         heard=tuple(
-            sorted((each for each in lines if isinstance(each, Heard)), key=lambda it: it.heard_ms)
+            sorted(
+                (each for each in lines if isinstance(each, ResultRecord)),
+                key=lambda it: it.heard_ms,
+            )
         ),
         unsent=tuple(each for each in lines if isinstance(each, Unsent)),
         marks=tuple(each for each in lines if isinstance(each, Mark)),
         stalls=tuple(each for each in lines if isinstance(each, Stall)),
     )
+
+
+Heard = ResultRecord  # the released name

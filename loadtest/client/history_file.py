@@ -1,4 +1,4 @@
-"""Histories on disk."""
+"""Reads and writes history files (NDJSON)."""
 
 from __future__ import annotations
 
@@ -6,46 +6,16 @@ import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Self
+from typing import Self
 
 import msgspec
 
+from kessai_client.line_file import append_line, open_for_append
 from loadtest.client.history import History, Line, gathered
-
-_TAIL_BYTES: Final = 4096
 
 
 class HistoryError(ValueError):
-    """A history that cannot be read; the message names file, line and what is wrong."""
-
-
-def open_for_append(path: Path) -> int:
-    """Open a file of lines as its only writer, and remove a last line that a crash left torn."""
-    file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o644)
-    try:
-        _drop_torn_line(file)
-    except OSError:
-        os.close(file)
-        raise
-    return file
-
-
-def append_line(file: int, data: bytes) -> None:
-    """Append `data` and a newline, or nothing. Raises `OSError`."""
-    if os.write(file, data + b"\n") <= len(data):
-        _drop_torn_line(file)
-        raise OSError("a line could not be written completely: is the disk full?")
-
-
-def _drop_torn_line(file: int) -> None:
-    size = end = os.fstat(file).st_size
-    while end:
-        start = max(0, end - _TAIL_BYTES)
-        end = start + os.pread(file, end - start, start).rfind(b"\n") + 1
-        if end > start:
-            break
-    if end < size:
-        os.ftruncate(file, end)
+    """An invalid history file; the message names the file and line."""
 
 
 class Recorder:
@@ -57,7 +27,7 @@ class Recorder:
         self._encode = msgspec.json.Encoder(decimal_format="number").encode
 
     def write(self, line: Line) -> None:
-        """Put one line on record. Raises `OSError` when the disk will not take it whole."""
+        """Append one line. Raises `OSError` if it cannot be written completely."""
         append_line(self._file, self._encode(line))
 
     def close(self) -> None:
@@ -75,10 +45,9 @@ class Recorder:
 
 
 def read(paths: Iterable[Path]) -> History:
-    """Read history files into one. Raises `HistoryError` on a line that is not one of ours.
+    """Merge history files. Raises `HistoryError` for an invalid line.
 
-    The last line of a file may be torn (its writer was killed): it is left out, as if it had not
-    been written; whatever it would have said was not acted upon.
+    A torn last line is ignored: its writer was killed before acting on it.
     """
     return gathered([line for path in paths for line in _lines(path)])
 

@@ -1,7 +1,4 @@
-"""What a terminal prints: the receipt of an answer, and the fault slip (障害伝票) where none came.
-
-Japanese beside English, as on the counter. Pure text; money is written with its currency.
-"""
+"""Formats receipts and fault slips (障害伝票) in English and Japanese."""
 
 from __future__ import annotations
 
@@ -20,16 +17,16 @@ _HEADLINES = {
 
 
 def receipt(request: Request, heard: Heard) -> tuple[str, ...]:
-    """The lines of the slip for what was heard, or of the fault slip for UNKNOWN."""
+    """Format a receipt, or a fault slip if the result is UNKNOWN."""
     if heard.result is Result.UNKNOWN:
         return fault_slip(request)
     english, japanese = _HEADLINES[heard.result]
     if heard.result is Result.OK and request.type == Type.REVERSAL:
         english, japanese = "NOT CHARGED", "請求なし"
-    lines = [f"{english} {japanese}", *_about(request)]
+    lines = [f"{english} {japanese}", *_request_lines(request)]
     reply = heard.reply
     if reply is not None:
-        lines.append(f"response 応答コード {reply.response_code}" + _and(reply.reason))
+        lines.append(f"response 応答コード {reply.response_code}" + _suffix(reply.reason))
         lines.append(f"reference 照会番号 {reply.rrn}")
         if reply.approval_code:
             lines.append(f"approval 承認番号 {reply.approval_code}")
@@ -38,16 +35,16 @@ def receipt(request: Request, heard: Heard) -> tuple[str, ...]:
         if reply.replayed:
             lines.append("settled before; this is the first answer again 処理済み（再送応答）")
     elif heard.result is Result.REFUSED:
-        lines.append(f"{heard.code}" + _and(heard.detail))
+        lines.append(f"{heard.code}" + _suffix(heard.detail))
     lines.append(f"key 取引キー {request.key}")
     return tuple(lines)
 
 
 def fault_slip(request: Request) -> tuple[str, ...]:
-    """What the clerk gets when the deadline passed without an answer (障害伝票)."""
+    """Format the slip for a request whose deadline passed without a response."""
     return (
         "FAULT SLIP 障害伝票",
-        *_about(request),
+        *_request_lines(request),
         "No answer came in time: it is not known whether this was settled.",
         "時間内に応答がありませんでした。取引の成否は不明です。",
         "Do not enter it again. The terminal asks with the same key until it hears.",
@@ -61,13 +58,13 @@ def fault_slip(request: Request) -> tuple[str, ...]:
 
 
 def money(amount_minor: int, currency: str) -> str:
-    """An amount for people; JPY has no minor unit, others are taken to have two digits."""
+    """Format an amount. Currencies other than JPY are assumed to have two decimals."""
     if currency == "JPY":
         return f"¥{amount_minor:,}"
     return f"{amount_minor / 100:,.2f} {currency}"
 
 
-def _about(request: Request) -> list[str]:
+def _request_lines(request: Request) -> list[str]:
     service = Service(request.service).facts
     if request.call is Call.CLOSE:
         act, act_ja = "daily close", "日計"
@@ -87,5 +84,5 @@ def _about(request: Request) -> list[str]:
     return lines
 
 
-def _and(words: str) -> str:
+def _suffix(words: str) -> str:
     return f": {words}" if words else ""

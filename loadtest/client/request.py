@@ -1,160 +1,35 @@
-"""One request of a terminal: its type, its idempotency key, its business date (取引日).
+"""Re-exports the request types of the client library for load scenarios and checkers."""
 
-A business date is a number: 20261123 is the 23rd of November 2026.
-"""
+from kessai_client.request import (
+    JST,
+    PAYS,
+    REVERSIBLE,
+    STAN_MAX,
+    TYPE_NAMES,
+    Call,
+    CardWrite,
+    Dcc,
+    Request,
+    Total,
+    Type,
+    date_of,
+    derive_key,
+    following,
+)
 
-from __future__ import annotations
-
-import datetime
-import enum
-from typing import Final
-
-import msgspec
-
-JST: Final = datetime.timezone(datetime.timedelta(hours=9), "JST")
-"""Japan's time: business dates are its dates."""
-
-STAN_MAX: Final = 999_999
-"""The largest system trace audit number. The next one is 1."""
-
-
-def date_of(moment: datetime.date) -> int:
-    """The date of a moment, as its own time zone has it."""
-    return int(f"{moment:%Y%m%d}")
-
-
-def following(date: int) -> int:
-    """The business date after this one. Raises `ValueError` for what is no date."""
-    day = datetime.datetime.strptime(f"{date:08d}", "%Y%m%d") + datetime.timedelta(days=1)
-    return date_of(day)
-
-
-class Type(enum.IntEnum):
-    """Transaction types; NONE where a request is not a transaction."""
-
-    NONE = 0
-    AUTHORISE = 1
-    CAPTURE = 2
-    SALE = 3
-    VOID = 4
-    REFUND = 5
-    REVERSAL = 6
-    TOP_UP = 7
-    BALANCE = 8
-    EARN = 9
-    REDEEM = 10
-    CANCEL = 11
-    ADVICE = 12
-
-
-class CardWrite(enum.IntEnum):
-    """What an e-money terminal knows of the card write; UNKNOWN is 処理未了."""
-
-    NONE = 0
-    UNKNOWN = 1
-    WRITTEN = 2
-    NOT_WRITTEN = 3
-
-
-class Call(enum.StrEnum):
-    """Which of the centre's calls carries the request."""
-
-    SETTLE = "settle"
-    CLOSE = "close"
-    INTERIM = "interim"
-    INQUIRE = "inquire"
-
-
-TYPE_NAMES: Final[dict[int, tuple[str, str]]] = {
-    Type.AUTHORISE: ("authorisation", "オーソリ"),
-    Type.CAPTURE: ("capture", "売上確定"),
-    Type.SALE: ("sale", "売上"),
-    Type.VOID: ("void", "取消"),
-    Type.REFUND: ("refund", "返品"),
-    Type.REVERSAL: ("reversal", "障害取消"),
-    Type.TOP_UP: ("top-up", "チャージ"),
-    Type.BALANCE: ("balance", "残高照会"),
-    Type.EARN: ("points earned", "ポイント付与"),
-    Type.REDEEM: ("redemption", "利用"),
-    Type.CANCEL: ("cancellation", "取消"),
-    Type.ADVICE: ("card write advice", "処理結果通知"),
-}
-
-# ISO 8583: 01xx authorisation, 02xx financial, 04xx reversal, 05xx reconciliation.
-_MESSAGE_CLASS: Final[dict[int, str]] = {
-    Type.AUTHORISE: "0100",
-    Type.BALANCE: "0100",
-    Type.SALE: "0200",
-    Type.REFUND: "0200",
-    Type.TOP_UP: "0200",
-    Type.EARN: "0200",
-    Type.REDEEM: "0200",
-    Type.CAPTURE: "0220",
-    Type.ADVICE: "0220",
-    Type.REVERSAL: "0400",
-    Type.VOID: "0420",
-    Type.CANCEL: "0420",
-}
-_CLOSE_CLASS: Final = "0500"
-
-PAYS: Final = frozenset({Type.SALE, Type.AUTHORISE, Type.REDEEM})
-"""What a customer pays with, and may pay otherwise."""
-REVERSIBLE: Final = PAYS | {Type.TOP_UP, Type.EARN}
-
-
-class Dcc(msgspec.Struct, frozen=True):
-    """The holder's side of a DCC payment; `rate` is decimal text, card currency per JPY."""
-
-    card_amount_minor: int
-    card_currency: str
-    rate: str
-
-
-class Total(msgspec.Struct, frozen=True):
-    """A terminal's own totals of one service, sent with a close to be compared."""
-
-    service: int
-    count: int = 0
-    captured_minor: int = 0
-    voided_minor: int = 0
-    refunded_minor: int = 0
-
-
-class Request(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One request, whole: what is written down before it is sent and repeated until it is heard.
-
-    INTERIM and INQUIRE only read: they have no key of their own (INQUIRE names one in `target`).
-    """
-
-    merchant: str
-    terminal: str
-    business_date: int
-    stan: int = 0
-    call: Call = Call.SETTLE
-    service: int = 0
-    type: int = 0
-    brand: str = ""
-    amount_minor: int = 0
-    currency: str = "JPY"
-    card_token: str = ""
-    card_last4: str = ""
-    original_key: str = ""
-    dcc: Dcc | None = None
-    card_write: int = 0
-    memo: str = ""
-    expected: tuple[Total, ...] = ()
-    target: str = ""
-
-    @property
-    def key(self) -> str:
-        """The idempotency key; empty for calls that only read."""
-        if self.call is Call.SETTLE:
-            return derive_key(self.terminal, self.business_date, self.stan, self.type)
-        if self.call is Call.CLOSE:
-            return f"{self.terminal}.{self.business_date:08d}.{self.stan:06d}.{_CLOSE_CLASS}"
-        return ""
-
-
-def derive_key(terminal: str, business_date: int, stan: int, type_: int) -> str:
-    """Terminal, business date (YYYYMMDD), STAN and message class of the type, joined by dots."""
-    return f"{terminal}.{business_date:08d}.{stan:06d}.{_MESSAGE_CLASS[type_]}"
+__all__ = [
+    "JST",
+    "PAYS",
+    "REVERSIBLE",
+    "STAN_MAX",
+    "TYPE_NAMES",
+    "Call",
+    "CardWrite",
+    "Dcc",
+    "Request",
+    "Total",
+    "Type",
+    "date_of",
+    "derive_key",
+    "following",
+]

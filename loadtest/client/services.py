@@ -1,4 +1,4 @@
-"""The services that are settled, one row each: their names, and what terminals ask of them."""
+"""The payment services, with their display names and traffic profiles."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ DECLINE_ENDINGS: Final = ("DECLINE05", "NOFUNDS51", "EXPIRED54", "LIMIT61")
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """What there is to know of a service at a terminal; amounts are in yen, or points.
+    """A service's display names and traffic profile. Amounts are in yen or points.
 
-    `amounts`: a typical purchase, and the largest. `traffic`: how many of a thousand requests of a
-    shop are of this service and type. `probe` can always be approved: it shows that the service is
-    offered. `top_ups`: what is put into an account; only services with stored value have any.
+    `amounts` is the typical and the maximum purchase. `traffic` is each type's share per thousand
+    requests. `probe` is a request that is always approved while the service is available. `top_ups`
+    lists top-up amounts, for services with stored value.
     """
 
     number: int
@@ -33,7 +33,7 @@ class Facts:
 
 
 class Service(enum.IntEnum):
-    """Numbers are those of the wire. ALL is for closes and interim totals."""
+    """A payment service, numbered as on the wire. ALL is for closes and interim totals."""
 
     facts: Facts
 
@@ -136,6 +136,6 @@ def label(request: Request) -> str:
 
 
 def brand(service: Service, token: str) -> str:
-    """The scheme or issuer of a card: always the same for the same card."""
+    """Derive a stable card scheme or issuer from a token."""
     brands = service.facts.brands
     return brands[sum(token.encode()) % len(brands)]

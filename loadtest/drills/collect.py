@@ -14,13 +14,14 @@ from deploy.clusters.node_client import Control, ControlError, NodeStatus, leade
 from deploy.operations.audit import ClusterAudit
 from deploy.operations.audit import audit as audit_cluster
 from deploy.topology import Endpoint, Topology
+from kessai_client.call import CallContext, RecordedCall, describe_resolution
+from kessai_client.retry import RetryPolicy
+from kessai_client.transport import monotonic_ms
 from loadtest.client import history_file
+from loadtest.client.batch import run_calls
 from loadtest.client.directory import directory
-from loadtest.client.exchange import Manner
-from loadtest.client.history import Heard, Line, Result
+from loadtest.client.history import Line, Result, ResultRecord
 from loadtest.client.history_file import Recorder
-from loadtest.client.recorded import Asking, Surroundings, how
-from loadtest.client.transport import carry_all, monotonic_ms
 from loadtest.drills.watch import DrillFailed
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import Replicas
@@ -45,24 +46,24 @@ def resolve(folder: Path, topology: Topology, seed: int) -> int:
 
         def record(line: Line) -> None:
             # The intent is on record already; an ask that is still unheard has its line, too.
-            if isinstance(line, Heard) and line.result is not Result.UNKNOWN:
-                words = line.resolved or how(line.result, line.reply)
+            if isinstance(line, ResultRecord) and line.result is not Result.UNKNOWN:
+                words = line.resolved or describe_resolution(line.result, line.reply)
                 recorder.write(msgspec.structs.replace(line, resolved=f"after the load, {words}"))
 
-        around = Surroundings(monotonic_ms, random.Random(f"resolve/{seed}").random, record)
+        call_context = CallContext(monotonic_ms, random.Random(f"resolve/{seed}").random, record)
         nodes = directory(topology)
-        askings = [
-            Asking(
+        calls = [
+            RecordedCall(
                 intent.ask,
                 intent.request,
                 intended_ms=intent.intended_ms,
-                compass=nodes.compass(),
-                manner=Manner(),
-                around=around,
+                selector=nodes.selector(),
+                policy=RetryPolicy(),
+                context=call_context,
             )
             for intent in intents
         ]
-        carry_all(askings, nodes, _GIVE_UP_MS)
+        run_calls(calls, nodes, _GIVE_UP_MS)
     return len(intents)
 
 

@@ -22,21 +22,26 @@ from functools import cache
 from typing import Any, Final
 
 import gevent
+from gevent.lock import Semaphore
 from locust import User, events, task
 
 from deploy.inputs.values import InputError, Unit, parse_duration
-from loadtest.client.exchange import Manner
-from loadtest.client.history import Heard
-from loadtest.client.recorded import Asking, Surroundings
+from kessai_client.call import CallContext, RecordedCall
+from kessai_client.discovery import discover
+from kessai_client.endpoints import Directory
+from kessai_client.retry import RetryPolicy
+from kessai_client.transport import ChannelPool, monotonic_ms, run_call
+from loadtest.client.history import ResultRecord
 from loadtest.client.request import JST, Request, Type, date_of
-from loadtest.client.routing import Compass
 from loadtest.client.services import Service, label
-from loadtest.client.transport import Lines, carry, monotonic_ms
 from loadtest.load.locust_verdict import LocustVerdict
 from loadtest.load.preflight import certificate_problem
 from loadtest.load.terminals import count, count_failure, open_lines, serve
 from loadtest.load.traffic import Till
 
+_DISCOVERY_TIMEOUT_MS: Final = 3_000.0
+_DISCOVERY_LOCK: Final = Semaphore()
+_DIRECTORIES: Final[dict[tuple[str, ...], Directory]] = {}
 _NUMBERS: Final = itertools.count()
 _ENDS_WITHIN_S: Final = 12.0  # a payment is known after ten seconds, or is told to be unknown
 
@@ -63,7 +68,7 @@ class Terminal(User):
             business_date=date_of(datetime.datetime.now(JST)),
             merchant=self.merchant,
         )
-        self._compass = Compass.fresh(_endpoints(self.host), number)
+        self._selector = _discover(_endpoints(self.host)).selector(number)
         self._came_ms = monotonic_ms()
         gevent.sleep(self.wait_time())
 
@@ -73,24 +78,24 @@ class Terminal(User):
         self._came_ms += random.expovariate(1.0 / pace_s) * 1000.0
         return max(0.0, self._came_ms - monotonic_ms()) / 1000.0
 
-    def pay(self, service: Service, kind: Type = Type.SALE) -> Heard:
+    def pay(self, service: Service, kind: Type = Type.SALE) -> ResultRecord:
         """One payment, or what acts on an earlier one of this terminal, such as a refund."""
         return self.send(self.till.pay(service, kind))
 
-    def send(self, request: Request) -> Heard:
+    def send(self, request: Request) -> ResultRecord:
         """Send it until it is answered; after ten seconds the result is UNKNOWN, and the terminal
         goes on beside its next customers: it asks again, or reverses what was paid otherwise."""
         gevent.sleep(0)  # Locust kills idle users asynchronously; let that happen before sending
-        asking = Asking(
+        call = RecordedCall(
             f"{request.terminal}/{request.stan}",
             request,
             intended_ms=self._came_ms,
-            compass=self._compass,
-            manner=Manner(),
-            around=Surroundings(monotonic_ms, random.random, lambda line: None),
+            selector=self._selector,
+            policy=RetryPolicy(),
+            context=CallContext(monotonic_ms, random.random, lambda line: None),
         )
         try:
-            heard = serve(asking, self.till, _begin)
+            heard = serve(call, self.till, _begin)
         except gevent.GreenletExit:
             reason = "unknown: in flight when --stop-timeout expired"
             count_failure(self.environment, request.call.value, label(request), reason)
@@ -108,13 +113,26 @@ class Shop(Terminal):
         self.send(self.till.next().request)
 
 
-def _begin(asking: Asking, heard: Callable[[Asking], None]) -> None:
-    gevent.spawn(carry, asking, _lines(), heard)
+def _begin(call: RecordedCall, heard: Callable[[RecordedCall], None]) -> None:
+    gevent.spawn(run_call, call, _lines(), heard)
 
 
 @cache
-def _lines() -> Lines:
+def _lines() -> ChannelPool:
     return open_lines("")
+
+
+def _discover(seeds: tuple[str, ...]) -> Directory:
+    """Learn the cluster's nodes, once per process and test run."""
+    with _DISCOVERY_LOCK:
+        if seeds not in _DIRECTORIES:
+            nodes = discover(seeds, _lines(), _DISCOVERY_TIMEOUT_MS)
+            if nodes is None and len(seeds) == 1:
+                logging.getLogger(__name__).warning(
+                    "%s did not list its cluster; for failover, give --host every node", *seeds
+                )
+            _DIRECTORIES[seeds] = nodes or Directory(seeds)
+        return _DIRECTORIES[seeds]
 
 
 def _endpoints(host: str | None) -> tuple[str, ...]:
@@ -158,6 +176,7 @@ def _prepare(environment: Any, **_: Any) -> None:
         sys.exit(2)
     if not environment.host or environment.web_ui:  # the master or the page names the host later
         environment.events.test_start.add_listener(_check_certificate)
+    environment.events.test_stop.add_listener(lambda **_: _DIRECTORIES.clear())
     LocustVerdict(environment)
 
 

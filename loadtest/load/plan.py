@@ -7,8 +7,8 @@ from typing import Annotated
 
 import msgspec
 
+from kessai_client.endpoints import Directory
 from loadtest.client.request import Request
-from loadtest.client.routing import Directory
 
 
 class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -70,7 +70,7 @@ class RollOver(msgspec.Struct, frozen=True, tag_field="order", tag="roll-over"):
 
 
 class Ask(msgspec.Struct, frozen=True, tag_field="order", tag="ask"):
-    """Ask for these beside the load: see `loadtest.client.transport.ask_once`."""
+    """Ask for these beside the load: see `loadtest.client.batch.send_batch`."""
 
     requests: tuple[Request, ...]
     history: str

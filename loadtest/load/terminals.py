@@ -19,13 +19,14 @@ import gevent
 import gevent.event
 from grpc.experimental import gevent as grpc_gevent
 
-from loadtest.client.exchange import Manner
-from loadtest.client.history import Header, Heard, Mark, Result, Stall, Unsent
+from kessai_client.call import CallContext, RecordedCall
+from kessai_client.retry import RetryPolicy
+from kessai_client.transport import ChannelPool, monotonic_ms, run_call
+from loadtest.client.batch import send_batch
+from loadtest.client.history import Header, Mark, Result, ResultRecord, Stall, Unsent
 from loadtest.client.history_file import Recorder
-from loadtest.client.recorded import Asking, Surroundings
 from loadtest.client.request import Request, Type
 from loadtest.client.services import label
-from loadtest.client.transport import Lines, ask_once, carry, monotonic_ms
 from loadtest.evidence.metrics import is_payment, quantile
 from loadtest.load.plan import Ask, ChangeRate, LoadPlan, Order, Progress, RollOver, Stop
 from loadtest.load.schedule import Tempo, arrivals
@@ -34,14 +35,14 @@ from loadtest.load.traffic import Till
 _LOOK_EVERY_MS: Final = 20.0
 _STALL_MS: Final = 50.0
 
-Report = Callable[[Request, Heard], None]
+Report = Callable[[Request, ResultRecord], None]
 
 
 class Unsettled(Exception):
     """What Locust counts as a failure: a refusal, or a result not known in time."""
 
 
-def count(environment: Any, request: Request, heard: Heard) -> None:
+def count(environment: Any, request: Request, heard: ResultRecord) -> None:
     """Adds a result to Locust's statistics, timed from the scheduled start."""
     bad = heard.result in (Result.REFUSED, Result.UNKNOWN)
     environment.events.request.fire(
@@ -66,42 +67,44 @@ def count_failure(environment: Any, call: str, name: str, reason: str) -> None:
     )
 
 
-def open_lines(tls: str) -> Lines:
+def open_lines(tls: str) -> ChannelPool:
     """For terminals that are greenlets. To be called once, before the first channel of a process.
     KESSAI_TLS names another folder of the certificate to speak with."""
     grpc_gevent.init_gevent()
-    return Lines(os.environ.get("KESSAI_TLS", tls))
+    return ChannelPool(os.environ.get("KESSAI_TLS", tls))
 
 
-Begin = Callable[[Asking, Callable[[Asking], None]], object]
+Begin = Callable[[RecordedCall, Callable[[RecordedCall], None]], object]
 """Begins to carry an asking, and tells whenever something was heard: as `carry`, but at once."""
 
 
-def serve(asking: Asking, till: Till, begin: Begin) -> Heard:
+def serve(call: RecordedCall, till: Till, begin: Begin) -> ResultRecord:
     """What the clerk hears, who may then go on. After a slip the asking goes on behind the clerk,
     or its reversal where the customer has paid otherwise."""
-    told: gevent.event.AsyncResult[Heard] = gevent.event.AsyncResult()
+    told: gevent.event.AsyncResult[ResultRecord] = gevent.event.AsyncResult()
 
     def reverse(request: Request | None) -> None:
         if request is not None:
-            begin(asking.reversal(request), lambda reversal: None)
+            begin(call.reversal(request), lambda reversal: None)
 
-    def heard(asking: Asking) -> None:
-        if asking.take_back:
-            reverse(till.take_back(asking.request))
-        told.set(asking.last)
+    def heard(call: RecordedCall) -> None:
+        if call.needs_reversal:
+            reverse(till.take_back(call.request))
+        told.set(call.last)
 
-    begin(asking, heard)
-    last: Heard = told.get()
-    if not asking.over:
-        reverse(till.after_slip(asking.request))
+    begin(call, heard)
+    last: ResultRecord = told.get()
+    if not call.done:
+        reverse(till.after_slip(call.request))
     return last
 
 
 class Crowd:
     """All terminals. `report` hears of every final answer and every slip."""
 
-    def __init__(self, plan: LoadPlan, recorder: Recorder, lines: Lines, report: Report) -> None:
+    def __init__(
+        self, plan: LoadPlan, recorder: Recorder, lines: ChannelPool, report: Report
+    ) -> None:
         self.plan = plan
         self.unsent = 0
         self._recorder = recorder
@@ -116,11 +119,11 @@ class Crowd:
         self._changed = gevent.event.Event()  # set, and replaced, when slots move
         self._stopping = gevent.event.Event()
         self._stop_ms = float("inf")
-        self._begun: list[Asking] = []
+        self._begun: list[RecordedCall] = []
         self._at_work = 0
         self._watching: gevent.Greenlet | None = None
         self._drain_s = plan.drain_s
-        self._second: list[Heard] = []
+        self._second: list[ResultRecord] = []
         self._answered = 0
 
     # --- the day ---------------------------------------------------------------------------------
@@ -148,7 +151,7 @@ class Crowd:
                 self.stop()
                 return
             case Ask(requests, history, within_s):
-                gevent.spawn(ask_once, self.plan.nodes, requests, Path(history), within_s)
+                gevent.spawn(send_batch, self.plan.nodes, requests, Path(history), within_s)
                 return
             case ChangeRate(times):
                 begin_ms = self._begin.get() if self._begin.ready() else monotonic_ms()
@@ -187,11 +190,11 @@ class Crowd:
 
     def close(self) -> None:
         """Give up what is still open and close the history. The terminals must be still."""
-        for asking in self._under_way():
-            told = asking.last
-            asking.give_up()
-            if asking.last is not told:  # else its clerk was told "unknown" before
-                self._heard(asking)
+        for call in self._under_way():
+            told = call.last
+            call.give_up()
+            if call.last is not told:  # else its clerk was told "unknown" before
+                self._heard(call)
         self.stop()
         if self._watching is not None:
             self._watching.join()  # it may have a last stall to write
@@ -214,12 +217,12 @@ class Crowd:
         number = next(self._numbers)
         plan = self.plan
         till = Till(seed=plan.seed, number=number, tag=plan.tag, business_date=plan.business_date)
-        around = Surroundings(
+        call_context = CallContext(
             monotonic_ms,
             random.Random(f"terminal/{plan.seed}/{number}").random,
             self._recorder.write,
         )
-        compass = plan.nodes.compass(number)
+        selector = plan.nodes.selector(number)
         begin_ms = self._begin.get()
         self._at_work += 1
         sent, dates = 0, 0
@@ -232,17 +235,17 @@ class Crowd:
                     dates += 1
                 intended_ms = begin_ms + self._tempo.when(slot)
                 action = till.next()
-                asking = Asking(
+                call = RecordedCall(
                     f"{till.terminal}/{sent}",
                     action.request,
                     intended_ms=intended_ms,
-                    compass=compass,
-                    manner=Manner(),
-                    around=around,
+                    selector=selector,
+                    policy=RetryPolicy(),
+                    context=call_context,
                     again=action.again,
                 )
                 sent += 1
-                serve(asking, till, self._ask)
+                serve(call, till, self._ask)
         finally:
             self._at_work -= 1
             self._count_unsent(till.terminal, number, begin_ms, sent)
@@ -256,25 +259,25 @@ class Crowd:
             self._changed.wait(timeout=left_ms / 1000.0)
         return False
 
-    def _ask(self, asking: Asking, told: Callable[[Asking], None]) -> None:
-        def heard(asking: Asking) -> None:
-            self._heard(asking)
-            told(asking)
+    def _ask(self, call: RecordedCall, told: Callable[[RecordedCall], None]) -> None:
+        def heard(call: RecordedCall) -> None:
+            self._heard(call)
+            told(call)
 
-        self._begun.append(asking)
-        gevent.spawn(carry, asking, self._lines, heard)
+        self._begun.append(call)
+        gevent.spawn(run_call, call, self._lines, heard)
 
-    def _under_way(self) -> list[Asking]:
-        self._begun = [each for each in self._begun if not each.over]
+    def _under_way(self) -> list[RecordedCall]:
+        self._begun = [each for each in self._begun if not each.done]
         return self._begun
 
-    def _heard(self, asking: Asking) -> None:
+    def _heard(self, call: RecordedCall) -> None:
         """A line of this asking went on record: the answer, or that the clerk was told."""
-        assert asking.last is not None
-        if asking.request.type != Type.REVERSAL or asking.last.result is Result.REFUSED:
-            self._second.append(asking.last)
-        self._answered += asking.last.result is not Result.UNKNOWN
-        self._report(asking.request, asking.last)
+        assert call.last is not None
+        if call.request.type != Type.REVERSAL or call.last.result is Result.REFUSED:
+            self._second.append(call.last)
+        self._answered += call.last.result is not Result.UNKNOWN
+        self._report(call.request, call.last)
 
     def _count_unsent(self, terminal: str, number: int, begin_ms: float, sent: int) -> None:
         end_ms = min(self._stop_ms, monotonic_ms())

@@ -14,9 +14,9 @@ from coordinator.monitor.probe import NOBODY_THERE, meaning
 from coordinator.monitor.settings import CoordinatorSettings, Watched
 from coordinator.monitor.site_health import Answer
 from coordinator.records import Keys, Reach
+from kessai_client.wire import METHODS
 from kessai_wire import settlement_pb2
 from loadtest.client.request import Call
-from loadtest.client.wire import METHODS
 from loadtest.simulator.context import Ground
 from loadtest.simulator.events import Kind
 from loadtest.simulator.grpc import NO_LISTENER, Attempt, Status, result, settlement

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 
 import grpc
 
-from loadtest.client.wire import DETAILS_KEY
+from kessai_client.wire import DETAILS_KEY
 from loadtest.simulator.context import Ground
 from loadtest.simulator.loop import Defect, VirtualLoop
 from loadtest.simulator.network import Network

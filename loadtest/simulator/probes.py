@@ -8,11 +8,11 @@ from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from typing import Final
 
+from kessai_client.wire import encode
 from kessai_wire.settlement_pb2 import SettleRequest
-from loadtest.client.history import Heard, Intent, Line, Result
+from loadtest.client.history import Intent, Line, Result, ResultRecord
 from loadtest.client.request import CardWrite, Request, Type
 from loadtest.client.services import Service
-from loadtest.client.wire import encode
 from loadtest.load.traffic import Desk
 from loadtest.simulator.context import Ground, Outsider
 from loadtest.simulator.grpc import Unanswered, call, result
@@ -83,7 +83,7 @@ class Headquarters(Probe):
         heard = [
             line
             for line in self._lines[-_NEWEST:]
-            if isinstance(line, Heard) and line.result is Result.OK
+            if isinstance(line, ResultRecord) and line.result is Result.OK
         ]
         return self._inquire(self._draw.choice(heard).key, self._any_node()) if heard else None
 

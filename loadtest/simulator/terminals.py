@@ -16,13 +16,13 @@ from typing import Final
 
 import grpc
 
-from loadtest.client.exchange import Manner, Send, WaitUntil
-from loadtest.client.history import Heard, Line, Result, Unsent
+from kessai_client.call import CallContext, RecordedCall
+from kessai_client.endpoints import EndpointSelector
+from kessai_client.retry import RetryPolicy, Send, WaitUntil
+from kessai_client.wire import METHODS, AttemptResult, decode, decode_status, encode
+from loadtest.client.history import Line, Result, ResultRecord, Unsent
 from loadtest.client.receipt import money
-from loadtest.client.recorded import Asking, Surroundings
 from loadtest.client.request import TYPE_NAMES, Request
-from loadtest.client.routing import Compass
-from loadtest.client.wire import METHODS, Word, decode, encode, weigh
 from loadtest.load.schedule import arrivals
 from loadtest.load.traffic import Action, Till
 from loadtest.simulator import observer
@@ -58,12 +58,12 @@ class SimTerminal(Outsider):
         self.is_off = True
         self._number = number
         self._record = record
-        self._around = Surroundings(
+        self._call_context = CallContext(
             lambda: ground.timeline.now, dice.of(f"terminal {self.name}").random, record
         )
         self._till = Till(seed=dice.seed, number=number, tag=TAG, business_date=BUSINESS_DATE)
-        self._manner = Manner()
-        self._compass = self._fresh_compass()
+        self._policy = RetryPolicy()
+        self._selector = self._new_selector()
         self._schedule = arrivals(
             seed=dice.seed,
             terminal=number,
@@ -73,8 +73,8 @@ class SimTerminal(Outsider):
         self._began_ms = 0.0
         self._stopped = False
         self._late: deque[_Slot] = deque()
-        self._open: dict[str, Asking] = {}
-        self._told: dict[str, Heard] = {}
+        self._open: dict[str, RecordedCall] = {}
+        self._told: dict[str, ResultRecord] = {}
         self._clerk = ""  # what the clerk waits for
         self._asks_customer = False  # whose word comes next, after a fault slip
         self._unheard: list[Request] = []  # given up when it was switched off
@@ -107,10 +107,10 @@ class SimTerminal(Outsider):
         if self.is_off:
             return
         self.is_off = True
-        for asking in list(self._open.values()):
-            asking.give_up()
-            self._unheard.append(asking.request)
-            self._heard(asking)
+        for call in list(self._open.values()):
+            call.give_up()
+            self._unheard.append(call.request)
+            self._heard(call)
         self._clerk, self._asks_customer = "", False
         if self._late:
             self._record(Unsent(self._till.terminal, len(self._late)))
@@ -121,15 +121,15 @@ class SimTerminal(Outsider):
         if not self.is_off:
             return
         self.is_off = False
-        self._compass = self._fresh_compass()
+        self._selector = self._new_selector()
         unheard, self._unheard = self._unheard, []
         now = self._ground.timeline.now
         self._late.extend(_Slot(now, Action(request, again=True)) for request in unheard)
         self._serve()
 
-    def _fresh_compass(self) -> Compass:
+    def _new_selector(self) -> EndpointSelector:
         sites = self._ground.setup.nodes
-        return Compass.fresh(tuple(sites), self._number, sites)
+        return EndpointSelector.create(tuple(sites), self._number, sites)
 
     def _expect(self) -> None:
         """Wait for the next customer."""
@@ -153,105 +153,105 @@ class SimTerminal(Outsider):
             return
         slot = self._late.popleft()
         action = slot.action or self._till.next()
-        asking = Asking(
+        call = RecordedCall(
             f"{self._till.terminal}/{self._asked}",
             action.request,
             intended_ms=slot.intended_ms,
-            compass=self._compass,
-            manner=self._manner,
-            around=self._around,
+            selector=self._selector,
+            policy=self._policy,
+            context=self._call_context,
             again=action.again,
         )
         self._asked += 1
-        self._clerk = asking.ask
-        self._open[asking.ask] = asking
-        self._do(asking, asking.begin())
+        self._clerk = call.call_id
+        self._open[call.call_id] = call
+        self._do(call, call.begin())
 
-    def _decide(self, asking: Asking) -> None:
+    def _decide(self, call: RecordedCall) -> None:
         """The customer says how to pay, whatever has been heard meanwhile."""
-        if self._clerk != asking.ask:
+        if self._clerk != call.call_id:
             return  # it was switched off since
         self._clerk, self._asks_customer = "", False
-        if not asking.take_back:  # else it is reversed already
-            self._reverse(asking, self._till.after_slip(asking.request))
+        if not call.needs_reversal:  # else it is reversed already
+            self._reverse(call, self._till.after_slip(call.request))
         self._serve()
 
-    def _reverse(self, asking: Asking, request: Request | None) -> None:
+    def _reverse(self, call: RecordedCall, request: Request | None) -> None:
         """Ask for this in place of `asking`, until it is answered."""
         if request is not None:
-            self._open.pop(asking.ask, None)
-            reversal = asking.reversal(request)
-            self._open[reversal.ask] = reversal
+            self._open.pop(call.call_id, None)
+            reversal = call.reversal(request)
+            self._open[reversal.call_id] = reversal
             self._do(reversal, reversal.begin())
 
     # -- one asking ------------------------------------------------------------------------------
 
-    def _do(self, asking: Asking, doing: Send | WaitUntil | None) -> None:
-        self._heard(asking)
+    def _do(self, call: RecordedCall, doing: Send | WaitUntil | None) -> None:
+        self._heard(call)
         if isinstance(doing, Send):
-            self._send(asking, doing)
+            self._send(call, doing)
         elif isinstance(doing, WaitUntil):
-            self._ground.timeline.at(doing.at_ms, lambda: self._woke(asking))
+            self._ground.timeline.at(doing.at_ms, lambda: self._woke(call))
         self._serve()
 
-    def _woke(self, asking: Asking) -> None:
-        if not asking.over:
-            self._do(asking, asking.woke())
+    def _woke(self, call: RecordedCall) -> None:
+        if not call.done:
+            self._do(call, call.on_timer())
 
-    def _send(self, asking: Asking, send: Send) -> None:
+    def _send(self, call: RecordedCall, send: Send) -> None:
         """Exactly one of answer, refused connection and time-out is heard."""
-        method = METHODS[asking.request.call]
+        method = METHODS[call.request.call]
         waiting = True
 
         def hear(answer: Answer) -> None:
             nonlocal waiting
-            if waiting and not asking.over:
+            if waiting and not call.done:
                 waiting = False
                 alarm.cancel()
-                self._do(asking, asking.hear(_word(asking.request, answer)))
+                self._do(call, call.on_attempt(_word(call.request, answer)))
 
         alarm = self._ground.timeline.after(send.timeout_ms, lambda: hear(_TIME_IS_OVER))
-        data = method.serialize(encode(asking.request))
+        data = method.serialize(encode(call.request))
         attempt = Attempt(self.name, settlement(method.path, data), send.timeout_ms, hear)
-        self._ground.nodes[send.endpoint].front.call(attempt, f"{asking.ask} #{send.attempt}")
+        self._ground.nodes[send.endpoint].front.call(attempt, f"{call.call_id} #{send.attempt}")
 
     # -- what is told ----------------------------------------------------------------------------
 
-    def _heard(self, asking: Asking) -> None:
+    def _heard(self, call: RecordedCall) -> None:
         """Tell of a new line about what was heard; either an answer or a slip frees the clerk."""
-        last = asking.last
-        if asking.over:
-            self._open.pop(asking.ask, None)
-        if last is None or last is self._told.get(asking.ask):
+        last = call.last
+        if call.done:
+            self._open.pop(call.call_id, None)
+        if last is None or last is self._told.get(call.call_id):
             return
-        if asking.over:
-            self._told.pop(asking.ask, None)
+        if call.done:
+            self._told.pop(call.call_id, None)
         else:
-            self._told[asking.ask] = last
-        if self._clerk == asking.ask and not self._asks_customer:
-            self._asks_customer = not asking.over
+            self._told[call.call_id] = last
+        if self._clerk == call.call_id and not self._asks_customer:
+            self._asks_customer = not call.done
             if self._asks_customer:
-                word_ms = self._around.clock() + self._around.random() * _WORD_MS
-                self._ground.timeline.at(word_ms, lambda: self._decide(asking))
+                word_ms = self._call_context.clock() + self._call_context.random() * _WORD_MS
+                self._ground.timeline.at(word_ms, lambda: self._decide(call))
             else:
                 self._clerk = ""
         observer.hear(self._ground, self.name, last)
         unknown = last.result is Result.UNKNOWN
         self._ground.happened(
-            Kind.UNKNOWN if unknown else Kind.ANSWERED, self.name, _words(asking.request, last)
+            Kind.UNKNOWN if unknown else Kind.ANSWERED, self.name, _words(call.request, last)
         )
-        if asking.take_back:
-            self._reverse(asking, self._till.take_back(asking.request))
+        if call.needs_reversal:
+            self._reverse(call, self._till.take_back(call.request))
 
 
-def _word(request: Request, answer: Answer) -> Word:
+def _word(request: Request, answer: Answer) -> AttemptResult:
     """What the real shells make of the same bytes or status."""
     if isinstance(answer, bytes):
         return decode(METHODS[request.call].parse(answer))
-    return weigh(answer.code, answer.message, answer.details)
+    return decode_status(answer.code, answer.message, answer.details)
 
 
-def _words(request: Request, heard: Heard) -> str:
+def _words(request: Request, heard: ResultRecord) -> str:
     """`ok: sale ¥1,200, from a2, attempt 2, settled before`; the first word is the result."""
     words = TYPE_NAMES[request.type][0] if request.type else str(request.call)
     if request.amount_minor:

@@ -36,6 +36,7 @@ MAY_CALL: Final[Mapping[str, frozenset[Role]]] = {
     SETTLEMENT + "Inquire": PAYING | {Role.COORDINATOR},  # only the health probe's key
     SETTLEMENT + "Close": PAYING,
     SETTLEMENT + "Interim": PAYING,
+    SETTLEMENT + "ListNodes": PAYING,
     CONTROL + "Status": MONITORING_ROLES,
     CONTROL + "Handover": OPERATOR,
     CONTROL + "SwitchSite": OPERATOR,

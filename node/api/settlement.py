@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from time import perf_counter
 from typing import Any, Protocol, TypeVar
@@ -14,6 +14,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
+from coordinator.settings import over_each
 from kessai_wire import settlement_pb2 as pb
 from node.api import messages
 from node.api.errors import (
@@ -34,6 +35,7 @@ from node.engine import Engine, EngineError, NotLeader, OutcomeUnknown
 from node.ledger.admission import Refusal
 from node.ledger.commands import Command, Receipt
 from node.ledger.validation import FieldProblem, check_interim, check_key
+from node.settings import Peer, Settings
 
 
 class Observer(Protocol):
@@ -183,11 +185,13 @@ class SettlementService:
         *,
         relay: Relay | None = None,
         stream_requests: int = 1024,
+        nodes: Sequence[Settings | Peer] = (),
     ) -> None:
         self._engine = engine
         self._observer = observer
         self._relay = relay
         self._stream_requests = stream_requests
+        self._nodes = nodes
 
     async def settle(self, request: pb.SettleRequest, context: Context) -> pb.SettleReply:
         """One settlement."""
@@ -209,6 +213,14 @@ class SettlementService:
             raise Refused(of_fields(problems))
         current = await self._engine.inquire(request.idempotency_key)
         return messages.inquire_reply(current, request.merchant_id)
+
+    async def list_nodes(self, request: pb.ListNodesRequest, context: Context) -> pb.ListNodesReply:
+        """List the payment addresses of all configured nodes."""
+        reply = pb.ListNodesReply()
+        for node in self._nodes:
+            endpoint, *paths = over_each(node.terminals, node.paths)
+            reply.nodes.add(name=node.node, site=node.site, endpoint=endpoint, paths=paths)
+        return reply
 
     async def interim(self, request: pb.InterimRequest, context: Context) -> pb.InterimReply:
         """Totals since the last close, from this replica (R2)."""
@@ -300,6 +312,7 @@ class SettlementService:
                 "Inquire": self._unary("Inquire", pb.InquireRequest, self.inquire),
                 "Close": self._unary("Close", pb.CloseRequest, self.close),
                 "Interim": self._unary("Interim", pb.InterimRequest, self.interim),
+                "ListNodes": self._unary("ListNodes", pb.ListNodesRequest, self.list_nodes),
             },
         )
 

@@ -165,7 +165,9 @@ def python_lines(path, owner, names):
         yield f"python {path}.{name}{signature(value)}"
         if inspect.ismodule(owner) and inspect.isclass(value):
             for base in value.__mro__:
-                if base.__module__.startswith(("coordinator", "deploy", "loadtest", "node")):
+                if base.__module__.startswith(
+                    ("coordinator", "deploy", "kessai_client", "loadtest", "node")
+                ):
                     yield from python_lines(f"{path}.{name}", value, vars(base))
 
 

@@ -57,6 +57,7 @@ def test_child_processes_inherit_none_of_it(corporate, tmp_path, monkeypatch):
 def test_the_cli_connects_directly(corporate, etcd):
     script = f"""
 import kessai
+kessai.main  # loading the CLI drops the gRPC variables
 import asyncio
 from coordinator.etcd import Registry
 async def main():

@@ -40,6 +40,7 @@ class FakeCentre:
     doors: int = 3
     leader: int | None = 0
     relays: bool = False
+    lists_nodes: bool = False
     drop_answers: int = 0
     silent: set[int] = field(default_factory=set)
     asked: list[tuple[int, str]] = field(default_factory=list)
@@ -65,6 +66,9 @@ class FakeCentre:
     def __exit__(self, *_: object) -> None:
         for server in self._servers:
             server.stop(None).wait()
+
+    def stop(self, door):
+        self._servers[door].stop(None).wait()
 
     def write_topology(self, folder: Path) -> Path:
         """A file that has the doors as the nodes of a cluster."""
@@ -160,7 +164,14 @@ class _Door(stubs.SettlementServicer):
 
     def Inquire(self, request: pb.InquireRequest, context: grpc.ServicerContext) -> pb.InquireReply:
         reply = self._centre.ledger.get(request.idempotency_key)
-        return pb.InquireReply(found=reply is not None, reply=reply)
+        return pb.InquireReply(
+            found=reply is not None, reply=reply, state_now=reply and reply.state
+        )
+
+    def ListNodes(self, request, context):
+        if not self._centre.lists_nodes:
+            context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+        return pb.ListNodesReply(nodes=[{"endpoint": each} for each in self._centre.endpoints])
 
     def Interim(self, request: pb.InterimRequest, context: grpc.ServicerContext) -> pb.InterimReply:
         return pb.InterimReply()

@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from kessai_client.wire import AttemptResult, decode, encode
 from kessai_wire import settlement_pb2 as pb
-from loadtest.client.history import Header, Heard, Intent, Line, Result
+from loadtest.client.history import Header, Intent, Line, Result, ResultRecord
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Call, Request
-from loadtest.client.wire import Word, decode, encode
 from loadtest.evidence import bundle
 from loadtest.evidence.ledger import Audit, Evidence
 from loadtest.load.traffic import Till
@@ -118,7 +118,7 @@ def _ask(town: Town, request: Request, turn: int, *, again: bool) -> None:
     town.history.append(Intent(ask, request.key, at_ms, at_ms, request, again))
     word = _answer(town, request)
     town.history.append(
-        Heard(
+        ResultRecord(
             ask,
             request.key,
             word.result or Result.UNKNOWN,
@@ -134,7 +134,7 @@ def _ask(town: Town, request: Request, turn: int, *, again: bool) -> None:
     )
 
 
-def _answer(town: Town, request: Request) -> Word:
+def _answer(town: Town, request: Request) -> AttemptResult:
     message = encode(request)
     if isinstance(message, pb.InterimRequest):
         return decode(pb.InterimReply())
@@ -148,11 +148,11 @@ def _answer(town: Town, request: Request) -> Word:
     )
     if not isinstance(command, Command):
         town.refused.append((request, str(command)))
-        return Word(decode(pb.InterimReply()).given, Result.REFUSED, detail=str(command))
+        return AttemptResult(decode(pb.InterimReply()).event, Result.REFUSED, detail=str(command))
     answer: Receipt | Refusal | None = admit(town.storage, [command])[0]
     if isinstance(answer, Refusal):
         town.refused.append((request, answer.message))
-        return Word(decode(pb.InterimReply()).given, Result.REFUSED, detail=answer.message)
+        return AttemptResult(decode(pb.InterimReply()).event, Result.REFUSED, detail=answer.message)
     if answer is None:
         stamp_ms = 1_700_000_000_000 + len(town.entries)
         (answer,) = _append(town, encode_batch(stamp_ms, (command,)))

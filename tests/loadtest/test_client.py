@@ -12,16 +12,16 @@ import pytest
 from msgspec.structs import replace
 
 from deploy.local.network.layout import Layout
+from kessai_client.call import CallContext, RecordedCall
+from kessai_client.endpoints import EndpointSelector
+from kessai_client.retry import AttemptFailed, Begin, Event, Refused, RetryPolicy, RetryState
+from kessai_client.transport import ChannelPool, run_call
+from kessai_client.wire import decode_status, encode
 from loadtest.client import history_file
 from loadtest.client.directory import directory
-from loadtest.client.exchange import Begin, Exchange, Given, Manner, NoAnswer, Refused
-from loadtest.client.history import Heard, Intent, Line, Result
-from loadtest.client.recorded import Asking, Surroundings
+from loadtest.client.history import Intent, Line, Result, ResultRecord
 from loadtest.client.request import Call, Request, Type
-from loadtest.client.routing import Compass
 from loadtest.client.services import Service
-from loadtest.client.transport import Lines, carry
-from loadtest.client.wire import encode, weigh
 from node.api import errors
 from node.engine import NoQuorum, NotLeader, OutcomeUnknown
 from node.ledger.admission import Refusal, RefusalKind
@@ -29,7 +29,7 @@ from node.ledger.validation import FieldProblem
 from tests.deploy import small
 from tests.loadtest.fake_centre import FakeCentre
 
-MANNER = Manner(attempt_ms=300, deadline_ms=900, backoff_base_ms=5, backoff_cap_ms=40)
+POLICY = RetryPolicy(attempt_timeout_ms=300, deadline_ms=900, backoff_base_ms=5, backoff_cap_ms=40)
 
 
 def sale(stan: int = 1, amount: int = 1200, token: str = "tok") -> Request:
@@ -52,28 +52,28 @@ def settle(
     first: int = 0,
     give_up_after_ms: float = 5_000,
     chance: Callable[[], float] | None = None,
-) -> tuple[Heard, list[Line]]:
+) -> tuple[ResultRecord, list[Line]]:
     lines: list[Line] = []
     chance = chance or random.Random(1).random
-    around = Surroundings(lambda: time.monotonic() * 1000, chance, lines.append)
-    asking = Asking(
+    call_context = CallContext(lambda: time.monotonic() * 1000, chance, lines.append)
+    call = RecordedCall(
         "T1/0",
         request,
-        intended_ms=around.clock(),
-        compass=Compass.fresh(centre.endpoints, first),
-        manner=MANNER,
-        around=around,
+        intended_ms=call_context.clock(),
+        selector=EndpointSelector.create(centre.endpoints, first),
+        policy=POLICY,
+        context=call_context,
     )
-    with Lines() as ways:
-        carry(asking, ways, within_ms=give_up_after_ms)
-    assert asking.last is not None
-    return asking.last, lines
+    with ChannelPool() as ways:
+        run_call(call, ways, within_ms=give_up_after_ms)
+    assert call.last is not None
+    return call.last, lines
 
 
 def test_an_approval_is_recorded_after_its_intent(centre: FakeCentre) -> None:
     heard, lines = settle(centre, sale())
     assert heard.result is Result.OK
-    assert [type(line) for line in lines] == [Intent, Heard]
+    assert [type(line) for line in lines] == [Intent, ResultRecord]
     assert heard.reply is not None
     assert heard.reply.key == sale().key == "T1.20261123.000001.0200"
     assert (heard.attempts, heard.endpoint) == (1, centre.endpoints[0])
@@ -121,7 +121,7 @@ def test_an_outage_past_the_deadline_is_slipped_then_resolved(centre: FakeCentre
         return 0.9
 
     _, lines = settle(centre, sale(), give_up_after_ms=10_000, chance=come_back)
-    heard = [line for line in lines if isinstance(line, Heard)]
+    heard = [line for line in lines if isinstance(line, ResultRecord)]
     assert [line.result for line in heard] == [Result.UNKNOWN, Result.OK]
     assert heard[1].resolved == "same key: settled now"
 
@@ -154,16 +154,16 @@ def test_an_inquiry_names_its_merchant():
 )
 def test_C7_only_an_attempt_of_unknown_outcome_causes_a_reversal(failures, reverses):
     stopped = errors.of_refusal(Refusal(RefusalKind.SERVICE_RESTRICTED, "", "stopped"))
-    exchange = Exchange(Compass.fresh(("a1", "a2")), Manner())
+    exchange = RetryState(EndpointSelector.create(("a1", "a2")), RetryPolicy())
     exchange.step(Begin(), 0, lambda: 0.5)
     for each in (*map(errors.of_engine, failures), stopped):
-        word = weigh(each.code, each.message, errors.status_details(each))
-        exchange.step(word.given, 1, lambda: 0.5)
-    assert (exchange.over, exchange.take_back) == (True, reverses)
+        word = decode_status(each.code, each.message, errors.status_details(each))
+        exchange.step(word.event, 1, lambda: 0.5)
+    assert (exchange.done, exchange.needs_reversal) == (True, reverses)
 
 
 def not_settled(**fields):
-    return NoAnswer(outcome_unknown=False, **fields)
+    return AttemptFailed(outcome_unknown=False, **fields)
 
 
 @pytest.mark.parametrize(
@@ -171,7 +171,7 @@ def not_settled(**fields):
     [
         (errors.of_engine(NotLeader("a2")), not_settled(leader_endpoint="a2")),
         (errors.of_engine(NotLeader()), not_settled(retry_after_ms=errors.ELECTION_MS)),
-        (errors.of_engine(OutcomeUnknown("a2")), NoAnswer(leader_endpoint="a2")),
+        (errors.of_engine(OutcomeUnknown("a2")), AttemptFailed(leader_endpoint="a2")),
         (errors.of_engine(NoQuorum("alone")), not_settled(retry_after_ms=200.0)),
         (replace(errors.EXPIRED, retry_after_ms=1_500), not_settled(retry_after_ms=1_500.0)),
         (errors.EXPIRED, not_settled()),
@@ -180,18 +180,21 @@ def not_settled(**fields):
     ],
 )
 def test_what_the_node_writes_into_a_status_the_terminal_reads_out(
-    rejection: errors.Rejection, given: Given
+    rejection: errors.Rejection, given: Event
 ) -> None:
-    word = weigh(rejection.code, rejection.message, errors.status_details(rejection))
-    assert (word.given, word.code) == (given, rejection.code.name)
+    word = decode_status(rejection.code, rejection.message, errors.status_details(rejection))
+    assert (word.event, word.code) == (given, rejection.code.name)
     assert word.detail
     assert (word.result is Result.REFUSED) == (given == Refused())
 
 
 def test_a_status_that_nobody_wrote_is_no_answer_and_a_time_out_is_silence() -> None:
-    reset = weigh(grpc.StatusCode.UNAVAILABLE, "connection reset by peer", b"")
-    late = weigh(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer in time", b"\xff")
-    assert (reset.given, late.given) == (NoAnswer(cut=True), NoAnswer(silent=True))
+    reset = decode_status(grpc.StatusCode.UNAVAILABLE, "connection reset by peer", b"")
+    late = decode_status(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer in time", b"\xff")
+    assert (reset.event, late.given) == (
+        AttemptFailed(disconnected=True),
+        AttemptFailed(timed_out=True),
+    )
 
 
 def test_history_lines_survive_the_way_to_disk_and_a_torn_end(tmp_path: Path) -> None:

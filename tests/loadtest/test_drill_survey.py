@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from kessai_client.endpoints import Directory
 from loadtest.client import history_file
-from loadtest.client.history import Heard, Intent, Result
+from loadtest.client.batch import send_batch
+from loadtest.client.history import Intent, Result, ResultRecord
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request
-from loadtest.client.routing import Directory
 from loadtest.client.services import Service
-from loadtest.client.transport import ask_once
 from loadtest.drills.survey import fewest, offered, one_of_each, sold
 from loadtest.drills.watch import DrillFailed
 from loadtest.evidence.events import Surveyed
@@ -27,7 +27,7 @@ HISTORY = "history-services-1.ndjson"
 
 
 def survey(folder: Path, nodes: Directory, within_s: float = 20.0) -> Surveyed:
-    return offered(SEVEN, folder / HISTORY, partial(ask_once, nodes), within_s)
+    return offered(SEVEN, folder / HISTORY, partial(send_batch, nodes), within_s)
 
 
 def test_the_seven_services_are_asked_under_keys_of_their_own() -> None:
@@ -49,7 +49,7 @@ def test_all_seven_are_asked_for_and_put_on_record(centre: FakeCentre, tmp_path:
 
 
 def test_what_is_sold_is_taken_back(centre: FakeCentre, tmp_path: Path) -> None:
-    ask = partial(ask_once, Directory(centre.endpoints))
+    ask = partial(send_batch, Directory(centre.endpoints))
     assert sold(2, 20261123, tmp_path, ask) == []
     assert sum(key.endswith(".0400") for key in centre.ledger) == 7
 
@@ -79,7 +79,7 @@ def test_where_nobody_asked_there_is_no_survey_and_else_what_was_written_down_co
         with Recorder(history) as recorder:
             for request in requests:
                 recorder.write(Intent(request.terminal, request.key, 0.0, 0.0, request))
-            heard = Heard(credit.terminal, credit.key, Result.OK, 0.0, 0.0, 9.0, 1, NOBODY)
+            heard = ResultRecord(credit.terminal, credit.key, Result.OK, 0.0, 0.0, 9.0, 1, NOBODY)
             recorder.write(heard)
 
     found = offered(SEVEN, tmp_path / HISTORY, ask_halfway, 0.1)

@@ -14,12 +14,12 @@ import msgspec
 import psutil
 import pytest
 
+from kessai_client.endpoints import Directory
+from kessai_client.transport import ChannelPool
 from loadtest.client import history_file
 from loadtest.client.history import History, Mark, Result
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Call, following
-from loadtest.client.routing import Directory
-from loadtest.client.transport import Lines
 from loadtest.drills.survey import one_of_each
 from loadtest.evidence.metrics import measure
 from loadtest.load.generator import Generator, GeneratorFailed
@@ -191,7 +191,7 @@ def check_rolled_over(load: LoadPlan, told: History) -> None:
 
 def test_a_closed_history_is_whole_and_stays_as_it_is(plan: LoadPlan) -> None:
     history = Path(plan.history)
-    mine = Crowd(plan, Recorder(history), Lines(), lambda request, heard: None)
+    mine = Crowd(plan, Recorder(history), ChannelPool(), lambda request, heard: None)
     mine.begin()
     gevent.sleep(0)  # lets it begin to watch for stalls
     time.sleep(0.1)  # this process stands still, as on a busy machine

@@ -198,6 +198,17 @@ def test_a_latency_threshold_does_not_hide_failures(centre, tmp_path, workers, a
 
 
 @pytest.mark.soak
+def test_locust_fails_over_from_its_only_host(centre, tmp_path):
+    centre.lists_nodes = True
+    with locust(centre, tmp_path, 0):
+        until(lambda: len(centre.ledger) > 8)
+        centre.stop(0)
+        centre.leader = 2
+        before = len(centre.ledger)
+        until(lambda: len(centre.ledger) > before + 20)
+
+
+@pytest.mark.soak
 @pytest.mark.parametrize("option", ["--users=0", "--max-p99-ms=0.001"])
 def test_locust_fails_without_requests_or_above_the_threshold(centre, tmp_path, option):
     with locust(centre, tmp_path, 0, "-t", "1", option) as process:

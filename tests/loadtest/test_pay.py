@@ -10,10 +10,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from kessai_client.exceptions import JournalError
+from kessai_client.journal import TerminalJournal
 from kessai_wire import settlement_pb2 as pb
 from loadtest.cli import pay
 from loadtest.client import history_file
-from loadtest.client.journal import JournalError, TerminalJournal
 from loadtest.client.request import JST, Request, Type
 from tests.loadtest.fake_centre import FakeCentre, Shop
 
@@ -192,7 +193,7 @@ def test_an_interrupted_payment_is_unknown_and_says_how_to_retry(shop, clock, mo
     def interrupt(*args, **kwargs):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(pay, "carry", interrupt)
+    monkeypatch.setattr(pay, "run_call", interrupt)
     done = shop.run("pay")
     assert done.exit_code == 3
     assert "--date 20261123 --stan 1" in done.output

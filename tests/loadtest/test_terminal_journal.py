@@ -7,9 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from msgspec.structs import replace
 
+from kessai_client.exceptions import JournalError
+from kessai_client.journal import TerminalJournal
 from loadtest.client import history_file
-from loadtest.client.history import Heard, Result
-from loadtest.client.journal import JournalError, TerminalJournal
+from loadtest.client.history import Result, ResultRecord
 from loadtest.client.request import Request, Type
 
 SALE = Request("M1", "T1", 20261123, service=1, type=Type.SALE, amount_minor=500, memo='更{"kind":')
@@ -21,7 +22,7 @@ def journal(tmp_path):
 
 
 def finish(journal, intent, result):
-    journal.record(Heard(intent.ask, intent.key, result, 0, 0, 0, 1, "a1"))
+    journal.record(ResultRecord(intent.ask, intent.key, result, 0, 0, 0, 1, "a1"))
 
 
 def stans_on_disk(journal):
@@ -93,6 +94,60 @@ def test_a_reversal_prefers_settled_then_unknown_then_refused_requests(journal):
     assert journal.reversible(refused.key) == [unknown, refused]
     finish(journal, journal.begin(settled), Result.OK)
     assert journal.reversible(refused.key) == [settled]
+
+
+@pytest.fixture
+def fill(journal, monkeypatch):
+    monkeypatch.setattr(os, "fsync", lambda file: None)
+    monkeypatch.setattr("kessai_client.journal.ROTATE_AFTER_LINES", 20)
+    monkeypatch.setattr("kessai_client.journal.RECENT_KEYS", 3)
+    writers = [journal, TerminalJournal(journal.path)]
+
+    def fill(count):
+        for number in range(count):
+            finish(journal, writers[number % 2].begin_new(SALE), Result.OK)
+
+    return fill
+
+
+def test_rotation_bounds_the_file_and_keeps_stans_and_pending_requests(journal, fill):
+    journal.begin(replace(SALE, stan=204, business_date=20261124))
+    unknown = journal.begin(replace(SALE, stan=1)).request
+    reversal = journal.begin_reversal(journal.begin_new(SALE).request).request
+    fill(200)
+    assert journal.path.read_bytes().count(b"\n") < 35
+    for archive in journal.path.parent.glob("*.ndjson.[0-9]*"):
+        archive.unlink()
+    reopened = TerminalJournal(journal.path)
+    assert reopened.pending()[1:] == [unknown, reversal]
+    assert reopened.begin_new(replace(SALE, business_date=20261124)).request.stan == 205
+
+
+def test_archived_payments_can_be_found_and_reversed(journal, fill):
+    fill(50)
+    first = replace(SALE, stan=1)
+    assert (journal.reversible(first.key), journal.is_reversed(first.key)) == ([first], False)
+    finish(journal, journal.begin_reversal(first), Result.OK)
+    fill(50)
+    assert (journal.find(first.key), journal.is_reversed(first.key)) == (first, True)
+
+
+@pytest.mark.parametrize("step", ["hardlink_to", "replace"])
+def test_an_interrupted_rotation_loses_nothing(journal, fill, monkeypatch, step):
+    fill(10)
+    with monkeypatch.context() as patch:
+        patch.setattr(f"pathlib.Path.{step}", lambda *_: os.close(-1))
+        with pytest.raises(JournalError):
+            journal.begin_new(SALE)
+    assert TerminalJournal(journal.path).begin_new(SALE).request.stan == 11
+    assert journal.find(replace(SALE, stan=1).key)
+
+
+def test_a_journal_deleted_while_in_use_does_not_restart_its_stans(journal, fill):
+    fill(1)
+    journal.path.unlink()
+    with pytest.raises(JournalError, match="deleted"):
+        journal.begin_new(SALE)
 
 
 def test_a_reversal_keeps_its_key_until_it_fails(journal):

@@ -1,4 +1,4 @@
-"""Makes the first release's module names importable, without files in the current packages."""
+"""Makes earlier releases' module names importable, without files in the current packages."""
 
 from __future__ import annotations
 
@@ -13,6 +13,11 @@ ALIASES: Final = {
     "loadtest.checkers.evidence": "loadtest.evidence.ledger",
     "loadtest.checkers.finding": f"{__name__}.checkers",
     "loadtest.checkers.panel": f"{__name__}.checkers",
+    "loadtest.client.exchange": f"{__name__}.client",
+    "loadtest.client.recorded": f"{__name__}.client",
+    "loadtest.client.routing": f"{__name__}.routing",
+    "loadtest.client.transport": f"{__name__}.client",
+    "loadtest.client.wire": f"{__name__}.client",
 }
 REPLACED: Final = {
     "loadtest.compass": "loadtest.client.routing",

@@ -11,12 +11,12 @@ from typing import Any, cast
 
 import pytest
 
+from kessai_client.wire import METHODS, encode
 from kessai_wire import settlement_pb2 as pb
 from loadtest.checkers import Verdict, ask_all
-from loadtest.client.history import Heard, Intent, Line, Result, Unsent, gathered
+from loadtest.client.history import Intent, Line, Result, ResultRecord, Unsent, gathered
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
-from loadtest.client.wire import METHODS, encode
 from loadtest.drills.survey import one_of_each
 from loadtest.load.traffic import Till
 from loadtest.simulator import judge
@@ -96,7 +96,7 @@ class Town:
     def cut_off(self) -> None:
         self.network.swallow({("t0000", name) for name in NODES}, "cut off")
 
-    def of(self, kind: type[Heard] | type[Intent]) -> list[Any]:
+    def of(self, kind: type[ResultRecord] | type[Intent]) -> list[Any]:
         """What the terminal wrote down of this kind."""
         return [line for line in self.lines if isinstance(line, kind)]
 
@@ -161,7 +161,7 @@ def test_after_a_slip_the_clerk_goes_on_and_the_terminal_asks_on_or_reverses() -
     town.run(25_000)
     assert town.kinds == [Kind.UNKNOWN] * 2
     assert len(gathered(town.lines).customers()) == 3, "two slips, and the next one's asking"
-    assert {line.result for line in town.of(Heard)} == {Result.UNKNOWN}
+    assert {line.result for line in town.of(ResultRecord)} == {Result.UNKNOWN}
     assert not town.terminal.idle
     town.terminal.stop()
     town.network.mend()
@@ -185,7 +185,7 @@ def test_a_terminal_that_is_switched_off_gives_up_and_asks_again_when_it_is_back
     (intent,) = town.of(Intent)
     town.terminal.switch_off()
     assert town.terminal.idle
-    assert [line.result for line in town.of(Heard)] == [Result.UNKNOWN]
+    assert [line.result for line in town.of(ResultRecord)] == [Result.UNKNOWN]
     unsent = [line.slots for line in town.lines if isinstance(line, Unsent)]
     assert len(unsent) > 5
     assert unsent[-1] == 4  # who stood there when the plug was pulled
@@ -199,7 +199,7 @@ def test_a_terminal_that_is_switched_off_gives_up_and_asks_again_when_it_is_back
     assert again.ask != intent.ask
     town.run(5_000)
     assert len(town.of(Intent)) > 10
-    assert all(line.result is not Result.UNKNOWN for line in town.of(Heard)[1:])
+    assert all(line.result is not Result.UNKNOWN for line in town.of(ResultRecord)[1:])
 
 
 # --- the customer pays cash, and the card is charged nothing --------------------------------------

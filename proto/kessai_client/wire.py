@@ -1,4 +1,4 @@
-"""Between the load test's requests and the stubs: encode, decode, and read what an error means."""
+"""Converts requests to protobuf, and responses and gRPC errors to retry events."""
 
 from __future__ import annotations
 
@@ -11,26 +11,25 @@ import grpc
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 
+from kessai_client.records import Reply, Result
+from kessai_client.request import Call, Request
+from kessai_client.retry import AttemptFailed, Event, Refused, Responded, Send
 from kessai_wire import settlement_pb2 as pb
-from loadtest.client.exchange import Answered, Given, NoAnswer, Refused, Send
-from loadtest.client.history import Reply, Result
-from loadtest.client.request import Call, Request
 
 CHANNEL_OPTIONS: Final = (
     # The default waits up to seconds before it tries a restarted node again.
     ("grpc.initial_reconnect_backoff_ms", 50),
-    # How long one attempt may take: a busy machine needs some time for a TLS handshake.
+    # The connect timeout: a busy machine needs some time for a TLS handshake.
     ("grpc.min_reconnect_backoff_ms", 1000),
     ("grpc.max_reconnect_backoff_ms", 200),
-    # A connection into a site that was cut off is given up, or it would stay as silent as the site
-    # for as long again after the repair: TCP's own patience doubles with every loss.
+    # Drop connections into a partitioned site: TCP's backoff would outlast the partition.
     ("grpc.keepalive_time_ms", 2_000),
     ("grpc.keepalive_timeout_ms", 1_500),
-    ("grpc.enable_retries", 0),  # the terminal retries by itself, and says so in its history
-    ("grpc.enable_http_proxy", 0),  # a proxy of the environment is for the outside world
+    ("grpc.enable_retries", 0),  # RetryState must see every attempt
+    ("grpc.enable_http_proxy", 0),  # ignore https_proxy
 )
 
-# Definite: the centre has judged the request itself. Everything else is tried again.
+# Every other status is retried.
 _DEFINITE: Final = frozenset(
     {
         grpc.StatusCode.INVALID_ARGUMENT,
@@ -43,8 +42,11 @@ _DEFINITE: Final = frozenset(
         grpc.StatusCode.UNIMPLEMENTED,
     }
 )
+# HTTP/2 REFUSED_STREAM: an overloaded node dropped the call without processing it.
+_REFUSED_STREAM: Final = "RST_STREAM with error code 7"
+
 DETAILS_KEY: Final = "grpc-status-details-bin"
-"""Where a refused call carries its details."""
+"""The trailing metadata key of a google.rpc.Status."""
 
 RELAY: Final = (("kessai-relay", "1"),)
 """Metadata that asks the called node to pass the request on to the leader, one hop."""
@@ -57,22 +59,24 @@ _RESULTS: Final = {
 
 
 def credentials(folder: str) -> grpc.ChannelCredentials:
-    """To speak with the certificate in `folder` (docs/operations/certificates.md)."""
+    """Load the client certificate in `folder` (docs/operations/certificates.md)."""
     own = Path(folder, "certificate.pem").read_bytes()
     return grpc.ssl_channel_credentials(Path(folder, "cluster-ca.pem").read_bytes(), own, own)
 
 
-Message = pb.SettleRequest | pb.CloseRequest | pb.InterimRequest | pb.InquireRequest
-Answer = pb.SettleReply | pb.CloseReply | pb.InterimReply | pb.InquireReply
+Message = (
+    pb.SettleRequest | pb.CloseRequest | pb.InterimRequest | pb.InquireRequest | pb.ListNodesRequest
+)
+Response = pb.SettleReply | pb.CloseReply | pb.InterimReply | pb.InquireReply | pb.ListNodesReply
 
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """One call of the service, for either kind of channel (synchronous or asyncio)."""
+    """The path and codecs of one RPC."""
 
     path: str
     serialize: Callable[[Message], bytes]
-    parse: Callable[[bytes], Answer]
+    parse: Callable[[bytes], Response]
 
 
 METHODS: Final[dict[Call, Method]] = {
@@ -86,27 +90,28 @@ METHODS: Final[dict[Call, Method]] = {
         (Call.CLOSE, "Close", pb.CloseReply),
         (Call.INTERIM, "Interim", pb.InterimReply),
         (Call.INQUIRE, "Inquire", pb.InquireReply),
+        (Call.LIST_NODES, "ListNodes", pb.ListNodesReply),
     )
 }
 
 
 @dataclass(frozen=True, slots=True)
-class Word:
-    """What came back from one attempt: the terminal's input, and what to put on record.
+class AttemptResult:
+    """The decoded result of one attempt: its retry event, and the response or error."""
 
-    `answer` is the message itself, for those who print more of it.
-    """
-
-    given: Given
+    event: Event
     result: Result | None = None
     reply: Reply | None = None
     code: str = ""
     detail: str = ""
-    answer: Answer | None = None
+    response: Response | None = None
+    reason: str = ""
 
 
 def encode(request: Request) -> Message:
-    """The message of a request."""
+    """Build the protobuf message of a request."""
+    if request.call is Call.LIST_NODES:
+        return pb.ListNodesRequest()
     if request.call is Call.INQUIRE:
         return pb.InquireRequest(idempotency_key=request.target, merchant_id=request.merchant)
     if request.call is Call.INTERIM:
@@ -157,25 +162,24 @@ def encode(request: Request) -> Message:
 
 
 def metadata(send: Send) -> tuple[tuple[str, str], ...]:
-    """What an attempt carries besides its message."""
+    """Return the gRPC metadata of an attempt."""
     return RELAY if send.relay else ()
 
 
-def decode(answer: Answer) -> Word:
-    """What was answered, with the stored reply in it, if any (an inquiry's is its target's).
-
-    An outcome outside the protocol is no answer: the terminal asks again.
-    """
-    if isinstance(answer, pb.InterimReply):
-        return Word(Answered(), Result.READ, answer=answer)
-    if isinstance(answer, pb.InquireReply):
-        found = _reply(answer.reply) if answer.found else None
-        return Word(Answered(), Result.READ, found, answer=answer)
-    reply = answer.reply if isinstance(answer, pb.CloseReply) else answer
+def decode(response: Response) -> AttemptResult:
+    """Decode a response. An unrecognised outcome counts as a retryable failure."""
+    if isinstance(response, pb.InterimReply | pb.ListNodesReply):
+        return AttemptResult(Responded(), Result.READ, response=response)
+    if isinstance(response, pb.InquireReply):
+        found = _reply(response.reply) if response.found else None
+        return AttemptResult(Responded(), Result.READ, found, response=response)
+    reply = response.reply if isinstance(response, pb.CloseReply) else response
     result = _RESULTS.get(reply.outcome)
     if result is None:
-        return Word(NoAnswer(), code="OK", detail=f"outcome {reply.outcome}?", answer=answer)
-    return Word(Answered(), result, _reply(reply), answer=answer)
+        return AttemptResult(
+            AttemptFailed(), code="OK", detail=f"outcome {reply.outcome}?", response=response
+        )
+    return AttemptResult(Responded(), result, _reply(reply), response=response)
 
 
 def _service(number: int) -> pb.Service:
@@ -198,44 +202,62 @@ def _reply(reply: pb.SettleReply) -> Reply:
     )
 
 
-def judge(error: grpc.RpcError) -> Word:
-    """What an error means to the terminal, with its gRPC code and a detail in words."""
+def decode_error(error: grpc.RpcError) -> AttemptResult:
+    """Classify a gRPC error as a definite refusal or a retryable failure."""
     trailing = cast("Iterable[tuple[str, bytes]]", error.trailing_metadata() or ())
     details = next((value for key, value in trailing if key == DETAILS_KEY), b"")
-    return weigh(error.code(), error.details() or "", details)
+    return decode_status(error.code(), error.details() or "", details)
 
 
-def weigh(code: grpc.StatusCode, message: str, details: bytes) -> Word:
-    """The same, of a call that ended with `code`. `details` is the google.rpc.Status that came with
-    it; empty where nobody spoke for the centre."""
+def decode_status(code: grpc.StatusCode, message: str, details: bytes) -> AttemptResult:
+    """Classify a status. `details` is its serialised google.rpc.Status, if a node sent one."""
     found = _details(details)
     advice = next((each for each in found if isinstance(each, pb.RetryAdvice)), None)
     if code in _DEFINITE and not (advice is not None and advice.retry_same_key):
         detail = _fields(found) or message
         stopped = code is grpc.StatusCode.FAILED_PRECONDITION
-        return Word(Refused(for_now=stopped), Result.REFUSED, code=code.name, detail=detail)
-    retry_after_ms = _retry_after_ms(found)
-    if advice is None:
-        # Nobody spoke for the centre: refused connection, time-out, broken stream.
-        silent = code is grpc.StatusCode.DEADLINE_EXCEEDED
-        cut = code is grpc.StatusCode.UNAVAILABLE
-        given = NoAnswer(silent=silent, retry_after_ms=retry_after_ms, cut=cut)
-    else:
-        given = NoAnswer(
-            False, advice.leader_endpoint, retry_after_ms, outcome_unknown=advice.outcome_unknown
+        reasons = (each.reason for each in found if isinstance(each, error_details_pb2.ErrorInfo))
+        return AttemptResult(
+            Refused(temporary=stopped),
+            Result.REFUSED,
+            code=code.name,
+            detail=detail,
+            reason=next(reasons, ""),
         )
-    return Word(given, code=code.name, detail=message)
+    retry_after_ms = _retry_after_ms(found)
+    if advice is None and code is grpc.StatusCode.UNAVAILABLE and _REFUSED_STREAM in message:
+        event = AttemptFailed(outcome_unknown=False, overloaded=True)
+    elif advice is None:
+        # A transport error: no node has responded.
+        timed_out = code is grpc.StatusCode.DEADLINE_EXCEEDED
+        disconnected = code is grpc.StatusCode.UNAVAILABLE
+        event = AttemptFailed(
+            timed_out=timed_out, retry_after_ms=retry_after_ms, disconnected=disconnected
+        )
+    else:
+        event = AttemptFailed(
+            leader_endpoint=advice.leader_endpoint,
+            retry_after_ms=retry_after_ms,
+            outcome_unknown=advice.outcome_unknown,
+            overloaded=code is grpc.StatusCode.RESOURCE_EXHAUSTED,
+        )
+    return AttemptResult(event, code=code.name, detail=message)
 
 
 def _details(raw: bytes) -> list[object]:
-    """The unpacked details of a google.rpc.Status, those of kinds we know."""
+    """Unpack the known details of a google.rpc.Status."""
     try:
         status = status_pb2.Status.FromString(raw)
     except DecodeError:
         return []
     found: list[object] = []
     for each in status.details:
-        for kind in (pb.RetryAdvice, error_details_pb2.RetryInfo, error_details_pb2.BadRequest):
+        for kind in (
+            pb.RetryAdvice,
+            error_details_pb2.RetryInfo,
+            error_details_pb2.BadRequest,
+            error_details_pb2.ErrorInfo,
+        ):
             message = kind()
             if each.Unpack(message):
                 found.append(message)
@@ -250,7 +272,7 @@ def _retry_after_ms(details: Iterable[object]) -> float:
 
 
 def _fields(details: Iterable[object]) -> str:
-    """The fields at fault, each with what is wrong; empty where no field is."""
+    """Describe the invalid fields, if any."""
     return "; ".join(
         f"{violation.field}: {violation.description}"
         for each in details

@@ -1,0 +1,182 @@
+"""One request with its retries and records. No I/O.
+
+The drivers (threads, gevent, asyncio, the simulator) only send and sleep, so they all behave alike.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+from kessai_client.endpoints import EndpointSelector
+from kessai_client.records import Intent, Reply, Result, ResultRecord
+from kessai_client.request import Request
+from kessai_client.retry import (
+    Begin,
+    Event,
+    GiveUp,
+    RetryPolicy,
+    RetryState,
+    Send,
+    TimerFired,
+    WaitUntil,
+)
+from kessai_client.wire import AttemptResult
+
+
+def describe_resolution(result: Result, reply: Reply | None) -> str:
+    """Describe how an overdue request was resolved, for `ResultRecord.resolved`."""
+    if result is Result.REFUSED:
+        return "same key: refused"
+    replayed = reply is not None and reply.replayed
+    return "same key: settled before" if replayed else "same key: settled now"
+
+
+@dataclass(frozen=True, slots=True)
+class CallContext:
+    """The clock (in milliseconds), random source and record sink of a call."""
+
+    clock: Callable[[], float]
+    random: Callable[[], float]
+    record: Callable[[Intent | ResultRecord], None]
+
+
+class RecordedCall:
+    """Retries one request and records its intent and result.
+
+    `begin`, `on_attempt` and `on_timer` return the next action, or None when done. `last` is the
+    latest result: UNKNOWN after the deadline, until a late response replaces it. `attempt` is the
+    result of the latest attempt.
+    """
+
+    def __init__(
+        self,
+        call_id: str,
+        request: Request,
+        *,
+        intended_ms: float,
+        selector: EndpointSelector,
+        policy: RetryPolicy,
+        context: CallContext,
+        again: bool = False,
+    ) -> None:
+        self.call_id = call_id
+        self.request = request
+        self.last: ResultRecord | None = None
+        self._instead_of: RecordedCall | None = None
+        self._intended_ms = intended_ms
+        self._again = again
+        self._context = context
+        self._selector = selector
+        self._policy = policy
+        self._retry = RetryState(selector, policy)
+        self.last_error = ""
+        self._sent_ms = 0.0
+        self._send: Send | None = None
+        self.attempt = AttemptResult(Begin())
+
+    def now_ms(self) -> float:
+        """Read the clock that `WaitUntil` refers to."""
+        return self._context.clock()
+
+    @property
+    def done(self) -> bool:
+        """Whether the call has ended."""
+        return self._retry.done
+
+    @property
+    def needs_reversal(self) -> bool:
+        """Whether the request was refused, but a delayed attempt could still settle."""
+        return self._retry.needs_reversal
+
+    @property
+    def in_doubt(self) -> bool:
+        """Whether a failed attempt may have taken effect."""
+        return self._retry.in_doubt
+
+    def begin(self) -> Send | WaitUntil | None:
+        """Record the intent and return the first action."""
+        self._write_intent()
+        return self._step(Begin())
+
+    def on_attempt(self, attempt: AttemptResult) -> Send | WaitUntil | None:
+        """Handle the result of a `Send`."""
+        self.attempt = attempt
+        # The deadline cuts the last attempt short, which must not hide the cause.
+        if attempt.code and (attempt.code != "DEADLINE_EXCEEDED" or not self.last_error):
+            self.last_error = f"{attempt.code}: {attempt.detail}"
+        return self._step(attempt.event)
+
+    def on_timer(self) -> Send | WaitUntil | None:
+        """Handle the end of a `WaitUntil`."""
+        return self._step(TimerFired())
+
+    def reversal(self, request: Request) -> RecordedCall:
+        """Return a call, without a deadline, that reverses this one and ends it on `begin`."""
+        call = RecordedCall(
+            f"{self.call_id}/reversal",
+            request,
+            intended_ms=self.now_ms(),
+            selector=self._selector,
+            policy=replace(self._policy, deadline_ms=math.inf),
+            context=self._context,
+        )
+        call._instead_of = self
+        return call
+
+    def give_up(self) -> None:
+        """Stop retrying and record the outcome as unknown."""
+        self.attempt = AttemptResult(GiveUp())
+        self._step(GiveUp())
+
+    def _step(self, event: Event) -> Send | WaitUntil | None:
+        retry, overdue = self._retry, self._retry.overdue
+        if retry.done:
+            return None
+        now_ms = self._context.clock()
+        action = retry.step(event, now_ms, self._context.random)
+        if retry.done:
+            result = self.attempt.result or Result.UNKNOWN
+            if result is not Result.UNKNOWN or not overdue:
+                resolved = describe_resolution(result, self.attempt.reply) if overdue else ""
+                self._write_result(result, now_ms, resolved)
+        elif retry.overdue and not overdue:
+            self._write_result(Result.UNKNOWN, now_ms)
+        if isinstance(action, Send):
+            if self._send is None:
+                self._sent_ms = now_ms
+            self._send = action
+        return action
+
+    def _write_intent(self) -> None:
+        self._context.record(
+            Intent(
+                ask=self.call_id,
+                key=self.request.key,
+                intended_ms=round(self._intended_ms, 3),
+                written_ms=round(self._context.clock(), 3),
+                request=self.request,
+                again=self._again,
+                instead_of=self._instead_of.call_id if self._instead_of else "",
+            )
+        )
+        if self._instead_of is not None and not self._instead_of.done:
+            self._instead_of.give_up()
+
+    def _write_result(self, result: Result, now_ms: float, resolved: str = "") -> None:
+        self.last = ResultRecord(
+            ask=self.call_id,
+            key=self.request.key,
+            result=result,
+            intended_ms=round(self._intended_ms, 3),
+            sent_ms=round(self._sent_ms, 3),
+            heard_ms=round(now_ms, 3),
+            attempts=self._send.attempt if self._send else 0,
+            endpoint=self._send.endpoint if self._send else "",
+            reply=self.attempt.reply,
+            code=self.attempt.code,
+            detail=self.attempt.detail,
+            resolved=resolved,
+        )
+        self._context.record(self.last)

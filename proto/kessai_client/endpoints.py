@@ -1,0 +1,192 @@
+"""Chooses the node and network path for each attempt. No I/O.
+
+One timeout makes a whole site suspect, so a client detects a lost site with one attempt, or two if
+its nodes have several paths. A leader that is healthy but unreachable from this client is called
+through another node, which relays.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from itertools import zip_longest
+
+import msgspec
+
+
+class Directory(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The payment addresses of a cluster's nodes.
+
+    `sites` and `paths` give each endpoint's site and alternative addresses. `tls` is the directory
+    of the client certificate.
+    """
+
+    endpoints: tuple[str, ...]
+    sites: dict[str, str] = {}
+    paths: dict[str, tuple[str, ...]] = {}
+    tls: str = ""
+
+    def selector(self, first: int = 0) -> EndpointSelector:
+        """Return a new selector for these nodes; see `EndpointSelector.create`."""
+        return EndpointSelector.create(self.endpoints, first, self.sites, self.paths)
+
+
+@dataclass(slots=True)
+class EndpointSelector:
+    """Tracks the leader and the health of nodes, sites and paths for one terminal.
+
+    Concurrent calls may share a selector without a lock: its state is only a routing hint, and a
+    lost update costs an extra attempt.
+
+    Attributes:
+        preferred: Where the next request goes first.
+        working_path: Per site, the index of the address that last worked.
+        path_failures: Per endpoint, the failures since then.
+        relay_until_ms: Until this time, requests reach `leader` through another node.
+        peak_latency_ms: The highest recent latency, halved by each faster response.
+    """
+
+    endpoints: tuple[str, ...]
+    preferred: str
+    sites: Mapping[str, str] = field(default_factory=dict)
+    last_responder: str = ""
+    suspect_until_ms: dict[str, float] = field(default_factory=dict)
+    site_suspect_until_ms: dict[str, float] = field(default_factory=dict)
+    paths: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    working_path: dict[str, int] = field(default_factory=dict)
+    path_failures: dict[str, int] = field(default_factory=dict)
+    leader: str = ""
+    unreachable_until_ms: dict[str, float] = field(default_factory=dict)
+    relay_until_ms: float = 0.0
+    peak_latency_ms: float = 0.0
+
+    @classmethod
+    def create(
+        cls,
+        endpoints: tuple[str, ...],
+        first: int = 0,
+        sites: Mapping[str, str] | None = None,
+        paths: Mapping[str, tuple[str, ...]] | None = None,
+    ) -> EndpointSelector:
+        """Order the endpoints in a ring that alternates between sites, starting at `first`."""
+        if not endpoints:
+            raise ValueError("a terminal needs at least one endpoint")
+        known = sites or {}
+        ring = _interleave_sites(endpoints, known)
+        start = first % len(ring)
+        ring = ring[start:] + ring[:start]
+        return cls(ring, ring[0], known, paths=paths or {})
+
+    def address(self, endpoint: str) -> str:
+        """Return the address at which to try this node next."""
+        addresses = self._addresses(endpoint)
+        index = self.working_path.get(self._site(endpoint), 0) + self.path_failures.get(endpoint, 0)
+        return addresses[index % len(addresses)]
+
+    def is_suspect(self, endpoint: str, now_ms: float) -> bool:
+        """Whether the endpoint timed out recently."""
+        return now_ms < self.suspect_until_ms.get(endpoint, 0.0)
+
+    def is_site_suspect(self, endpoint: str, now_ms: float) -> bool:
+        """Whether any endpoint of the same site timed out recently."""
+        return now_ms < self.site_suspect_until_ms.get(self._site(endpoint), 0.0)
+
+    def record_path_failure(self, endpoint: str, address: str) -> None:
+        """Move on to the node's next address, unless another call already has."""
+        if self.paths.get(endpoint) and address == self.address(endpoint):
+            self.path_failures[endpoint] = self.path_failures.get(endpoint, 0) + 1
+
+    def mark_unreachable(self, endpoint: str, until_ms: float) -> None:
+        """Prefer relaying to this node, unless only its first path has failed."""
+        if self.path_failures.get(endpoint, 0) != 1:
+            self.unreachable_until_ms[endpoint] = until_ms
+
+    def mark_suspect(self, endpoint: str, until_ms: float) -> None:
+        """Avoid this node and its site, unless only its first path has failed."""
+        if self.path_failures.get(endpoint, 0) == 1:
+            return
+        self.suspect_until_ms[endpoint] = until_ms
+        self.site_suspect_until_ms[self._site(endpoint)] = until_ms
+
+    def mark_reachable(self, endpoint: str, address: str) -> None:
+        """Clear the suspicion of this node and its site, and remember the path that worked."""
+        self.suspect_until_ms.pop(endpoint, None)
+        self.unreachable_until_ms.pop(endpoint, None)
+        self.site_suspect_until_ms.pop(self._site(endpoint), None)
+        addresses = self._addresses(endpoint)
+        if len(addresses) > 1 and address in addresses:
+            self.working_path[self._site(endpoint)] = addresses.index(address)
+            self.path_failures.pop(endpoint, None)
+
+    def record_latency(self, ms: float) -> None:
+        """Record the latency of a successful attempt."""
+        self.peak_latency_ms = max(ms, self.peak_latency_ms / 2)
+
+    def record_hint(self, hint: str) -> None:
+        """Record the leader that a node has named."""
+        if hint != self.leader:
+            self.leader, self.relay_until_ms = hint, 0.0
+
+    def record_response(self, endpoint: str) -> None:
+        """Record a direct response, which ends relaying."""
+        self.preferred = self.last_responder = self.leader = endpoint
+        self.relay_until_ms = 0.0
+
+    def record_relayed_response(self, endpoint: str, now_ms: float, for_ms: float) -> None:
+        """Keep relaying through this node for `for_ms` after its first relayed response."""
+        self.preferred = endpoint if for_ms else self.leader or endpoint
+        if now_ms >= self.relay_until_ms:
+            self.relay_until_ms = now_ms + for_ms
+
+    def is_reachable(self, hint: str, now_ms: float) -> bool:
+        """Whether to call the hinted leader directly instead of through a relay."""
+        return self.trusts_hint(hint, now_ms) and now_ms >= self.unreachable_until_ms.get(hint, 0.0)
+
+    def should_relay(self, endpoint: str, now_ms: float) -> bool:
+        """Whether to ask this node to relay to the leader."""
+        return endpoint != self.leader and now_ms < self.relay_until_ms
+
+    def trusts_hint(self, hint: str, now_ms: float) -> bool:
+        """Whether to follow a leader hint.
+
+        A hint into a suspect site is probably stale, unless it names a new leader there.
+        """
+        if self.is_suspect(hint, now_ms):
+            return False
+        if not self.is_site_suspect(hint, now_ms):
+            return True
+        return self.last_responder not in ("", hint) and self._site(
+            self.last_responder
+        ) == self._site(hint)
+
+    def next_endpoint(self, endpoint: str, now_ms: float) -> str:
+        """Return the next endpoint in the ring, avoiding suspect nodes, then suspect sites."""
+        ring = self.endpoints
+        start = ring.index(endpoint) if endpoint in ring else -1
+        order = [ring[(start + step) % len(ring)] for step in range(1, len(ring) + 1)]
+        return min(
+            order,
+            key=lambda each: (
+                self.is_suspect(each, now_ms),
+                self._only_site_is_suspect(each, now_ms),
+            ),
+        )
+
+    def _only_site_is_suspect(self, endpoint: str, now_ms: float) -> bool:
+        return not self.is_suspect(endpoint, now_ms) and self.is_site_suspect(endpoint, now_ms)
+
+    def _addresses(self, endpoint: str) -> tuple[str, ...]:
+        """The main address usually shares the first path's switch, so try the last path next."""
+        return (endpoint, *reversed(self.paths.get(endpoint, ())))
+
+    def _site(self, endpoint: str) -> str:
+        return self.sites.get(endpoint, "")
+
+
+def _interleave_sites(endpoints: tuple[str, ...], sites: Mapping[str, str]) -> tuple[str, ...]:
+    """The first of each site, then the second of each, and so on."""
+    groups: dict[str, list[str]] = {}
+    for endpoint in endpoints:
+        groups.setdefault(sites.get(endpoint, ""), []).append(endpoint)
+    rows = zip_longest(*groups.values())
+    return tuple(endpoint for row in rows for endpoint in row if endpoint is not None)

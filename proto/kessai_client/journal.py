@@ -1,0 +1,298 @@
+"""A terminal's write-ahead journal, which allocates STANs and makes requests safe to retry.
+
+Processes and threads may share it: each operation holds an exclusive lock, and each line is synced
+before its method returns. No lock is held while a request is in flight. Requests are stored as
+given, so validate them first.
+
+A full file is archived as PATH.1, PATH.2 and so on. Its successor starts with a checkpoint and the
+pending and recent requests, which bounds memory use and the time to open the journal.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import time
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import BinaryIO, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from kessai_client.exceptions import JournalError
+from kessai_client.line_file import append_line, open_for_append
+from kessai_client.records import SETTLED, Intent, Result, ResultRecord
+from kessai_client.request import REVERSIBLE, STAN_MAX, Request, Type
+
+_LINE_START: Final = b'{"kind":'
+ROTATE_AFTER_LINES: Final = 4000
+RECENT_KEYS: Final = 200
+_FAILED: Final = (Result.DECLINED, Result.REFUSED)
+
+
+class _Checkpoint(msgspec.Struct, tag="checkpoint", tag_field="kind"):
+    """The first line of a rotated journal. `used` has inclusive STAN ranges by business date."""
+
+    archives: int = 0
+    carried_lines: int = 0
+    last_stan: int = 0
+    used: dict[int, list[tuple[int, int]]] = {}
+
+    def is_used(self, date: int, stan: int) -> bool:
+        return any(first <= stan <= last for first, last in self.used.get(date, ()))
+
+    def use(self, date: int, stan: int) -> None:
+        if not self.is_used(date, stan):
+            ranges = self.used.setdefault(date, [])
+            first = ranges.pop()[0] if ranges and ranges[-1][1] == stan - 1 else stan
+            ranges.append((first, stan))
+            self.last_stan = stan
+
+
+_Line = Intent | ResultRecord | _Checkpoint
+_decode: Final = msgspec.json.Decoder(_Line).decode
+
+
+class TerminalJournal:
+    """The requests of one terminal and their results. Every method may raise `JournalError`.
+
+    Call a `begin` method, send the request of the intent that it returns, then `record` the result.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._reset(b"")
+
+    def begin(self, request: Request) -> Intent:
+        """Journal a request as it is: a retry, a read, or one whose STAN the caller chose."""
+        with self._locked() as file:
+            return self._begin(file, request)
+
+    def begin_new(self, request: Request) -> Intent:
+        """Journal a request under the next free STAN of its business date."""
+        with self._locked() as file:
+            return self._begin(file, self._numbered(request))
+
+    def begin_reversal(self, payment: Request) -> Intent:
+        """Journal the reversal of a payment, resuming an earlier one unless that failed."""
+        reversal = replace(payment, type=Type.REVERSAL, original_key=payment.key, memo="")
+        with self._locked() as file:
+            for earlier, result in reversed(self._calls(self._by_original, payment.key)):
+                if earlier == replace(reversal, stan=earlier.stan):
+                    if result in _FAILED:
+                        break
+                    return self._begin(file, earlier)
+            return self._begin(file, self._numbered(reversal))
+
+    def record(self, line: Intent | ResultRecord) -> None:
+        """Append a line. An intent that is already in the journal is not written again."""
+        with self._locked() as file:
+            if not (isinstance(line, Intent) and line.ask in self._intents):
+                self._append(file, line)
+
+    def requests(self) -> list[tuple[Request, Result]]:
+        """The calls in the current file, newest first. No recorded result is UNKNOWN."""
+        with self._locked():
+            return [(each.request, self._result(each)) for each in reversed(self._intents.values())]
+
+    def pending(self) -> list[Request]:
+        """The requests of unknown outcome, oldest first. A reversal replaces its payment."""
+        with self._locked():
+            return [
+                intents[-1].request
+                for key, intents in self._by_key.items()
+                if self._is_unknown(key) and not self._reversal_results(key)
+            ]
+
+    def find(self, key: str) -> Request | None:
+        """The request that was settled under `key`, or else the last one sent."""
+        sent = self._search(key)[0]
+        settled = [each for each in sent if each[1] in SETTLED]
+        return (settled or sent)[-1][0] if sent else None
+
+    def is_reversed(self, key: str) -> bool:
+        """Whether a reversal of `key` is approved or pending."""
+        return self._search(key)[1]
+
+    def reversible(self, key: str) -> list[Request]:
+        """The payments that the ledger may hold under `key`, the most likely first.
+
+        A refusal leaves the key free, so different requests can have used it. Refused ones come
+        last: they only matter if an earlier attempt timed out and is still in the network.
+        """
+        sent = self._search(key)[0]
+        settled = [each for each in sent if each[1] in SETTLED]
+        ranked = settled or sorted(sent, key=lambda each: each[1] is Result.REFUSED)
+        return list(dict.fromkeys(request for request, _ in ranked if request.type in REVERSIBLE))
+
+    def _search(self, key: str) -> tuple[list[tuple[Request, Result]], bool]:
+        """Return the calls under `key` and whether it is reversed, reading archives if needed."""
+        with self._locked():
+            sent, is_reversed = self._calls(self._by_key, key), bool(self._reversal_results(key))
+            number = self._checkpoint.archives
+        while not sent and number:
+            archive = TerminalJournal(self._sibling(number))
+            with archive._errors(), suppress(FileNotFoundError), archive.path.open("rb") as reader:
+                if key.encode() in reader.read():
+                    archive._catch_up(reader)
+            sent = archive._calls(archive._by_key, key)
+            is_reversed |= Result.OK in archive._reversal_results(key)
+            number -= 1
+        return sent, is_reversed
+
+    def _calls(self, index: dict[str, list[Intent]], key: str) -> list[tuple[Request, Result]]:
+        return [(intent.request, self._result(intent)) for intent in index.get(key, ())]
+
+    def _result(self, intent: Intent) -> Result:
+        record = self._results.get(intent.ask)
+        return record.result if record else Result.UNKNOWN
+
+    def _is_unknown(self, key: str) -> bool:
+        results = [self._result(intent) for intent in self._by_key[key]]
+        return results[-1] is Result.UNKNOWN and SETTLED.isdisjoint(results)
+
+    def _reversal_results(self, key: str) -> set[Result]:
+        """The latest results of the reversals of `key` that have not failed."""
+        return set(dict(self._calls(self._by_original, key)).values()).difference(_FAILED)
+
+    def _numbered(self, request: Request) -> Request:
+        last_stan = self._checkpoint.last_stan
+        for previous in range(last_stan, last_stan + STAN_MAX):
+            stan = previous % STAN_MAX + 1
+            if not self._checkpoint.is_used(request.business_date, stan):
+                return replace(request, stan=stan)
+        raise JournalError(f"{request.terminal} has used every STAN of {request.business_date}")
+
+    def _begin(self, file: int, request: Request) -> Intent:
+        now_ms = round(time.monotonic() * 1000.0, 3)
+        intent = Intent(f"{request.terminal}/{uuid.uuid4()}", request.key, now_ms, now_ms, request)
+        self._append(file, intent)
+        return intent
+
+    def _append(self, file: int, line: _Line) -> None:
+        if not self._bytes_read:  # the file and its directory may be new
+            for folder in self.path.absolute().parents[:2]:
+                _sync_directory(folder)
+        append_line(file, msgspec.json.encode(line))
+        os.fsync(file)
+
+    @contextmanager
+    def _locked(self) -> Iterator[int]:
+        """Lock the file, read the lines added since the last call, and yield its descriptor."""
+        with self._errors():
+            self.path.parent.mkdir(parents=True, exist_ok=True)
+            with self._sibling("lock").open("ab") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX)
+                self.path.touch(0o600)
+                file = open_for_append(self.path)
+                try:
+                    with self.path.open("rb") as reader:
+                        self._catch_up(reader)
+                    if self._lines_read - self._checkpoint.carried_lines < ROTATE_AFTER_LINES:
+                        yield file
+                        return
+                    self._rotate()
+                finally:
+                    os.close(file)
+        with self._locked() as file:
+            yield file
+
+    @contextmanager
+    def _errors(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as problem:
+            raise JournalError(f"{self.path}: {problem.strerror or problem}") from problem
+
+    def _sibling(self, suffix: object) -> Path:
+        return Path(f"{self.path}.{suffix}")
+
+    def _reset(self, first_line: bytes) -> None:
+        self._first_line = first_line
+        self._bytes_read = 0
+        self._lines_read = 0
+        self._checkpoint = _Checkpoint()
+        self._intents: dict[str, Intent] = {}  # by call ID
+        self._results: dict[str, ResultRecord] = {}
+        self._by_key: dict[str, list[Intent]] = {}
+        self._by_original: dict[str, list[Intent]] = {}  # reversals only
+
+    def _catch_up(self, reader: BinaryIO) -> None:
+        reader.seek(0)
+        if (first_line := reader.readline()) != self._first_line:  # new or rotated
+            if not first_line:
+                raise JournalError(f"{self.path} was deleted or emptied while in use")
+            self._reset(first_line)
+        reader.seek(self._bytes_read)
+        for data in reader:
+            if data.strip():
+                self._index(self._parse(data))
+            self._bytes_read += len(data)
+            self._lines_read += 1
+
+    def _rotate(self) -> None:
+        """Archive the file and replace it atomically. After a crash, this simply runs again."""
+        keys = self._keys_to_carry()
+        intents = [intent for intent in self._intents.values() if intent.key in keys]
+        results = [self._results[each.ask] for each in intents if each.ask in self._results]
+        checkpoint = replace(
+            self._checkpoint,
+            archives=self._checkpoint.archives + 1,
+            carried_lines=1 + len(intents) + len(results),
+        )
+        successor, archive = self._sibling("new"), self._sibling(checkpoint.archives)
+        successor.touch(0o600)
+        with successor.open("wb") as file:
+            file.write(msgspec.json.Encoder().encode_lines([checkpoint, *intents, *results]))
+            file.flush()
+            os.fsync(file.fileno())
+        archive.unlink(missing_ok=True)
+        archive.hardlink_to(self.path)
+        successor.replace(self.path)
+        _sync_directory(self.path.parent)
+
+    def _keys_to_carry(self) -> set[str]:
+        keys = set(list(self._by_key)[-RECENT_KEYS:])
+        recent_dates = sorted(self._checkpoint.used)[-2:]
+        for key, intents in self._by_key.items():
+            unresolved = self._is_unknown(key) and Result.OK not in self._reversal_results(key)
+            # `kessai pay --stan` recognises a retry after midnight by the call that timed out.
+            timed_out = Result.UNKNOWN in map(self._result, intents)
+            if unresolved or (timed_out and intents[0].request.business_date in recent_dates):
+                keys.add(key)
+        return keys | {each.key for key in keys for each in self._by_original.get(key, ())}
+
+    def _parse(self, data: bytes) -> _Line:
+        try:
+            # Earlier releases appended directly after a torn line. Skip the torn part.
+            line: _Line = _decode(data[max(0, data.rfind(_LINE_START)) :])
+        except (msgspec.MsgspecError, UnicodeDecodeError) as problem:
+            raise JournalError(
+                f"{self.path}:{self._lines_read + 1} is damaged ({problem}). Remove that line, and "
+                "send the next request with a STAN above the last one used"
+            ) from problem
+        return line
+
+    def _index(self, line: _Line) -> None:
+        if isinstance(line, _Checkpoint):
+            self._checkpoint = line
+        elif isinstance(line, ResultRecord):
+            self._results[line.ask] = line
+        else:
+            self._intents[line.ask] = line
+            if line.key:
+                self._by_key.setdefault(line.key, []).append(line)
+                self._checkpoint.use(line.request.business_date, line.request.stan)
+            if line.request.type == Type.REVERSAL:
+                self._by_original.setdefault(line.request.original_key, []).append(line)
+
+
+def _sync_directory(path: Path) -> None:
+    directory = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)

@@ -1,0 +1,38 @@
+"""Append-only files of lines that tolerate torn writes."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final
+
+_TAIL_BYTES: Final = 4096
+
+
+def open_for_append(path: Path) -> int:
+    """Open a file of lines as its only writer, and remove a last line that a crash left torn."""
+    file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o644)
+    try:
+        _drop_torn_line(file)
+    except OSError:
+        os.close(file)
+        raise
+    return file
+
+
+def append_line(file: int, data: bytes) -> None:
+    """Append `data` and a newline, or nothing. Raises `OSError`."""
+    if os.write(file, data + b"\n") <= len(data):
+        _drop_torn_line(file)
+        raise OSError("a line could not be written completely: is the disk full?")
+
+
+def _drop_torn_line(file: int) -> None:
+    size = end = os.fstat(file).st_size
+    while end:
+        start = max(0, end - _TAIL_BYTES)
+        end = start + os.pread(file, end - start, start).rfind(b"\n") + 1
+        if end > start:
+            break
+    if end < size:
+        os.ftruncate(file, end)

@@ -1,0 +1,82 @@
+"""The records of a call, in journals and load test histories. Field names are file keys.
+
+`ask` is the ID of a call. Times are on the monotonic clock, except `settled_at_ms`.
+"""
+
+from __future__ import annotations
+
+import enum
+
+import msgspec
+
+from kessai_client.request import Request
+
+
+class Result(enum.StrEnum):
+    """The outcome of a call as the client sees it.
+
+    MISMATCH applies to a daily close. REVERSED means no response, followed by an approved reversal.
+    """
+
+    OK = "ok"
+    DECLINED = "declined"
+    MISMATCH = "mismatch"
+    READ = "read"
+    REFUSED = "refused"
+    UNKNOWN = "unknown"
+    REVERSED = "reversed"
+
+
+SETTLED = frozenset({Result.OK, Result.DECLINED, Result.MISMATCH})
+"""Results that the ledger must hold under the key of their request."""
+
+
+class Reply(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A stored SettleReply; see proto/settlement.proto."""
+
+    key: str
+    outcome: int
+    response_code: str
+    rrn: str
+    approval_code: str
+    state: int
+    balance_minor: int | None
+    settled_at_ms: int
+    index: int
+    reason: str
+    replayed: bool = False
+
+
+class Intent(msgspec.Struct, frozen=True, tag="intent", tag_field="kind", omit_defaults=True):
+    """The write-ahead record of a request, complete enough to retry it.
+
+    `again` marks a deliberate duplicate. `instead_of` is the call that this reversal replaces.
+    """
+
+    ask: str
+    key: str
+    intended_ms: float
+    written_ms: float
+    request: Request
+    again: bool = False
+    instead_of: str = ""
+
+
+class ResultRecord(msgspec.Struct, frozen=True, tag="heard", tag_field="kind", omit_defaults=True):
+    """The result of a call, or UNKNOWN if its deadline has passed.
+
+    A late response adds a second record, with `resolved` set. `code` is a refusal's gRPC status.
+    """
+
+    ask: str
+    key: str
+    result: Result
+    intended_ms: float
+    sent_ms: float
+    heard_ms: float
+    attempts: int
+    endpoint: str
+    reply: Reply | None = None
+    code: str = ""
+    detail: str = ""
+    resolved: str = ""

@@ -1,0 +1,252 @@
+"""The retry policy and its state machine (rule C2 in docs/protocol.md). No I/O.
+
+The driver follows each `Send` with one of `Responded`, `Refused` or `AttemptFailed`, and each
+`WaitUntil` with `TimerFired`. Anything but a response or a definite refusal is retried under the
+same idempotency key, until the driver sends `GiveUp`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from kessai_client.endpoints import EndpointSelector
+
+
+@dataclass(frozen=True, slots=True)
+class RetryPolicy:
+    """Timeouts and backoff for one request.
+
+    Attributes:
+        attempt_timeout_ms: Timeout of one attempt, or three times the recent peak latency if that
+            is longer. It doubles from the second timeout on, up to eight times.
+        deadline_ms: Time from the first attempt until the outcome is reported as unknown.
+        backoff_base_ms: First upper bound of the exponential backoff, which has full jitter.
+        backoff_cap_ms: Largest upper bound of the backoff.
+        overdue_backoff_cap_ms: The same, for drivers that keep retrying after the deadline.
+        suspect_ms: How long a node and its site are avoided after a timeout.
+        relay_ms: How long to use a relay before calling an unreachable leader directly again.
+    """
+
+    attempt_timeout_ms: float = 600.0
+    deadline_ms: float = 10_000.0
+    backoff_base_ms: float = 30.0
+    backoff_cap_ms: float = 400.0
+    overdue_backoff_cap_ms: float = 1_000.0
+    suspect_ms: float = 800.0
+    relay_ms: float = 3_000.0
+
+
+@dataclass(frozen=True, slots=True)
+class Begin:
+    """Event: start the first attempt."""
+
+
+@dataclass(frozen=True, slots=True)
+class Responded:
+    """Event: the cluster returned a result, such as an approval or a decline."""
+
+
+@dataclass(frozen=True, slots=True)
+class Refused:
+    """Event: a definite refusal, such as an invalid field.
+
+    `temporary` means that the service is stopped, so a delayed attempt could succeed later.
+    """
+
+    temporary: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class AttemptFailed:
+    """Event: a retryable failure.
+
+    `outcome_unknown` is false only if a node confirmed that this attempt had no effect.
+    `overloaded` means that the node is alive, but shed or rate-limited the call.
+    """
+
+    timed_out: bool = False
+    leader_endpoint: str = ""
+    retry_after_ms: float = 0.0
+    disconnected: bool = False
+    outcome_unknown: bool = True
+    overloaded: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class TimerFired:
+    """Event: the time of a `WaitUntil` has come."""
+
+
+@dataclass(frozen=True, slots=True)
+class GiveUp:
+    """Event: stop retrying and leave the outcome unknown."""
+
+
+Event = Begin | Responded | Refused | AttemptFailed | TimerFired | GiveUp
+
+
+@dataclass(frozen=True, slots=True)
+class Send:
+    """Action: send one attempt.
+
+    `path` is an alternative address of the node. `relay` asks it to forward to the leader.
+    """
+
+    endpoint: str
+    attempt: int
+    timeout_ms: float
+    path: str = ""
+    relay: bool = False
+
+    @property
+    def address(self) -> str:
+        """The address to connect to."""
+        return self.path or self.endpoint
+
+
+@dataclass(frozen=True, slots=True)
+class WaitUntil:
+    """Action: back off until this time on the driver's clock."""
+
+    at_ms: float
+
+
+_MAX_TIMEOUT_DOUBLINGS: Final = 3
+_OVERLOADS_PER_NODE: Final = 4
+
+
+class RetryState:
+    """Decides where and when to send each attempt of one request, and updates the selector.
+
+    Attributes:
+        done: There are no more actions.
+        overdue: The deadline has passed without a result.
+        in_doubt: A failed attempt may have taken effect.
+        needs_reversal: The request was refused temporarily while in doubt, so it must be reversed.
+    """
+
+    done = False
+    overdue = False
+    in_doubt = False
+    needs_reversal = False
+
+    def __init__(self, selector: EndpointSelector, policy: RetryPolicy) -> None:
+        self._selector = selector
+        self._policy = policy
+        self._endpoint = self._address = selector.preferred
+        self._attempts = 0
+        self._began_ms = 0.0
+        self._hinted = False
+        self._staying = False
+        self._relay = False
+        self._sent_ms = 0.0
+        self._timeouts = 0
+        self._overloads = 0
+
+    def step(
+        self, event: Event, now_ms: float, random: Callable[[], float]
+    ) -> Send | WaitUntil | None:
+        """Return the next action, or None when done. `random` draws from [0, 1)."""
+        if self.done:
+            return None
+        match event:
+            case Begin():
+                self._began_ms = now_ms
+                self._endpoint = self._selector.preferred
+                return self._send(now_ms)
+            case Responded():
+                self._record_response(now_ms)
+            case Refused(temporary):
+                self.needs_reversal = temporary and self.in_doubt
+            case TimerFired():
+                self._check_deadline(now_ms)
+                return self._send(now_ms)
+            case AttemptFailed():
+                self.in_doubt |= event.outcome_unknown
+                self._check_deadline(now_ms)
+                return self._retry(event, now_ms, random)
+        self.done = True
+        return None
+
+    def _record_response(self, now_ms: float) -> None:
+        took_ms = now_ms - self._sent_ms
+        self._selector.record_latency(took_ms)
+        self._selector.mark_reachable(self._endpoint, self._address)
+        if self._relay:
+            # If the relay was slow too, the leader is busy rather than unreachable.
+            quick = took_ms < self._policy.attempt_timeout_ms / 2
+            relay_ms = self._policy.relay_ms if quick else 0.0
+            self._selector.record_relayed_response(self._endpoint, now_ms, relay_ms)
+        else:
+            self._selector.record_response(self._endpoint)
+
+    def _retry(
+        self, event: AttemptFailed, now_ms: float, random: Callable[[], float]
+    ) -> Send | WaitUntil:
+        if event.overloaded and event.leader_endpoint in ("", self._endpoint):
+            self._selector.mark_reachable(self._endpoint, self._address)
+            self._overloads += 1
+            if self._overloads % _OVERLOADS_PER_NODE == 0:  # it may no longer be the leader
+                self._endpoint = self._selector.next_endpoint(self._endpoint, now_ms)
+            return WaitUntil(now_ms + self._backoff_ms(event, now_ms, random))
+        if event.timed_out or event.disconnected:
+            self._selector.record_path_failure(self._endpoint, self._address)
+            self._selector.mark_unreachable(self._endpoint, now_ms + self._policy.suspect_ms)
+        if event.timed_out:
+            self._timeouts += 1
+            self._selector.mark_suspect(self._endpoint, now_ms + self._policy.suspect_ms)
+        hint = event.leader_endpoint
+        if hint:
+            self._selector.mark_reachable(self._endpoint, self._address)
+            self._selector.record_hint(hint)
+            if not self._relay and not self._selector.is_reachable(hint, now_ms):
+                # The leader may be partitioned from this client only.
+                return self._send(now_ms, relay=True)
+        # After a failed relay, a node may name itself as the new leader.
+        if hint and self._selector.trusts_hint(hint, now_ms):
+            # Follow the first hint at once. A second one suggests an election, so back off.
+            at_once = not self._hinted and event.retry_after_ms <= 0
+            self._hinted, self._staying = True, False
+            self._endpoint = self._selector.preferred = hint
+            if at_once:
+                return self._send(now_ms)
+        else:
+            self._hinted = False
+            # Honour a retry delay at the same node once only: it may be a partitioned leader.
+            self._staying = event.retry_after_ms > 0 and not self._staying
+            if not self._staying:
+                self._endpoint = self._selector.next_endpoint(self._endpoint, now_ms)
+                self._selector.preferred = self._endpoint
+        return WaitUntil(now_ms + self._backoff_ms(event, now_ms, random))
+
+    def _backoff_ms(
+        self, event: AttemptFailed, now_ms: float, random: Callable[[], float]
+    ) -> float:
+        policy = self._policy
+        cap = policy.overdue_backoff_cap_ms if self.overdue else policy.backoff_cap_ms
+        bound = min(cap, policy.backoff_base_ms * 2.0 ** min(self._attempts - 1, 16))
+        if event.overloaded:  # calls that were shed together must not return together
+            wait = event.retry_after_ms + random() * max(bound, event.retry_after_ms)
+        else:
+            wait = max(event.retry_after_ms, random() * bound)
+        if not self.overdue:
+            wait = min(wait, max(0.0, self._began_ms + policy.deadline_ms - now_ms))
+        return wait
+
+    def _send(self, now_ms: float, *, relay: bool = False) -> Send:
+        self._attempts += 1
+        self._sent_ms = now_ms
+        factor = 2.0 ** min(max(0, self._timeouts - 1), _MAX_TIMEOUT_DOUBLINGS)
+        timeout = max(self._policy.attempt_timeout_ms * factor, 3 * self._selector.peak_latency_ms)
+        if not self.overdue:
+            left = self._began_ms + self._policy.deadline_ms - now_ms
+            timeout = max(1.0, min(timeout, left))
+        self._address = self._selector.address(self._endpoint)
+        path = self._address if self._address != self._endpoint else ""
+        self._relay = relay or self._selector.should_relay(self._endpoint, now_ms)
+        return Send(self._endpoint, self._attempts, timeout, path, self._relay)
+
+    def _check_deadline(self, now_ms: float) -> None:
+        self.overdue = self.overdue or now_ms >= self._began_ms + self._policy.deadline_ms

@@ -1,0 +1,171 @@
+"""gRPC channels, and the blocking and asyncio drivers of a `RecordedCall`.
+
+The blocking driver also runs under gevent, once gRPC's gevent support is initialised.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any, Final, Self
+
+import grpc
+import grpc.aio
+
+from kessai_client import wire
+from kessai_client.call import RecordedCall
+from kessai_client.request import Call, Request
+from kessai_client.retry import GiveUp, Send
+from kessai_client.wire import AttemptResult
+
+_CLOSED: Final = AttemptResult(GiveUp(), code="CANCELLED", detail="the client was closed")
+
+
+def monotonic_ms() -> float:
+    """Read the monotonic clock, which all processes of a machine share."""
+    return time.monotonic() * 1000.0
+
+
+class _BasePool:
+    """Opens one channel per address on first use. `tls` is the certificate directory, if any."""
+
+    _api: ModuleType
+
+    def __init__(self, tls: str = "") -> None:
+        self.closed = False
+        self._tls = tls
+        self._lock = threading.Lock()
+        self._channels: list[Any] = []
+        self._stubs: dict[str, dict[Call, Callable[..., Any]]] = {}
+
+    def _start(self, request: Request, send: Send, within_ms: float) -> Any:
+        stubs = self._stubs.get(send.address) or self._connect(send.address)
+        return stubs[request.call](
+            wire.encode(request),
+            timeout=min(send.timeout_ms, within_ms) / 1000.0,
+            metadata=wire.metadata(send),
+        )
+
+    def _connect(self, address: str) -> dict[Call, Callable[..., Any]]:
+        with self._lock:
+            if self.closed:
+                raise ValueError("the channel pool is closed")
+            if address not in self._stubs:
+                if self._tls:
+                    credentials = wire.credentials(self._tls)
+                    channel = self._api.secure_channel(address, credentials, wire.CHANNEL_OPTIONS)
+                else:
+                    channel = self._api.insecure_channel(address, wire.CHANNEL_OPTIONS)
+                self._channels.append(channel)
+                self._stubs[address] = {
+                    call: channel.unary_unary(method.path, method.serialize, method.parse)
+                    for call, method in wire.METHODS.items()
+                }
+            return self._stubs[address]
+
+    def _detach_channels(self) -> list[Any]:
+        with self._lock:
+            self.closed = True
+            channels, self._channels, self._stubs = self._channels, [], {}
+        return channels
+
+
+class ChannelPool(_BasePool):
+    """Blocking gRPC channels, one per address, that threads and terminals can share."""
+
+    _api = grpc
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.close()
+
+    def invoke(self, request: Request, send: Send, within_ms: float) -> AttemptResult:
+        """Make one attempt."""
+        try:
+            return wire.decode(self._start(request, send, within_ms))
+        except grpc.RpcError as error:
+            return wire.decode_error(error)
+        except ValueError:
+            if self.closed:
+                return _CLOSED
+            raise
+
+    def close(self) -> None:
+        """Close the channels. Calls in flight end with an unknown outcome."""
+        for channel in self._detach_channels():
+            channel.close()
+
+
+class AsyncChannelPool(_BasePool):
+    """asyncio gRPC channels, one per address, for the tasks of one event loop."""
+
+    _api = grpc.aio
+
+    async def invoke(self, request: Request, send: Send, within_ms: float) -> AttemptResult:
+        """Make one attempt."""
+        try:
+            return wire.decode(await self._start(request, send, within_ms))
+        except grpc.RpcError as error:
+            return wire.decode_error(error)
+        except (ValueError, asyncio.CancelledError):  # closing a channel cancels its calls
+            task = asyncio.current_task()
+            if self.closed and task and not task.cancelling():
+                return _CLOSED
+            raise
+
+    async def close(self) -> None:
+        """Close the channels. Calls in flight end with an unknown outcome."""
+        for channel in self._detach_channels():
+            await channel.close()
+
+
+def run_call(
+    call: RecordedCall,
+    channels: ChannelPool,
+    on_result: Callable[[RecordedCall], None] = lambda call: None,
+    within_ms: float = math.inf,
+) -> None:
+    """Run a call until it is done, or give up after `within_ms`. The result is `call.last`.
+
+    `on_result` is called for the final result, and before that if the policy's deadline passes.
+    """
+    until_ms = monotonic_ms() + within_ms
+    action = call.begin()
+    reported = call.last
+    while action is not None:
+        if isinstance(action, Send):
+            attempt = channels.invoke(call.request, action, until_ms - monotonic_ms())
+            action = call.on_attempt(attempt)
+        else:
+            time.sleep(_seconds_until(min(action.at_ms, until_ms)))
+            if action.at_ms >= until_ms:
+                call.give_up()
+            action = call.on_timer()
+        if call.last is not reported:
+            reported = call.last
+            on_result(call)
+
+
+async def run_call_async(call: RecordedCall, channels: AsyncChannelPool, within_ms: float) -> None:
+    """Like `run_call`, for asyncio."""
+    until_ms = monotonic_ms() + within_ms
+    action = call.begin()
+    while action is not None:
+        if isinstance(action, Send):
+            attempt = await channels.invoke(call.request, action, until_ms - monotonic_ms())
+            action = call.on_attempt(attempt)
+        else:
+            await asyncio.sleep(_seconds_until(min(action.at_ms, until_ms)))
+            if action.at_ms >= until_ms:
+                call.give_up()
+            action = call.on_timer()
+
+
+def _seconds_until(at_ms: float) -> float:
+    return max(0.0, at_ms - monotonic_ms()) / 1000.0

@@ -1,0 +1,237 @@
+"""Client and AsyncClient over real gRPC. Most tests run against both."""
+
+import asyncio
+import datetime
+import inspect
+import pickle
+import subprocess
+import sys
+
+import grpc
+import pytest
+
+import kessai
+from kessai import AsyncClient, Client, RetryPolicy, Type
+from kessai_client import session
+from kessai_client.journal import TerminalJournal
+from kessai_wire import settlement_pb2 as pb
+from node.api import errors
+from tests.loadtest.fake_centre import FakeCentre
+from tests.ports import free_addresses
+from tests.waiting import until
+
+CARD = "tok-0001"
+PATIENT = RetryPolicy(attempt_timeout_ms=10_000, deadline_ms=60_000)
+
+
+class Awaitable:
+    """Gives both clients the same interface; the blocking one runs in threads."""
+
+    def __init__(self, client):
+        self.client = client
+
+    def __getattr__(self, name):
+        async def call(*args, **kwargs):
+            result = await asyncio.to_thread(getattr(self.client, name), *args, **kwargs)
+            return await result if inspect.isawaitable(result) else result
+
+        return call
+
+
+@pytest.fixture
+def centre():
+    with FakeCentre(lists_nodes=True) as centre:
+        yield centre
+
+
+@pytest.fixture(params=[Client, AsyncClient])
+async def connect(request, centre, tmp_path):
+    clients = []
+
+    def connect(address=centre.endpoints[0], **changes):
+        options = {"merchant": "M1", "terminal": "T1", "journal": tmp_path, "retry": PATIENT}
+        clients.append(Awaitable(request.param(address, **options | changes)))
+        return clients[-1]
+
+    yield connect
+    for client in clients:
+        await client.close()
+
+
+async def interrupted_sale(client, centre):
+    """Close the client while it retries, and return the key of the sale."""
+    sale = asyncio.create_task(client.sale(500, CARD))
+    await asyncio.to_thread(until, lambda: len(centre.asked) > 1, "a retry")
+    await client.close()
+    with pytest.raises(kessai.OutcomeUnknownError) as raised:
+        await sale
+    centre.leader, centre.drop_answers = 0, 0
+    return pickle.loads(pickle.dumps(raised.value)).key
+
+
+def refuse(centre, *failures):
+    remaining = iter(failures)
+
+    def settle(*_):
+        raise next(remaining)
+
+    centre.settle = settle
+
+
+def test_importing_the_client_loads_no_cli_and_keeps_the_environment():
+    script = (
+        "import os, sys; os.environ['GRPC_VERBOSITY'] = 'error'\n"
+        "from kessai import AsyncClient, Client\n"
+        "print(os.environ['GRPC_VERBOSITY'], *sys.modules)"
+    )
+    variable, *modules = subprocess.check_output([sys.executable, "-c", script], text=True).split()
+    assert variable == "error"
+    assert "kessai_client" in modules
+    assert not {"locust", "gevent", "click", "deploy", "loadtest", "apsw", "aetcd"} & set(modules)
+
+
+async def test_each_method_sends_its_transaction_type(connect, centre):
+    client = connect()
+    held = await client.authorise(900, CARD, business_date=datetime.date(2026, 11, 23))
+    assert held.key == "T1.20261123.000001.0100"
+    for method in ("capture", "void", "refund"):
+        receipt = await getattr(client, method)(held.key, 300, memo="注文")
+        sent = pb.SettleRequest.FromString(centre.contents[receipt.key])
+        assert (sent.type, sent.original_key) == (Type[method.upper()], held.key)
+        assert (sent.amount_minor, sent.memo) == (300, "注文")
+    assert (await client.close_day()).key.endswith(".000005.0500")
+    assert (await client.inquire(held.key)).receipt == held
+    assert await client.inquire("T1.20261123.000099.0200") is None
+
+
+async def test_it_fails_over_to_nodes_learned_from_one_address(connect, centre):
+    client = connect()
+    await client.sale(1, CARD)
+    centre.stop(0)
+    centre.leader = 2
+    assert (await client.sale(2, CARD)).approved
+
+
+async def test_an_older_node_is_tolerated_and_asked_again_later(
+    connect, centre, caplog, monkeypatch
+):
+    monkeypatch.setattr(session, "REFRESH_INTERVAL_MS", 0)
+    centre.lists_nodes, centre.leader = False, 1
+    client = connect()
+    assert (await client.sale(1, CARD)).approved
+    assert caplog.text.count("pass every address") == 1
+    centre.lists_nodes = True
+    await client.sale(2, CARD)
+    assert client.client.endpoints == centre.endpoints
+
+
+async def test_a_lost_response_is_retried_under_the_same_key(connect, centre):
+    centre.drop_answers = 2
+    receipt = await connect().sale(500, CARD)
+    assert (receipt.replayed, list(centre.ledger)) == (True, [receipt.key])
+
+
+async def test_concurrent_payments_get_distinct_keys(connect, centre):
+    clients = [connect(), connect()]
+    receipts = await asyncio.gather(*(client.sale(500, CARD) for client in clients * 15))
+    assert len({each.key for each in receipts}) == len(centre.ledger) == 30
+    assert await clients[0].pending() == []
+
+
+async def test_a_decline_is_a_rejection_with_a_receipt(connect):
+    with pytest.raises(kessai.RejectedError, match=r"declined \(51\)") as raised:
+        await connect().sale(500, "tok-NOFUNDS51")
+    assert pickle.loads(pickle.dumps(raised.value)).receipt.response_code == "51"
+
+
+@pytest.mark.parametrize("settled", [True, False])
+async def test_an_unknown_payment_is_resumed_after_a_restart(connect, centre, settled):
+    centre.leader, centre.drop_answers = (0 if settled else None), 10**6
+    key = await interrupted_sale(connect(), centre)
+    restarted = connect()
+    assert [each.key for each in await restarted.pending()] == [key]
+    assert (await restarted.resume(key)).approved
+    assert (list(centre.ledger), await restarted.pending()) == ([key], [])
+
+
+async def test_a_reversal_made_offline_replaces_its_payment(connect, centre):
+    centre.leader = None
+    key = await interrupted_sale(connect(), centre)
+    offline = connect(free_addresses(1), retry=RetryPolicy(20, 20))
+    with pytest.raises(kessai.OutcomeUnknownError):
+        await offline.reverse(key)
+    client = connect()
+    (reversal,) = await client.pending()
+    assert (reversal.type, reversal.original_key) == (Type.REVERSAL, key)
+    with pytest.raises(kessai.RejectedError, match="has a reversal"):
+        await client.resume(key)
+    assert (await client.reverse(key)).key == reversal.key
+    assert await client.pending() == []
+
+
+@pytest.mark.parametrize("code", ["PERMISSION_DENIED", "FAILED_PRECONDITION"])
+async def test_a_refusal_is_no_rejection_after_an_attempt_in_doubt(connect, centre, code):
+    refusal = errors.Refused(errors.Rejection(grpc.StatusCode[code], "WHY", "no"))
+    refuse(centre, refusal, ConnectionResetError(), refusal, refusal)
+    client = connect()
+    with pytest.raises(kessai.RejectedError) as rejected:
+        await client.sale(1, CARD)
+    assert rejected.value.reason == "WHY"
+    with pytest.raises(kessai.OutcomeUnknownError) as unknown:
+        await client.sale(2, CARD)
+    with pytest.raises(kessai.OutcomeUnknownError):
+        await client.resume(unknown.value.key)
+    assert [each.amount_minor for each in await client.pending()] == [2]
+
+
+async def test_a_wrong_address_leaves_nothing_pending(connect):
+    client = connect(free_addresses(1), retry=RetryPolicy(deadline_ms=50))
+    with pytest.raises(kessai.UnavailableError, match="check the address"):
+        await client.sale(500, CARD)
+    assert await client.recent() == []
+
+
+async def test_invalid_input_never_reaches_the_journal(connect, tmp_path):
+    client = connect()
+    for amount in (0, 1.5, 5.0, "5", True, None, 2**70):
+        with pytest.raises(kessai.InvalidRequestError, match="amount_minor"):
+            await client.sale(amount, CARD)
+    with pytest.raises(kessai.InvalidRequestError, match="card number"):
+        await client.sale(500, "4111111111111111")
+    with pytest.raises(TypeError, match="stan"):
+        await client.sale(500, CARD, stan=1)
+    assert list(tmp_path.iterdir()) == []
+
+
+async def test_invalid_settings_name_their_cause(connect, tmp_path):
+    for changes, cause in [
+        ({"address": "127.0.0.1"}, "HOST:PORT"),
+        ({"address": "http://127.0.0.1:1"}, "HOST:PORT"),
+        ({"address": []}, "HOST:PORT"),
+        ({"terminal": "../T1"}, "terminal_id"),
+        ({"tls": tmp_path}, "certificate.pem"),
+        ({"retry": RetryPolicy(deadline_ms=0)}, "deadline_ms"),
+    ]:
+        with pytest.raises(kessai.ConfigurationError, match=cause):
+            connect(**changes)
+
+
+async def test_an_approval_is_returned_even_if_it_cannot_be_journaled(connect, monkeypatch):
+    def fail(*_):
+        raise kessai.JournalError("disk full")
+
+    monkeypatch.setattr(TerminalJournal, "record", fail)
+    assert (await connect().sale(500, CARD)).approved
+
+
+async def test_a_cancelled_payment_stays_pending(centre, tmp_path):
+    centre.leader = None
+    async with AsyncClient(
+        centre.endpoints, merchant="M", terminal="T", journal=tmp_path
+    ) as client:
+        sale = asyncio.create_task(client.sale(500, CARD, memo="order-7"))
+        await asyncio.to_thread(until, lambda: centre.asked, "an attempt")
+        sale.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await sale
+        assert [each.memo for each in await client.pending()] == ["order-7"]
