@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Final
 
 from loadtest.checkers import Doubts
-from loadtest.client.history import SETTLED, Heard, Reply, Result
+from loadtest.client.history import SETTLED, Reply, Result, ResultRecord
 from loadtest.client.request import Call, Request, Type
 from loadtest.evidence.ledger import (
     APPROVED,
@@ -69,13 +69,13 @@ def check(evidence: Evidence) -> Doubts:
     return Doubts(len(told), tuple(problems), len(set(problems.values())))
 
 
-def _doubts(record: Record | None, line: Heard, reply: Reply, request: Request) -> list[str]:
+def _doubts(record: Record | None, line: ResultRecord, reply: Reply, request: Request) -> list[str]:
     if record is None:
         return [f"{line.result} at {reply.index} is not there"]
     return [*_against_answer(record, line, reply), *_against_request(record, request)]
 
 
-def _against_answer(record: Record, line: Heard, reply: Reply) -> list[str]:
+def _against_answer(record: Record, line: ResultRecord, reply: Reply) -> list[str]:
     found = []
     if record.outcome != _OUTCOMES[line.result]:
         found.append(f"heard {line.result}, the ledger holds outcome {record.outcome}")

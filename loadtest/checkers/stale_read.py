@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from loadtest.checkers import Doubts
-from loadtest.client.history import SETTLED, Heard, Result
+from loadtest.client.history import SETTLED, Result, ResultRecord
 from loadtest.client.request import Call, Request
 from loadtest.evidence.ledger import Evidence
 
@@ -50,7 +50,7 @@ def check(evidence: Evidence) -> Doubts:
     return Doubts(looked_at, tuple(problems), len(denied))
 
 
-def _denied(line: Heard, request: Request) -> str:
+def _denied(line: ResultRecord, request: Request) -> str:
     """The key that this answer says is not there, "" if it says no such thing."""
     if request.call is Call.INQUIRE:
         return request.target if line.result is Result.READ and line.reply is None else ""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from loadtest.client.history import Heard, Result
+from loadtest.client.history import Result, ResultRecord
 from loadtest.client.request import TYPE_NAMES, Call, Request, Type
 from loadtest.client.services import Service
 
@@ -16,7 +16,7 @@ _HEADLINES = {
 }
 
 
-def receipt(request: Request, heard: Heard) -> tuple[str, ...]:
+def receipt(request: Request, heard: ResultRecord) -> tuple[str, ...]:
     """Format a receipt, or a fault slip if the result is UNKNOWN."""
     if heard.result is Result.UNKNOWN:
         return fault_slip(request)

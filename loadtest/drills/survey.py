@@ -10,7 +10,7 @@ import msgspec
 
 from deploy.operations.cutover import VERIFY_TERMINALS
 from loadtest.client import history_file
-from loadtest.client.history import Heard, Result
+from loadtest.client.history import Result, ResultRecord
 from loadtest.client.request import Dcc, Request, Type
 from loadtest.client.services import OFFERED, Service, label
 from loadtest.drills.watch import DrillFailed
@@ -86,7 +86,7 @@ def fewest(folder: Path) -> int | None:
     return min(counts, default=None)
 
 
-def surveyed(requests: Iterable[Request], told: Iterable[Heard]) -> Surveyed:
+def surveyed(requests: Iterable[Request], told: Iterable[ResultRecord]) -> Surveyed:
     """What was heard of each request."""
     last = {line.key: line for line in told}
     heard = [(request, last.get(request.key)) for request in requests]
@@ -96,11 +96,11 @@ def surveyed(requests: Iterable[Request], told: Iterable[Heard]) -> Surveyed:
     )
 
 
-def _approved(last: Heard | None) -> bool:
+def _approved(last: ResultRecord | None) -> bool:
     return last is not None and last.result is Result.OK
 
 
-def _heard(last: Heard | None) -> str:
+def _heard(last: ResultRecord | None) -> str:
     if last is None:
         return "nothing was heard"
     reason = last.reply.reason if last.reply is not None else last.detail

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from loadtest.client.history import SETTLED, Heard, History, Intent, Result
+from loadtest.client.history import SETTLED, History, Intent, Result, ResultRecord
 from loadtest.client.request import Call, Request, Type
 
 SLOW_MS: Final = 1_000.0
@@ -211,7 +211,7 @@ def measure(
     began_ms, stopped_ms = _window(history)
     from_ms = began_ms if steady_ms is None else steady_ms
     first_ms, last_ms = disturbed
-    first: dict[str, Heard] = {}
+    first: dict[str, ResultRecord] = {}
     for line in history.heard:
         first.setdefault(line.ask, line)
     customers = history.customers()

@@ -18,7 +18,7 @@ import msgspec
 from locust import User, events, task
 from locust.exception import StopUser
 
-from loadtest.client.history import Heard, Result
+from loadtest.client.history import Result, ResultRecord
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request
 from loadtest.load.plan import Order, Stop, load_plan
@@ -44,9 +44,9 @@ class _Statistics:
 
     def __init__(self, environment: Any) -> None:
         self._environment = environment
-        self._timed_out: dict[str, tuple[Request, Heard]] = {}
+        self._timed_out: dict[str, tuple[Request, ResultRecord]] = {}
 
-    def add(self, request: Request, heard: Heard) -> None:
+    def add(self, request: Request, heard: ResultRecord) -> None:
         if heard.ask.endswith("/reversal"):  # sent after a timeout, not scheduled
             return
         if heard.result is Result.UNKNOWN:

@@ -78,24 +78,24 @@ Begin = Callable[[RecordedCall, Callable[[RecordedCall], None]], object]
 """Begins to carry an asking, and tells whenever something was heard: as `carry`, but at once."""
 
 
-def serve(call: RecordedCall, till: Till, begin: Begin) -> ResultRecord:
+def serve(asking: RecordedCall, till: Till, begin: Begin) -> ResultRecord:
     """What the clerk hears, who may then go on. After a slip the asking goes on behind the clerk,
     or its reversal where the customer has paid otherwise."""
     told: gevent.event.AsyncResult[ResultRecord] = gevent.event.AsyncResult()
 
     def reverse(request: Request | None) -> None:
         if request is not None:
-            begin(call.reversal(request), lambda reversal: None)
+            begin(asking.reversal(request), lambda reversal: None)
 
-    def heard(call: RecordedCall) -> None:
-        if call.needs_reversal:
-            reverse(till.take_back(call.request))
-        told.set(call.last)
+    def heard(asking: RecordedCall) -> None:
+        if asking.needs_reversal:
+            reverse(till.take_back(asking.request))
+        told.set(asking.last)
 
-    begin(call, heard)
+    begin(asking, heard)
     last: ResultRecord = told.get()
-    if not call.done:
-        reverse(till.after_slip(call.request))
+    if not asking.done:
+        reverse(till.after_slip(asking.request))
     return last
 
 

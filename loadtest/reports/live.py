@@ -23,7 +23,7 @@ from deploy.clusters.cluster_status import strip_disk_ids
 from deploy.state import STATE
 from deploy.topology import Topology
 from deploy.web.course import Pair, steps, top_of
-from loadtest.client.history import SETTLED, Heard, Intent, Line, Result
+from loadtest.client.history import SETTLED, Intent, Line, Result, ResultRecord
 from loadtest.drills import record
 from loadtest.drills.drill import Drill
 from loadtest.drills.faults import Fault
@@ -103,7 +103,7 @@ class Recording:
             self.waiting.add(line.ask)
             if is_new_payment(line):
                 self.payments[line.ask] = Payment(line.intended_ms)
-        if isinstance(line, Heard) and line.result is not Result.UNKNOWN:
+        if isinstance(line, ResultRecord) and line.result is not Result.UNKNOWN:
             self.waiting.discard(line.ask)
             if line.ask in self.payments:
                 self.payments[line.ask] = Payment(line.intended_ms, line.heard_ms, line.result)

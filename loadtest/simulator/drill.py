@@ -8,7 +8,7 @@ from typing import Final
 
 from deploy.clusters import ClusterError
 from deploy.topology import find
-from loadtest.client.history import Heard, Mark, Result
+from loadtest.client.history import Mark, Result, ResultRecord
 from loadtest.drills.drill import Drill
 from loadtest.drills.load_control import LoadControl
 from loadtest.drills.nemesis import Nemesis
@@ -86,7 +86,7 @@ class Shops:
             terminal.ask(request)
         keys = {request.key for request in requests}
 
-        def heard() -> list[Heard]:
+        def heard() -> list[ResultRecord]:
             return [each for each in self._world.history.heard if each.key in keys]
 
         self._cluster.wait(lambda: len(heard()) == len(keys), within_s, 0.1)
@@ -113,7 +113,7 @@ class Shops:
         """Tell of the last second, as the load generator does."""
         self._look_later()
         lines, self._heard = self._world.lines[self._heard :], len(self._world.lines)
-        heard = [each for each in lines if isinstance(each, Heard)]
+        heard = [each for each in lines if isinstance(each, ResultRecord)]
         served = [each for each in heard if each.result not in (Result.UNKNOWN, Result.REFUSED)]
         waits = [each.heard_ms - each.intended_ms for each in served]
         self._load.hear(

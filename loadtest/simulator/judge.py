@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Final
 
 from coordinator.configuration import ReplicaId
-from loadtest.client.history import Heard, History
+from loadtest.client.history import History, ResultRecord
 from loadtest.evidence.bundle import to_ledger
 from loadtest.evidence.ledger import Audit, Evidence
 from loadtest.simulator.operators import STOPPED
@@ -132,7 +132,7 @@ def without(history: History, lost: Collection[Settlement]) -> History:
     return replace(history, heard=tuple(line for line in history.heard if _of(line) not in lost))
 
 
-def _of(line: Heard) -> Settlement | None:
+def _of(line: ResultRecord) -> Settlement | None:
     reply = line.reply
     return (reply.key, reply.index, reply.settled_at_ms) if reply is not None else None
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from coordinator.configuration import ReplicaId
 from coordinator.election_messages import ChangeConfiguration, ConfigurationSeen, GuardPassed
-from loadtest.client.history import Heard
+from loadtest.client.history import ResultRecord
 from loadtest.simulator.context import Ground
 from loadtest.simulator.invariants import Violation, check
 from node.replication import Replica
@@ -46,7 +46,7 @@ def see(
         ground.broken(violation.invariant, violation.words)
 
 
-def hear(ground: Ground, terminal: str, heard: Heard) -> None:
+def hear(ground: Ground, terminal: str, heard: ResultRecord) -> None:
     """A terminal has heard something."""
     if heard.reply is not None:
         try:

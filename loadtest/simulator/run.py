@@ -24,7 +24,7 @@ from multiprocessing import get_context
 from typing import Final
 
 from loadtest.checkers import Finding, Verdict, ask_all
-from loadtest.client.history import SETTLED, Heard
+from loadtest.client.history import SETTLED, ResultRecord
 from loadtest.simulator import judge
 from loadtest.simulator.effects import Blows
 from loadtest.simulator.events import Kind, Listener, Step, Told
@@ -187,7 +187,7 @@ def _await(world: World, missing: Callable[[float], str]) -> None:
 def _served(world: World, since: float) -> str:
     """Has a payment been settled that was begun since? The lines are in the order of time."""
     for line in reversed(world.lines):
-        if isinstance(line, Heard):
+        if isinstance(line, ResultRecord):
             if line.heard_ms < since:
                 break
             if line.result in SETTLED and line.intended_ms >= since:

@@ -21,7 +21,7 @@ import pytest
 
 from deploy.tls import certificates
 from deploy.topology import find
-from loadtest.client.history import Heard, Intent, Mark, Result, Unsent, gathered
+from loadtest.client.history import Intent, Mark, Result, ResultRecord, Unsent, gathered
 from loadtest.client.services import Service
 from loadtest.drills.verdict import Ruling, worst
 from loadtest.evidence.metrics import measure
@@ -45,7 +45,7 @@ def ruling(results, *, profile="", heard=lambda due_ms: due_ms + 10, unsent=0, *
     for number, result in enumerate(results):
         sale, due = till.pay(Service.CREDIT), 100 * number
         lines.append(Intent(sale.key, sale.key, due, due, sale))
-        lines.append(Heard(sale.key, sale.key, result, due, due, heard(due), 1, ""))
+        lines.append(ResultRecord(sale.key, sale.key, result, due, due, heard(due), 1, ""))
     history = gathered([*lines, Unsent("T", unsent)])
     figures, served = measure(history), None
     if profile:

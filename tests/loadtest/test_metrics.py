@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from loadtest.client.history import Heard, Intent, Mark, Result, Unsent, gathered
+from loadtest.client.history import Intent, Mark, Result, ResultRecord, Unsent, gathered
 from loadtest.client.request import Call, Request, Type
 from loadtest.evidence.metrics import Payment, longest_downtime, measure, resumed
 
@@ -15,7 +15,7 @@ def request(due_ms, ended_ms, result=Result.OK, *, again=False, code="", **field
     ask = f"T/{due_ms}"
     return [
         Intent(ask, sent.key, due_ms, due_ms, sent, again),
-        Heard(ask, sent.key, result, due_ms, due_ms, ended_ms, 1, "a1", code=code),
+        ResultRecord(ask, sent.key, result, due_ms, due_ms, ended_ms, 1, "a1", code=code),
     ]
 
 

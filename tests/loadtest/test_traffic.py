@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from loadtest.client.history import Heard, Intent, Result
+from loadtest.client.history import Intent, Result, ResultRecord
 from loadtest.client.request import Call, Request, Type
 from loadtest.client.services import DECLINE_ENDINGS, Service
 from loadtest.load.traffic import Till
@@ -57,7 +57,7 @@ def test_the_plan_is_right_by_the_ledgers_rules() -> None:
     town = live(seed=11, tills=6, actions=400)
     assert town.refused == []
     requests = {line.ask: line.request for line in town.history if isinstance(line, Intent)}
-    heard = [line for line in town.history if isinstance(line, Heard)]
+    heard = [line for line in town.history if isinstance(line, ResultRecord)]
     for line in heard:
         if line.result is Result.DECLINED:
             request = requests[line.ask]

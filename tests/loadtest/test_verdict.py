@@ -10,12 +10,12 @@ import pytest
 
 from loadtest.checkers import Finding, Verdict, ask_all
 from loadtest.client.history import (
-    Heard,
     History,
     Intent,
     Mark,
     Reply,
     Result,
+    ResultRecord,
     Stall,
     Unsent,
     gathered,
@@ -29,7 +29,7 @@ from loadtest.evidence.metrics import Figures, measure
 from tests.loadtest import small_town
 
 
-def history_of(*heard: Heard, unsent: int = 0, asks: int | None = None) -> History:
+def history_of(*heard: ResultRecord, unsent: int = 0, asks: int | None = None) -> History:
     """One ask every 100 ms from 1,000 on; arrivals stop at 2,000."""
     request = Request("S", "T", 20261123, stan=1, service=1, type=3, amount_minor=5)
     numbers = range(asks if asks is not None else len({line.ask for line in heard}))
@@ -45,11 +45,13 @@ def history_of(*heard: Heard, unsent: int = 0, asks: int | None = None) -> Histo
     )
 
 
-def heard_at(number: int, at_ms: float, result: Result = Result.OK, resolved: str = "") -> Heard:
+def heard_at(
+    number: int, at_ms: float, result: Result = Result.OK, resolved: str = ""
+) -> ResultRecord:
     intended = 1_000.0 + number * 100
     answer = Reply("k", 1, "00", "r", "a", 2, None, 1, 1, "") if result is Result.OK else None
     times = (intended, intended, at_ms)
-    return Heard(f"T/{number}", "k", result, *times, 1, "e", answer, resolved=resolved)
+    return ResultRecord(f"T/{number}", "k", result, *times, 1, "e", answer, resolved=resolved)
 
 
 def figures() -> Figures:
@@ -294,7 +296,7 @@ def test_a_sale_that_was_refused_but_charged_is_a_duplicate_charge(tmp_path):
     sales = {e.key for e in town.history if isinstance(e, Intent) and e.request.type == Type.SALE}
     town.history[:] = [
         msgspec.structs.replace(line, result=Result.REFUSED, reply=None)
-        if isinstance(line, Heard) and line.key in sales
+        if isinstance(line, ResultRecord) and line.key in sales
         else line
         for line in town.history
     ]

@@ -15,7 +15,7 @@ from click.testing import CliRunner
 
 from loadtest.checkers import checkers
 from loadtest.cli.report import verify as command
-from loadtest.client.history import Heard, Intent, Result
+from loadtest.client.history import Intent, Result, ResultRecord
 from loadtest.client.history_file import Recorder
 from loadtest.drills.survey import fewest, one_of_each
 from loadtest.drills.verdict import Ruling
@@ -113,7 +113,7 @@ def test_offered_services_are_counted_again_from_the_histories(folder: Path) -> 
             ask, request = f"seven/{number}", one_of_each(1, 20261123)[number]
             recorder.write(Intent(ask, request.key, 9_000.0, 9_000.0, request))
             times = (9_000.0, 9_000.0, 9_100.0)
-            recorder.write(Heard(ask, request.key, result, *times, 1, "town"))
+            recorder.write(ResultRecord(ask, request.key, result, *times, 1, "town"))
     assert fewest(folder) == 2
     path.unlink()
     assert fewest(folder) is None

@@ -14,7 +14,7 @@ import msgspec
 
 from deploy import topology
 from loadtest.client import history_file
-from loadtest.client.history import Header, Heard, Intent, Line, Mark, Result
+from loadtest.client.history import Header, Intent, Line, Mark, Result, ResultRecord
 from loadtest.client.history_file import Recorder
 from loadtest.drills import record
 from loadtest.drills.drill import Drill, Thresholds
@@ -105,7 +105,7 @@ def add_unheard(folder: Path, asks: int = 3) -> None:
             ask = f"unheard/{number}"
             recorder.write(Intent(ask, intent.key, at_ms, at_ms, intent.request, True))
             unheard = (at_ms, at_ms, at_ms + 600.0, 3, "town")
-            recorder.write(Heard(ask, intent.key, Result.UNKNOWN, *unheard))
+            recorder.write(ResultRecord(ask, intent.key, Result.UNKNOWN, *unheard))
 
 
 def _at_its_time(line: Line) -> Line:
@@ -116,7 +116,7 @@ def _at_its_time(line: Line) -> Line:
         case Intent():
             at_ms = line.intended_ms * _TURN_MS
             return msgspec.structs.replace(line, intended_ms=at_ms, written_ms=at_ms)
-        case Heard():
+        case ResultRecord():
             at_ms = line.intended_ms * _TURN_MS
             heard_ms = at_ms + 30.0
             if KILLED_MS <= heard_ms < SETTLED_MS:

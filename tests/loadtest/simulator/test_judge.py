@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from loadtest.checkers import Verdict, ask_all
-from loadtest.client.history import SETTLED, Heard, Result
+from loadtest.client.history import SETTLED, Result, ResultRecord
 from loadtest.simulator import judge
 from loadtest.simulator.plan import Setup
 from loadtest.simulator.world import World
@@ -41,12 +41,12 @@ def convicted(world: World) -> set[str]:
     return {name for name, verdict in verdicts(world).items() if verdict is Verdict.FAIL}
 
 
-def told(world: World) -> Heard:
+def told(world: World) -> ResultRecord:
     """The last approval that was heard."""
     return next(
         line
         for line in reversed(world.lines)
-        if isinstance(line, Heard) and line.result is Result.OK
+        if isinstance(line, ResultRecord) and line.result is Result.OK
     )
 
 
