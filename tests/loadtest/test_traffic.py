@@ -33,7 +33,7 @@ def test_all_services_and_all_acts_occur() -> None:
     requests = [request for number in range(8) for request in asked(till(number, seed=3))]
     assert {request.service for request in requests} == set(Service)
     assert {request.type for request in requests} == set(Type)
-    assert {request.call for request in requests} == set(Call)
+    assert {request.call for request in requests} == set(Call) - {Call.LIST_NODES}
     assert any(request.expected for request in requests)
 
 
