@@ -20,7 +20,7 @@ OPTIONS: Final = (
     ("grpc.http2.max_deallocating_streams", MAX_CALLS),
 )
 
-MIN_CALLS: Final = 512
+MIN_CALLS: Final = 128
 """Open calls that a throttled connection keeps."""
 
 MAX_HELD_PER_CONNECTION: Final = 2 * MAX_CALLS - MIN_CALLS
