@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-_MIN_OFFERED_SHARE: Final = 0.9
+_MIN_OFFERED_SHARE: Final = 0.99
+"""A generator that drops arrivals also reads responses late, which looks like a slow cluster."""
 
 
 @dataclass(frozen=True, slots=True)

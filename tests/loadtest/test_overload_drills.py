@@ -38,7 +38,7 @@ COPED = OverloadResult(
         ("overload", {"recovery_s": 2.25}, Ruling.FAIL),
         ("overload", {"recovery_s": None}, Ruling.FAIL),
         ("overload", {"shed": 0}, Ruling.INCONCLUSIVE),
-        ("overload", {"offered": 1500}, Ruling.INCONCLUSIVE),
+        ("overload", {"offered": 1950}, Ruling.INCONCLUSIVE),
         ("retry-storm-at-failover", {"leader_changes": 1}, Ruling.PASS),
         ("retry-storm-at-failover", {"leader_changes": 2}, Ruling.FAIL),
         ("retry-storm-at-failover", {"leader_changes": 1, "goodput": 100}, Ruling.FAIL),
