@@ -1,0 +1,40 @@
+"""Finds or installs the third-party programs that docs/api.md uses."""
+
+import shutil
+import subprocess
+from pathlib import Path
+
+from deploy.local.tools import apt
+from deploy.local.tools.tool import TOOLS, Tool, version_of
+
+
+def haproxy():
+    """The command that runs HAProxy: the installed one, or the distribution's package."""
+    if installed := shutil.which("haproxy"):
+        return [installed]
+    if apt.release()[1] in ("bookworm", "jammy"):
+        libraries = ("liblua5.3-0", "libopentracing-c-wrapper0", "libopentracing1")
+    else:
+        libraries = ("liblua5.4-0", "libopentracing-c-wrapper0t64", "libopentracing1")
+    tool = Tool(
+        packages=("haproxy", "libjemalloc2", *libraries),
+        inside="usr/sbin/haproxy",
+        check=lambda program: version_of(*_with_libraries(program), argument="-v"),
+    )
+    return _with_libraries(tool.find())
+
+
+def _with_libraries(program):
+    libraries = ":".join(map(str, program.parents[1].glob("lib/*-linux-gnu")))
+    return ["env", f"LD_LIBRARY_PATH={libraries}", str(program)]
+
+
+def grpcurl():
+    """The path of grpcurl: the installed one, or conda-forge's. Debian 12 has no package."""
+    prefix = TOOLS / "grpcurl"
+    program = Path(shutil.which("grpcurl") or prefix / "bin/grpcurl")
+    if not program.exists():
+        assert shutil.which("micromamba"), "this test needs grpcurl or micromamba on PATH"
+        command = ["micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge", "grpcurl"]
+        subprocess.run(command, check=True, timeout=600)
+    return program
