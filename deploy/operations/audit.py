@@ -1,8 +1,7 @@
-"""The audit of a whole cluster: every replica's digests at one and the same index, compared.
+"""Audits a cluster by comparing every replica's digests at the same log index.
 
-While terminals are settling the replicas never stand still together, so an index a little ahead is
-chosen and each replica takes its picture when it gets there. In a quiet cluster nothing would ever
-get there, and the index of this moment does.
+Under load the replicas are never at the same index at once, so the audit picks an index slightly
+ahead and each replica takes a snapshot on reaching it. An idle cluster uses its current index.
 """
 
 from __future__ import annotations
@@ -18,11 +17,11 @@ import grpc
 from deploy.clusters.node_client import Control, ControlError, NodeAudit, NodeStatus
 from deploy.topology import Endpoint
 
-_LOOK_EVERY_S: Final = 0.1
+_POLL_INTERVAL_S: Final = 0.1
 _AHEAD_S: Final = 0.5  # how far ahead the index is chosen while terminals are settling
-_PATIENCE_S: Final = 5.0  # so long a node may be silent, or not at the index yet
+_NODE_TIMEOUT_S: Final = 5.0  # for a node that is unresponsive or has not reached the index
 _STATUS_EVERY_S: Final = 0.5
-_ROUNDS: Final = 5
+_MAX_ATTEMPTS: Final = 5
 _PASSED_CODES: Final = (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.OUT_OF_RANGE)
 
 ShowProgress = Callable[[Mapping[str, str]], None]
@@ -31,9 +30,10 @@ ShowProgress = Callable[[Mapping[str, str]], None]
 
 @dataclass(frozen=True, slots=True)
 class ClusterAudit:
-    """`problems`: what the replicas disagree on, or what does not add up on one of them.
+    """The result of comparing all replicas at one log index.
 
-    `silent`: the nodes that could not be compared, each with why.
+    `problems` lists differences between replicas and inconsistencies within one. `silent` maps each
+    node that could not be compared to the reason.
     """
 
     index: int
@@ -43,7 +43,7 @@ class ClusterAudit:
 
     @property
     def ok(self) -> bool:
-        """Everything was compared and nothing was found: silence is no proof."""
+        """Whether every node was compared and no problem was found."""
         return bool(self.replicas) and not self.problems and not self.silent
 
 
@@ -66,8 +66,8 @@ def audit(
         _statuses(controls, silent)
         for name in silent:
             del controls[name]
-        for ahead in range(1, _ROUNDS + 1):
-            index = _choose(controls, ahead)
+        for ahead in range(1, _MAX_ATTEMPTS + 1):
+            index = _choose_index(controls, ahead)
             calls = {
                 name: control.begin_audit(index, incremental=not full)
                 for name, control in controls.items()
@@ -80,22 +80,23 @@ def audit(
                 full = True  # a rolling upgrade: earlier releases only have the full audit
                 continue
             return ClusterAudit(index, tuple(found.values()), compare(found), silent | failed)
-        missed = dict.fromkeys(controls, "never stood at the same index as the others")
+        missed = dict.fromkeys(controls, "could not be audited at a common index")
         return ClusterAudit(0, (), (), {**silent, **missed})
 
 
 def compare(found: Mapping[str, NodeAudit]) -> tuple[str, ...]:
-    """What is wrong with these audits, in words; they must be of one index."""
+    """Describe each inconsistency and difference in audits taken at the same index."""
     problems = [f"{name}: {audit.problem}" for name, audit in found.items() if audit.problem]
     for what in ("index", "chain_hash", "ledger_digest", "totals_json", "records"):
-        sides: dict[str, list[str]] = {}
+        nodes_by_value: dict[str, list[str]] = {}
         for name, audit in found.items():
-            sides.setdefault(str(getattr(audit, what)), []).append(name)
-        if len(sides) > 1:
-            told = "; ".join(
-                f"{', '.join(names)}: {value[:16] or 'none'}" for value, names in sides.items()
+            nodes_by_value.setdefault(str(getattr(audit, what)), []).append(name)
+        if len(nodes_by_value) > 1:
+            details = "; ".join(
+                f"{', '.join(names)}: {value[:16] or 'none'}"
+                for value, names in nodes_by_value.items()
             )
-            problems.append(f"{what.replace('_', ' ')} differs: {told}")
+            problems.append(f"{what.replace('_', ' ')} differs: {details}")
     return tuple(problems)
 
 
@@ -114,14 +115,14 @@ def _highest_applied(controls: Mapping[str, Control]) -> int:
     return max((each.applied_index for each in _statuses(controls, {}).values()), default=0)
 
 
-def _choose(controls: Mapping[str, Control], ahead: int) -> int:
-    """An index that every replica will be able to stop at; `ahead` times the usual way ahead."""
+def _choose_index(controls: Mapping[str, Control], ahead: int) -> int:
+    """Pick an index that no replica has passed yet. `ahead` scales the margin on retries."""
     before = _highest_applied(controls)
-    time.sleep(_LOOK_EVERY_S)
+    time.sleep(_POLL_INTERVAL_S)
     after = _highest_applied(controls)
     if after == before:
         return after
-    return after + 1 + int((after - before) / _LOOK_EVERY_S * _AHEAD_S * ahead)
+    return after + 1 + int((after - before) / _POLL_INTERVAL_S * _AHEAD_S * ahead)
 
 
 def _gather(
@@ -136,7 +137,7 @@ def _gather(
     """
     found: dict[str, NodeAudit] = {}
     failed: dict[str, str] = {}
-    deadlines = dict.fromkeys(calls, time.monotonic() + _PATIENCE_S)
+    deadlines = dict.fromkeys(calls, time.monotonic() + _NODE_TIMEOUT_S)
     next_status, reached = 0.0, False
     try:
         while waiting := [name for name in calls if name not in found and name not in failed]:
@@ -148,7 +149,7 @@ def _gather(
                         return None
                     failed[done] = str(problem)
             elif (now := time.monotonic()) < next_status:
-                time.sleep(_LOOK_EVERY_S / 5)
+                time.sleep(_POLL_INTERVAL_S / 5)
             else:
                 statuses = _statuses({name: controls[name] for name in waiting}, {})
                 next_status = time.monotonic() + _STATUS_EVERY_S
@@ -156,7 +157,7 @@ def _gather(
                 for name in waiting:
                     status = statuses.get(name)
                     if status is not None and status.applied_index >= index:
-                        deadlines[name], reached = time.monotonic() + _PATIENCE_S, True
+                        deadlines[name], reached = time.monotonic() + _NODE_TIMEOUT_S, True
                     elif now > deadlines[name]:
                         if status is None:
                             failed[name] = "stopped answering during the audit"

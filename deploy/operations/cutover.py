@@ -1,8 +1,8 @@
-"""The cutover (切替): from an old system to a new one, step by step, and the way back.
+"""The state and preconditions of a cutover (切替) from an old system to a new one.
 
-Beside the site that settles, the new system has another one. That takes a copy, follows, is
-compared, and takes over within a service window; the old servers are replaced last. Where a cutover
-stands is kept in etcd: whoever killed a command goes on there, and of two people one takes a step.
+A new site starts beside the active one, copies its data, is compared with it and takes over during
+a service window. The old servers are replaced last; until then a rollback is possible. The state is
+in etcd, so an interrupted step can be resumed and two operators cannot run steps at once.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from node.ledger.windows import Act, Window
 
 
 class Step(StrEnum):
-    """The steps, in their order; up to `SWITCH` the old site settles."""
+    """The steps of a cutover, in order. The old site is active until `SWITCH`."""
 
     COPY = "copy"
     FOLLOW = "follow"
@@ -37,30 +37,30 @@ class Step(StrEnum):
 STEPS: Final = tuple(Step)
 
 STEP_DESCRIPTIONS: Final = {
-    Step.COPY: "the old standby leaves, the new site begins with a copy",
+    Step.COPY: "the new site replaces the old standby and copies the data",
     Step.FOLLOW: "the new site is in sync: approvals are in both sites",
-    Step.COMPARE: "all replicas hold the same, three times in a row",
-    Step.DRY_RUN: "予行: every guard of the switch is asked, nothing is changed",
-    Step.ANNOUNCE: "the service window is ordered, its notice printed",
-    Step.SWITCH: "the new site settles, the old one stays in sync",
-    Step.VERIFY: "each service sells and takes back, all replicas agree",
-    Step.OBSERVE: "the window ends, and trade begins",
-    Step.COMPLETE: "new servers in the old site. No way back from here",
+    Step.COMPARE: "all replicas match in three consecutive audits",
+    Step.DRY_RUN: "予行: the switchover's preconditions are checked; nothing changes",
+    Step.ANNOUNCE: "the service window is scheduled and its notice printed",
+    Step.SWITCH: "the new site is active, the old one stays in sync",
+    Step.VERIFY: "a test payment and reversal succeed for each service; all replicas match",
+    Step.OBSERVE: "the window ends and the trial period begins",
+    Step.COMPLETE: "new servers in the old site. No rollback after this step",
 }
-"""What is so after each step."""
+"""The result of each step, as shown to the operator."""
 
 TRIAL_MS: Final = 14 * 24 * 3600 * 1000
-"""So long the new site settles before the old servers may go."""
+"""How long the new site must be active before the old servers may be replaced."""
 
 COMPARE_ROUNDS: Final = 3
-"""How often all replicas are compared."""
+"""The number of consecutive audits in the compare step."""
 
 VERIFY_TERMINALS: Final = "TEST"
 """The prefix of the terminal ids from which the verify step pays."""
 
 
 class StepRecord(msgspec.Struct, frozen=True):
-    """A step that was taken, and what came of it."""
+    """A completed cutover step: its operator, start time, duration and result message (`said`)."""
 
     step: Step
     by: str
@@ -70,68 +70,65 @@ class StepRecord(msgspec.Struct, frozen=True):
 
 
 class Cutover(msgspec.Struct, frozen=True):
-    """Where a cutover stands. `old_disks` are those that settled when it was planned, as node/disk.
-
-    `way_back_ms`: how long the way back and a verification took in the rehearsal; 0: there was
-    none. `begun` by whom the next step is, or the way back if `returning`; `agreed` who wants the
-    old servers replaced. `sold_at_ms`: which payments a verification makes, again if it was killed.
-    """
+    """The plan and progress of a cutover, stored in etcd as JSON under these field names."""
 
     topology: Topology
     old_site: str
     new_site: str
-    old_disks: tuple[str, ...]
+    old_disks: tuple[str, ...]  # the in-sync replicas (node/disk) at planning time
     window: Window
-    way_back_ms: int
+    way_back_ms: int  # rehearsed duration of rollback plus verification; 0 if not rehearsed
     trial_ms: int = TRIAL_MS
     taken: tuple[StepRecord, ...] = ()
-    begun: str = ""
-    returning: bool = False
-    sold_at_ms: int = 0
-    agreed: str = ""
+    begun: str = ""  # the operator whose step or rollback is in progress
+    returning: bool = False  # a rollback is in progress
+    sold_at_ms: int = 0  # determines the test payments' keys, so a resumed step is idempotent
+    agreed: str = ""  # the first of the two operators who must approve the last step
 
     @property
     def next(self) -> Step | None:
-        """The step that comes now; None after the last."""
+        """The next step to run; None after the last."""
         return STEPS[len(self.taken)] if len(self.taken) < len(STEPS) else None
 
     @property
     def back_by_ms(self) -> int:
-        """From then on the window does not last for the way back any more, if that takes twice as
-        long as in the rehearsal, and as an audit of the real ledger did."""
+        """The latest time at which a rollback can start and still finish within the window.
+
+        It allows twice the duration of the rehearsed rollback plus one audit of the real ledger.
+        """
         audits_ms = sum(each.took_ms for each in self.taken if each.step is Step.COMPARE)
         return self.window.end_ms - 2 * (self.way_back_ms + audits_ms // COMPARE_ROUNDS)
 
     def refusal(self, now_ms: int) -> str:
-        """Why the next step cannot be taken at this time, in words; "" where it can."""
+        """Why the next step cannot run at `now_ms`; empty if it can."""
         window = self.window
         match self.next:
             case None:
                 return "the cutover is complete"
             case Step.ANNOUNCE if not self.way_back_ms:
-                return "nobody has rehearsed it: `kessai cutover rehearse`, then plan it again"
+                return "not rehearsed: run `kessai cutover rehearse`, then plan it again"
             case Step.ANNOUNCE if now_ms >= window.end_ms:
                 return f"{window.id} is over: plan it again, with another window"
             case Step.SWITCH if not window.is_open(now_ms):
-                return f"{window.id} does not hold: it begins at {local(window.start_ms)}"
+                return f"{window.id} is not open: it begins at {local(window.start_ms)}"
             case Step.SWITCH | Step.VERIFY if now_ms >= self.back_by_ms:
                 late = f"it is past {local(self.back_by_ms)}"
-                return f"{late}, when the way back had to begin: `kessai cutover back`"
+                return f"{late}, the rollback deadline: run `kessai cutover back`"
             case Step.COMPLETE if now_ms < (until_ms := self.taken[-1].at_ms + self.trial_ms):
-                return f"the new site has to settle until {local(until_ms)} first"
+                return f"the new site's trial period lasts until {local(until_ms)}"
         return ""
 
 
 def old_system_within(new: Topology, old: Topology) -> Topology:
-    """The old system, at the addresses that its nodes have in the new one.
+    """The old topology, at the addresses that its nodes have in the new one.
 
-    Raises `ClusterError` for a node that the new one does not have.
+    Raises `ClusterError` if the new topology lacks one of them.
     """
-    there = {node.name: node for node in new.nodes}
-    if missing := [node.name for node in old.nodes if node.name not in there]:
+    new_nodes = {node.name: node for node in new.nodes}
+    if missing := [node.name for node in old.nodes if node.name not in new_nodes]:
         raise ClusterError(f"the new system has no {', '.join(missing)}")
     sites = tuple(
-        msgspec.structs.replace(site, nodes=tuple(there[node.name] for node in site.nodes))
+        msgspec.structs.replace(site, nodes=tuple(new_nodes[node.name] for node in site.nodes))
         for site in old.sites
     )
     return msgspec.structs.replace(
@@ -145,15 +142,15 @@ def old_system_within(new: Topology, old: Topology) -> Topology:
 
 
 def check(now: Topology, new: Topology, active: str) -> None:
-    """Raises `ClusterError` for a new system that this one cannot become."""
+    """Raise `ClusterError` if a cutover from `now` to `new` is impossible."""
     if now.etcd != new.etcd:
-        raise ClusterError("the new system has other etcd members: they stay the same in a cutover")
+        raise ClusterError("the new system has other etcd members: a cutover cannot change them")
     if {site.name for site in now.sites} != {site.name for site in new.sites} or len(new.sites) < 2:
-        raise ClusterError("the new system needs the sites of the old one, and two of them")
-    there = {node.name: node for node in new.site(active).nodes}
+        raise ClusterError("the old and new systems must have the same two sites")
+    new_nodes = {node.name: node for node in new.site(active).nodes}
     for node in now.site(active).nodes:
-        if there.get(node.name) != node:
-            raise ClusterError(f"{node.name} settles, and is not the same in the new system")
+        if new_nodes.get(node.name) != node:
+            raise ClusterError(f"{node.name} is active and must be unchanged in the new system")
     # The copy step restarts the live nodes with the new settings, and `back` does not undo that.
     if dropped := _services(now, active) - _services(new, active):
         raise ClusterError(

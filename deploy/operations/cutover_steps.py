@@ -1,4 +1,4 @@
-"""Taking the steps of a cutover at a cluster, and the way back (deploy/operations/cutover.py)."""
+"""Runs the steps of a cutover, or its rollback, against a cluster."""
 
 from __future__ import annotations
 
@@ -37,15 +37,15 @@ from node.ledger.windows import Window, Windows, decode_windows
 
 _LAG_MAX: Final = 50
 _WAIT_S: Final = 300.0
-_LOOK_EVERY_S: Final = 0.1
+_POLL_INTERVAL_S: Final = 0.1
 
 
 @dataclass
 class CutoverRunner:
-    """Whoever takes steps at `cluster`. `by` stands in the records.
+    """Plans, advances and rolls back a cutover on behalf of the operator `by`.
 
-    `sell` has each service sell and take back, and returns what was refused; asked again with the
-    same time, it sells nothing new.
+    `sell(time_ms)` makes and reverses a test payment per service and returns the failures. It must
+    be idempotent for a given time. `say` receives progress messages.
     """
 
     cluster: Cluster
@@ -53,7 +53,7 @@ class CutoverRunner:
     sell: Callable[[int], Sequence[str]]
     say: Callable[[str], None] = lambda line: None
 
-    # What is planned ----------------------------------------------------------------------------
+    # Planning -----------------------------------------------------------------------------------
 
     def plan(
         self,
@@ -63,26 +63,28 @@ class CutoverRunner:
         *,
         trial_ms: int = TRIAL_MS,
     ) -> Cutover:
-        """Check what can be known now, and write the plan down. Of one that was planned before, the
-        steps up to the notice stay taken. Starts nothing. Raises `ClusterError`."""
+        """Validate and store the plan without starting anything. Raises `ClusterError`.
+
+        Planning the same topology again keeps the steps completed before `ANNOUNCE`.
+        """
         now, leader = self.cluster.topology, self._leader()
         before, revision = self._read()
         if before is not None and before.next is None:
             before = None  # it is over
-        settle = [node.name for node in now.site(leader.active_site).nodes]
+        active_nodes = [node.name for node in now.site(leader.active_site).nodes]
         if before is not None and before.taken:
-            settle = _nodes(before.old_disks)  # the others are not there yet
+            active_nodes = _nodes(before.old_disks)  # the other nodes have not started yet
             switched = len(before.taken) > STEPS.index(Step.SWITCH)
             if switched or leader.active_site != before.old_site:
-                raise ClusterError("one is under way: go on with it, or go back first")
+                raise ClusterError("a cutover is in progress: continue it or roll back first")
         elif now.sites == new.sites:
             raise ClusterError("this is the new system already: nothing is left to do")
         if before is not None and before.begun:
-            raise ClusterError(f"{before.begun} is taking a step: go on with it, or go back first")
+            raise ClusterError(f"{before.begun} is running a step: finish it or roll back first")
         check(now, new, leader.active_site)
         check_window(window)
-        if away := set(settle) - set(_nodes(leader.in_sync)):
-            raise ClusterError(f"{', '.join(sorted(away))} not in sync: mend that first")
+        if missing := set(active_nodes) - set(_nodes(leader.in_sync)):
+            raise ClusterError(f"{', '.join(sorted(missing))} not in sync: repair that first")
         cutover = Cutover(
             carry_over(now, new),
             leader.active_site,
@@ -101,45 +103,47 @@ class CutoverRunner:
         return cutover
 
     def read(self) -> Cutover:
-        """Where it stands. Raises `ClusterError` where none is planned."""
+        """The stored cutover. Raises `ClusterError` if none is planned."""
         return self._planned()[0]
 
     # Steps --------------------------------------------------------------------------------------
 
     def next(self, *, instead: bool = False) -> StepRecord:
-        """Take the next step, or go on with it. `instead`: of somebody else, whose command has
-        ended. Raises `ClusterError` saying why not, or what has to be so first."""
+        """Run or resume the next step. Raises `ClusterError` if it is not allowed or fails.
+
+        `instead` takes over a step from another operator whose command has exited.
+        """
         cutover, revision = self._planned()
         if cutover.returning:
-            raise ClusterError("the way back has begun: `kessai cutover back` goes on with it")
+            raise ClusterError("a rollback is in progress: resume it with `kessai cutover back`")
         now_ms, windows = self._clock()
-        if cutover.next is Step.SWITCH and not _ordered(windows, cutover.window):
+        if cutover.next is Step.SWITCH and not _scheduled(windows, cutover.window):
             raise ClusterError(
-                f"{cutover.window.id} is not ordered any more: go back, then on again"
+                f"{cutover.window.id} is no longer scheduled: roll back, then repeat the steps"
             )
         if refused := cutover.refusal(now_ms) or self._wrong_site(cutover):
             raise ClusterError(refused)
         step = cutover.next
         assert step is not None, "else it was refused"
-        self._must_be_mine(cutover, instead)
+        self._check_owner(cutover, instead)
         if step is Step.COMPLETE and cutover.agreed in ("", self.by) and not cutover.begun:
             self._write(msgspec.structs.replace(cutover, agreed=self.by), revision)
             raise ClusterError(
-                f"{self.by} agrees to replace the old servers, from where there is no way back; "
-                "another person has to take this step"
+                f"{self.by} agrees to replace the old servers, which cannot be rolled back; "
+                "a second operator must run this step"
             )
         self.say(f"{step}: {STEP_DESCRIPTIONS[step]}")
         cutover = msgspec.structs.replace(cutover, sold_at_ms=cutover.sold_at_ms or now_ms)
         revision = self._write(msgspec.structs.replace(cutover, begun=self.by), revision)
         began = time.monotonic()
         try:
-            said = self._take(step, cutover)
-        except ClusterError:  # its payments were taken back, and would be refused from now on
+            message = self._run_step(step, cutover)
+        except ClusterError:  # the test payments were reversed, so a retry needs new keys
             again = msgspec.structs.replace(cutover, begun=self.by, sold_at_ms=0)
             self._write(again, revision)
             raise
         took_ms = int((time.monotonic() - began) * 1000)
-        taken = StepRecord(step, self.by, now_ms, took_ms, said)
+        taken = StepRecord(step, self.by, now_ms, took_ms, message)
         done = msgspec.structs.replace(
             cutover, taken=(*cutover.taken, taken), begun="", sold_at_ms=0
         )
@@ -147,24 +151,23 @@ class CutoverRunner:
         return taken
 
     def _wrong_site(self, cutover: Cutover) -> str:
-        """Another site may have taken over since the last step. Why that keeps the next one from
-        being taken, in words."""
+        """Why the sites' state blocks the next step, as after a failover; empty if it does not."""
         step, leader = cutover.next, self._leader()
         if step is Step.SWITCH and cutover.begun:
-            return ""  # it may have been made
+            return ""  # the interrupted switchover may have completed
         late = step in (Step.VERIFY, Step.OBSERVE, Step.COMPLETE)
         wanted = cutover.new_site if late else cutover.old_site
         if leader.active_site != wanted:
             first = "kessai cutover back"
-            if step is Step.COMPLETE and cutover.begun:  # there is no way back any more
+            if step is Step.COMPLETE and cutover.begun:  # too late to roll back
                 first = f"kessai site switch --to {wanted}"
-            return f"site {leader.active_site} settles, not {wanted}: `{first}` first"
+            return f"site {leader.active_site} is active, not {wanted}: run `{first}` first"
         if step is Step.COMPLETE and leader.mode != "in sync":
-            return f"site {cutover.old_site} is not in sync: wait for it, or mend it"
+            return f"site {cutover.old_site} is not in sync: wait for it, or repair it"
         return ""
 
-    def _take(self, step: Step, cutover: Cutover) -> str:
-        """Each step can be taken again from its beginning: a command may have been killed."""
+    def _run_step(self, step: Step, cutover: Cutover) -> str:
+        """Run one step. Every step can be repeated, because its command may have been killed."""
         match step:
             case Step.COPY:
                 return self._copy(cutover)
@@ -173,28 +176,28 @@ class CutoverRunner:
             case Step.COMPARE:
                 return self._compare(cutover, COMPARE_ROUNDS)
             case Step.DRY_RUN:
-                return self._ask_guards(cutover.new_site)
+                return self._dry_run(cutover.new_site)
             case Step.ANNOUNCE:
-                self._order(lambda now, _: _with(now, cutover.window))
+                self._update_windows(lambda now, _: _with(now, cutover.window))
                 notice = service_windows.notice(cutover.window)
-                return f"{cutover.window.id} is ordered; to the shops:\n\n{notice}"
+                return f"{cutover.window.id} is scheduled; notice for merchants:\n\n{notice}"
             case Step.SWITCH:
                 return self._switch(cutover.new_site)
             case Step.VERIFY:
                 if refused := self.sell(cutover.sold_at_ms):
-                    raise ClusterError(f"not every service works: {'; '.join(refused)}")
+                    raise ClusterError(f"test payments failed: {'; '.join(refused)}")
                 return self._compare(cutover, 1)
             case Step.OBSERVE:
                 self._withdraw(cutover.window)
-                return f"trade until {local(self._clock()[0] + cutover.trial_ms)}"
+                return f"trial period until {local(self._clock()[0] + cutover.trial_ms)}"
             case Step.COMPLETE:
                 return self._complete(cutover)
 
     def _copy(self, cutover: Cutover) -> str:
         cluster, new = self.cluster, cutover.topology
-        beside = [node.name for node in new.site(cutover.new_site).nodes]
+        new_nodes = [node.name for node in new.site(cutover.new_site).nodes]
         # Another machine takes the place of the old standby: it begins with an empty disk.
-        before = [name for name in beside if name in cluster.running()]
+        before = [name for name in new_nodes if name in cluster.running()]
         if before:
             cluster.stop(before)
         for name in before:
@@ -203,27 +206,27 @@ class CutoverRunner:
         leader = self._leader().node
         for name in sorted(_nodes(cutover.old_disks), key=lambda name: name == leader):
             self._restart(name)  # it learns of the new site
-        cluster.start(beside)
-        return f"{', '.join(beside)} have begun with empty disks"
+        cluster.start(new_nodes)
+        return f"{', '.join(new_nodes)} started with empty disks"
 
     def _follow(self, cutover: Cutover) -> str:
         site = cutover.topology.site(cutover.new_site)
-        self._await(f"site {site.name} to be in sync", lambda leader: _all_there(leader, site.name))
-        watchers = [each.name for each in cutover.topology.coordinators]
-        if running := [name for name in watchers if name in self.cluster.running()]:
+        self._await(f"site {site.name} to be in sync", lambda leader: _caught_up(leader, site.name))
+        coordinators = [each.name for each in cutover.topology.coordinators]
+        if running := [name for name in coordinators if name in self.cluster.running()]:
             self.cluster.stop(running)  # they learn of the new nodes
-        if watchers:
-            self.cluster.start(watchers)
-        return f"{', '.join(node.name for node in site.nodes)} count"
+        if coordinators:
+            self.cluster.start(coordinators)
+        return f"{', '.join(node.name for node in site.nodes)} are in sync"
 
-    def _ask_guards(self, to: str) -> str:
+    def _dry_run(self, to: str) -> str:
         configuration = cluster_status.read(self.cluster.topology).configuration
         if configuration is None or (refused := switch_refusal(configuration, to)):
             raise ClusterError(refused if configuration else "etcd has no configuration")
         return f"site {to} could take over now"
 
     def _compare(self, cutover: Cutover, rounds: int) -> str:
-        """All that hold the ledger: the new site, and who settled before."""
+        """Audit the new site's nodes and the originally active ones, `rounds` times."""
         found: ClusterAudit | None = None
         names = [node.name for node in cutover.topology.site(cutover.new_site).nodes]
         names += _nodes(cutover.old_disks)
@@ -232,14 +235,14 @@ class CutoverRunner:
             found = audit({name: endpoints[name] for name in names}, full=False)
             if not found.ok:
                 why = [*found.problems, *(f"{name}: {why}" for name, why in found.silent.items())]
-                raise ClusterError(f"the replicas are not the same: {'; '.join(why)}")
+                raise ClusterError(f"the replicas do not match: {'; '.join(why)}")
         assert found is not None, "there is a round"
         return f"{len(names)} replicas agree at entry {found.index:,}"
 
     def _switch(self, to: str) -> str:
         leader = leader_of(self.cluster.statuses())
         if leader is not None and leader.active_site == to:
-            return f"site {to} settles already"
+            return f"site {to} is already active"
         try:
             moved = site_switch.switch(self.cluster.topology, to, by=self.by, say=self.say)
         except SwitchRefused as problem:
@@ -250,7 +253,7 @@ class CutoverRunner:
         cluster, new = self.cluster, cutover.topology
         names = [node.name for node in new.site(cutover.old_site).nodes]
         for name in names:
-            cluster.start([name])  # and so it says which disk it has
+            cluster.start([name])  # only a running node reports its disk id
             status = cluster.statuses()[name]
             if status is None:
                 raise ClusterError(f"{name} does not answer")
@@ -258,111 +261,110 @@ class CutoverRunner:
                 cluster.stop([name])
                 cluster.replace_disk(name)
                 cluster.start([name])
-            self._await(f"{name} to be in sync", partial(_counts, name))
+            self._await(f"{name} to be in sync", partial(_is_in_sync, name))
         with self._control() as control:
             reply = control.finish_upgrade(new.copies_min)
         if reply.refused:
-            raise ClusterError(f"copies_min stays as it is: {reply.refused}")
+            raise ClusterError(f"copies_min was not changed: {reply.refused}")
         return f"{', '.join(names)} are new servers, copies_min is {new.copies_min}"
 
-    # The way back -------------------------------------------------------------------------------
+    # Rollback -----------------------------------------------------------------------------------
 
     def back(self, *, instead: bool = False) -> str:
-        """The old site settles, and the window ends: the plan is for its reserve date then.
+        """Roll back: activate the old site, end the window and move the plan to its reserve date.
 
-        `instead` as for `next`. Raises `ClusterError` where there is no way back, or not yet.
+        See `next` for `instead`. Raises `ClusterError` if a rollback is not possible now.
         """
         cutover, revision = self._planned()
         replacing = cutover.next is Step.COMPLETE and cutover.begun and not cutover.returning
         if cutover.next is None or replacing:
-            raise ClusterError("there is no way back: the old servers are being replaced")
-        self._must_be_mine(cutover, instead)
+            raise ClusterError("cannot roll back: the old servers are being replaced")
+        self._check_owner(cutover, instead)
         window = cutover.window
         if not cutover.returning and window.reserve_ms and self._is_due(cutover):
             window = service_windows.postponed(window)
-        # Written first: whoever goes on with it knows the next date.
+        # Stored first, so that a resumed rollback knows the new date.
         begun = msgspec.structs.replace(cutover, begun=self.by, returning=True, window=window)
         revision = self._write(begun, revision)
         try:
-            said = self._switch(cutover.old_site)
-        except ClusterError:  # the new site goes on
+            message = self._switch(cutover.old_site)
+        except ClusterError:  # the new site stays active
             self._write(msgspec.structs.replace(cutover, begun="", returning=False), revision)
             raise
         self._withdraw(window)
-        kept = cutover.taken[: STEPS.index(Step.COMPARE)]  # the new site goes on following
+        kept = cutover.taken[: STEPS.index(Step.COMPARE)]  # the new site keeps replicating
         done = msgspec.structs.replace(begun, taken=kept, begun="", returning=False, agreed="")
         self._write(done, revision)
         moved = cutover.returning or window != cutover.window
-        return f"{said}; again {local(window.start_ms)}" if moved else said
+        return f"{message}; rescheduled for {local(window.start_ms)}" if moved else message
 
-    # Inside -------------------------------------------------------------------------------------
+    # Internals ----------------------------------------------------------------------------------
 
     def _planned(self) -> tuple[Cutover, int]:
-        """And its revision; the window is as it was extended or postponed since it was ordered."""
+        """The cutover and its etcd revision, with any later change to its window applied."""
         cutover, revision = self._read()
         if cutover is None:
             raise ClusterError("no cutover is planned: `kessai cutover plan`")
         announced = len(cutover.taken) > STEPS.index(Step.ANNOUNCE) and not cutover.returning
         if announced:
-            with suppress(ClusterError):  # nobody leads who could say
-                for window in _ordered(self._clock()[1], cutover.window):
+            with suppress(ClusterError):  # no leader
+                for window in _scheduled(self._clock()[1], cutover.window):
                     cutover = msgspec.structs.replace(cutover, window=window)
         return cutover, revision
 
     def _is_due(self, cutover: Cutover) -> bool:
-        """Is the window ordered, and not over?"""
+        """Whether the window is scheduled and has not ended."""
         try:
             now_ms, windows = self._clock()
-        except ClusterError:  # nobody leads who could say
+        except ClusterError:  # no leader
             return len(cutover.taken) > STEPS.index(Step.ANNOUNCE)
-        return any(each.end_ms > now_ms for each in _ordered(windows, cutover.window))
+        return any(each.end_ms > now_ms for each in _scheduled(windows, cutover.window))
 
-    def _must_be_mine(self, cutover: Cutover, instead: bool) -> None:
+    def _check_owner(self, cutover: Cutover, instead: bool) -> None:
         if cutover.begun not in ("", self.by) and not instead:
-            what = "going back" if cutover.returning else f"taking the step {cutover.next}"
+            what = "rolling back" if cutover.returning else f"running the step {cutover.next}"
             raise ClusterError(
-                f"{cutover.begun} is {what}; if that command has ended, the same with --instead "
-                "goes on with it"
+                f"{cutover.begun} is {what}; if that command has exited, use --instead to resume it"
             )
 
     def _restart(self, name: str) -> None:
         self.cluster.stop([name])
         self.cluster.start([name])
-        self._await(f"{name} to be in sync", partial(_counts, name))
+        self._await(f"{name} to be in sync", partial(_is_in_sync, name))
 
     def _leader(self) -> NodeStatus:
         found = self.cluster.wait(
-            lambda: leader_of(self.cluster.statuses()), site_switch.LEADER_GRACE_S, _LOOK_EVERY_S
+            lambda: leader_of(self.cluster.statuses()), site_switch.LEADER_GRACE_S, _POLL_INTERVAL_S
         )
         if found is None:
-            raise ClusterError("nobody settles: see `kessai status`")
+            raise ClusterError("no leader is serving: see `kessai status`")
         return found
 
     def _control(self) -> Control:
         return Control(self.cluster.topology.control_endpoints[self._leader().node])
 
-    def _await(self, what: str, there: Callable[[NodeStatus], bool]) -> None:
-        def look() -> bool:
+    def _await(self, what: str, condition: Callable[[NodeStatus], bool]) -> None:
+        def reached() -> bool:
             leader = leader_of(self.cluster.statuses())
-            return leader is not None and there(leader)
+            return leader is not None and condition(leader)
 
-        if not self.cluster.wait(look, _WAIT_S, _LOOK_EVERY_S):
-            raise ClusterError(f"waited {_WAIT_S:.0f} s in vain for {what}")
+        if not self.cluster.wait(reached, _WAIT_S, _POLL_INTERVAL_S):
+            raise ClusterError(f"timed out after {_WAIT_S:.0f} s waiting for {what}")
 
     def _clock(self) -> tuple[int, Windows]:
-        """The time that service windows go by, and those that are ordered."""
+        """The leader's time and the scheduled service windows."""
         with self._control() as control:
             reply = control.windows()
         return reply.now_ms, decode_windows(reply.windows)
 
-    def _order(self, change: Callable[[Windows, int], tuple[Window, ...]]) -> None:
+    def _update_windows(self, change: Callable[[Windows, int], tuple[Window, ...]]) -> None:
         with self._control() as control:
             service_windows.order(control, change)
 
     def _withdraw(self, window: Window) -> None:
-        """End this window, or have it never begin."""
+        """End the window if it is open, or cancel it if it has not started."""
         now_ms, windows = self._clock()
-        due = [each for each in _ordered(windows, window) if each.end_ms > now_ms]
+        due = [each for each in _scheduled(windows, window) if each.end_ms > now_ms]
         if not due:
             return
 
@@ -371,10 +373,10 @@ class CutoverRunner:
                 return _with(now, msgspec.structs.replace(due[0], end_ms=now_ms))
             return _without(now, window)
 
-        self._order(change)
+        self._update_windows(change)
 
     def _read(self) -> tuple[Cutover | None, int]:
-        """And the revision that it was written at."""
+        """The stored cutover, if any, and its etcd revision."""
         key = Keys(self.cluster.topology.cluster).cutover
 
         async def read(registry: Registry) -> tuple[Cutover | None, int]:
@@ -386,7 +388,7 @@ class CutoverRunner:
         return cluster_status.with_etcd(self.cluster.topology, read)
 
     def _write(self, cutover: Cutover, revision: int) -> int:
-        """In place of what was there at `revision`; the new one. Raises `ClusterError`."""
+        """Compare-and-swap at `revision` and return the new revision. Raises `ClusterError`."""
         key = Keys(self.cluster.topology.cluster).cutover
         put = Put(key, msgspec.json.encode(cutover))
         outcome = cluster_status.with_etcd(
@@ -394,26 +396,26 @@ class CutoverRunner:
             lambda registry: registry.transact((Unchanged(key, revision),), (put,)),
         )
         if not outcome.succeeded:
-            raise ClusterError("somebody else has taken a step meanwhile: `kessai cutover status`")
+            raise ClusterError("another operator changed the cutover: see `kessai cutover status`")
         return outcome.revision
 
 
 def _nodes(replicas: Iterable[str]) -> list[str]:
-    """The nodes of these disks, written node/disk."""
+    """The node names of replicas given as node/disk."""
     return [replica.partition("/")[0] for replica in replicas]
 
 
-def _ordered(windows: Windows, window: Window) -> list[Window]:
-    """The window as it is in force; nothing if it is not."""
+def _scheduled(windows: Windows, window: Window) -> list[Window]:
+    """The scheduled version of `window`, as a list that is empty if there is none."""
     return [each for each in windows.windows if each.id == window.id]
 
 
-def _counts(name: str, leader: NodeStatus) -> bool:
+def _is_in_sync(name: str, leader: NodeStatus) -> bool:
     return name in _nodes(leader.counted)
 
 
-def _all_there(leader: NodeStatus, site: str) -> bool:
-    """Does every node of a standby site count, and is it close?"""
+def _caught_up(leader: NodeStatus, site: str) -> bool:
+    """Whether every node of a standby site is in sync and lags by at most `_LAG_MAX` entries."""
     peers = [peer for peer in leader.peers if peer.site == site]
     return all(peer.replica in leader.counted and peer.lag <= _LAG_MAX for peer in peers)
 

@@ -1,7 +1,7 @@
-"""Promotion of a site that lacks what was settled (X4): what that gives up is shown, and listed.
+"""Promotes a standby that lacks committed settlements, and reports the loss (protocol rule X4).
 
-`promote` is the promotion itself, over any registry and any way to reach nodes; `Promotion` is the
-operator's command around it.
+`promote` is the protocol, which the simulator also runs. `Promotion` adds the preview, the
+operator's confirmations and the loss report.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ from node.ledger.services import SETTLEMENT_CURRENCY
 
 @dataclass(frozen=True, slots=True)
 class LossReport:
-    """Settlements above `after_index`: how many, the approved ones among them with their amounts by
-    currency (in minor units), and the file with every one of them, one JSON object a line.
+    """A summary of the settlements after `after_index` that a forced promotion discards.
 
-    `possible`: requests at the end of that replica's log of which it cannot know whether they were
-    settled; they are in the file, and in no sum.
+    `amounts_minor` totals the approved ones by currency, and `path` lists all as JSON Lines.
+    `possible` counts requests at the end of the log whose commit status is unknown; they are in the
+    file but in no total.
     """
 
     after_index: int
@@ -55,24 +55,24 @@ class LossReport:
     sha256: str = ""
 
     def words(self) -> str:
-        """In one sentence, for a person and for the books."""
+        """A one-line summary for the operator and the event log."""
         sums = ", ".join(f"{name} {total:,}" for name, total in sorted(self.amounts_minor.items()))
-        perhaps = (
-            f", and {self.possible} requests more that may have been settled"
+        uncertain = (
+            f", and {self.possible} more requests that may have been settled"
             if self.possible
             else ""
         )
         return (
             f"{self.count} settlements above index {self.after_index}, {self.approved} of them "
-            f"approved ({sums or 'no amount'}){perhaps}; keys in {self.path} "
+            f"approved ({sums or 'no amount'}){uncertain}; keys in {self.path} "
             f"(SHA-256 {self.sha256})"
         )
 
 
 def write(after_index: int, lines: Iterable[str], path: Path) -> LossReport:
-    """Write the records to `path` (durably: they are for the books) and add them up.
+    """Write the records durably to `path`, for reconciliation, and total them.
 
-    Raises what reading `lines` raises, and `OSError`; the file is then not there.
+    Raises `OSError` or any error from `lines`, in which case `path` is not created.
     """
     count = approved = possible = 0
     amounts: dict[str, int] = {}
@@ -99,21 +99,23 @@ def write(after_index: int, lines: Iterable[str], path: Path) -> LossReport:
     return LossReport(after_index, count, approved, possible, amounts, path, digest.hexdigest())
 
 
-_ROUNDS: Final = 3
-_LIST_S: Final = 600.0
+_MAX_ATTEMPTS: Final = 3
+_REPORT_TIMEOUT_S: Final = 600.0
 
 Fence = Callable[[int], Awaitable[Mapping[str, FenceReply]]]
-"""Asks every node to obey nobody below an epoch; the answers by name, without the silent ones."""
+"""Makes every node reject epochs below the given one, and returns the replies by node name."""
 
 
 class NotFenced(SwitchRefused):
-    """Too few replicas of the old site vowed: it may settle on, unless it is off."""
+    """Too few replicas of the old site were fenced, so it may still commit if it is running."""
 
 
 @dataclass(frozen=True, slots=True)
 class LossSource:
-    """A node of the old site that can list what is given up: all it settled above `after_index`. It
-    vowed on `disk_id`; with another disk it is another replica."""
+    """A replica of the old site that can list the lost settlements, those after `after_index`.
+
+    `disk_id` is the disk that was fenced. The same node with another disk is a different replica.
+    """
 
     node: str
     disk_id: str
@@ -122,8 +124,10 @@ class LossSource:
 
 @dataclass(frozen=True, slots=True)
 class PromotionResult:
-    """`to_site` is active since `revision`. `donors`: the one with the most comes first. `lost` is
-    None where nobody could make the list."""
+    """The outcome of a forced promotion: `to_site` is active as of etcd `revision`.
+
+    `donors` has the most complete log first. `lost` is None if no replica could list the loss.
+    """
 
     from_site: str
     to_site: str
@@ -146,15 +150,17 @@ async def promote(
     stamp: Callable[[], Stamp],
     say: Callable[[str], None] = lambda line: None,
 ) -> PromotionResult:
-    """Make `to` the active site, whatever it lacks. `sites` has the site of every node; `off`: a
-    person vouches that the old site is.
+    """Make `to` the active site, even if it lacks committed entries.
 
-    Raises `SwitchRefused` (`NotFenced` where it may help to vouch) and `RegistryError`.
+    `sites` maps nodes to sites. `off` means that an operator confirmed the old site is powered off;
+    without it, failed fencing raises `NotFenced`. Also raises `SwitchRefused` and `RegistryError`.
     """
 
-    async def at(epoch: int) -> PromotionResult:
-        """With the leader key in our hand, at `epoch`, nobody leads anew: after the fence nothing
-        is settled that is not in the list."""
+    async def promote_at(epoch: int) -> PromotionResult:
+        """Fence and promote while holding the leader key.
+
+        The key blocks elections, so nothing can commit after the fence and escape the loss report.
+        """
         fencing = split_by_site(await fence(epoch), sites, to)
         found = await cluster_status.read_records(registry, cluster)
         configuration = check_loss(found.configuration, to)
@@ -162,15 +168,16 @@ async def promote(
         fenced = fencing.holds(configuration)
         if not fenced and not off:
             raise NotFenced(
-                f"{len(fencing.old) or 'none'} of the replicas of site {old} vowed to settle "
-                "nothing more, which is too few: if it runs, it may settle on, and that would be "
+                f"{len(fencing.old) or 'none'} of the replicas of site {old} were fenced, "
+                "which is too few: if it is running, it may accept more payments, which would be "
                 "lost as well"
             )
         disks = {ReplicaId(each.node, each.disk) for each in found.nodes if each.site == old}
-        ends, after = plan_promotion(configuration, to, fencing, disks)
+        chosen, after = plan_promotion(configuration, to, fencing, disks)
         safe = "fenced" if fenced else f"confirmed to be off by {by}"
         donors = (
-            LossSource(node, vow.disk_id, ends.shared_with(vow)) for node, vow in fencing.donors()
+            LossSource(node, reply.disk_id, chosen.shared_with(reply))
+            for node, reply in fencing.donors()
         )
         try:
             switched = await site_switch.promote_with_loss(
@@ -180,7 +187,7 @@ async def promote(
                 after,
                 epoch=epoch,
                 by=by,
-                why=f"{by} promotes site {to} with loss, from index {ends.index}; "
+                why=f"{by} promotes site {to} with loss, from index {chosen.index}; "
                 f"the other is {safe}",
                 stamp=stamp(),
             )
@@ -190,32 +197,33 @@ async def promote(
             old,
             to,
             switched.revision,
-            tuple(sorted(map(str, ends.survivors))),
+            tuple(sorted(map(str, chosen.survivors))),
             fenced,
             tuple(donors),
         )
 
-    for attempt in range(1, _ROUNDS + 1):
+    for attempt in range(1, _MAX_ATTEMPTS + 1):
         epoch = await site_switch.take_key(registry, cluster, to, by=by, stamp=stamp())
         try:
-            return await at(epoch)
+            return await promote_at(epoch)
         except (Exception, asyncio.CancelledError) as problem:
-            # So that the old site can go on at once; it would find out by itself, but later.
+            # Release the key so that the old site can resume immediately.
             with suppress(RegistryError):
                 await site_switch.return_key(registry, cluster, epoch)
             if not isinstance(problem, ConcurrentChange):
                 raise
-            if attempt == _ROUNDS:
+            if attempt == _MAX_ATTEMPTS:
                 raise SwitchRefused(str(problem)) from problem
-            say(f"again: {problem}")
+            say(f"retrying: {problem}")
     raise AssertionError("the last round returns or raises")
 
 
 @dataclass
 class Promotion:
-    """One promotion of `to` by `by`; `keep` is the folder for the list of what is lost.
+    """An interactive forced promotion of site `to` by the operator `by`.
 
-    `confirmed` asks a person a question, who says yes by typing the name of a site.
+    `confirmed(question, site)` returns whether the operator typed that site's name. The loss report
+    is written to the directory `keep`.
     """
 
     topology: Topology
@@ -225,17 +233,17 @@ class Promotion:
     keep: Path
     say: Callable[[str], None]
     began: str = field(default_factory=lambda: time.strftime("%Y%m%d-%H%M%S"))
-    """Names the list: those of earlier promotions are never written over."""
+    """Part of the report's file name, so that earlier reports are not overwritten."""
 
     def run(self) -> PromotionResult:
-        """Show, ask, fence, promote, list. Raises `SwitchRefused`, `RegistryError`."""
+        """Preview, confirm, fence, promote and report. Raises `SwitchRefused`, `RegistryError`."""
         check_site(self.topology, self.to)
         configuration = cluster_status.read(self.topology).configuration
         old = check_loss(configuration, self.to).active_site
-        self._show(old)
-        question = "This is given up for good. Type the name of the site that takes over"
+        self._preview(old)
+        question = "This data will be lost permanently. Type the name of the site that takes over"
         if not self.confirmed(question, self.to):
-            raise SwitchRefused(f"not confirmed: site {old} stays active, nothing was given up")
+            raise SwitchRefused(f"not confirmed: site {old} stays active, no data was discarded")
         try:
             done = self._promote(off=False)
         except NotFenced as problem:
@@ -243,10 +251,10 @@ class Promotion:
             question = f"Is everything in site {old} switched off? Type its name"
             if not self.confirmed(question, old):
                 raise SwitchRefused(
-                    f"not confirmed that site {old} is off: it stays active, nothing was given up"
+                    f"not confirmed that site {old} is off: it stays active, no data was discarded"
                 ) from problem
             done = self._promote(off=True)
-        return replace(done, lost=self._list(done))
+        return replace(done, lost=self._report_loss(done))
 
     def _promote(self, *, off: bool) -> PromotionResult:
         topology = self.topology
@@ -267,69 +275,75 @@ class Promotion:
         )
 
     async def _fence(self, epoch: int) -> dict[str, FenceReply]:
-        def ask(endpoint: Endpoint) -> FenceReply | None:
+        def fence_node(endpoint: Endpoint) -> FenceReply | None:
             with suppress(ControlError), Control(endpoint) as control:
                 return control.fence(epoch, timeout_s=2.0)
             return None
 
         endpoints = self.topology.control_endpoints
-        answers = await asyncio.gather(*(asyncio.to_thread(ask, at) for at in endpoints.values()))
+        answers = await asyncio.gather(
+            *(asyncio.to_thread(fence_node, at) for at in endpoints.values())
+        )
         return {name: each for name, each in zip(endpoints, answers, strict=True) if each}
 
-    def _show(self, old: str) -> None:
-        """What would be lost as things stand, from whoever in the old site can be asked."""
+    def _preview(self, old: str) -> None:
+        """Print what would be lost now, according to the old site's reachable replicas."""
         statuses = cluster_status.poll_nodes(self.topology.control_endpoints, 1.0)
-        there = [each for each in statuses.values() if each and each.site == old]
-        here = [each for each in statuses.values() if each and each.site == self.to]
-        if not here:
+        old_nodes = [each for each in statuses.values() if each and each.site == old]
+        new_nodes = [each for each in statuses.values() if each and each.site == self.to]
+        if not new_nodes:
             raise SwitchRefused(f"no replica of site {self.to} answers: start its nodes first")
-        has = max(each.commit_index for each in here)
-        if there:
-            donor = max(there, key=lambda each: each.commit_index)
+        commit_index = max(each.commit_index for each in new_nodes)
+        if old_nodes:
+            donor = max(old_nodes, key=lambda each: each.commit_index)
             with suppress(ControlError):
-                found = self._list_from(donor.node, has, self._path(old, "-preview"))
+                found = self._fetch_report(donor.node, commit_index, self._path(old, "-preview"))
                 self.say(f"site {self.to} lacks {found.words()}")
-                if any(each.role == "leader" and each.serving for each in there):
+                if any(each.role == "leader" and each.serving for each in old_nodes):
                     self.say(
-                        f"site {old} settles at this moment: whatever it settles until it is "
+                        f"site {old} is still serving: whatever it settles until it is "
                         f"fenced will be lost too, and is in the final list"
                     )
                 return
         self.say(
-            f"nobody in site {old} can be asked: what site {self.to} lacks cannot be listed. Site "
-            f"{self.to} has what was settled up to index {has}; how far site {old} came is unknown"
+            f"site {old} is unreachable: what site {self.to} lacks cannot be listed. Site "
+            f"{self.to} is at index {commit_index}; the commit index of site {old} is unknown"
         )
 
-    def _list(self, done: PromotionResult) -> LossReport | None:
-        """From the old site's replica that has all that was ever settled there. None if nobody can
-        be asked: what was shown before is then all that there is, under its own name."""
-        old, short = done.from_site, ""
+    def _report_loss(self, done: PromotionResult) -> LossReport | None:
+        """Write the final loss report from the most complete reachable replica of the old site.
+
+        Returns None, and keeps the preview file, if none is reachable.
+        """
+        old, caveats = done.from_site, ""
         found: LossReport | None = None
         for donor in done.donors:
             try:
-                found = self._list_from(
+                found = self._fetch_report(
                     donor.node, donor.after_index, self._path(old), donor.disk_id
                 )
                 break
             except (ClusterError, OSError) as problem:
-                short += f"; {donor.node}, which may have had more, could not be asked ({problem})"
+                caveats += f"; {donor.node}, which may have more, gave no report ({problem})"
         if found is not None:
             with suppress(OSError):
                 self._path(old, "-preview").unlink(missing_ok=True)
-        given = found.words() if found else "what cannot be listed: nobody there can be asked"
-        why = f"site {self.to} was promoted without {given}{short}"
+        given = found.words() if found else "a loss report: none could be produced"
+        why = f"site {self.to} was promoted without {given}{caveats}"
         try:
             cluster_status.record_event(self.topology, self.by, self.to, "given-up", why)
         except RegistryError as problem:
-            self.say(f"not on record in etcd ({problem}): {why}")
+            self.say(f"could not record the event in etcd ({problem}): {why}")
         return found
 
     def _path(self, old: str, which: str = "") -> Path:
         return self.keep / f"{old}-to-{self.to}-{self.began}{which}.jsonl"
 
-    def _list_from(self, node: str, after_index: int, path: Path, disk_id: str = "") -> LossReport:
-        """`disk_id`, where given, is the one that must answer: a node may be back with another."""
+    def _fetch_report(
+        self, node: str, after_index: int, path: Path, disk_id: str = ""
+    ) -> LossReport:
+        """Fetch the loss report from `node`, which must still have `disk_id` if that is given."""
         with Control(self.topology.control_endpoints[node]) as control:
             if disk_id and control.status().disk_id != disk_id:
-                raise ClusterError("it has another disk now")
-            return write(after_index, control.since(after_index, timeout_s=_LIST_S), path)
+                raise ClusterError("its disk was replaced")
+            return write(after_index, control.since(after_index, timeout_s=_REPORT_TIMEOUT_S), path)

@@ -1,6 +1,6 @@
-"""How far the replicas of a site have come that nobody leads, and which of them may go on (X4).
+"""Decides which replicas continue after a forced promotion (protocol rule X4). No I/O.
 
-Pure. Told by fences: each replica has vowed, and its log has an end that nobody moves any more.
+The input is fence replies. A fenced replica rejects earlier epochs, so its log end is stable.
 """
 
 from __future__ import annotations
@@ -23,8 +23,11 @@ from kessai_wire.control_pb2 import FenceReply
 
 @dataclass(frozen=True, slots=True)
 class Survivors:
-    """`survivors` can carry a site on. Whichever of them leads, it keeps everything up to `index`,
-    which `epoch` wrote; `commit_index` is the highest of which one knows that it was committed."""
+    """The replicas that can continue a promoted site, and the log prefix they are sure to keep.
+
+    Any leader elected among them keeps all entries up to `index`, written in `epoch`.
+    `commit_index` is the highest index that any of them knows to be committed.
+    """
 
     survivors: frozenset[ReplicaId]
     epoch: int
@@ -32,10 +35,10 @@ class Survivors:
     commit_index: int
 
     def shared_with(self, other: FenceReply) -> int:
-        """Up to which index the survivors' logs are surely those of `other`, a replica elsewhere.
+        """The last index at which the survivors' logs are known to match that of `other`.
 
-        Logs whose last entries were written in one epoch differ in length only. Otherwise only
-        what was committed is sure.
+        Logs that end in the same epoch differ only in length. Otherwise only committed entries are
+        known to match.
         """
         if other.last_epoch == self.epoch:
             return min(self.index, other.last_index)
@@ -43,17 +46,17 @@ class Survivors:
 
 
 def choose_survivors(
-    found: Mapping[str, FenceReply], given_up: frozenset[ReplicaId]
+    replies: Mapping[str, FenceReply], given_up: frozenset[ReplicaId]
 ) -> Survivors | None:
-    """The survivors among the replicas of one site (node to its answer); None if there are none.
+    """Select the survivors from one site's fence replies; None if there are none.
 
-    Each must hold all that any of them knows to be committed: one that lacks some of it could be
-    elected and cut the others' logs below their commit index. Those are the logs that end in the
-    last epoch and reach that index, and those that know of the whole commitment themselves.
+    A survivor must hold every entry that any replica knows to be committed, or its election could
+    truncate committed entries. So it either has the highest commit index, or its log ends in the
+    latest epoch and reaches that index.
     """
     logs = {
         replica: fenced
-        for node, fenced in found.items()
+        for node, fenced in replies.items()
         if (replica := ReplicaId(node, fenced.disk_id)) not in given_up
     }
     if not logs:
@@ -66,33 +69,32 @@ def choose_survivors(
         if each.commit_index == committed
         or (each.last_epoch == last_epoch and each.last_index >= committed)
     }
-    # The worst that a takeover quorum of them can find: its members are the shortest ones.
+    # Worst case: the takeover quorum consists of the survivors with the shortest logs.
     ranked = sorted(survivors.values(), reverse=True)
     epoch, index = ranked[majority(len(ranked)) - 1]
     return Survivors(frozenset(survivors), epoch, max(index, committed), committed)
 
 
 class ConcurrentChange(Exception):
-    """Something changed in between: look again, from the beginning."""
+    """The epoch or configuration changed during a promotion attempt, which must be retried."""
 
 
 @dataclass(frozen=True, slots=True)
 class FenceReplies:
-    """What the replicas of the old site and of the new one vowed: node to answer, without the
-    silent ones."""
+    """The fence replies of the old and the new site, by node. Unresponsive nodes are absent."""
 
     old: Mapping[str, FenceReply]
     new: Mapping[str, FenceReply]
 
     def holds(self, configuration: Configuration) -> bool:
-        """Have so many of the active site vowed that it settles nothing more?"""
-        vowed = {ReplicaId(node, each.disk_id) for node, each in self.old.items()}
-        return is_takeover_quorum(configuration, configuration.active_site, vowed)
+        """Whether enough replicas of the active site are fenced that it cannot commit."""
+        fenced = {ReplicaId(node, each.disk_id) for node, each in self.old.items()}
+        return is_takeover_quorum(configuration, configuration.active_site, fenced)
 
     def donors(self) -> list[tuple[str, FenceReply]]:
-        """Whom to ask for what is given up: first whose log a takeover would have chosen (T5).
+        """The old site's replicas, most up-to-date log first, as a takeover ranks them (T5).
 
-        Among those that vowed it has all that was ever settled in the old site.
+        If the fence holds, the first one has every entry that the old site committed.
         """
         return sorted(
             self.old.items(),
@@ -102,9 +104,9 @@ class FenceReplies:
 
 
 def check_loss(configuration: Configuration | None, to: str) -> Configuration:
-    """The configuration, if `to` may be promoted and that would lose something.
+    """Return the configuration if promoting `to` is allowed and would lose data.
 
-    Raises `SwitchRefused` where it may not, or where nothing needs to be lost.
+    Raises `SwitchRefused` if it is not allowed, or if a lossless switchover is possible.
     """
     if configuration is None:
         raise SwitchRefused("the cluster has no configuration: it was never initialised")
@@ -115,35 +117,34 @@ def check_loss(configuration: Configuration | None, to: str) -> Configuration:
         count = len(configuration.in_sync[to])
         raise SwitchRefused(
             f"site {to} is in sync ({count} replicas): nothing would be lost; "
-            f"leave --allow-data-loss away"
+            f"omit --allow-data-loss"
         )
     return configuration
 
 
 def split_by_site(
-    found: Mapping[str, FenceReply], sites: Mapping[str, str], to: str
+    replies: Mapping[str, FenceReply], sites: Mapping[str, str], to: str
 ) -> FenceReplies:
-    """The answers by side; `sites` maps every node to its site.
+    """Split fence replies into the old site and site `to`. `sites` maps nodes to sites.
 
-    Raises `ConcurrentChange` if one has vowed a later epoch already.
+    Raises `ConcurrentChange` if a replica has already promised a later epoch.
     """
-    if not all(each.promised for each in found.values()):
-        raise ConcurrentChange("somebody won a later epoch in between")
+    if not all(each.promised for each in replies.values()):
+        raise ConcurrentChange("a later epoch began during the promotion")
     return FenceReplies(
-        {name: each for name, each in found.items() if sites[name] != to},
-        {name: each for name, each in found.items() if sites[name] == to},
+        {name: each for name, each in replies.items() if sites[name] != to},
+        {name: each for name, each in replies.items() if sites[name] == to},
     )
 
 
 def plan_promotion(
     configuration: Configuration, to: str, fencing: FenceReplies, disks: Set[ReplicaId]
 ) -> tuple[Survivors, Configuration]:
-    """Who of site `to` goes on, and in which configuration; `disks` are those that the old site is
-    known to have had.
+    """Return the survivors of site `to` and the new configuration.
 
-    Raises `SwitchRefused` if nobody can.
+    `disks` are the old site's known replicas. Raises `SwitchRefused` if there is no survivor.
     """
-    ends = choose_survivors(fencing.new, configuration.given_up)
-    if ends is None:
+    chosen = choose_survivors(fencing.new, configuration.given_up)
+    if chosen is None:
         raise SwitchRefused(f"no replica of site {to} answers: start its nodes first")
-    return ends, plan_with_loss(configuration, to, ends.survivors, disks)
+    return chosen, plan_with_loss(configuration, to, chosen.survivors, disks)

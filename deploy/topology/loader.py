@@ -83,7 +83,6 @@ def find(name: str) -> Topology:
 
 
 def check(topology: Topology, path: Path) -> None:
-    """The rules that shapes alone do not say (deploy/topology/rules.py). Raises `TopologyError`;
-    `path` is for the message."""
+    """Raise `TopologyError`, prefixed with `path`, for the first rule that `topology` violates."""
     for expected in rules.broken(topology):
         raise TopologyError(f"{path}: {expected}")

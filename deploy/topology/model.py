@@ -1,7 +1,4 @@
-"""What a cluster is made of: sites, nodes, etcd members, addresses and timings, read from TOML.
-
-The file is checked whole before anything is started. Everything read is frozen.
-"""
+"""The immutable structs of a topology, and the process settings derived from them."""
 
 from __future__ import annotations
 
@@ -25,12 +22,12 @@ from node.settings import Gateway, Limits, Peer, Settings, Timings
 REPLICATION_ABOVE: Final = 400
 
 PLAIN: Final = TLS_OFF
-"""As `tls`: anybody on this machine may do anything with the cluster."""
+"""The `tls` value that disables encryption and authentication."""
 
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """Where a node hears operators (`host:port`), and with which certificate they come."""
+    """A node's control address (`host:port`) and the client credentials to use there."""
 
     address: str
     tls: Credentials | None = None
@@ -42,9 +39,8 @@ class Endpoint:
 class Node(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One settlement node and its `host:port` addresses.
 
-    `paths`: more IP addresses of its host, each reached over one of the site's switches alone; the
-    ports are the same there. `replication`, where replicas speak to it, is at `peers` unless it is
-    given, with a port that is higher by `REPLICATION_ABOVE`.
+    `paths` are extra IP addresses of its host, one per network switch, with the same ports.
+    `replication` defaults to `peers` with `REPLICATION_ABOVE` added to the port.
     """
 
     name: Name
@@ -62,7 +58,7 @@ class Node(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 msgspec.structs.force_setattr(self, "replication", default)
 
     def addresses(self) -> tuple[tuple[str, str], ...]:
-        """Each address after whose it is, in words."""
+        """(label, address) pairs, for validation messages."""
         return (
             (f"terminals of {self.name}", self.terminals),
             (f"peers of {self.name}", self.peers),
@@ -72,11 +68,10 @@ class Node(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Site(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A group of nodes in one place; every host there is wired to each of its network switches.
+    """A data centre: a group of nodes, each connected to all of the site's network switches.
 
-    `batch_every_ms`: while it is the standby it is not kept in sync, but sent what was settled once
-    in so long; 0: it is kept in sync in real time. `services`: what is offered while it is active,
-    by the names of proto/settlement.proto; none named: all.
+    `batch_every_ms` is the asynchronous replication interval while the site is the standby; 0 means
+    synchronous. `services` are offered while it is active; empty means all.
     """
 
     name: Name
@@ -87,9 +82,10 @@ class Site(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Operators(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The people on duty, as far as drills play them. `decide_s`: from the outage to the moment at
-    which they begin to act. `network_failures`: may they let the standby take over for equipment of
-    the network that has failed?
+    """How the scripted operators in drills respond to an outage.
+
+    `decide_s` is the delay before their first command. `network_failures` allows them to fail over
+    to the standby when network equipment fails.
     """
 
     decide_s: Annotated[float, msgspec.Meta(ge=0)] = 10.0
@@ -97,10 +93,7 @@ class Operators(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class EtcdMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One etcd member; `place` says with which site it fails, or that it stands apart.
-
-    `paths`: as those of a node.
-    """
+    """One etcd member, with its failure domain (`place`) and addresses. See `Node` for `paths`."""
 
     name: Name
     place: Name
@@ -109,21 +102,23 @@ class EtcdMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     paths: tuple[IpAddress, ...] = ()
 
     def addresses(self) -> tuple[tuple[str, str], ...]:
-        """Each address after whose it is, in words."""
+        """(label, address) pairs, for validation messages."""
         return (f"clients of {self.name}", self.client), (f"peers of {self.name}", self.peers)
 
 
 class Coordinator(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One of those who watch the sites; `place` says where it stands, and with what it fails."""
+    """A process that probes the sites and votes on failover. `place` is its failure domain."""
 
     name: Name
     place: Name
 
 
 class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A whole cluster. `load` checks it; nothing else should make one. `tls`: the folder of its
-    certificates (docs/operations/certificates.md); a cluster on this machine makes its own, unless
-    that is `PLAIN`."""
+    """A cluster's complete configuration. Use `load` or `find` to get a validated one.
+
+    `tls` is the certificate directory (docs/operations/certificates.md) or `PLAIN`. If it is empty,
+    a local cluster generates its own certificates.
+    """
 
     cluster: Name
     active_site: Name
@@ -145,45 +140,42 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def etcd_endpoints(self) -> tuple[str, ...]:
-        """Where etcd's clients connect."""
+        """The client address of each etcd member."""
         return tuple(member.client for member in self.etcd)
 
     @property
     def terminal_endpoints(self) -> dict[str, str]:
-        """Node name to the `host:port` that terminals speak to."""
+        """The settlement API address of each node, by name."""
         return {node.name: node.terminals for node in self.nodes}
 
     @property
     def control_endpoints(self) -> dict[str, Endpoint]:
-        """Node name to where operators speak to it."""
+        """The control API endpoint of each node, by name, with operator credentials."""
         tls = self.credentials()
         return {node.name: Endpoint(node.peers, tls) for node in self.nodes}
 
     def credentials(self, role: Role = Role.OPERATOR) -> Credentials | None:
-        """With which certificate a `role` speaks to this cluster; None where there are none."""
+        """The client credentials for `role`; None without TLS."""
         return credentials(self.certificate(role))
 
     @property
     def secured(self) -> bool:
-        """Does everybody there have a certificate?"""
+        """Whether a certificate directory is set, so that connections use mutual TLS."""
         return self.tls not in ("", PLAIN)
 
     def certificate(self, holder: str) -> str:
-        """The folder of a holder's certificate; empty where there are none."""
+        """The directory of `holder`'s certificate; empty without TLS."""
         return str(Path(self.tls) / holder) if self.secured else ""
 
     def places(self) -> tuple[str, ...]:
-        """The sites in the file's order, then where else something stands (the witness)."""
+        """The failure domains: the sites in file order, then the witness."""
         found = [site.name for site in self.sites]
         found += [member.place for member in self.etcd]
         found += [coordinator.place for coordinator in self.coordinators]
         return tuple(dict.fromkeys(found))
 
     def at(self, place: str) -> tuple[str, ...]:
-        """The names of all that stands at `place`: nodes, etcd members, coordinators.
-
-        Raises `KeyError` for a place where nothing stands.
-        """
+        """The nodes, etcd members and coordinators in a failure domain. Raises `KeyError`."""
         if place not in self.places():
             raise KeyError(place)
         found = [node.name for site in self.sites if site.name == place for node in site.nodes]
@@ -209,7 +201,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         raise KeyError(node)
 
     def settings(self, node: str, folder: Path) -> Settings:
-        """What the program of `node` is told, with its data in `folder`. Raises `KeyError`."""
+        """The process settings of `node`, with its data in `folder`. Raises `KeyError`."""
         site = self._site_of(node)
         own = next(each for each in site.nodes if each.name == node)
         return Settings(
@@ -245,7 +237,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
     def coordinator_settings(self, name: str) -> CoordinatorSettings:
-        """What the coordinator `name` is told. Raises `KeyError`."""
+        """The process settings of a coordinator. Raises `KeyError`."""
         own = next((each for each in self.coordinators if each.name == name), None)
         if own is None:
             raise KeyError(name)
@@ -264,23 +256,24 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         )
 
     def _etcd_near(self, place: str) -> tuple[str, ...]:
-        """Where etcd is reached: each member's first address, then each one's next, and so on. The
-        member at `place` is the first: it does not go with another place."""
+        """The etcd addresses to try, in order: all main addresses, then the alternative paths.
+
+        The member at `place` comes first, because it survives the loss of any other failure domain.
+        """
         nearest = sorted(self.etcd, key=lambda member: member.place != place)
         every = [over_each(member.client, member.paths) for member in nearest]
         return tuple(each for row in zip_longest(*every) for each in row if each is not None)
 
 
 def with_certificates(topology: Topology, root: Path) -> Topology:
-    """The same for a cluster that is kept below `root`: its certificates are there, unless the
-    topology says where they are."""
+    """Default the certificate directory to `root/certificates`, unless `tls` is set."""
     if topology.tls:
         return topology
     return msgspec.structs.replace(topology, tls=str(root.resolve() / "certificates"))
 
 
 def readdressed(topology: Topology, hosts: Mapping[str, Sequence[str]]) -> Topology:
-    """The same topology and ports at other IP addresses: those of each host, its main one first."""
+    """Move each host to the IP addresses in `hosts` (main address first), keeping the ports."""
 
     def moved(shape: msgspec.Struct, name: str, *fields: str) -> dict[str, object]:
         main, *paths = hosts[name]

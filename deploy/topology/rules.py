@@ -1,4 +1,4 @@
-"""What must be so in a topology beyond the shapes of its parts."""
+"""Validation rules that span several fields of a topology."""
 
 from __future__ import annotations
 
@@ -16,20 +16,19 @@ from deploy.topology.model import Coordinator, EtcdMember, Node, Topology
 from node.ledger.commands import Service
 
 NAMESPACES: Final = ipaddress.ip_network("198.18.0.0/15")
-"""Set aside for tests of networks (RFC 2544): what hosts in network namespaces are given."""
+"""The benchmarking range (RFC 2544), used for hosts in network namespaces."""
 
 WITNESS: Final = "witness"
-"""The place that is no site: it only helps to decide between the two."""
+"""The third failure domain, which has no nodes and breaks ties between the two sites."""
 
 
 def broken(topology: Topology) -> Iterator[str]:
-    """The rules that `topology` breaks, the most telling first. Ask for the first one only: a rule
-    may lean on those before it."""
+    """Yield a message per violated rule. Take only the first: later rules assume earlier ones."""
     yield from _names(topology)
     yield from _places(topology)
     yield from _addresses(topology)
     yield from _standby(topology)
-    yield from _times(topology)
+    yield from _timings(topology)
 
 
 def _names(topology: Topology) -> Iterator[str]:
@@ -46,7 +45,7 @@ def _names(topology: Topology) -> Iterator[str]:
     programs += [each.name for each in topology.coordinators]
     for what, names in (
         ("site", [*sites, WITNESS]),
-        ("program", [*Role, *programs]),  # certificates lie side by side
+        ("program", [*Role, *programs]),  # they share the certificate directory
         ("gateway", [each.name for each in topology.gateways]),
     ):
         name, count = max(Counter(names).items(), key=lambda each: each[1], default=("", 0))
@@ -85,11 +84,11 @@ def _places(topology: Topology) -> Iterator[str]:
     for site in sites:
         here = [each.name for each in topology.etcd if each.place == site]
         if not here:
-            yield f"expected an etcd member in site {site!r}, so that it can hold without others"
+            yield f"expected an etcd member in site {site!r}, so that it can form a quorum"
         if len(here) > len(topology.etcd) // 2:
             yield (
                 f"expected no majority of etcd in site {site!r} ({', '.join(here)}): "
-                f"with that site lost, nobody could be granted the lead"
+                f"no leader could be elected after losing that site"
             )
 
 
@@ -97,25 +96,25 @@ def _addresses(topology: Topology) -> Iterator[str]:
     seen: dict[str, str] = {}
     hosts: tuple[Node | EtcdMember, ...] = (*topology.nodes, *topology.etcd)
     for host in hosts:
-        for whose, address in host.addresses():
+        for label, address in host.addresses():
             try:
                 for each in over_each(address, host.paths):
-                    _check(each, topology.secured)
+                    _check_address(each, topology.secured)
                     if each in seen:
-                        yield f"{whose}: {each} is already used for {seen[each]}"
-                    seen[each] = whose
+                        yield f"{label}: {each} is already used for {seen[each]}"
+                    seen[each] = label
             except ValueError as problem:
-                yield f"{whose}: {problem}"
+                yield f"{label}: {problem}"
 
 
-def _check(address: str, certified: bool) -> None:
-    """Nothing that is not `certified` leaves this machine and its own network namespaces."""
+def _check_address(address: str, tls: bool) -> None:
+    """Without TLS, allow only loopback and network namespace addresses."""
     host, port = split(address)
     try:
         found = ipaddress.ip_address(host)
     except ValueError as problem:
         raise ValueError(f"expected an IP address before the port, not {address!r}") from problem
-    if not (certified or found.is_loopback or found in NAMESPACES):
+    if not (tls or found.is_loopback or found in NAMESPACES):
         raise ValueError(
             f"expected a loopback address (127.0.0.1:{port}) or, in network namespaces, one of "
             f"{NAMESPACES}, not {address!r}; others need certificates: `tls`"
@@ -133,19 +132,19 @@ def split(address: str) -> tuple[str, int]:
 def _standby(topology: Topology) -> Iterator[str]:
     for site in topology.sites:
         if site.batch_every_ms and site.name == topology.active_site:
-            yield f"batch_every_ms: expected none for {site.name!r}, the active site at first"
+            yield f"batch_every_ms: expected none for {site.name!r}, the initial active site"
         if unknown := set(site.services) - Service.__members__.keys():
             yield f"services: expected some of {', '.join(Service.__members__)}, not {unknown}"
-    counted = [site for site in topology.sites if not site.batch_every_ms]
-    possible = sum(majority(len(site.nodes)) for site in counted)
+    synchronous = [site for site in topology.sites if not site.batch_every_ms]
+    possible = sum(majority(len(site.nodes)) for site in synchronous)
     if not 1 <= topology.copies_min <= possible:
         yield (
-            f"copies_min: expected 1 to {possible}, the copies that majorities of the nodes make "
-            f"(without a site that is fed in batches), not {topology.copies_min}"
+            f"copies_min: expected 1 to {possible}, the sum of each site's majority "
+            f"(without a site that replicates in batches), not {topology.copies_min}"
         )
 
 
-def _times(topology: Topology) -> Iterator[str]:
+def _timings(topology: Topology) -> Iterator[str]:
     timings, switching = topology.timings, topology.switching
     if timings.suspicion_ms < 3 * timings.heartbeat_ms:
         yield (
@@ -155,9 +154,9 @@ def _times(topology: Topology) -> Iterator[str]:
     if timings.eviction_ms <= timings.suspicion_ms:
         yield f"eviction_ms: expected more than suspicion_ms ({timings.suspicion_ms})"
     if timings.lease_ms % 1000 or timings.lease_ms < 2000:
-        yield "lease_ms: expected whole seconds, 2000 or more, as etcd grants them"
+        yield "lease_ms: expected whole seconds, 2000 or more, as etcd requires"
     if switching.fresh_ms < switching.probe_ms + switching.probe_deadline_ms:
         yield (
-            "fresh_ms: expected at least probe_ms and probe_deadline_ms together: a report must be "
-            "fresh until the next one can be there"
+            "fresh_ms: expected at least probe_ms + probe_deadline_ms: a probe report must stay "
+            "valid until the next one arrives"
         )

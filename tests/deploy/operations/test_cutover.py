@@ -129,7 +129,7 @@ class Desk(CutoverRunner):
     def _wrong_site(self, cutover: Cutover) -> str:
         return ""
 
-    def _take(self, step: Step, cutover: Cutover) -> str:
+    def _run_step(self, step: Step, cutover: Cutover) -> str:
         if self.by == "killed":
             raise KeyboardInterrupt
         return "done"
@@ -137,7 +137,7 @@ class Desk(CutoverRunner):
     def _switch(self, to: str) -> str:
         return f"site {to} settles"
 
-    def _order(self, change: Callable[[Windows, int], tuple[Window, ...]]) -> None:
+    def _update_windows(self, change: Callable[[Windows, int], tuple[Window, ...]]) -> None:
         self.ordered = [*change(self._clock()[1], self.now_ms)]
 
 
@@ -147,7 +147,7 @@ def test_a_killed_command_goes_on_and_another_person_has_to_say_so(night: Window
         Desk(paper, "killed", night.start_ms).next()
     assert (paper[-1].begun, paper[-1].taken) == ("killed", ())
     other = Desk(paper, "mori", night.start_ms)
-    with pytest.raises(ClusterError, match="killed is taking the step copy"):
+    with pytest.raises(ClusterError, match="killed is running the step copy"):
         other.next()
     assert other.next(instead=True).step is Step.COPY
     assert (paper[-1].begun, paper[-1].next) == ("", Step.FOLLOW)
@@ -156,17 +156,17 @@ def test_a_killed_command_goes_on_and_another_person_has_to_say_so(night: Window
 def test_two_people_replace_the_old_servers(night: Window) -> None:
     paper = [standing(night, Step.COMPLETE, trial_ms=0)]
     for _ in range(2):
-        with pytest.raises(ClusterError, match="another person has to take this step"):
+        with pytest.raises(ClusterError, match="a second operator must run this step"):
             Desk(paper, "mori", night.end_ms).next()
     assert Desk(paper, "hayashi", night.end_ms).next().step is Step.COMPLETE
-    with pytest.raises(ClusterError, match="no way back"):
+    with pytest.raises(ClusterError, match="cannot roll back"):
         Desk(paper, "mori", night.end_ms).back()
 
 
 def test_back_ends_the_window_and_the_reserve_date_stands(night: Window) -> None:
     paper = [standing(night, Step.VERIFY)]
     desk = Desk(paper, "mori", night.end_ms - 19 * MINUTE)
-    assert desk.back() == "site a settles; again 2017-06-26 00:00"
+    assert desk.back() == "site a settles; rescheduled for 2017-06-26 00:00"
     assert [local(each.end_ms) for each in desk.ordered] == ["2017-06-12 04:11"]
     assert local(paper[-1].window.start_ms) == "2017-06-26 00:00"
     assert paper[-1].next is Step.COMPARE
@@ -182,9 +182,9 @@ def test_a_window_that_was_extended_leaves_more_time(night: Window) -> None:
 
 def test_who_goes_back_keeps_others_from_going_on(night: Window) -> None:
     paper = [standing(night, Step.VERIFY, begun="mori", returning=True)]
-    with pytest.raises(ClusterError, match="the way back has begun"):
+    with pytest.raises(ClusterError, match="a rollback is in progress"):
         Desk(paper, "mori", night.start_ms).next()
-    with pytest.raises(ClusterError, match="mori is going back"):
+    with pytest.raises(ClusterError, match="mori is rolling back"):
         Desk(paper, "hayashi", night.start_ms).back()
     Desk(paper, "hayashi", night.start_ms).back(instead=True)
     assert (paper[-1].begun, paper[-1].returning) == ("", False)
@@ -193,10 +193,10 @@ def test_who_goes_back_keeps_others_from_going_on(night: Window) -> None:
 @pytest.mark.parametrize(
     ("step", "active", "refused"),
     [
-        (Step.COPY, "b", "site b settles, not a"),
-        (Step.SWITCH, "b", "site b settles, not a"),
-        (Step.VERIFY, "a", "site a settles, not b"),
-        (Step.COMPLETE, "a", "site a settles, not b"),
+        (Step.COPY, "b", "site b is active, not a"),
+        (Step.SWITCH, "b", "site b is active, not a"),
+        (Step.VERIFY, "a", "site a is active, not b"),
+        (Step.COMPLETE, "a", "site a is active, not b"),
         (Step.COMPLETE, "b", "site a is not in sync"),
         (Step.VERIFY, "b", ""),
     ],
@@ -216,8 +216,11 @@ def test_what_a_system_cannot_become_is_said_before_anything_starts() -> None:
     cutover.check(old, new, "a")
     for wrong, why in (
         (replace(new, etcd=new.etcd[:1]), "other etcd members"),
-        (find("one-site-3node"), "two of them|other etcd members"),
-        (replace(new, sites=(Site("a", new.nodes[1:3]), new.sites[1])), "a1 settles, and is not"),
+        (find("one-site-3node"), "same two sites|other etcd members"),
+        (
+            replace(new, sites=(Site("a", new.nodes[1:3]), new.sites[1])),
+            "a1 is active and must be unchanged",
+        ),
     ):
         with pytest.raises(ClusterError, match=why):
             cutover.check(old, wrong, "a")
@@ -264,10 +267,10 @@ import sys
 from pathlib import Path
 from deploy.local.folder import Folder
 from deploy.local.processes import ProcessCluster
-from deploy.operations.cutover_steps import Operator
+from deploy.operations.cutover_steps import CutoverRunner
 root = Path(sys.argv[1])
 cluster = ProcessCluster(Folder(root).topology(), root)
-print(Operator(cluster, by=sys.argv[2], sell=lambda at_ms: ()).next().step)
+print(CutoverRunner(cluster, by=sys.argv[2], sell=lambda at_ms: ()).next().step)
 """
 
 
@@ -287,7 +290,7 @@ def test_a_command_killed_at_any_step_goes_on_when_it_is_given_again(tmp_path: P
         for step in STEPS:
             who = "other" if step is Step.COMPLETE else "one"
             if step is Step.COMPLETE:
-                assert "another person" in command(tmp_path, "one").communicate()[1]
+                assert "a second operator" in command(tmp_path, "one").communicate()[1]
             killed = command(tmp_path, who)
             while not _paper(tmp_path).begun and killed.poll() is None:
                 cluster.sleep(0.01)

@@ -76,7 +76,7 @@ def test_it_shows_asks_fences_and_promotes(etcd: EtcdCluster, tmp_path: Path) ->
         assert done.survivors == ("b1/db1", "b2/db2", "b3/db3")
         # Before the fence, what b does not know to be committed; after it, what its logs lack.
         assert two.said[0].startswith("site b lacks 5 settlements above index 40, 5 of them appr")
-        assert "site a settles at this moment" in two.said[1]
+        assert "site a is still serving" in two.said[1]
         assert done.lost is not None
         assert (done.lost.count, done.lost.amounts_minor) == (3, {"JPY": 300})
         assert keys(done.lost.path) == ["k43", "k44", "k45"]
@@ -114,7 +114,7 @@ def test_a_leader_elected_in_between_makes_it_begin_again(
 
         two.nodes["a3"].on_fence = elected_again
         done = promote(two, Says("b"), tmp_path)
-        assert any(line.startswith("again: another leader was elected") for line in two.said)
+        assert any(line.startswith("retrying: another leader was elected") for line in two.said)
         assert lost(done) == ["k43", "k44", "k45", "k46"]
         assert len(two.nodes["a3"].asked) == 2
         assert [event.kind for event in two.events()] == ["promotion-with-loss", "given-up"]
@@ -134,7 +134,7 @@ def test_the_list_does_not_come_from_another_disk_than_the_one_that_vowed(
         two.nodes["a3"].holds = (record(50),)
         done = promote(two, Says("b"), tmp_path)
         assert lost(done) == ["k43", "k44", "k45"]
-        assert "a3, which may have had more, could not be asked (it has another disk" in (
+        assert "a3, which may have more, gave no report (its disk was replaced" in (
             two.events()[1].why
         )
 
@@ -171,7 +171,7 @@ def test_a_list_that_cannot_be_written_is_told_and_the_promotion_stands(
         two.nodes["a1"].on_fence = no_folder
         done = promote(two, Says("b"), tmp_path / "keep")
         assert done.lost is None
-        assert "could not be asked" in two.events()[1].why
+        assert "gave no report" in two.events()[1].why
 
 
 def test_a_silent_site_needs_a_person_who_vouches(etcd: EtcdCluster, tmp_path: Path) -> None:
@@ -182,15 +182,15 @@ def test_a_silent_site_needs_a_person_who_vouches(etcd: EtcdCluster, tmp_path: P
         assert person.asked == ["b", "a"]
         assert two.written().leader is None  # the key was given back
         assert two.said[0] == (
-            "nobody in site a can be asked: what site b lacks cannot be listed. Site b has what "
-            "was settled up to index 40; how far site a came is unknown"
+            "site a is unreachable: what site b lacks cannot be listed. "
+            "Site b is at index 40; the commit index of site a is unknown"
         )
         done = promote(two, Says("b", "a"), tmp_path)
         assert not done.fenced
         assert done.lost is None
         promoted, given_up = two.events()
         assert "confirmed to be off by kumi@counter" in promoted.why
-        assert "nobody there can be asked" in given_up.why
+        assert "without a loss report" in given_up.why
     assert list(tmp_path.iterdir()) == []
 
 

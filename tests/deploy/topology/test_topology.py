@@ -132,7 +132,7 @@ MISTAKES = {
     LEGACY: [
         ('active_site = "a"', 'active_site = "b"', "batch_every_ms: expected none"),
         ('["CREDIT"]', '["CREDIT", "CHEQUES"]', "sites[1].services[1]: expected one of credit"),
-        ("copies_min = 1", "copies_min = 3", "copies_min: expected 1 to 2, the copies that"),
+        ("copies_min = 1", "copies_min = 3", "copies_min: expected 1 to 2, the sum of each"),
         (
             'metrics = "127.0.0.1:7301"',
             'metrics = "127.0.0.1:7301"\npaths = ["192.0.2.1"]',
