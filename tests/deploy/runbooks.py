@@ -51,11 +51,8 @@ class Checkout:
         (root / ".kessai").mkdir()
         TOOLS.mkdir(parents=True, exist_ok=True)
         (root / ".kessai" / "tools").symlink_to(TOOLS)
-        self.edit_topologies("127.0.0.1", self.host)
-
-    def edit_topologies(self, old, new):
         for path in (self.root / "deploy" / "topologies").glob("*.toml"):
-            path.write_text(path.read_text().replace(old, new))
+            path.write_text(path.read_text().replace("127.0.0.1", self.host))
 
     def shell(self, script, *, status=0, typed="", keep_going=False):
         """Run `script`, stopping at its first failure unless `keep_going`. Returns its output."""

@@ -25,6 +25,7 @@ from tests.deploy.runbooks import (
     await_state,
     command_blocks,
 )
+from tests.deploy.small import leading
 from tests.waiting import until
 
 PAY = "./kessai pay --service credit --amount 100"
@@ -56,14 +57,19 @@ def test_indented_and_unlabelled_command_blocks_are_found():
 @pytest.fixture(scope="module")
 def checkout(tmp_path_factory):
     with closing(Checkout(tmp_path_factory.mktemp("runbooks"))) as made:
-        # A busy machine must not cause a failover that the test did not ask for.
-        made.edit_topologies('mode = "automatic"', 'mode = "manual"')
-        made.edit_topologies("suspicion_ms = 200 ", "suspicion_ms = 1000 ")
-        made.edit_topologies("eviction_ms = 500 ", "eviction_ms = 2500 ")
-        made.edit_topologies("handover_ms = 200 ", "handover_ms = 900 ")
-        made.edit_topologies(
-            "log_keep_entries = 20000", "entries_in_memory = 40\nlog_keep_entries = 40"
-        )
+        text = (made.root / "deploy" / "topologies" / "renewed-3node.toml").read_text()
+        for old, new in {
+            # A busy machine must not cause a failover that the test did not ask for.
+            'mode = "automatic"': 'mode = "manual"',
+            "suspicion_ms = 200": "suspicion_ms = 1000",
+            "eviction_ms = 500": "eviction_ms = 2500",
+            "handover_ms = 200": "handover_ms = 900",
+            # A short absence is enough to need a snapshot.
+            "log_keep_entries = 20000": "entries_in_memory = 20\nlog_keep_entries = 20",
+        }.items():
+            assert old in text
+            text = text.replace(old, new)
+        (made.root / "shared.toml").write_text(text)
         yield made
 
 
@@ -77,7 +83,7 @@ def book(request, checkout):
 @pytest.fixture
 def cluster(checkout):
     """The shared cluster: healthy, led by a1, and with at least one payment."""
-    checkout.shell(f"./kessai up && {PAY}")
+    checkout.shell(f"./kessai up --topology shared.toml && {PAY}")
     made = checkout.cluster()
     if await_healthy(made).active_site != "a":
         checkout.shell("./kessai site switch --to a")
@@ -162,8 +168,11 @@ def test_an_unreachable_standby_catches_up(book, cluster):
 @covers("long-absence")
 def test_a_node_catches_up_from_a_snapshot(book, cluster, checkout):
     cluster.kill(["b2"])
-    await_state(cluster, lambda sight: sight.leader and len(sight.leader.standby_in_sync) == 2)
-    checkout.shell("./kessai load --rate 40 --duration 8 || true; ./kessai up")
+    missed = leading(cluster).last_index + 1
+    for _ in range(10):  # the log is pruned only after enough payments to flush the ledger
+        if leading(cluster).prune_index <= missed:
+            checkout.shell("./kessai load --rate 100 --duration 10 || true")
+    checkout.shell("./kessai up")
     await_healthy(cluster)
     assert "snapshot" in book.inline("kessai events")
     book.inline("kessai audit")
@@ -304,11 +313,17 @@ def test_etcd_is_restored_from_an_outdated_backup(book, cluster, checkout):
     checkout.shell(PAY)
 
 
-@covers("cutover", 1, 2, 3, 4)
-def test_cutover_and_rollback(book, checkout):
+@covers("cutover", 1)
+def test_capacity_check_and_rehearsal(book, checkout):
     checkout.shell("./kessai down")
     book.run(1, keep_going=True)  # whether the capacity suffices depends on this machine
     assert (checkout.root / "capacity.html").exists()
+
+
+@covers("cutover", 2, 3, 4)
+def test_cutover_and_rollback(book, checkout):
+    checkout.shell("./kessai down")
+    checkout.shell("test -e .kessai/rehearsed.json || ./kessai cutover rehearse --rate 20")
     book.run(2)
     try:
         example = (PROJECT / "docs" / "services.md").read_text()
