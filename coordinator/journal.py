@@ -7,6 +7,7 @@ import io
 import os
 import sys
 from collections.abc import Mapping
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Final
 
@@ -20,9 +21,11 @@ DETAIL_CHARACTERS: Final = 2000
 
 NO_FACTS: Final[Mapping[str, int | str]] = {}
 
+_JST: Final = timezone(timedelta(hours=9))
+
 
 class Journal:
-    """Writes events with the writer's name and the wall-clock time (Unix milliseconds).
+    """Writes events with the writer's name and the wall-clock time (Unix milliseconds and JST).
 
     What cannot be written is dropped, and the next line that can be says how much that was.
     """
@@ -56,7 +59,9 @@ class Journal:
         if facts:
             fields["facts"] = facts
         try:
-            rest = self._encode({"at_ms": wall_ms(), **self._writer, **fields}) + b"\n"
+            at_ms = wall_ms()
+            time = datetime.fromtimestamp(at_ms / 1000, _JST).isoformat(timespec="milliseconds")
+            rest = self._encode({"at_ms": at_ms, "time": time, **self._writer, **fields}) + b"\n"
             if self._torn:
                 rest = b"\n" + rest
             while rest:

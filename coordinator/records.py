@@ -38,6 +38,8 @@ class Keys:
         """The prefix of `ROLE/NAME`, whose certificates given before a time count no more."""
         self.cutover = f"{self.prefix}cutover"
         """Where a change to a new system stands."""
+        self.pause = f"{self.prefix}pause"
+        """Exists while automatic site failover is paused."""
         self.events = f"{self.prefix}events/"
         """The prefix of the operators' records."""
         self.reports = f"{self.prefix}reports/"
@@ -142,6 +144,14 @@ class EventRecord(Record, frozen=True):
     epoch: int
     index: int
     why: str
+
+
+class PauseRecord(Record, frozen=True):
+    """Who paused automatic site failover, when (Unix milliseconds) and why."""
+
+    by: str
+    at_ms: int
+    reason: str = ""
 
 
 class Reach(StrEnum):

@@ -50,13 +50,14 @@ async def switch(
     stamp: Stamp,
     place: str = "",
     revision: int = 0,
+    automatic: bool = False,
 ) -> Switched:
     """Make `to` the active site (E5); the event names `by` (no slash), `place` and `why`.
 
     `stamp` is a new one: where the answer is lost, the event under it tells that this switch was
     made. `revision`, where given, is the configuration's on which the decision rests. Raises
     `SwitchRefused`; `Unavailable` or `Refused` (not done); `OutcomeUnknown` (may yet be done: look
-    before anything else).
+    before anything else). An `automatic` switch is refused while failover is paused.
     """
     keys = Keys(cluster)
     seen = seen_in_outcome(keys, await registry.transact((), (Get(keys.configuration),)))
@@ -69,7 +70,8 @@ async def switch(
         raise SwitchRefused(_moved_on(revision, seen.configuration_revision))
     why = f"site {to} is active instead of {seen.configuration.active_site}: {why}"
     event = EventRecord(stamp.at_ms, by, place or to, "site-switch", 0, 0, why)
-    return await _send(registry, keys, seen.configuration_revision, planned, event, stamp)
+    guards = (Unchanged(keys.pause, 0),) if automatic else ()
+    return await _send(registry, keys, seen.configuration_revision, planned, event, stamp, *guards)
 
 
 async def take_key(registry: Registry, cluster: str, site: str, *, by: str, stamp: Stamp) -> int:
@@ -141,7 +143,7 @@ async def _send(
         Delete(keys.leader),
         Put(note, event.to_json()),
     )
-    look = (Get(keys.configuration), Get(note))
+    look = (Get(keys.configuration), Get(note), *(Get(guard.key) for guard in more))
     trouble: RegistryError | None = None
     for _ in range(_ATTEMPTS):
         try:
@@ -157,6 +159,8 @@ async def _send(
         made = outcome.found.get(note)
         if made is not None:  # by an earlier copy, whose answer was lost
             return Switched(planned, made.mod_revision)
+        if keys.pause in outcome.found:
+            raise SwitchRefused("automatic failover is paused")
         raise SwitchRefused(_overtaken(planned, revision, seen_in_outcome(keys, outcome)))
     raise OutcomeUnknown(
         f"nobody knows whether site {planned.active_site} was made active, and it may still "

@@ -16,6 +16,7 @@ from coordinator.configuration import ReplicaId
 from node import settings as node_settings
 from node.batcher import Batcher, Stamps
 from node.driver import Driver, FetchFile
+from node.failover_events import FailoverReporter
 from node.ledger.admission import offered_only, supported_only
 from node.ledger.windows import within_hours
 from node.replicated_ledger import ReplicatedLedger
@@ -119,7 +120,7 @@ def make_engine(
         replica,
         store,
         send=tell,
-        journal=journal,
+        journal=FailoverReporter(settings.node, journal, steady_ms),
         say=say,
         fetch_file=fetch_file,
         readers=readers,

@@ -49,10 +49,13 @@ def judge(
     mine: ReportRecord,
     others: Iterable[Heard],
     switching: Switching,
+    *,
+    paused: bool = False,
 ) -> Decision:
     """What to do now: judged by every place for itself, on the same rules.
 
-    `revision` is the configuration's; a report made on another one does not count.
+    `revision` is the configuration's; a report made on another one does not count. While
+    `paused`, a failover is proposed to the operator instead.
     """
     if configuration is None:
         return Decision("the cluster has no configuration yet")
@@ -69,7 +72,7 @@ def judge(
         if report.revision == revision and (words := complaint(report, configuration, switching))
     ]
     if not complaints:
-        return Decision(f"nothing to do about site {active}")
+        return Decision(f"site {active} needs no failover")
     told = " and ".join(complaints)
     needed = majority(len(configuration.in_sync) + 1)  # of the sites and the witness (X5)
     if len(complaints) < needed:
@@ -79,7 +82,9 @@ def judge(
     if refusal:
         return Decision(f"{evidence}; no switch: {refusal}", event="switch-blocked")
     if switching.mode is Mode.AUTOMATIC:
-        return Decision(evidence, to=standby)
+        if not paused:
+            return Decision(evidence, to=standby)
+        evidence += "; automatic failover is paused"
     if switching.mode is Mode.OBSERVE_ONLY:
         why = f"would have switched to site {standby}: {evidence}"
         return Decision(why, event="would-have-switched")

@@ -90,6 +90,7 @@ class Monitor:
         self._proposal = ""
         self._told = ""  # the event of which the operator was last told
         self._complained = False
+        self._paused = False
 
     async def run(self) -> None:
         """Look, report and act until cancelled. Raises only what is a defect."""
@@ -166,9 +167,9 @@ class Monitor:
         """One report, one look at the others', one judgement. Raises `RegistryError`."""
         keys, own = self._keys, self._keys.report(self._settings.place)
         report = self._report()
-        outcome = await self._registry.transact(
-            (), (Put(own, report.to_json()), Get(keys.configuration), Get(keys.leader))
-        )
+        reads = (Get(keys.configuration), Get(keys.leader), Get(keys.pause))
+        outcome = await self._registry.transact((), (Put(own, report.to_json()), *reads))
+        self._paused = keys.pause in outcome.found
         listing = await self._registry.list(keys.reports)
         self._etcd_is_back()
         seen = seen_in_outcome(keys, outcome)
@@ -182,14 +183,15 @@ class Monitor:
         mine = self._report()
         self._note_complaint(mine, configuration, seen.epoch)
         revision = seen.configuration_revision
-        await self._act(judge(configuration, revision, mine, heard, self._switching), revision)
+        decision = judge(configuration, revision, mine, heard, self._switching, paused=self._paused)
+        await self._act(decision, revision)
 
     def _report(self) -> ReportRecord:
         return ReportRecord(
             place=self._settings.place,
             source=self._settings.name,
             at_ms=self._stamp().at_ms,
-            mode=self._switching.mode,
+            mode="paused" if self._paused else self._switching.mode,
             etcd=self._registry.endpoint,
             says=self._says,
             proposal=self._proposal,
@@ -221,6 +223,7 @@ class Monitor:
                 place=self._settings.place,
                 stamp=self._stamp(),
                 revision=revision,
+                automatic=True,
             )
         except SwitchRefused as refused:
             self._log("switch-refused", refused.reason)

@@ -1,11 +1,32 @@
-"""The output of `--json` options."""
+"""The `--json` option. With it, standard output holds only JSON and the rest goes to stderr."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
 import click
 import msgspec
+
+json_option: Final = click.option(
+    "--json", "as_json", is_flag=True, help="Print JSON; other output goes to stderr."
+)
 
 
 def print_json(document: object) -> None:
     """Prints one indented JSON document; dataclasses and structs become objects."""
     click.echo(msgspec.json.format(msgspec.json.encode(document), indent=2))
+
+
+def print_result(as_json: bool, document: object, *lines: str) -> None:
+    """Prints a command's result, as JSON or as lines of text."""
+    if as_json:
+        print_json(document)
+    elif lines:
+        click.echo("\n".join(lines))
+
+
+def progress_printer(as_json: bool) -> Callable[[str], None]:
+    """A function that prints a line without disturbing JSON output."""
+    return partial(click.echo, err=as_json)

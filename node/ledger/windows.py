@@ -19,7 +19,10 @@ from node.ledger.commands import Command, Receipt, Service, Type, fingerprint
 from node.ledger.services import WORDINGS
 from node.ledger.tables import WINDOWS_KEY, LedgerStorage, Table
 
-Time = Annotated[int, msgspec.Meta(ge=0, lt=253_402_300_800_000)]
+_LAST_MS: Final = 253_402_300_799_999
+_JST_OFFSET_MS: Final = 9 * 3_600_000
+
+Time = Annotated[int, msgspec.Meta(ge=0, le=_LAST_MS)]
 Name = Annotated[str, msgspec.Meta(pattern="^[A-Za-z0-9-]{1,40}$")]
 
 
@@ -203,6 +206,8 @@ def refused(windows: Windows, act: Act, service: int, terminal: str, at_ms: int)
         return None
     window, ends_ms = found
     ends = datetime.fromtimestamp(ends_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    # Capped, because a window may end late in the year 9999.
+    ends_jst = datetime.fromtimestamp(min(ends_ms + _JST_OFFSET_MS, _LAST_MS) / 1000, UTC)
     name, name_ja = "the close of all services", "一括日計"
     fallback, fallback_ja = "ask again afterwards", "再開後にもう一度操作してください"
     if service:
@@ -213,7 +218,7 @@ def refused(windows: Windows, act: Act, service: int, terminal: str, at_ms: int)
     return Refusal(
         RefusalKind.SERVICE_RESTRICTED,
         "",
-        f"{name} is stopped until {ends} ({window.id}): {fallback}. "
+        f"{name} is stopped until {ends_jst:%Y-%m-%d %H:%M:%S} JST ({window.id}): {fallback}. "
         f"{name_ja}は現在ご利用いただけません。{fallback_ja}。",
         facts=(
             ("window", window.id),

@@ -253,7 +253,7 @@ class Follower(msgspec.Struct):
             here = identity.peers.get(self.leader) == identity.site
             fit = self.state.is_member() and not self.state.disk_hangs(now)  # T10
             if here and fit and self.key_absent_since is None:
-                self._campaign(epoch, f"handed over by {self.leader}", "handover")
+                self._campaign(epoch, f"handed over by {self.leader}", "handover", now)
             else:
                 self.answer_call(now)  # etcd's news may have been faster than this word
 
@@ -306,11 +306,11 @@ class Follower(msgspec.Struct):
             return  # T10
         if self.key_absent_since is not None:
             if self.called and self.called == self.leader_epoch:
-                self._campaign(0, f"{self.leader} has switched to this site", "switch")
+                self._campaign(0, f"{self.leader} has switched to this site", "switch", now)
                 return
             # Spread the candidates a little: the first one usually spares the others the try.
             if now - self.key_absent_since >= self.state.timings.heartbeat_ms * self.patience / 2:
-                self._campaign(0, "nobody holds the leader key", "no leader")
+                self._campaign(0, "nobody holds the leader key", "no leader", now)
             return
         if not self.suspects(now):
             return
@@ -324,6 +324,7 @@ class Follower(msgspec.Struct):
                 self.leader_epoch,
                 f"{self.leader or 'the leader'} {why}, agreed by {len(agreeing)}",
                 "refused" if self.refused else "silent",
+                now,
             )
 
     def answer_call(self, now: float) -> None:
@@ -331,10 +332,11 @@ class Follower(msgspec.Struct):
         if self.called:
             self._campaign_if_due(now)
 
-    def _campaign(self, suspected: int, why: str, cause: str) -> None:
+    def _campaign(self, suspected: int, why: str, cause: str, now: float) -> None:
         identity = self.state.identity
         self.campaigning = f"{self.state.me}/{identity.life}/{self.state.next_attempt()}"
-        self.state.event("campaign", why, cause=cause)
+        silent_ms = round(now - self.heard_at)
+        self.state.event("campaign", why, cause=cause, previous=self.leader, silent_ms=silent_ms)
         self.state.out.ask_registry.append(
             Campaign(self.campaigning, suspected, self.state.revision)
         )

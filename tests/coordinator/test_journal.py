@@ -8,6 +8,7 @@ import json
 import os
 import subprocess
 import sys
+from datetime import datetime
 from typing import Any
 
 import pytest
@@ -86,3 +87,11 @@ for number in range(10_000):
             process.kill()
         assert process.stderr is not None
         assert process.stderr.readline().endswith(b'"number 0"}\n')
+
+
+def test_a_line_has_its_time_with_a_zone():
+    disk = Disk()
+    Journal("node", "a1", disk).say("started", "")
+    line = json.loads(disk.content)
+    assert line["time"].endswith("+09:00")
+    assert round(datetime.fromisoformat(line["time"]).timestamp() * 1000) == line["at_ms"]

@@ -13,6 +13,7 @@ from coordinator.configuration import Configuration, ReplicaId, SwitchRefused, p
 from coordinator.etcd import Registry
 from coordinator.event_log import events
 from coordinator.keyvalue import Get, OutcomeUnknown, Put
+from coordinator.pause import pause, resume
 from coordinator.site_switch import Switched, promote_with_loss, return_key, switch, take_key
 from tests.coordinator.conftest import World
 from tests.coordinator.relay import Relay
@@ -154,6 +155,26 @@ async def test_e5_a_decision_on_an_older_configuration_is_not_carried_out(world:
     with pytest.raises(SwitchRefused, match=f"at revision {newer}, not {older}; look again"):
         await switched(world, revision=older)
     assert (await stored(world))[2]
+
+
+async def test_a_pause_blocks_automatic_switches_but_not_manual_ones(world):
+    await put(world, BOTH)
+    assert await pause(world.registry, world.cluster, "taro", "cabling", stamp())
+    with pytest.raises(SwitchRefused, match="paused"):
+        await switched(world, automatic=True)
+    assert (await stored(world))[0] == BOTH
+    assert (await switched(world)).configuration.active_site == "b"
+
+
+async def test_pause_and_resume_are_idempotent_and_name_the_operator(world):
+    await put(world, BOTH)
+    for changed in (True, False):
+        assert await pause(world.registry, world.cluster, "taro", "", stamp()) is changed
+    for changed in (True, False):
+        assert await resume(world.registry, world.cluster, "jiro", stamp()) is changed
+    found = sorted((each.kind, each.source) for each in await events(world.registry, world.cluster))
+    assert found == [("failover-paused", "taro"), ("failover-resumed", "jiro")]
+    assert (await switched(world, automatic=True)).configuration.active_site == "b"
 
 
 class Interfering(Registry):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import sys
 from asyncio.subprocess import PIPE
 from collections.abc import Iterator
@@ -65,13 +66,24 @@ def test_the_loss_of_a_site_and_of_its_place_switches_exactly_once(day: Automati
     assert served == ["terminals of site b are served here again"] * 2
 
 
+def test_a_failover_event_names_the_old_leader_and_the_cause(day):
+    assert not day.events("failover")
+    old = day.leader()
+    day.lose([old])
+    day.go(3_000)
+    (event,) = day.events("failover")
+    cause = "(?:connection lost|heartbeat timeout)"
+    found = re.match(rf"{old} to {day.leader()}: {cause}; serving (\d+) ms", event.why)
+    assert 0 < int(found[1]) < 3_000
+
+
 def test_a_report_says_what_a_place_sees(day: Automatic) -> None:
     day.lose(["b3"])
     day.go(5_000)
     (report,) = (each for each in day.records(ReportRecord, KEYS.reports) if each.place == "w")
     assert (report.source, report.mode, report.active_site) == ("watch-w", "automatic", "a")
     assert (report.unserved_ms, report.proposal) == (0, "")
-    assert report.says == "nothing to do about site a"
+    assert report.says == "site a needs no failover"
     seen = {node.node: (node.reach, node.reason) for node in report.nodes}
     assert seen["a1"] == ("serves", "")
     assert seen["a2"] == ("answers", "NOT_LEADER")

@@ -89,6 +89,7 @@ async def test_C6_a_window_holds_from_its_first_millisecond_up_to_its_last(tmp_p
         assert isinstance(refused, Refusal)
         assert (refused.kind, refused.response_code) == (RefusalKind.SERVICE_RESTRICTED, "91")
         assert dict(refused.facts)["ends_at"] == "2017-05-28T19:40:00Z"
+        assert "until 2017-05-29 04:40:00 JST" in refused.message
         assert "現金でお取り扱いください" in refused.message
         assert (await engine.inquire(e_money(3).key)).record is None
         # What other services do, what was answered before, and what ends a thing begun.

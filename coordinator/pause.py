@@ -1,0 +1,34 @@
+"""Pauses and resumes automatic site failover. Leader election within a site is not affected.
+
+Failover is paused while the key exists. A coordinator's failover transaction requires its absence,
+so none can commit after `pause` has returned.
+"""
+
+from __future__ import annotations
+
+from coordinator.clocks import Stamp
+from coordinator.event_log import WHY_MAX
+from coordinator.keyvalue import Delete, Put, Registry, Unchanged
+from coordinator.records import EventRecord, Keys, PauseRecord
+
+
+async def pause(registry: Registry, cluster: str, by: str, reason: str, stamp: Stamp) -> bool:
+    """Returns False if failover was already paused. Raises `RegistryError`."""
+    keys, reason = Keys(cluster), reason[:WHY_MAX]
+    writes = (
+        Put(keys.pause, PauseRecord(by, stamp.at_ms, reason).to_json()),
+        _event(keys, by, "failover-paused", reason or "no reason given", stamp),
+    )
+    return (await registry.transact((Unchanged(keys.pause, 0),), writes)).succeeded
+
+
+async def resume(registry: Registry, cluster: str, by: str, stamp: Stamp) -> bool:
+    """Returns False if failover was not paused. Raises `RegistryError`."""
+    keys = Keys(cluster)
+    writes = (Delete(keys.pause), _event(keys, by, "failover-resumed", "pause removed", stamp))
+    return not (await registry.transact((Unchanged(keys.pause, 0),), (), writes)).succeeded
+
+
+def _event(keys: Keys, by: str, kind: str, why: str, stamp: Stamp) -> Put:
+    event = EventRecord(stamp.at_ms, by, "", kind, 0, 0, why)
+    return Put(keys.event(stamp.at_ms, by, stamp.serial), event.to_json())

@@ -1,0 +1,44 @@
+"""Chooses the language of terminal output: `--lang`, `KESSAI_LANG`, then the locale."""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+import click
+
+_KEY: Final = "kessai.language"
+_VARIABLES: Final = ("KESSAI_LANG", "LC_ALL", "LC_MESSAGES", "LANG")
+
+
+def is_japanese() -> bool:
+    """Whether the running command prints Japanese where a translation exists."""
+    context = click.get_current_context(silent=True)
+    chosen = context.meta.get(_KEY) if context else None
+    return _code(chosen or next(filter(None, map(os.environ.get, _VARIABLES)), "en")) == "ja"
+
+
+def tr(english: str, japanese: str) -> str:
+    """The text in the chosen language."""
+    return japanese if japanese and is_japanese() else english
+
+
+def _code(locale: str) -> str:
+    return locale.strip().lower().replace("-", "_").partition("_")[0].partition(".")[0]
+
+
+def _choose(context: click.Context, _: click.Parameter, value: str | None) -> None:
+    if value is not None:
+        if _code(value) not in ("en", "ja"):
+            raise click.BadParameter(f"expected en or ja, not {value!r}")
+        context.meta[_KEY] = value
+
+
+language_option: Final = click.option(
+    "--lang",
+    metavar="[en|ja]",
+    is_eager=True,
+    expose_value=False,
+    callback=_choose,
+    help="Output language. Default: from the locale.",
+)

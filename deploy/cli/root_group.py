@@ -1,0 +1,76 @@
+"""The root click group: lazy subcommands, help in sections, and errors as JSON."""
+
+from __future__ import annotations
+
+import json
+from collections import UserDict
+from collections.abc import Mapping, Sequence
+from importlib import import_module
+from itertools import takewhile
+from typing import Any, NamedTuple
+
+import click
+
+from deploy.cli.language import language_option, tr
+
+
+class Entry(NamedTuple):
+    """A subcommand. `source` is `module:attribute`; without a summary it is hidden."""
+
+    name: str
+    source: str
+    summary: str = ""
+    summary_ja: str = ""
+
+
+class LazyCommands(UserDict[str, Any]):
+    """Commands by name. A `module:attribute` value is imported when it is first read."""
+
+    def __getitem__(self, name: str) -> Any:
+        if isinstance(source := self.data[name], str):
+            module, _, attribute = source.partition(":")
+            self.data[name] = getattr(import_module(module), attribute)
+            _add_language_option(self.data[name])
+        return self.data[name]
+
+
+class RootGroup(click.Group):
+    """Lists commands without importing them. `sections` is keyed by English and Japanese title."""
+
+    def __init__(self, sections: Mapping[tuple[str, str], Sequence[Entry]], **options: Any) -> None:
+        super().__init__(**options)
+        self._sections = sections
+        self.commands = LazyCommands(
+            {entry.name: entry.source for entries in sections.values() for entry in entries}
+        )
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        width = max(map(len, self.commands))
+        for title, entries in self._sections.items():
+            with formatter.section(tr(*title)):
+                formatter.write_dl(
+                    [
+                        (entry.name.ljust(width), tr(entry.summary, entry.summary_ja))
+                        for entry in entries
+                        if entry.summary
+                    ]
+                )
+
+    def invoke(self, ctx: click.Context) -> Any:
+        # From the raw arguments, because the error may be that they cannot be parsed.
+        as_json = "--json" in takewhile(lambda argument: argument != "--", ctx.args)
+        try:
+            return super().invoke(ctx)
+        except click.ClickException as problem:
+            if as_json:
+                error = {"message": problem.format_message(), "exit_code": problem.exit_code}
+                click.echo(json.dumps({"error": error}))
+            raise
+
+
+def _add_language_option(command: click.Command) -> None:
+    if isinstance(command, click.Group):
+        for child in command.commands.values():
+            _add_language_option(child)
+    elif not command.context_settings.get("ignore_unknown_options"):  # wraps another program
+        language_option(command)
