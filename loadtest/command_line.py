@@ -1,26 +1,276 @@
-"""The `kessai` command: one group for the commands of `deploy` and `loadtest`."""
+"""The `kessai` command and its table of subcommands. Keep its imports light: `--help` needs none
+of the subcommands' modules."""
 
 from __future__ import annotations
 
-from deploy.environment import drop_grpc_variables
-
-# ruff: noqa: E402
-drop_grpc_variables()  # gRPC reads them when it is imported
+from typing import Final
 
 import click
 
-import deploy.cli
-import loadtest.cli
+from deploy.cli.language import language_option
+from deploy.cli.root_group import Entry, RootGroup
+from deploy.environment import drop_grpc_variables
 from deploy.signals import both_interrupt
 
+drop_grpc_variables()  # before a subcommand imports gRPC, which reads them
 
-@click.group(context_settings={"help_option_names": ["-h", "--help"]})
+SECTIONS: Final = {
+    ("Operate a cluster", "クラスタの運用"): (
+        Entry(
+            "up",
+            "deploy.cli.cluster",
+            "Start a cluster, or its stopped processes.",
+            "クラスタ（停止中のプロセス）を起動します。",
+        ),
+        Entry(
+            "down",
+            "deploy.cli.cluster",
+            "Stop the cluster and keep its data.",
+            "データを残してクラスタを停止します。",
+        ),
+        Entry(
+            "status",
+            "deploy.cli.status",
+            "Show sites, nodes, coordinators and alarms.",
+            "稼働状況と警報を表示します。",
+        ),
+        Entry(
+            "events",
+            "deploy.cli.cluster",
+            "List failovers and operator actions.",
+            "障害切替と操作の履歴を表示します。",
+        ),
+        Entry(
+            "logs",
+            "deploy.cli.cluster",
+            "Show the log of one process.",
+            "プロセスのログを表示します。",
+        ),
+        Entry(
+            "console",
+            "loadtest.cli.console",
+            "Serve the live web console.",
+            "運用画面を起動します。",
+        ),
+        Entry(
+            "audit",
+            "deploy.cli.audit",
+            "Check that all replicas agree.",
+            "全レプリカの一致を監査します。",
+        ),
+        Entry(
+            "handover",
+            "deploy.cli.cluster",
+            "Transfer leadership within the active site.",
+            "サイト内でリーダーを交代します。",
+        ),
+        Entry(
+            "site",
+            "deploy.cli.site",
+            "Switch over or fail over to another site.",
+            "稼働系サイトを切り替えます。",
+        ),
+        Entry(
+            "pause",
+            "deploy.cli.failover",
+            "Pause automatic site failover.",
+            "自動サイト切替を一時停止します。",
+        ),
+        Entry(
+            "resume",
+            "deploy.cli.failover",
+            "Resume automatic site failover.",
+            "自動サイト切替を再開します。",
+        ),
+    ),
+    ("Maintain a cluster", "クラスタの保守"): (
+        Entry(
+            "stop",
+            "deploy.cli.processes",
+            "Stop individual processes.",
+            "個々のプロセスを停止します。",
+        ),
+        Entry(
+            "restart",
+            "deploy.cli.processes",
+            "Restart processes, or do a rolling restart.",
+            "プロセスを順に再起動します。",
+        ),
+        Entry(
+            "new-disk",
+            "deploy.cli.cluster",
+            "Reinitialise a node's data directory.",
+            "ノードのデータを再初期化します。",
+        ),
+        Entry(
+            "window",
+            "deploy.cli.windows",
+            "Schedule and end service windows.",
+            "利用制限を登録・終了します。",
+        ),
+        Entry(
+            "upgrade",
+            "deploy.cli.cluster",
+            "Finish an upgrade to a new release.",
+            "新リリースへの更新を完了します。",
+        ),
+        Entry(
+            "cutover",
+            "loadtest.cli.cutover",
+            "Migrate to a new system, with rollback.",
+            "新システムへの切替・切戻しを行います。",
+        ),
+        Entry(
+            "certificates",
+            "deploy.cli.certificates",
+            "Manage TLS certificates.",
+            "TLS 証明書を管理します。",
+        ),
+        Entry(
+            "validate",
+            "loadtest.cli.validate",
+            "Check topology, drill and window files.",
+            "構成・訓練・利用制限ファイルを検査します。",
+        ),
+        Entry(
+            "init",
+            "deploy.cli.cluster",
+            "Write the initial configuration to etcd.",
+            "初期構成を etcd に書き込みます。",
+        ),
+        Entry(
+            "etcdctl",
+            "deploy.cli.etcd",
+            "Run etcdctl against the cluster.",
+            "etcdctl を実行します。",
+        ),
+        Entry(
+            "etcdutl", "deploy.cli.etcd", "Run etcdutl on etcd snapshots.", "etcdutl を実行します。"
+        ),
+        Entry(
+            "compose",
+            "deploy.cli.docker",
+            "Print a Docker Compose file.",
+            "Docker Compose ファイルを出力します。",
+        ),
+        Entry(
+            "docker",
+            "deploy.cli.docker",
+            "Run Docker, starting an engine if needed.",
+            "Docker を実行します。",
+        ),
+    ),
+    ("Payments", "決済"): (
+        Entry(
+            "pay",
+            "loadtest.cli.pay",
+            "Send one payment and print its receipt.",
+            "決済を 1 件行い、伝票を表示します。",
+        ),
+        Entry(
+            "inquire",
+            "loadtest.cli.pay",
+            "Look up a transaction by its key.",
+            "取引キーで取引を照会します。",
+        ),
+        Entry("reverse", "loadtest.cli.pay", "Reverse a payment.", "決済を障害取消します。"),
+    ),
+    ("Failure drills", "障害訓練"): (
+        Entry(
+            "demo",
+            "loadtest.cli.drill",
+            "Kill a leader under load (start here).",
+            "負荷中のリーダー障害を実演します。",
+        ),
+        Entry(
+            "drill",
+            "loadtest.cli.drill",
+            "List, write and run drills.",
+            "訓練を一覧・作成・実行します。",
+        ),
+        Entry(
+            "compare",
+            "loadtest.cli.compare",
+            "Run the same drills on two topologies.",
+            "2 つの構成を同じ訓練で比較します。",
+        ),
+        Entry(
+            "report",
+            "loadtest.cli.report",
+            "Write an HTML report from drill evidence.",
+            "証跡から報告書を作成します。",
+        ),
+        Entry(
+            "verify",
+            "loadtest.cli.report",
+            "Recheck a drill from its evidence.",
+            "証跡から訓練を再検証します。",
+        ),
+    ),
+    ("Load tests", "負荷試験"): (
+        Entry(
+            "load",
+            "loadtest.cli.load",
+            "Run a load test against a running cluster.",
+            "稼働中のクラスタに負荷をかけます。",
+        ),
+        Entry(
+            "capacity",
+            "loadtest.cli.drill",
+            "Measure throughput with and without failures.",
+            "正常時と障害時の処理能力を測定します。",
+        ),
+        Entry(
+            "bench",
+            "loadtest.cli.bench",
+            "Benchmark against a no-op gRPC server.",
+            "スループットと応答時間を測定します。",
+        ),
+        Entry(
+            "bench-audit",
+            "loadtest.cli.bench_audit",
+            "Measure audit time by ledger size.",
+            "監査の所要時間を測定します。",
+        ),
+    ),
+    ("Develop Kessai", "開発"): (
+        Entry(
+            "sim",
+            "loadtest.cli.simulate",
+            "Run the deterministic fault simulator.",
+            "障害シミュレーションを実行します。",
+        ),
+        Entry(
+            "mutants",
+            "loadtest.cli.mutants",
+            "Check that known bugs are detected.",
+            "既知のバグの検出を確認します。",
+        ),
+        Entry(
+            "model",
+            "loadtest.cli.model",
+            "Model-check the replication protocol.",
+            "複製プロトコルをモデル検査します。",
+        ),
+        Entry("lab", "deploy.cli.lab"),
+    ),
+}
+
+_EPILOG: Final = """\b
+In a checkout: ./kessai test (quick tests), ./kessai soak (long tests),
+./kessai check (lint and types). Conventions and exit codes: docs/cli.md.
+"""
+
+
+@click.group(
+    cls=RootGroup,
+    sections=SECTIONS,
+    epilog=_EPILOG,
+    context_settings={"help_option_names": ["-h", "--help"]},
+)
 @click.version_option(package_name="kessai", message="kessai %(version)s")
+@language_option
 @click.pass_context
 def main(context: click.Context) -> None:
-    """Kessai (決済): a payment settlement cluster that proves its own failover."""
+    """Kessai: a high-availability payment settlement cluster with failure drills."""
     context.with_resource(both_interrupt())
-
-
-for command in (*deploy.cli.commands, *loadtest.cli.commands):
-    main.add_command(command)

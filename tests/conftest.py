@@ -4,6 +4,7 @@ example has a time limit, since others may keep the machine busy. One etcd is fo
 
 from __future__ import annotations
 
+import os
 from collections.abc import Generator, Iterator
 
 import pytest
@@ -11,6 +12,8 @@ from hypothesis import settings
 
 from deploy.signals import both_interrupt
 from tests.etcd_cluster import EtcdCluster
+
+os.environ["KESSAI_LANG"] = "en"  # whatever the developer's locale
 
 settings.register_profile("patient", deadline=None)
 settings.load_profile("patient")

@@ -1,4 +1,4 @@
-"""`kessai audit`: do all replicas hold the same, now and while terminals are settling?"""
+"""`kessai audit`: compares the replicas of a running cluster."""
 
 from __future__ import annotations
 
@@ -11,10 +11,12 @@ from typing import Final
 import click
 import msgspec
 
+from coordinator.clocks import wall_ms
 from deploy.cli import params
 from deploy.cli.options import told, topology_option
 from deploy.operations.audit import ClusterAudit, ShowProgress
 from deploy.operations.audit import audit as audit_cluster
+from deploy.operations.service_windows import local
 from deploy.topology import Topology
 
 PROGRESS_EVERY_S: Final = 3.0
@@ -95,8 +97,8 @@ def _printer() -> ShowProgress:
 
 
 def line(found: ClusterAudit, replicas: int) -> str:
-    """One round in one line; a replica that could not be compared is no agreement."""
-    words = [time.strftime("%H:%M:%S"), f"index {found.index}"]
+    """One round on one line. It passes only if every replica was compared."""
+    words = [local(wall_ms(), "%H:%M:%S JST"), f"index {found.index}"]
     if found.replicas:
         first = found.replicas[0]
         words += [f"log {first.chain_hash[:16]}", f"{first.records} records"]

@@ -15,6 +15,8 @@ from coordinator.keyvalue import Listing, Put, Registry, RegistryError
 from coordinator.records import Keys
 from coordinator.revocations import REVOKED_FILE, RevocationList, Revocations, read_revocations
 from coordinator.trust import read_certificates
+from deploy.cli.actions import record_action
+from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import told, topology_or_default
 from deploy.cli.params import Parsed
 from deploy.clusters.cluster_status import with_etcd
@@ -61,7 +63,8 @@ def certificates() -> None:
 @certificates.command()
 @topology_or_default
 @_folder
-def create(topology: Topology, folder: Path | None) -> None:
+@json_option
+def create(topology: Topology, folder: Path | None, as_json: bool) -> None:
     """Create the two CAs and a certificate for each process.
 
     A second run keeps the CAs and replaces those certificates; no restart is needed.
@@ -69,16 +72,23 @@ def create(topology: Topology, folder: Path | None) -> None:
     folder = _resolve(topology, folder)
     with told():
         directory.create(folder, topology)
-    click.echo(f"{folder}: copy each subdirectory to its host, but not the CA keys (*.key)")
+    print_result(
+        as_json,
+        {"directory": str(folder)},
+        f"{folder}: copy each subdirectory to its host, but not the CA keys (*.key)",
+    )
     if set(directory.inventory(folder, topology)) - set(directory.holders(topology)):
-        click.echo("Certificates from `issue` are unchanged: use `kessai certificates renew`.")
+        click.echo(
+            "Certificates from `issue` are unchanged: use `kessai certificates renew`.", err=as_json
+        )
 
 
 @certificates.command()
 @_holder
 @topology_or_default
 @_folder
-def issue(topology: Topology, folder: Path | None, holder: Holder) -> None:
+@json_option
+def issue(topology: Topology, folder: Path | None, holder: Holder, as_json: bool) -> None:
     """Issue a client certificate and print its directory.
 
     ROLE/NAME is terminal/MERCHANT/TERMINAL, gateway/NAME, operator/NAME or watcher/NAME.
@@ -86,16 +96,18 @@ def issue(topology: Topology, folder: Path | None, holder: Holder) -> None:
     if holder.role in directory.SERVER_ROLES:
         raise click.UsageError(f"use `kessai certificates create` for the role {holder.role}")
     with told():
-        click.echo(directory.issue(_resolve(topology, folder), topology.cluster, *holder))
+        issued = str(directory.issue(_resolve(topology, folder), topology.cluster, *holder))
+    print_result(as_json, {"directory": issued}, issued)
 
 
 @certificates.command()
 @topology_or_default
 @_folder
+@json_option
 @click.option("--offline", is_flag=True, help="Use the directory's revocation list, not etcd's.")
-def renew(topology: Topology, folder: Path | None, offline: bool) -> None:
+def renew(topology: Topology, folder: Path | None, offline: bool, as_json: bool) -> None:
     """Renew every certificate in the directory, except revoked ones."""
-    folder, failed = _resolve(topology, folder), False
+    folder = _resolve(topology, folder)
     if not directory.has_ca_key(folder):
         raise click.ClickException(f"{folder} has no CA key: renew with the CA that issued them")
     with told():
@@ -108,25 +120,28 @@ def renew(topology: Topology, folder: Path | None, offline: bool) -> None:
                 f"cannot read the revocation list, so nothing was renewed: {problem}. Use "
                 "--offline if every revocation was made with this directory"
             ) from problem
+    results = []
     for holder, result in directory.renew(folder, topology, revoked):
         if isinstance(result, CertificateError):
-            failed = True
-            _report(holder, str(result))
+            results.append((holder, False, str(result)))
         else:
-            _report(holder, "renewed" if result else "revoked: not renewed")
-    raise SystemExit(1 if failed else 0)
+            results.append((holder, True, "renewed" if result else "revoked: not renewed"))
+    _report(results, as_json)
 
 
 @certificates.command()
 @_holder
 @topology_or_default
 @_folder
+@json_option
 @click.option(
     "--serial",
     type=Parsed("hex", parse_serial),
     help="Revoke only the holder's certificate with this serial number.",
 )
-def revoke(topology: Topology, folder: Path | None, holder: Holder, serial: int | None) -> None:
+def revoke(
+    topology: Topology, folder: Path | None, holder: Holder, serial: int | None, as_json: bool
+) -> None:
     """Revoke all current certificates of ROLE/NAME. One issued later is valid."""
     folder, name = _resolve(topology, folder), str(holder)
     keys = [name if serial is None else serial_key(name, serial)]
@@ -137,7 +152,10 @@ def revoke(topology: Topology, folder: Path | None, holder: Holder, serial: int 
     with told():
         _sync(topology, folder, *keys)
     scope = "its current certificates" if serial is None else f"serial number {serial:X}"
-    click.echo(f"{name}: recorded the revocation of {scope}")
+    record_action(
+        msgspec.structs.replace(topology, tls=str(folder.absolute())), "revoked", f"{name}: {scope}"
+    )
+    print_result(as_json, {"revoked": keys}, f"{name}: recorded the revocation of {scope}")
     known = [str(each) for each in directory.inventory(folder, topology)]
     if name not in known:
         click.echo(
@@ -156,14 +174,12 @@ def revoke(topology: Topology, folder: Path | None, holder: Holder, serial: int 
 @certificates.command()
 @topology_or_default
 @_folder
-def check(topology: Topology, folder: Path | None) -> None:
+@json_option
+def check(topology: Topology, folder: Path | None, as_json: bool) -> None:
     """Check every certificate. Exit 1 if one is unusable or expires within 14 days."""
-    failed = False
     with told():
-        for finding in check_all(_resolve(topology, folder), topology):
-            failed |= not finding.ok
-            _report(finding.holder, finding.message)
-    raise SystemExit(1 if failed else 0)
+        findings = check_all(_resolve(topology, folder), topology)
+        _report([(each.holder, each.ok, each.message) for each in findings], as_json)
 
 
 def _resolve(topology: Topology, folder: Path | None) -> Path:
@@ -178,8 +194,14 @@ def _resolve(topology: Topology, folder: Path | None) -> Path:
         raise click.UsageError(f"{folder}: no such home directory") from problem
 
 
-def _report(holder: Holder, message: str) -> None:
-    click.echo(f"{holder.file(Path()).parent!s:12} {message}")
+def _report(results: list[tuple[Holder, bool, str]], as_json: bool) -> None:
+    """Prints a result per certificate, and exits with 1 unless all are ok."""
+    print_result(
+        as_json,
+        [{"holder": str(holder), "ok": ok, "message": text} for holder, ok, text in results],
+        *(f"{holder.file(Path()).parent!s:12} {text}" for holder, _, text in results),
+    )
+    raise SystemExit(0 if all(ok for _, ok, _ in results) else 1)
 
 
 def _sync(topology: Topology, folder: Path, *new_keys: str) -> RevocationList:

@@ -1,22 +1,22 @@
-"""The commands around one cluster: start, look, hand over, replace a disk, upgrade, stop."""
+"""Commands that start, stop, inspect and maintain one cluster."""
 
 from __future__ import annotations
 
 import itertools
 import os
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from typing import Final
 
 import click
-from rich.text import Text
 
 from coordinator.event_log import events as recorded
 from coordinator.keyvalue import RegistryError
 from coordinator.records import EventRecord
-from deploy.cli import options, params, view
+from deploy.cli import options, params
+from deploy.cli.actions import record_action
+from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
 from deploy.cli.options import (
     cluster_of,
     leaders_control,
@@ -25,9 +25,8 @@ from deploy.cli.options import (
     topology_or_default,
     topology_or_none,
 )
-from deploy.cli.terminal import plain_console
 from deploy.clusters import ClusterError
-from deploy.clusters.cluster_status import ClusterStatus, fetch_status, with_etcd
+from deploy.clusters.cluster_status import fetch_status, with_etcd
 from deploy.clusters.etcd_health import describe_alarm
 from deploy.clusters.node_client import Control, leader_of
 from deploy.local import started
@@ -36,7 +35,7 @@ from deploy.local.folder import Folder
 from deploy.local.migrations import move_legacy_folder
 from deploy.local.ports import PortBusy
 from deploy.local.processes import first_configuration
-from deploy.operations.alarms import alarms
+from deploy.operations.service_windows import local
 from deploy.topology import Topology
 
 _FOLLOW_INTERVAL_S: Final = 0.5
@@ -44,25 +43,28 @@ _FOLLOW_INTERVAL_S: Final = 0.5
 
 @click.command()
 @topology_option
-def init(topology: Topology) -> None:
-    """Make the first configuration of a running cluster (`up` does this too)."""
+@json_option
+def init(topology: Topology, as_json: bool) -> None:
+    """Write a running cluster's initial configuration to etcd. `kessai up` does this too."""
     with told():
         configuration, is_new = first_configuration(topology)
-    words = "made" if is_new else "was there already, and is left as it is"
-    members = ", ".join(sorted(map(str, configuration.members)))
-    click.echo(f"the configuration of {topology.cluster} {words}; in sync: {members}")
+    state = "was created" if is_new else "already exists and is unchanged"
+    members = sorted(map(str, configuration.members))
+    text = f"the configuration of {topology.cluster} {state}; in sync: {', '.join(members)}"
+    print_result(as_json, {"changed": is_new, "in_sync": members}, text)
 
 
 @click.command()
 @topology_or_default
-def up(topology: Topology) -> None:
-    """Start etcd, nodes and coordinators, and leave them running; of some that run, the missing.
+@json_option
+def up(topology: Topology, as_json: bool) -> None:
+    """Start etcd, nodes and coordinators in the background.
 
-    The other commands mean this cluster from now on, unless they are told another.
+    Starts only the processes that are not running. Other commands then default to this cluster.
     """
-    cluster = cluster_of(topology)
+    cluster = cluster_of(topology, as_json)
     with told():
-        move_legacy_folder(cluster.root, click.echo)
+        move_legacy_folder(cluster.root, progress_printer(as_json))
     cut_over = (cluster.root / started.CUT_OVER).exists()
     if cut_over and cluster.topology != Folder(cluster.root).topology():
         raise click.ClickException(
@@ -85,7 +87,20 @@ def up(topology: Topology) -> None:
                 f"{others[0]} is up at the same addresses: `kessai down -t {others[0]}` stops it"
             ) from problem
     started.mark_up(cluster.root)
-    already = " already, and nothing was started" if cluster.running() == running else ""
+    new = [name for name in cluster.running() if name not in running]
+    if running and new:
+        record_action(topology, "started", ", ".join(new))
+    if as_json:
+        print_json(
+            {
+                "cluster": topology.cluster,
+                "directory": str(cluster.root),
+                "started": new,
+                "endpoints": topology.terminal_endpoints,
+            }
+        )
+        return
+    already = "" if new else " already, and nothing was started"
     click.echo(f"\n{topology.cluster} is up{already}; data and logs are in {cluster.root}\n")
     for node in topology.nodes:
         click.echo(
@@ -95,75 +110,48 @@ def up(topology: Topology) -> None:
     click.echo(f"  etcd  {', '.join(topology.etcd_endpoints)}")
     if topology.coordinators:
         names = ", ".join(f"{each.name} ({each.place})" for each in topology.coordinators)
-        click.echo(f"  coordinators  {names}; switching is {topology.switching.mode}")
+        click.echo(f"  coordinators  {names}; site failover is {topology.switching.mode}")
     click.echo("")
-    click.echo("kessai status: how it is    kessai pay: a payment    kessai down: stop it")
+    click.echo("Next: kessai status, kessai pay, kessai load. To stop: kessai down")
 
 
 @click.command()
 @topology_or_none
-def down(topology: Topology | None) -> None:
-    """Stop the cluster that `up` started; its data stays."""
+@json_option
+def down(topology: Topology | None, as_json: bool) -> None:
+    """Stop the cluster that `kessai up` started. Its data is kept."""
     if topology is None:
-        click.echo("no cluster is up")
+        print_result(as_json, {"stopped": []}, "no cluster is up")
         return
-    cluster = cluster_of(topology)
+    cluster = cluster_of(topology, as_json)
     running = cluster.running()
     with told():
         cluster.stop()
     started.mark_down(cluster.root)
-    click.echo(f"stopped {', '.join(running)}" if running else "nothing was running")
+    lines = [f"stopped {', '.join(running)}" if running else "nothing was running"]
     if (cluster.root / started.CUT_OVER).exists():
-        click.echo(f"`kessai up -t {topology.cluster}` starts it again, as it is now")
-
-
-@click.command()
-@topology_option
-@click.option("--json", "as_json", is_flag=True, help="For programs: one JSON document.")
-def status(topology: Topology, as_json: bool) -> None:
-    """Sites, nodes and coordinators, and what needs attention. Exit status 0: it settles."""
-    sight = fetch_status(topology)
-    if as_json:
-        click.echo(view.document(sight).decode())
-    else:
-        _show(sight)
-    sys.exit(0 if sight.leader else 1)
-
-
-def _show(sight: ClusterStatus) -> None:
-    """For people: a headline, the sites, the nodes, the coordinators, the alarms."""
-    # Without a terminal there is no edge to keep to.
-    console = plain_console(width=None if sys.stdout.isatty() else 160)
-    console.print(view.headline(sight))
-    if len(sight.topology.sites) > 1:
-        console.print(view.sites(sight))
-    console.print(view.table(sight))
-    if sight.topology.coordinators:
-        console.print(view.coordinators(sight))
-    for line in view.reasons(sight):
-        console.print(line, style="dim", soft_wrap=True)
-    for alarm in alarms(sight):
-        console.print(Text("alarm ", "red"), alarm.sentence, soft_wrap=True)
+        lines.append(f"`kessai up -t {topology.cluster}` starts it again, as it is now")
+    print_result(as_json, {"stopped": running}, *lines)
 
 
 @click.command()
 @topology_or_default
 @click.argument("node")
-@click.option("--follow", "-f", is_flag=True, help="Go on with what is written from now on.")
+@click.option("--follow", "-f", is_flag=True, help="Keep printing new lines until interrupted.")
 @click.option(
     "--lines",
     "-n",
     default=100,
     type=params.Integer(min=0),
     show_default=True,
-    help="How many to begin with.",
+    help="Number of lines.",
 )
 def logs(topology: Topology, node: str, follow: bool, lines: int) -> None:
-    """What NODE wrote; an etcd member's or a coordinator's name will do, too."""
+    """Show the log of a node, etcd member or coordinator."""
     with told():
         path = cluster_of(topology).log(node)
     if not path.exists():
-        raise click.ClickException(f"{node} has written nothing yet: there is no {path}")
+        raise click.ClickException(f"{node} has no log yet: there is no {path}")
     tail = ["tail", f"--lines={lines}", str(path)]
     if follow:
         os.execvp(tail[0], [*tail, "-F"])
@@ -172,23 +160,23 @@ def logs(topology: Topology, node: str, follow: bool, lines: int) -> None:
 
 @click.command()
 @topology_option
-@click.option("--json", "as_json", is_flag=True, help="For programs: one JSON document a line.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @click.option(
     "--lines",
     "-n",
     type=params.INTEGER,
     default=40,
     show_default=True,
-    help="How many, the newest last.",
+    help="Number of events; the newest is last.",
 )
 @click.option("--follow", "-f", is_flag=True, help="Keep printing new events until interrupted.")
 def events(topology: Topology, as_json: bool, lines: int, follow: bool) -> None:
-    """Switches, handovers, set changes, alarms and consents: when, where, and why."""
+    """List failovers, membership changes, alarms and operator actions."""
     with told():
         found = _read_events(topology)
     latest = found[-lines:] if lines > 0 else []
     for each in itertools.chain(latest, _new_events(topology, found) if follow else ()):
-        click.echo(each.to_json() if as_json else _line(each))
+        click.echo(each.to_json() if as_json else _format_event(each))
 
 
 def _read_events(topology: Topology) -> list[EventRecord]:
@@ -212,21 +200,27 @@ def _new_events(topology: Topology, known: list[EventRecord]) -> Iterator[EventR
             yield from (event for event in known if event not in seen)
 
 
-def _line(event: EventRecord) -> str:
-    """One event in one line, its time as the clock on the wall here shows it."""
-    at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(event.at_ms / 1000))
+def _format_event(event: EventRecord) -> str:
+    at = local(event.at_ms, f"%Y-%m-%d %H:%M:%S.{event.at_ms % 1000:03d} JST")
     where = f" at {event.site}" if event.site else ""
     facts = [f"epoch {event.epoch}"] if event.epoch else []
     facts += [f"index {event.index}"] if event.index else []
     about = f" ({', '.join(facts)})" if facts else ""
-    return f"{at}.{event.at_ms % 1000:03d}  {event.source}{where}  {event.kind}{about}: {event.why}"
+    return f"{at}  {event.source}{where}  {event.kind}{about}: {event.why}"
 
 
 @click.command()
 @topology_option
 @click.argument("target", default="")
-def handover(topology: Topology, target: str) -> None:
-    """Change the leader as planned, to TARGET or to the replica that the leader chooses."""
+@json_option
+def handover(topology: Topology, target: str, as_json: bool) -> None:
+    """Transfer leadership within the active site.
+
+    TARGET is an in-sync node; by default the leader picks the most up-to-date one.
+    """
+    names = [node.name for node in topology.nodes]
+    if target and target not in names:
+        raise click.ClickException(f"unknown node {target!r}; expected one of {', '.join(names)}")
     cluster = cluster_of(topology)
     with told():
         sight = fetch_status(topology)
@@ -234,16 +228,24 @@ def handover(topology: Topology, target: str) -> None:
             raise ClusterError(describe_alarm(max(sight.etcd_alarms.values())))
         before = sight.leader
         if before is None:
-            raise ClusterError("there is no leader that could hand over: see `kessai status`")
+            raise ClusterError("there is no leader to hand over: see `kessai status`")
+        result = {"previous": before.node, "leader": before.node, "epoch": before.epoch}
+        if target == before.node:
+            print_result(as_json, result, f"{target} is already the leader")
+            return
+        if target and (site := topology.site_of(target)) != before.site:
+            raise ClusterError(f"{target} is in site {site}: use `kessai site switch --to {site}`")
+        record_action(topology, "handover-requested", f"{before.node} to {target or 'any node'}")
         with Control(topology.control_endpoints[before.node]) as control:
             begun = control.handover(target)
         if not begun.started:
-            raise ClusterError(f"{before.node} does not hand over: {begun.reason}")
+            raise ClusterError(f"{before.node} rejected the handover: {begun.reason}")
         deadline = time.monotonic() + 10.0
         while time.monotonic() < deadline:
             now = leader_of(cluster.statuses())
             if now is not None and now.epoch > before.epoch:
-                click.echo(f"{before.node} (epoch {before.epoch}) -> {now.node} ({now.epoch})")
+                text = f"{before.node} (epoch {before.epoch}) -> {now.node} ({now.epoch})"
+                print_result(as_json, result | {"leader": now.node, "epoch": now.epoch}, text)
                 return
             time.sleep(0.05)
         raise ClusterError(f"{before.node} began a handover to {begun.target}, but still leads")
@@ -252,44 +254,51 @@ def handover(topology: Topology, target: str) -> None:
 @click.command("new-disk")
 @topology_option
 @click.argument("node")
-def new_disk(topology: Topology, node: str) -> None:
-    """Let NODE begin with an empty disk, as another replica; its old files are kept aside.
+@json_option
+def new_disk(topology: Topology, node: str, as_json: bool) -> None:
+    """Reinitialise NODE with an empty data directory, and archive the old one.
 
-    For a disk that its node refuses at start, or that a promotion with loss gave up. The node
-    counts again when it has caught up and the leader has taken it into its site's in-sync set.
+    Use it when a node rejects its data at startup, or after a forced failover discarded its data.
+    The node rejoins the in-sync set as a new replica once it has caught up.
     """
-    cluster = cluster_of(topology)
+    cluster = cluster_of(topology, as_json)
     with told():
-        cluster.log(node)  # names what is there, if this is not
+        cluster.log(node)  # validates the name
         sight = fetch_status(topology)
         status = sight.statuses.get(node)
-        counted = {replica for site in sight.sites() for replica in site.in_sync}
-        if status is not None and status.replica in counted:
+        in_sync = {replica for site in sight.sites() for replica in site.in_sync}
+        if status is not None and status.replica in in_sync:
             raise ClusterError(
-                f"the disk of {node} counts: it is in the in-sync set of site {status.site}; "
-                f"a new one would be a copy less. If the disk is bad, stop the node first: "
+                f"reinitialising {node} would remove an in-sync replica of site {status.site}. "
+                "If its disk is faulty, stop the node first: "
                 f"`kessai stop {node}`"
             )
+        record_action(topology, "reinit-requested", node)
         cluster.stop([node])
         cluster.replace_disk(node)
         cluster.start([node])
         status = cluster.statuses()[node]
-    now = f" it is {status.replica} now" if status else ""
-    click.echo(f"{node} begins with an empty disk:{now}; see `kessai status`")
+    result = {"node": node, "replica": status.replica if status else None}
+    print_result(as_json, result, f"reinitialised {node}; `kessai status` shows its catch-up")
 
 
 @click.group()
 def upgrade() -> None:
-    """What a new release needs that nodes cannot do by themselves."""
+    """Upgrade a cluster to a new release."""
 
 
 @upgrade.command()
 @topology_option
-def finish(topology: Topology) -> None:
-    """After all nodes run a new release, let the cluster write the newest log format. There is no
-    way back to the old release then."""
-    with told(), leaders_control(topology, "change it") as control:
+@json_option
+def finish(topology: Topology, as_json: bool) -> None:
+    """Enable the newest log format once every node is upgraded.
+
+    Rollback to the old release is impossible afterwards.
+    """
+    with told(), leaders_control(topology, "finish the upgrade") as control:
         reply = control.finish_upgrade()
         if reply.refused:
             raise ClusterError(f"the upgrade is not finished: {reply.refused}")
-    click.echo(f"{topology.cluster} writes log format {reply.log_format}")
+    text = f"{topology.cluster} writes log format {reply.log_format}"
+    record_action(topology, "upgrade-finished", text)
+    print_result(as_json, {"log_format": reply.log_format}, text)

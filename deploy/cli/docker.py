@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from itertools import pairwise
 
 import click
 import msgspec
@@ -16,11 +17,12 @@ from deploy.topology import Topology
 @click.command(context_settings={"ignore_unknown_options": True})
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def docker(arguments: tuple[str, ...]) -> None:
-    """Run `docker ARGUMENTS` with this machine's engine, or one that lasts as long as containers.
+    """Run the Docker CLI with ARGUMENTS.
 
-    `kessai docker -- COMMAND` runs any other command there.
+    Uses the running engine, or starts a private one that stops with its last container.
+    `kessai docker -- COMMAND` runs any other command in that engine's network.
     """
-    command = arguments if "--" in sys.argv[:3] else ("docker", *arguments)
+    command = arguments if ("docker", "--") in pairwise(sys.argv[:5]) else ("docker", *arguments)
     with told():
         if command[:2] == ("docker", "compose"):
             command = (*engine.compose_command(_say), *command[2:])
@@ -31,10 +33,12 @@ def docker(arguments: tuple[str, ...]) -> None:
 
 @click.command()
 @topology_or_default
-@click.option("--image", "name", default="", help="Of all programs; else it is built now.")
+@click.option("--image", "name", default="", help="Image for all services. Default: build one.")
 def compose(topology: Topology, name: str) -> None:
-    """Print a compose file for a cluster. What its programs need and keep is below .kessai;
-    the other commands call it NAME-compose."""
+    """Print a Docker Compose file for a topology.
+
+    Settings and data go under .kessai. Other commands know the cluster as NAME-compose.
+    """
     with told():
         if not name:
             with engine.running(_say) as found:

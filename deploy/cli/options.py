@@ -1,4 +1,4 @@
-"""What all commands around a cluster share: which cluster, and how trouble is told."""
+"""Shared by cluster commands: the `--topology` option and error handling."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ from coordinator.bootstrap import InitialiseError
 from coordinator.configuration import SwitchRefused
 from coordinator.keyvalue import RegistryError
 from coordinator.tls import CertificateError
+from deploy.cli.errors import CannotRunError
+from deploy.cli.json_output import progress_printer
 from deploy.clusters import ClusterError
 from deploy.clusters.node_client import Control, leader_of
 from deploy.local import started
@@ -23,18 +25,17 @@ from deploy.local.processes import ProcessCluster
 from deploy.topology import DEFAULT, Topology, TopologyError, find, with_certificates
 
 CLUSTERS = started.CLUSTERS
-_KNOCK_S: Final = 1.0
+_CONNECT_TIMEOUT_S: Final = 1.0
 
 
 class TopologyFile(click.ParamType[Topology]):
-    """A path, the name of one of deploy/topologies without its `.toml`, or that of a cluster."""
+    """A topology by path, built-in name or cluster name."""
 
     name = "file or name"
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> Topology:
-        """The checked topology."""
         try:
             return find(str(value))
         except TopologyError as problem:
@@ -44,24 +45,21 @@ class TopologyFile(click.ParamType[Topology]):
                 self.fail(str(problem), param, ctx)
 
 
-class NotUp(click.ClickException):
-    """There is nothing that a command could ask. Its exit status is no answer of a cluster's."""
-
-    exit_code = 2
+class NotUp(CannotRunError):
+    """The cluster is not running."""
 
 
 def _option(
-    unnamed: Callable[[], Topology | None], words: str, *, running: bool = False
+    default: Callable[[], Topology | None], default_help: str, *, running: bool = False
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """`--topology`; where it is not given, what `unnamed` finds is taken. `running`: it is for a
-    command that has nobody to ask if that cluster is down, or never was up."""
+    """A `--topology` option. With `running`, a cluster that is down is an error."""
 
     def callback(
         ctx: click.Context, param: click.Parameter, given: Topology | None
     ) -> Topology | None:
         if given is None and not ctx.resilient_parsing:
             with told():
-                given = unnamed()
+                given = default()
         elif given is not None and running and started.is_down(CLUSTERS / given.cluster, given):
             raise NotUp(f"{given.cluster} is not up: `kessai up` with the same option starts it")
         return with_certificates(given, CLUSTERS / given.cluster) if given else None
@@ -71,7 +69,7 @@ def _option(
         "-t",
         type=TopologyFile(),
         callback=callback,
-        help=f"A file, a name in deploy/topologies, or a cluster's name; else {words}.",
+        help=f"A topology file, built-in topology or cluster name. Default: {default_help}.",
     )
 
 
@@ -92,26 +90,26 @@ topology_or_none = _option(lambda: started.the_one(CLUSTERS), "the cluster that 
 
 @contextmanager
 def leaders_control(topology: Topology, to: str) -> Iterator[Control]:
-    """The control port of who leads. Raises `ClusterError` if there is nobody that could `to`."""
+    """Connects to the leader's control port. `to` names the purpose in the `ClusterError`."""
     leader = leader_of(cluster_of(topology).statuses())
     if leader is None:
-        raise ClusterError(f"there is no leader that could {to}: see `kessai status`")
+        raise ClusterError(f"there is no leader to {to}: see `kessai status`")
     with Control(topology.control_endpoints[leader.node]) as control:
         yield control
 
 
 def knock(topology: Topology) -> None:
-    """Raises `NotUp` where nobody listens for terminals at any node's address."""
+    """Raises `NotUp` if no node accepts a connection on its payment port."""
     for endpoint in topology.terminal_endpoints.values():
         with suppress(OSError):
-            socket.create_connection(split_address(endpoint), timeout=_KNOCK_S).close()
+            socket.create_connection(split_address(endpoint), timeout=_CONNECT_TIMEOUT_S).close()
             return
-    raise NotUp(f"nobody answers for {topology.cluster}: `kessai up` starts it again")
+    raise NotUp(f"no node of {topology.cluster} is reachable: `kessai up` starts it again")
 
 
 @contextmanager
 def told() -> Iterator[None]:
-    """What can be expected to go wrong becomes one line and exit status 1."""
+    """Turns expected failures into a one-line error with exit status 1."""
     try:
         yield
     except (
@@ -124,6 +122,6 @@ def told() -> Iterator[None]:
         raise click.ClickException(str(problem)) from problem
 
 
-def cluster_of(topology: Topology) -> ProcessCluster:
+def cluster_of(topology: Topology, as_json: bool = False) -> ProcessCluster:
     """The cluster that `kessai up` starts for this topology."""
-    return ProcessCluster(topology, CLUSTERS / topology.cluster, say=click.echo)
+    return ProcessCluster(topology, CLUSTERS / topology.cluster, say=progress_printer(as_json))

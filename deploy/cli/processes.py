@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import click
 
 from coordinator.clocks import wall_ms
+from deploy.cli.actions import confirm, dry_run_option, record_action, yes_option
+from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cluster_of, told, topology_option
+from deploy.cli.status import await_recovery
 from deploy.clusters import ClusterError, etcd_health
 from deploy.clusters.node_client import leader_of
 from deploy.local.folder import Folder
 from deploy.local.processes import ProcessCluster
 from deploy.operations.alarms import fresh
+from deploy.operations.rolling_restart import restart_order
 from deploy.topology import Topology
 
 _REJOIN_TIMEOUT_S: Final = 120.0
@@ -22,43 +27,78 @@ _REJOIN_TIMEOUT_S: Final = 120.0
 @click.command()
 @topology_option
 @click.argument("names", metavar="NODE...", nargs=-1, required=True)
-def stop(topology: Topology, names: tuple[str, ...]) -> None:
+@json_option
+def stop(topology: Topology, names: tuple[str, ...], as_json: bool) -> None:
     """Stop nodes, etcd members or coordinators gracefully.
 
     A leader hands over first. `kessai restart NODE` or `kessai up` starts them again.
     """
     with told():
-        cluster = _local_cluster(topology, names)
+        cluster = _local_cluster(topology, names, as_json)
+        running = [name for name in names if name in cluster.running()]
+        if running:
+            record_action(topology, "stop-requested", ", ".join(running))
         for name in names:
-            was_running = name in cluster.running()
             cluster.stop([name])
-            click.echo(f"stopped {name}" if was_running else f"{name} was not running")
+            text = f"stopped {name}" if name in running else f"{name} was not running"
+            click.echo(text, err=as_json)
+    print_result(as_json, {"stopped": running})
 
 
 @click.command()
 @topology_option
-@click.argument("names", metavar="NODE...", nargs=-1, required=True)
-def restart(topology: Topology, names: tuple[str, ...]) -> None:
+@click.argument("names", metavar="[NODE]...", nargs=-1)
+@click.option("--rolling", is_flag=True, help="Restart without downtime; by default every process.")
+@dry_run_option
+@yes_option
+@json_option
+def restart(
+    topology: Topology, names: Sequence[str], rolling: bool, dry_run: bool, yes: bool, as_json: bool
+) -> None:
     """Restart nodes, etcd members or coordinators, one at a time.
 
     A process that was healthy must be healthy again (a node: in sync) before the next one is
     stopped. A process that is not running is started.
+
+    --rolling also chooses the order (standby site, followers, leader, coordinators, etcd) and
+    requires the whole cluster to be healthy before each step.
     """
+    if not names and not rolling:
+        raise click.UsageError("Missing argument 'NODE...' (or --rolling).")
     with told():
-        cluster = _local_cluster(topology, names)
+        cluster = _local_cluster(topology, names, as_json)
+        if rolling:
+            groups = (topology.nodes, topology.coordinators, topology.etcd)
+            names = restart_order(
+                cluster.view(), names or [each.name for group in groups for each in group]
+            )
+        preview = f"restart order: {', '.join(names)}"
+        if dry_run:
+            print_result(as_json, {"dry_run": True, "processes": names}, preview)
+            return
+        confirm([preview], skip=yes or as_json or not rolling)
+        record_action(topology, "restart-requested", ", ".join(names))
         members = [name for name in names if _is_member(cluster, name)]
-        for name in names:
+        for name in _when_safe(topology, names) if rolling else names:
             was_running = name in cluster.running()
             cluster.stop([name])
             cluster.start([name])
             if name in members:
                 _await_rejoin(cluster, name)
-            click.echo(f"{'restarted' if was_running else 'started'} {name}")
+            click.echo(f"{'restarted' if was_running else 'started'} {name}", err=as_json)
+    print_result(as_json, {"dry_run": False, "processes": names})
 
 
-def _local_cluster(topology: Topology, names: tuple[str, ...]) -> ProcessCluster:
+def _when_safe(topology: Topology, names: Sequence[str]) -> Iterator[str]:
+    """Yields each name once the cluster is healthy. Reorders each time, as the leader may move."""
+    while names := restart_order(await_recovery(topology, _REJOIN_TIMEOUT_S), names):
+        yield names[0]
+        names = names[1:]
+
+
+def _local_cluster(topology: Topology, names: Sequence[str], as_json: bool) -> ProcessCluster:
     """The cluster that `up` started. Checks every name before anything is stopped."""
-    cluster = cluster_of(topology)
+    cluster = cluster_of(topology, as_json)
     if Folder(cluster.root).topology() != cluster.topology:
         raise ClusterError(f"`kessai up` started {topology.cluster} from a different topology")
     known = [name for place in topology.places() for name in topology.at(place)]

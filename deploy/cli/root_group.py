@@ -15,21 +15,20 @@ from deploy.cli.language import language_option, tr
 
 
 class Entry(NamedTuple):
-    """A subcommand. `source` is `module:attribute`; without a summary it is hidden."""
+    """A subcommand. `module` defines it under its name. Without a summary it is hidden."""
 
     name: str
-    source: str
+    module: str
     summary: str = ""
     summary_ja: str = ""
 
 
 class LazyCommands(UserDict[str, Any]):
-    """Commands by name. A `module:attribute` value is imported when it is first read."""
+    """Commands by name. A module name is replaced by its command on first use."""
 
     def __getitem__(self, name: str) -> Any:
-        if isinstance(source := self.data[name], str):
-            module, _, attribute = source.partition(":")
-            self.data[name] = getattr(import_module(module), attribute)
+        if isinstance(module := self.data[name], str):
+            self.data[name] = getattr(import_module(module), name.replace("-", "_"))
             _add_language_option(self.data[name])
         return self.data[name]
 
@@ -41,7 +40,7 @@ class RootGroup(click.Group):
         super().__init__(**options)
         self._sections = sections
         self.commands = LazyCommands(
-            {entry.name: entry.source for entries in sections.values() for entry in entries}
+            {entry.name: entry.module for entries in sections.values() for entry in entries}
         )
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

@@ -1,37 +1,36 @@
-"""`kessai site`: which site settles, and how another one takes over."""
+"""`kessai site`: switchover and forced failover."""
 
 from __future__ import annotations
 
-import getpass
-import os
-import socket
 import sys
+from dataclasses import asdict
 
 import click
 
 from coordinator.configuration import SwitchRefused
-from deploy.cli import cluster
-from deploy.cli.json_output import print_json
+from deploy.cli import actions
+from deploy.cli.actions import operator
+from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
 from deploy.cli.options import cluster_of, told, topology_option
+from deploy.cli.status import status as status_command
 from deploy.clusters.cluster_status import fetch_status
 from deploy.operations import site_switch
 from deploy.operations.forced_promotion import Promotion
-from deploy.operations.site_switch import SwitchoverResult
 from deploy.topology import Topology
 
 
 @click.group()
 def site() -> None:
-    """Which site settles, and how another one takes over."""
+    """Change the active site."""
 
 
 @site.command()
 @topology_option
-@click.option("--to", "to", required=True, metavar="SITE", help="The site that is to settle.")
+@click.option("--to", "to", required=True, metavar="SITE", help="The site to make active.")
 @click.option(
     "--allow-data-loss",
     is_flag=True,
-    help="Promote a site that is not in sync, and give up what it lacks. Shows it first.",
+    help="Force a failover to a site that is not in sync. Shows the loss and asks first.",
 )
 @click.option(
     "--confirm", metavar="SITE", help="For scripts: confirm the data loss by repeating --to."
@@ -39,27 +38,38 @@ def site() -> None:
 @click.option(
     "--confirm-off", metavar="SITE", help="For scripts: confirm that this site is powered off."
 )
+@actions.dry_run_option
+@actions.yes_option
+@json_option
 def switch(
-    topology: Topology, to: str, allow_data_loss: bool, confirm: str | None, confirm_off: str | None
+    topology: Topology,
+    to: str,
+    allow_data_loss: bool,
+    confirm: str | None,
+    confirm_off: str | None,
+    dry_run: bool,
+    yes: bool,
+    as_json: bool,
 ) -> None:
-    """Make another site the active one, as planned: no request fails, nothing is lost.
+    """Switch over to another site without losing payments.
 
-    If no leader answers and the standby is in sync, the switch is sent to etcd directly.
+    If there is no leader and the standby is in sync, the switchover is written to etcd directly.
+    --yes never confirms a data loss; --confirm does.
     """
     if not allow_data_loss and (confirm or confirm_off):
         raise click.UsageError("--confirm and --confirm-off need --allow-data-loss")
     with told():
         if allow_data_loss:
-            _promote(topology, to, confirm, confirm_off)
+            _force_failover(topology, to, confirm, confirm_off, dry_run=dry_run, as_json=as_json)
         else:
-            _tell(site_switch.switch(topology, to, by=operator(), say=click.echo))
+            _switch_over(topology, to, dry_run=dry_run, yes=yes, as_json=as_json)
 
 
 @site.command("switch-back", hidden=True)
 @topology_option
 def switch_back(topology: Topology) -> None:
     """Same as `kessai site switch --to` the topology's `active_site`."""
-    click.get_current_context().invoke(switch, topology=topology, to=topology.active_site)
+    click.get_current_context().invoke(switch, topology=topology, to=topology.active_site, yes=True)
 
 
 @site.command(hidden=True)
@@ -71,44 +81,74 @@ def status(topology: Topology, as_json: bool) -> None:
         found = fetch_status(topology)
         print_json(found.sites())
         sys.exit(0 if found.leader else 1)
-    click.get_current_context().invoke(cluster.status, topology=topology)
+    click.get_current_context().invoke(status_command, topology=topology)
 
 
-def operator() -> str:
-    """Who runs this command, for the operators' records: `user@host`."""
-    try:
-        user = getpass.getuser()
-    except (KeyError, OSError):
-        user = f"uid-{os.getuid()}"
-    return f"{user}@{socket.gethostname()}".replace("/", "-")
+def _switch_over(topology: Topology, to: str, *, dry_run: bool, yes: bool, as_json: bool) -> None:
+    site_switch.check_site(topology, to)
+    current = fetch_status(topology)
+    unchanged = {"changed": False, "from_site": current.active_site, "to_site": to}
+    if current.leader and current.active_site == to:
+        print_result(as_json, unchanged, f"site {to} is already active")
+        return
+    if dry_run:
+        print_result(as_json, unchanged, f"dry run: {site_switch.preview(current, to)}")
+        return
+    if actions.is_interactive() and not (yes or as_json):
+        actions.confirm([site_switch.preview(current, to)])
+    moved = site_switch.switch(topology, to, by=operator(), say=progress_printer(as_json))
+    print_result(
+        as_json,
+        {"changed": True, **asdict(moved)},
+        f"site {moved.from_site} -> site {moved.to_site}: {moved.leader} leads epoch "
+        f"{moved.epoch} after {moved.took_ms} ms" + (", sent to etcd directly" * moved.direct),
+    )
 
 
-def _promote(topology: Topology, to: str, confirm: str | None, confirm_off: str | None) -> None:
+def _force_failover(
+    topology: Topology,
+    to: str,
+    confirm: str | None,
+    confirm_off: str | None,
+    *,
+    dry_run: bool,
+    as_json: bool,
+) -> None:
+    say = progress_printer(as_json)
+
     def confirmed(question: str, site: str) -> bool:
+        if dry_run:  # the loss has been printed, and nothing changes before the first question
+            print_result(as_json, {"changed": False, "to_site": to}, "dry run: nothing changed")
+            click.get_current_context().exit()
         answer = confirm if site == to else confirm_off
         if answer is None and confirm is None:  # a script that passes --confirm is never prompted
-            answer = click.prompt(f"{question} ({site})", default="", show_default=False)
+            answer = click.prompt(
+                f"{question} ({site})", default="", show_default=False, err=as_json
+            )
         return (answer or "").strip() == site
 
     keep = cluster_of(topology).root / "given-up"
-    done = Promotion(topology, to, operator(), confirmed, keep, say=click.echo).run()
-    click.echo(
+    done = Promotion(topology, to, operator(), confirmed, keep, say=say).run()
+    say(
         f"site {done.to_site} is active since revision {done.revision}, with "
-        f"{', '.join(done.survivors)}; site {done.from_site} is given up"
+        f"{', '.join(done.survivors)}; site {done.from_site} is discarded"
         + ("" if done.fenced else ", and not fenced")
     )
     if done.lost is not None:
-        click.echo(f"lost: {done.lost.words()}")
+        say(f"lost: {done.lost.words()}")
     try:
         leader = site_switch.await_leader_in(topology, to, site_switch.WAIT_S, None)
     except SwitchRefused as problem:
         raise click.ClickException(str(problem)) from problem
-    click.echo(f"{leader.node} leads in site {to}, epoch {leader.epoch}")
-    click.echo(f"`kessai new-disk NODE` takes the nodes of site {done.from_site} back, one by one")
-
-
-def _tell(moved: SwitchoverResult) -> None:
-    click.echo(
-        f"site {moved.from_site} -> site {moved.to_site}: {moved.leader} leads epoch "
-        f"{moved.epoch} after {moved.took_ms} ms" + (", sent to etcd directly" * moved.direct)
-    )
+    say(f"{leader.node} leads in site {to}, epoch {leader.epoch}")
+    say(f"`kessai new-disk NODE` rejoins each node of site {done.from_site}")
+    result = {
+        "changed": True,
+        "from_site": done.from_site,
+        "to_site": to,
+        "leader": leader.node,
+        "epoch": leader.epoch,
+        "fenced": done.fenced,
+        "lost": done.lost.words() if done.lost else None,
+    }
+    print_result(as_json, result)

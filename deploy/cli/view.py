@@ -1,127 +1,192 @@
-"""A cluster's state for people and for programs: what `kessai status` shows."""
+"""Formats a cluster's status as tables and as JSON."""
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Sequence
+from typing import Final
 
 import msgspec
 from rich.table import Table
 from rich.text import Text
 
+from deploy.cli.language import tr
 from deploy.clusters.cluster_status import ClusterStatus, SiteStatus, strip_disk_ids
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms import alarms
+from deploy.operations.service_windows import local
+from node.ledger.windows import Window
+
+_JAPANESE: Final = {
+    "site": "サイト",
+    "role": "役割",
+    "replication": "複製",
+    "in sync": "同期済み",
+    "replicas": "レプリカ",
+    "node": "ノード",
+    "epoch": "エポック",
+    "commit": "確定位置",
+    "applied": "適用位置",
+    "lag": "遅延",
+    "processed": "処理件数",
+    "coordinator": "監視役",
+    "location": "配置",
+    "reported": "最終報告",
+    "mode": "モード",
+    "assessment": "判断",
+    "active": "稼働系",
+    "standby": "待機系",
+    "serving": "稼働中",
+    "unavailable": "決済停止",
+    "not in sync": "同期外",
+    "unreachable": "応答なし",
+    "yes": "はい",
+    "no": "いいえ",
+    "never": "なし",
+    "leader": "リーダー",
+    "follower": "フォロワー",
+    "no leader": "リーダー不在",
+    "degraded": "縮退運転",
+    "one site": "単一サイト",
+    "asynchronous standby": "待機系は非同期",
+    "failover paused": "自動サイト切替を一時停止中",
+}
 
 
-def headline(sight: ClusterStatus) -> str:
-    """One line: who leads where, and how settlements are replicated."""
-    leader = sight.leader
-    who = f"{leader.node} leads epoch {leader.epoch}" if leader else "no leader"
-    where = f" in site {leader.site}" if leader and len(sight.topology.sites) > 1 else ""
-    how = "standby in batches" if sight.mode == "batches" else sight.mode
-    return f"{sight.topology.cluster}: {who}{where}" + (f", {how}" if how else "")
+def _term(english: str) -> str:
+    return tr(english, _JAPANESE.get(english, english))
+
+
+def health(sight: ClusterStatus, open_windows: Sequence[Window] = ()) -> str:
+    """`down` without a leader, `degraded` with an alarm or an open window, else `healthy`."""
+    if sight.leader is None:
+        return "down"
+    return "degraded" if alarms(sight) or open_windows else "healthy"
+
+
+def headline(sight: ClusterStatus, open_windows: Sequence[Window] = ()) -> str:
+    """The leader, the replication mode, a failover pause and open service windows."""
+    parts = [_term("no leader")]
+    if leader := sight.leader:
+        where = f" in site {leader.site}" if len(sight.topology.sites) > 1 else ""
+        parts[0] = tr(
+            f"{leader.node} leads epoch {leader.epoch}{where}",
+            f"リーダー {leader.node}（サイト {leader.site}、エポック {leader.epoch}）",
+        )
+    if sight.mode:
+        parts.append(_term("asynchronous standby" if sight.mode == "batches" else sight.mode))
+    if sight.pause:
+        parts.append(_term("failover paused"))
+    for window in open_windows:
+        end = local(window.end_ms)
+        parts.append(
+            tr(
+                f"RESTRICTED by service window {window.id} until {end}",
+                f"利用制限中 {window.id}（{end} まで）",
+            )
+        )
+    return f"{sight.topology.cluster}: {', '.join(parts)}"
 
 
 def sites(sight: ClusterStatus) -> Table:
-    """One row a site."""
-    made = _table("site", "role", "replication", "in sync", "replicas")
+    """One row per site."""
+    result = _table("site", "role", "replication", "in sync", "replicas")
     for site in sight.sites():
-        made.add_row(
+        result.add_row(
             site.name,
-            site.role or "?",
+            _term(site.role) or "?",
             _replication(sight, site),
             f"{len(site.in_sync)} of {len(site.nodes)}",
             " ".join(replica.partition("/")[0] for replica in site.in_sync) or "-",
         )
-    return made
+    return result
 
 
 def _replication(sight: ClusterStatus, site: SiteStatus) -> str | Text:
     if site.role == "active":
-        return "settles" if sight.leader else Text("settles nothing", "red")
+        return _term("serving") if sight.leader else Text(_term("unavailable"), "red")
     if not site.role:
         return "?"
     if sight.mode == "batches":
         return f"a batch every {sight.batch_every_ms(site.name) / 1000:g} s"
-    return "in sync" if sight.mode == "in sync" else Text("not in sync", "red")
+    return _term("in sync") if sight.mode == "in sync" else Text(_term("not in sync"), "red")
 
 
 def table(sight: ClusterStatus) -> Table:
-    """One row a node."""
+    """One row per node."""
     leader = sight.leader
     peers = {peer.node: peer for peer in leader.peers} if leader else {}
     synced = {replica for site in sight.sites() for replica in site.in_sync}
-    made = _table("node", "site", "role", "epoch", "in sync")
+    result = _table("node", "site", "role", "epoch", "in sync")
     for name in ("commit", "applied", "lag"):
-        made.add_column(name, no_wrap=True, justify="right")
-    made.add_column("feed", no_wrap=True)
-    made.add_column("settled", no_wrap=True, justify="right")
+        result.add_column(_term(name), no_wrap=True, justify="right")
+    result.add_column(_term("replication"), no_wrap=True)
+    result.add_column(_term("processed"), no_wrap=True, justify="right")
     for name, each in sight.statuses.items():
         if each is None:
-            made.add_row(name, sight.topology.site_of(name), Text("no answer", "red"))
+            result.add_row(name, sight.topology.site_of(name), Text(_term("unreachable"), "red"))
             continue
         peer = peers.get(name)
-        made.add_row(
+        result.add_row(
             name,
             each.site,
             _role(each, leader),
             str(each.epoch),
-            "" if leader is None else _counts(sight, each, synced),
+            "" if leader is None else _in_sync(sight, each, synced),
             str(each.commit_index),
             str(each.applied_index),
             str(peer.lag) if peer else "-",
             peer.feed or "-" if peer else "-",
             str(each.settled),
         )
-    return made
+    return result
 
 
-def _counts(sight: ClusterStatus, status: NodeStatus, synced: Container[str]) -> str | Text:
+def _in_sync(sight: ClusterStatus, status: NodeStatus, synced: Container[str]) -> str | Text:
     if status.replica in synced:
-        return "yes"
-    return "never" if sight.batch_every_ms(status.site) else Text("no", "red")
+        return _term("yes")
+    return _term("never") if sight.batch_every_ms(status.site) else Text(_term("no"), "red")
 
 
 def _role(status: NodeStatus, leader: NodeStatus | None) -> str | Text:
     if status is leader:
-        return Text("leader", "bold")
-    return "leader, not serving" if status.role == "leader" else status.role
+        return Text(_term("leader"), "bold")
+    return "leader, not serving" if status.role == "leader" else _term(status.role)
 
 
 def coordinators(sight: ClusterStatus) -> Table:
-    """One row a coordinator: what it last reported."""
-    made = _table("coordinator", "place", "reported", "mode", "etcd")
-    made.add_column("sees")
+    """One row per coordinator: what it last reported."""
+    result = _table("coordinator", "location", "reported", "mode", "etcd")
+    result.add_column(_term("assessment"))
     for each in sight.topology.coordinators:
         report = sight.report_of(each.place)
         if report is None:
-            made.add_row(each.name, each.place, Text("never", "red"))
+            result.add_row(each.name, each.place, Text(_term("never"), "red"))
             continue
-        made.add_row(
+        result.add_row(
             each.name,
             each.place,
             f"{max(0, sight.at_ms - report.at_ms) / 1000:.1f} s ago",
             report.mode,
             report.etcd,
-            report.says or _seen(report.active_site, report.unserved_ms),
+            report.says or _assessment(report.active_site, report.unserved_ms),
         )
-    return made
+    return result
 
 
-def _seen(active_site: str, unserved_ms: int) -> str:
+def _assessment(active_site: str, unserved_ms: int) -> str:
     if unserved_ms:
-        return f"site {active_site} has served nobody for {unserved_ms} ms"
+        return f"site {active_site} has been unavailable for {unserved_ms} ms"
     return f"site {active_site} serves"
 
 
 def reasons(sight: ClusterStatus) -> Iterator[str]:
-    """What is under way, what was done last, and what each node says that neither leads nor
-    follows. What the others say is old: `kessai events` has it with its time."""
+    """The operation in progress, the last membership change, and why a node is neither leader nor
+    follower."""
     leader = sight.leader
     if leader is not None and leader.manoeuvre:
-        yield f"under way  {strip_disk_ids(leader.manoeuvre)}"
+        yield f"in progress  {strip_disk_ids(leader.manoeuvre)}"
     if leader is not None and leader.last_set_change:
-        yield f"last set change  {strip_disk_ids(leader.last_set_change)}"
+        yield f"last membership change  {strip_disk_ids(leader.last_set_change)}"
     for name, each in sight.statuses.items():
         if each is None or (leader is not None and each.role in ("leader", "follower")):
             continue
@@ -129,10 +194,10 @@ def reasons(sight: ClusterStatus) -> Iterator[str]:
             yield f"{name}  {strip_disk_ids(each.reason)}"
 
 
-def document(sight: ClusterStatus) -> bytes:
-    """All of it for programs, as one JSON document."""
+def document(sight: ClusterStatus, open_windows: Sequence[Window] = ()) -> bytes:
+    """The output of `kessai status --json`."""
     leader = sight.leader
-    made = {
+    result = {
         "cluster": sight.topology.cluster,
         "leader": leader.node if leader else None,
         "epoch": leader.epoch if leader else None,
@@ -152,12 +217,25 @@ def document(sight: ClusterStatus) -> bytes:
             for each in sight.topology.coordinators
         ],
         "alarms": [each.sentence for each in alarms(sight)],
+        "alarm_details": [
+            {
+                "code": each.kind,
+                "severity": each.type.severity,
+                "subject": each.about,
+                "message": each.sentence,
+                "runbook": each.runbook_path,
+            }
+            for each in alarms(sight)
+        ],
+        "health": health(sight, open_windows),
+        "pause": sight.pause,
+        "open_windows": [{"id": each.id, "end_ms": each.end_ms} for each in open_windows],
     }
-    return msgspec.json.format(msgspec.json.encode(made), indent=2)
+    return msgspec.json.format(msgspec.json.encode(result), indent=2)
 
 
 def _table(*columns: str) -> Table:
-    made = Table(box=None, pad_edge=False, header_style="bold")
+    result = Table(box=None, pad_edge=False, header_style="bold")
     for column in columns:
-        made.add_column(column, no_wrap=True)
-    return made
+        result.add_column(_term(column), no_wrap=True)
+    return result

@@ -1,66 +1,153 @@
-"""`kessai window`: hours in which services stop (利用制限)."""
+"""`kessai window`: service windows, during which some services are stopped."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from functools import cache
 from pathlib import Path
 
 import click
+from msgspec.structs import asdict, replace
 
+from deploy.cli import params
+from deploy.cli.actions import confirm, dry_run_option, record_action, yes_option
+from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import leaders_control, told, topology_option
+from deploy.clusters import ClusterError
 from deploy.operations import service_windows
 from deploy.topology import Topology
-from kessai_wire.control_pb2 import WindowsReply
 from node.ledger.windows import Window, Windows, decode_windows
+
+Change = Callable[[Windows, int], tuple[Window, ...]]
+"""Computes the new windows from the current ones and the leader's time."""
 
 
 @click.group()
 def window() -> None:
-    """Hours in which services stop (利用制限)."""
+    """Schedule service windows, which stop services for maintenance."""
 
 
 @window.command("list")
 @topology_option
-def show(topology: Topology) -> None:
-    """Those that are planned, hold, or are over."""
-    with told(), leaders_control(topology, "be asked") as control:
-        _show(control.windows())
+@json_option
+def list_(topology: Topology, as_json: bool) -> None:
+    """List scheduled, active and past windows."""
+    with told(), leaders_control(topology, "list windows") as control:
+        reply = control.windows()
+    _print_windows(decode_windows(reply.windows), reply.now_ms, as_json)
 
 
 @window.command()
 @topology_option
 @click.argument("file", type=click.Path(path_type=Path, exists=True, dir_okay=False))
-def apply(topology: Topology, file: Path) -> None:
-    """Replace all windows with those in FILE. Only the end of an open window can change."""
-    removed: list[Window] = []
+@dry_run_option
+@yes_option
+@json_option
+def apply(topology: Topology, file: Path, **options: bool) -> None:
+    """Replace all windows with those in FILE.
 
-    def change(current: Windows, _: int) -> tuple[Window, ...]:
-        wanted = service_windows.read(file, current.revision + 1, current.windows).windows
-        kept = {each.id for each in wanted}
-        removed.extend(each for each in current.windows if each.id not in kept)
-        return wanted
+    Only the end of an active window can change.
+    """
 
-    with told(), leaders_control(topology, "be asked") as control:
-        reply = service_windows.order(control, change)
-    for each in removed:
-        click.echo(f"removed {line(each, reply.now_ms)}", err=True)
-    _show(reply)
+    @cache  # apply what was confirmed, even if the file changes meanwhile
+    def read(current: Windows) -> tuple[Window, ...]:
+        return service_windows.read(file, current.revision + 1, current.windows).windows
+
+    _submit(topology, lambda current, _: read(current), **options)
 
 
-def _show(reply: WindowsReply) -> None:
-    windows = decode_windows(reply.windows).windows
-    for each in windows:
-        click.echo(line(each, reply.now_ms))
-    if not windows:
-        click.echo("no windows")
+@window.command()
+@topology_option
+@click.argument("name", metavar="ID", type=params.IDENTIFIER)
+@dry_run_option
+@yes_option
+@json_option
+def end(topology: Topology, name: str, **options: bool) -> None:
+    """End an active window now, or cancel a scheduled one."""
+
+    def change(current: Windows, now_ms: int) -> tuple[Window, ...]:
+        by_id = {each.id: each for each in current.windows}
+        if (found := by_id.get(name)) is None:
+            raise ClusterError(f"no window {name!r}; windows: {', '.join(by_id) or 'none'}")
+        if found.is_open(now_ms):
+            by_id[name] = replace(found, end_ms=max(now_ms, found.start_ms + 1))
+        elif now_ms < found.start_ms:
+            del by_id[name]
+        return tuple(by_id.values())
+
+    _submit(topology, change, **options)
+
+
+def _submit(
+    topology: Topology,
+    change: Change,
+    *,
+    dry_run: bool = False,
+    yes: bool = False,
+    as_json: bool = False,
+) -> None:
+    with told(), leaders_control(topology, "change windows") as control:
+        reply = control.windows()
+        before = decode_windows(reply.windows)
+        after = Windows(before.revision + 1, change(before, reply.now_ms))
+        if refusal := before.refusal(after, reply.now_ms):
+            raise ClusterError(f"nothing is changed: {refusal}")
+        changes = list(_differences(before, after, reply.now_ms))
+
+        def confirmed_change(current: Windows, now_ms: int) -> tuple[Window, ...]:
+            if current != before:
+                raise ClusterError("another operator changed the windows; run the command again")
+            return change(current, now_ms)
+
+        for each in changes or ["no changes"]:
+            click.echo(each, err=True)
+        if dry_run:
+            click.echo("dry run: nothing changed", err=True)
+        else:
+            confirm([], skip=yes or as_json or not changes)
+            reply = service_windows.order(control, confirmed_change)
+            after = decode_windows(reply.windows)
+            if changes:
+                record_action(topology, "windows-changed", "; ".join(changes))
+    _print_windows(after, reply.now_ms, as_json, changes=changes, dry_run=dry_run)
+
+
+def _differences(before: Windows, after: Windows, now_ms: int) -> Iterator[str]:
+    old = {each.id: each for each in before.windows}
+    for each in after.windows:
+        if (previous := old.pop(each.id, None)) != each:
+            opens = each.is_open(now_ms) and not (previous and previous.is_open(now_ms))
+            warning = " (TAKES EFFECT IMMEDIATELY)" if opens else ""
+            yield f"{'change' if previous else 'add'} {line(each, now_ms)}{warning}"
+    yield from (f"remove {line(each, now_ms)}" for each in old.values())
+
+
+def _print_windows(windows: Windows, now_ms: int, as_json: bool, **extra: object) -> None:
+    listed = [
+        {
+            **asdict(each),
+            "state": _state(each, now_ms),
+            "stops": [
+                {**asdict(stop), "services": [service.name for service in stop.services]}
+                for stop in each.stops
+            ],
+        }
+        for each in windows.windows
+    ]
+    lines = [line(each, now_ms) for each in windows.windows] or ["no windows"]
+    print_result(as_json, {"windows": listed, **extra}, *lines)
+
+
+def _state(each: Window, now_ms: int) -> str:
+    return "active" if each.is_open(now_ms) else "scheduled" if now_ms < each.start_ms else "ended"
 
 
 def line(each: Window, now_ms: int) -> str:
-    """One window for people, in Japan's time."""
+    """One window on one line."""
     start, ends = map(service_windows.local, (each.start_ms, each.end_ms))
-    state = "holds" if each.is_open(now_ms) else "planned" if now_ms < each.start_ms else "over"
     stops = "; ".join(
         f"{' '.join(act.value for act in stop.acts)} of "
         f"{' '.join(service.name for service in stop.services) or 'all services'}"
         for stop in each.stops
     )
-    return f"{each.id}: {state}, {start} to {ends}, stops {stops}"
+    return f"{each.id}: {_state(each, now_ms)}, {start} to {ends}, stops {stops}"

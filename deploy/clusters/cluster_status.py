@@ -20,6 +20,7 @@ from coordinator.records import (
     Keys,
     LeaderRecord,
     NodeRecord,
+    PauseRecord,
     ReportRecord,
 )
 from coordinator.transactions import seen_in_outcome
@@ -39,6 +40,7 @@ class EtcdRecords:
     leader: LeaderRecord | None
     nodes: tuple[NodeRecord, ...]
     reports: tuple[ReportRecord, ...]
+    pause: PauseRecord | None = None
 
 
 def with_etcd(topology: Topology, question: Callable[[Registry], Awaitable[_Answer]]) -> _Answer:
@@ -64,7 +66,10 @@ def read(topology: Topology) -> EtcdRecords:
 async def read_records(registry: Registry, cluster: str) -> EtcdRecords:
     """What is there now, over a connection that there is. Raises `RegistryError`."""
     keys = Keys(cluster)
-    outcome = await registry.transact((), (Get(keys.configuration), Get(keys.leader)))
+    outcome = await registry.transact(
+        (), (Get(keys.configuration), Get(keys.leader), Get(keys.pause))
+    )
+    pause = outcome.found.get(keys.pause)
     seen = seen_in_outcome(keys, outcome)
     nodes = [NodeRecord.from_json(pair.value) for pair in (await registry.list(keys.nodes)).pairs]
     reports = [
@@ -76,6 +81,7 @@ async def read_records(registry: Registry, cluster: str) -> EtcdRecords:
         seen.leader,
         tuple(node for node in nodes if node is not None),
         tuple(report for report in reports if report is not None),
+        (PauseRecord.from_json(pause.value) or PauseRecord("unknown", 0)) if pause else None,
     )
 
 
@@ -131,6 +137,11 @@ class ClusterStatus:
     def leader(self) -> NodeStatus | None:
         """Who leads and serves."""
         return leader_of(self.statuses)
+
+    @property
+    def pause(self) -> PauseRecord | None:
+        """The pause of automatic site failover, if etcd reports one."""
+        return self.records.pause if self.records else None
 
     @property
     def active_site(self) -> str:

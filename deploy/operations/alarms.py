@@ -1,71 +1,130 @@
-"""What an operator should look at, the worst first: one sentence each, with what helps."""
+"""Derives alarms from a cluster's status, most urgent first."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from datetime import UTC, datetime
-from typing import Final
+from typing import Final, Literal, NamedTuple
 
 from coordinator.configuration import majority
 from coordinator.identity import EXPIRY_WARNING
-from coordinator.records import ReportRecord
+from coordinator.records import Reach, ReportRecord
 from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.clusters.node_client import NodeStatus
+from deploy.operations.service_windows import local
 from node.ledger.commands import Service
 
 LAG_ALARM: Final = 1000
 """Entries behind the leader."""
 
 QUIET_ALARM_MS: Final = 5000
-"""A coordinator that has not reported for so long is silent."""
+"""A coordinator counts as down after this long without a report."""
+
+
+class AlarmType(NamedTuple):
+    """`runbook` is a page in docs/operations. `{}` in `summary_ja` stands for the subject."""
+
+    severity: Literal["critical", "warning"]
+    runbook: str
+    summary_ja: str
+
+
+ALARM_TYPES: Final = {
+    "unavailable": AlarmType("critical", "two-nodes-lost", "決済停止"),
+    "cluster-mismatch": AlarmType("critical", "wrong-place", "別クラスタのノードが混在"),
+    "failover-proposed": AlarmType("critical", "active-site-lost", "サイト切替の提案"),
+    "etcd-unavailable": AlarmType("critical", "etcd-away", "etcd が応答せず、リーダー交代不可"),
+    "etcd-full": AlarmType("critical", "etcd-full", "etcd が容量超過、リーダー交代不可"),
+    "etcd-faulty": AlarmType("critical", "etcd-restored", "etcd が破損、リーダー交代不可"),
+    "overloaded": AlarmType("warning", "overload", "{} が過負荷、要求の一部を拒否"),
+    "services-limited": AlarmType("warning", "promotion-with-loss", "サイト {} は一部サービスのみ"),
+    "standby-down": AlarmType("warning", "standby-site-lost", "待機系サイト {} が停止または孤立"),
+    "standby-out-of-sync": AlarmType("warning", "link-lost", "縮退運転：サイト {} は同期外"),
+    "node-unreachable": AlarmType("warning", "node-lost", "{} が応答しません"),
+    "replica-discarded": AlarmType("warning", "promotion-with-loss", "{} のディスクは放棄済み"),
+    "node-halted": AlarmType("warning", "disk-lost", "{} が自ら停止"),
+    "not-in-sync": AlarmType("warning", "node-lost", "{} は同期外"),
+    "no-redundancy": AlarmType("warning", "two-nodes-lost", "次の故障で決済停止のおそれ"),
+    "etcd-member-down": AlarmType("warning", "etcd-member-lost", "etcd {} 停止"),
+    "coordinator-down": AlarmType("warning", "coordinator-lost", "監視役 {} が応答なし"),
+    "certificate-expiring": AlarmType("warning", "certificates", "{} の証明書の期限が間近"),
+    "failover-paused": AlarmType("warning", "pause-failover", "自動サイト切替を一時停止中（{}）"),
+}
+"""By code. Codes are public: `kessai status --json` prints them."""
+
+_ADVISORY: Final = {"certificate-expiring", "failover-paused", "no-redundancy", "services-limited"}
 
 
 @dataclass(frozen=True, slots=True)
 class Alarm:
-    """`kind` is a fixed word, `about` whom it names, if anybody."""
+    """`kind` is a key of `ALARM_TYPES`; `about` is the node, site or other subject, if any."""
 
     kind: str
     sentence: str
     about: str = ""
 
+    @property
+    def type(self) -> AlarmType:
+        return ALARM_TYPES[self.kind]
+
+    @property
+    def summary_ja(self) -> str:
+        return self.type.summary_ja.format(self.about)
+
+    @property
+    def runbook_path(self) -> str:
+        return f"docs/operations/{self.type.runbook}.md"
+
+
+def faults(sight: ClusterStatus) -> list[Alarm]:
+    """The alarms, without those that a cluster can have while every process is up and in sync."""
+    return [alarm for alarm in alarms(sight) if alarm.kind not in _ADVISORY]
+
+
+def tolerates_node_loss(leader: NodeStatus) -> bool:
+    """Whether payments continue with one node fewer in the active site."""
+    copies = majority(len(leader.in_sync) - 1) + majority(len(leader.standby_in_sync))
+    return copies >= leader.copies_min
+
 
 def alarms(sight: ClusterStatus) -> list[Alarm]:
-    """Empty when all is well."""
+    """Empty for a healthy cluster."""
     return [
-        *_settling(sight),
+        *_availability(sight),
         *_etcd_alarms(sight),
         *_overload(sight),
         *_services(sight),
+        *_standby_down(sight),
         *_standby(sight),
         *_proposals(sight),
         *_nodes(sight),
-        *_losses(sight),
+        *_redundancy(sight),
         *_etcd_members(sight),
         *_coordinators(sight),
         *_certificates(sight),
+        *_pause(sight),
     ]
 
 
 def fresh(sight: ClusterStatus) -> list[ReportRecord]:
-    """What coordinators have said just now."""
+    """The coordinators' recent reports."""
     reports = sight.records.reports if sight.records else ()
     return [report for report in reports if sight.at_ms - report.at_ms <= QUIET_ALARM_MS]
 
 
-def _settling(sight: ClusterStatus) -> Iterator[Alarm]:
+def _availability(sight: ClusterStatus) -> Iterator[Alarm]:
     statuses = sight.statuses
     if sight.leader is None:
-        said = sorted({each.reason for each in statuses.values() if each and each.reason})
+        reasons = sorted({each.reason for each in statuses.values() if each and each.reason})
         if not any(statuses.values()):
-            said = ["no node answers; `kessai up` starts those that do not run"]
-        words = "; ".join(said) or "no leader is serving"
-        yield Alarm("nobody-settles", f"nobody settles: {words}")
+            reasons = ["no node is reachable; `kessai up` starts stopped nodes"]
+        text = "; ".join(reasons) or "no leader is serving"
+        yield Alarm("unavailable", f"nobody settles: {text}")
     identities = {each.cluster_id for each in statuses.values() if each and each.cluster_id}
     if len(identities) > 1:
-        words = ", ".join(sorted(identities))
-        yield Alarm("wrong-place", f"nodes of different clusters: {words}")
+        text = ", ".join(sorted(identities))
+        yield Alarm("cluster-mismatch", f"nodes of different clusters: {text}")
 
 
 def _overload(sight: ClusterStatus) -> Iterator[Alarm]:
@@ -80,11 +139,32 @@ def _services(sight: ClusterStatus) -> Iterator[Alarm]:
         refused = [each.name for each in Service if offered and each.name not in offered]
         if refused:
             yield Alarm(
-                "services",
+                "services-limited",
                 f"site {sight.leader.site} settles and offers {', '.join(offered)} only; refused: "
                 f"{', '.join(refused)}",
                 sight.leader.site,
             )
+
+
+def _pause(sight: ClusterStatus) -> Iterator[Alarm]:
+    if pause := sight.pause:
+        text = f"automatic site failover was paused by {pause.by} at {local(pause.at_ms)}"
+        yield Alarm(
+            "failover-paused", f"{text}: {pause.reason}" if pause.reason else text, pause.by
+        )
+
+
+def _standby_down(sight: ClusterStatus) -> Iterator[Alarm]:
+    """If only the link between the sites has failed, a coordinator still reaches the standby."""
+    if sight.leader is None or sight.mode != "degraded":
+        return
+    reachable = {name for name, status in sight.statuses.items() if status} | {
+        node.node for each in fresh(sight) for node in each.nodes if node.reach is not Reach.SILENT
+    }
+    for site in sight.sites():
+        if site.role == "standby" and reachable.isdisjoint(site.nodes):
+            text = "neither this host nor any coordinator reaches its nodes"
+            yield Alarm("standby-down", f"standby site {site.name} is down: {text}", site.name)
 
 
 def _standby(sight: ClusterStatus) -> Iterator[Alarm]:
@@ -94,8 +174,8 @@ def _standby(sight: ClusterStatus) -> Iterator[Alarm]:
         if site.role == "standby":
             because = strip_disk_ids(sight.leader.last_set_change) if sight.leader else ""
             yield Alarm(
-                "degraded",
-                f"degraded: standby site {site.name} is not in sync, what is settled now is only "
+                "standby-out-of-sync",
+                f"degraded: standby site {site.name} is not in sync, new payments are stored only "
                 f"in site {sight.active_site}" + (f" ({because})" if because else ""),
                 site.name,
             )
@@ -103,11 +183,11 @@ def _standby(sight: ClusterStatus) -> Iterator[Alarm]:
 
 def _proposals(sight: ClusterStatus) -> Iterator[Alarm]:
     for proposal in sorted({report.proposal for report in fresh(sight)} - {""}):
-        yield Alarm("proposed", f"proposed: {proposal}")
+        yield Alarm("failover-proposed", f"proposed: {proposal}")
 
 
 def _nodes(sight: ClusterStatus) -> Iterator[Alarm]:
-    """One alarm a node, about what keeps it from counting; then those that lag."""
+    """One alarm for each node that is down or out of sync, then those that lag."""
     leader, given_up = sight.leader, sight.given_up()
     silent_s = {peer.node: peer.silent_ms / 1000 for peer in leader.peers} if leader else {}
     counted = {replica.partition("/")[0] for site in sight.sites() for replica in site.in_sync}
@@ -115,59 +195,65 @@ def _nodes(sight: ClusterStatus) -> Iterator[Alarm]:
         by_design = sight.batch_every_ms(sight.topology.site_of(name)) > 0
         out = leader is not None and name not in counted and not by_design
         if each is None:
-            since = f" (silent for {silent_s[name]:.0f} s)" if silent_s.get(name, 0) >= 1 else ""
+            since = (
+                f" (no heartbeat for {silent_s[name]:.0f} s)" if silent_s.get(name, 0) >= 1 else ""
+            )
             also = ", and is not in sync" if out else ""
-            yield Alarm("silent", f"{name} does not answer{since}{also}", name)
+            yield Alarm("node-unreachable", f"{name} is unreachable{since}{also}", name)
         elif each.replica in given_up:
             yield Alarm(
-                "given-up",
-                f"the disk of {name} was given up and never counts again: "
-                f"`kessai new-disk {name}` keeps its files aside and takes the node back",
+                "replica-discarded",
+                f"the data of {name} was discarded by a forced failover: "
+                f"`kessai new-disk {name}` archives it and rejoins the node",
                 name,
             )
         elif each.role == "halted":
             why = each.reason or "no reason given"
-            yield Alarm("halted", f"{name} has halted: {why}", name)
+            yield Alarm("node-halted", f"{name} has halted: {why}", name)
         elif out and leader is not None:
-            yield Alarm("not-in-sync", f"{name} is not in sync{_how(each, leader)}", name)
+            yield Alarm("not-in-sync", f"{name} is not in sync{_catch_up(each, leader)}", name)
     for peer in leader.peers if leader else ():
         answers = sight.statuses.get(peer.node) is not None  # else its lag is not known
         if answers and peer.lag >= LAG_ALARM and peer.feed != "in batches":
             yield Alarm("not-in-sync", f"{peer.node} is {peer.lag} entries behind", peer.node)
 
 
-def _how(status: NodeStatus, leader: NodeStatus) -> str:
-    """What is being done about a node that is not in sync."""
+def _catch_up(status: NodeStatus, leader: NodeStatus) -> str:
+    """The progress of a node that is catching up."""
     if status.snapshot:
         return f": {status.snapshot}"
     feed = next((peer.feed for peer in leader.peers if peer.node == status.node), "")
     return f" ({feed})" if feed else ""
 
 
-def _losses(sight: ClusterStatus) -> Iterator[Alarm]:
-    """What one more loss would do: to settling, and to a switch."""
+def _redundancy(sight: ClusterStatus) -> Iterator[Alarm]:
+    """Warns if one more failure would stop payments or disable site failover."""
     leader = sight.leader
     if leader is None:
         return
-    active, standby, least = len(leader.in_sync), len(leader.standby_in_sync), leader.copies_min
-    if majority(active - 1) + majority(standby) < least:
+    active, standby, copies_min = (
+        len(leader.in_sync),
+        len(leader.standby_in_sync),
+        leader.copies_min,
+    )
+    if not tolerates_node_loss(leader):
         count = active + standby
-        words = f"{count} in sync, copies_min {least}"
-        yield Alarm("next-loss", f"one more loss stops settling: {words}")
-    if standby and majority(active) < least:
+        text = f"{count} in sync, copies_min {copies_min}"
+        yield Alarm("no-redundancy", f"one more loss stops settling: {text}")
+    if standby and majority(active) < copies_min:
         yield Alarm(
-            "next-loss",
+            "no-redundancy",
             f"the loss of the standby site stops settling: {active} in sync in the active one, "
-            f"copies_min {least}",
+            f"copies_min {copies_min}",
         )
-    if standby and majority(standby) < least:
-        words = f"{standby} in sync in the standby site, copies_min {least}"
-        yield Alarm("next-loss", f"no switch is possible: {words}")
-    elif standby and majority(standby - 1) < least:
+    if standby and majority(standby) < copies_min:
+        text = f"{standby} in sync in the standby site, copies_min {copies_min}"
+        yield Alarm("no-redundancy", f"no switch is possible: {text}")
+    elif standby and majority(standby - 1) < copies_min:
         yield Alarm(
-            "next-loss",
+            "no-redundancy",
             f"one more loss in the standby site makes a switch impossible: {standby} in sync "
-            f"there, copies_min {least}",
+            f"there, copies_min {copies_min}",
         )
 
 
@@ -180,19 +266,19 @@ def _etcd_alarms(sight: ClusterStatus) -> Iterator[Alarm]:
 def _etcd_members(sight: ClusterStatus) -> Iterator[Alarm]:
     if sight.records is None and not sight.etcd_alarms:
         if sight.etcd_problem:
-            words = "etcd is unreachable, so failover is impossible now"
-            yield Alarm("etcd-away", f"{words}: {sight.etcd_problem}")
+            text = "etcd is unreachable, so failover is impossible now"
+            yield Alarm("etcd-unavailable", f"{text}: {sight.etcd_problem}")
         return
     down = [name for name, ok in sight.etcd.items() if not ok and name not in sight.etcd_alarms]
     if down:
         names = ", ".join(down)
-        words = f"etcd member{'s' * (len(down) > 1)} down: {names}"
+        text = f"etcd member{'s' * (len(down) > 1)} down: {names}"
         spare = len(sight.etcd) - len(down) - majority(len(sight.etcd))
         if spare < 0:
-            words += "; without a quorum, failover is impossible now"
+            text += "; without a quorum, failover is impossible now"
         elif spare == 0 and not sight.etcd_alarms:
-            words += "; another failure loses quorum and disables failover"
-        yield Alarm("etcd-member", words, names)
+            text += "; another failure loses quorum and disables failover"
+        yield Alarm("etcd-member-down", text, names)
 
 
 def _coordinators(sight: ClusterStatus) -> Iterator[Alarm]:
@@ -203,12 +289,12 @@ def _coordinators(sight: ClusterStatus) -> Iterator[Alarm]:
         where = f"coordinator {coordinator.name} at {coordinator.place}"
         if report is None:
             yield Alarm(
-                "coordinator", f"{where} has not reported: is it running?", coordinator.name
+                "coordinator-down", f"{where} has not reported: is it running?", coordinator.name
             )
         elif sight.at_ms - report.at_ms > QUIET_ALARM_MS:
             silent_s = (sight.at_ms - report.at_ms) / 1000
-            words = f"{where} has been silent for {silent_s:.0f} s"
-            yield Alarm("coordinator", words, coordinator.name)
+            text = f"{where} has not reported for {silent_s:.0f} s"
+            yield Alarm("coordinator-down", text, coordinator.name)
 
 
 def _certificates(sight: ClusterStatus) -> Iterator[Alarm]:
@@ -219,11 +305,11 @@ def _certificates(sight: ClusterStatus) -> Iterator[Alarm]:
         ("a CA certificate trusted by", {each.node: each.ca_expires_ms for each in nodes}),
     ):
         if due := {name: at_ms for name, at_ms in expiries.items() if 0 < at_ms < soon_ms}:
-            names, first = ", ".join(due), datetime.fromtimestamp(min(due.values()) / 1000, UTC)
-            yield Alarm("certificate", f"{what} {names} expires on {first:%Y-%m-%d}", names)
+            names, first = ", ".join(due), local(min(due.values()))
+            yield Alarm("certificate-expiring", f"{what} {names} expires on {first}", names)
     if (leader := sight.leader) and leader.expiring_clients:
         yield Alarm(
-            "certificate",
+            "certificate-expiring",
             f"client certificates with under {EXPIRY_WARNING.days} days left: "
             f"{leader.expiring_clients}, starting with {leader.first_expiring_client}",
             leader.first_expiring_client,

@@ -128,7 +128,7 @@ def order(
     return reply
 
 
-def local(at_ms: int, form: str = "%Y-%m-%d %H:%M") -> str:
+def local(at_ms: int, form: str = "%Y-%m-%d %H:%M JST") -> str:
     """A time for people, in Japan."""
     return datetime.fromtimestamp(at_ms / 1000, JST).strftime(form)
 

@@ -14,7 +14,7 @@ from typing import Final
 
 from coordinator import site_switch
 from coordinator.clocks import stamp
-from coordinator.configuration import SwitchRefused
+from coordinator.configuration import SwitchRefused, plan
 from coordinator.keyvalue import RegistryError
 from deploy.clusters import cluster_status
 from deploy.clusters.cluster_status import record_event, with_etcd
@@ -69,15 +69,24 @@ def switch(
             begun = control.switch_site(to)
     except ControlError as problem:
         # It may have begun; what becomes of it shows in who leads where.
-        say(f"{before.node} did not say whether it switches: {problem}")
+        say(f"{before.node} did not confirm the switchover: {problem}")
     else:
         if not begun.started:
-            raise SwitchRefused(f"{before.node} does not switch: {begun.reason}")
-        say(f"{before.node} drains, {begun.target} is to lead in site {to}")
+            raise SwitchRefused(f"{before.node} rejected the switchover: {begun.reason}")
+        say(f"{before.node} is draining; {begun.target} will lead in site {to}")
     after = await_leader_in(topology, to, wait_s, before)
     return SwitchoverResult(
         before.active_site, to, after.node, after.epoch, _since_ms(began), direct=False
     )
+
+
+def preview(status: cluster_status.ClusterStatus, to: str) -> str:
+    """Describes a switchover without making it. Raises `SwitchRefused` if it is not possible."""
+    if status.records is None or status.records.configuration is None:
+        raise SwitchRefused(f"cannot read the configuration from etcd: {status.etcd_problem}")
+    replicas = sorted(each.node for each in plan(status.records.configuration, to).active_set)
+    how = f"{status.leader.node} drains first" if status.leader else "there is no leader to drain"
+    return f"site {status.active_site} -> site {to} (in sync: {', '.join(replicas)}); {how}"
 
 
 def check_site(topology: Topology, to: str) -> None:

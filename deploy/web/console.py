@@ -65,7 +65,7 @@ def _answer(seen: Seen) -> dict[str, Any]:
     )
     until_ms = _restricted(seen)
     if until_ms:
-        clock = local(until_ms, "%H:%M")
+        clock = local(until_ms, "%H:%M JST")
         reserve = (f"restricted until {clock}", f"利用制限中（{clock} まで）")
     return {
         "level": "good" if whole and not until_ms else "amber",
@@ -248,95 +248,43 @@ def _third(sight: ClusterStatus) -> list[tuple[Pair, str, str]]:
 
 # --- what to do ----------------------------------------------------------------------------------
 
-_TO_DO: Final[dict[str, tuple[str, str, Pair, str, str]]] = {
-    # kind: level, what in Japanese, the step in both, the command, the runbook
-    "nobody-settles": (
-        "bad",
-        "決済停止",
-        ("Next: start what does not run.", "次に停止中のノードを起動します。"),
-        "kessai up",
-        "two-nodes-lost",
+_NEXT_STEPS: Final[dict[str, Pair]] = {
+    "unavailable": ("Next: start the stopped nodes.", "次に停止中のノードを起動します。"),
+    "standby-down": ("Next: start the standby's nodes.", "次に待機系のノードを起動します。"),
+    "standby-out-of-sync": (
+        "Next: if the standby's nodes are running, check the link. Do not switch over.",
+        "待機系が稼働中なら回線を確認します。サイトを切り替えないでください。",
     ),
-    "wrong-place": ("bad", "別クラスタのノードが混在", NONE, "kessai status", "wrong-place"),
-    "services": ("amber", "サイト {} は一部サービスのみ", NONE, "", "promotion-with-loss"),
-    "degraded": (
-        "amber",
-        "縮退運転：サイト {} は同期外",
-        (
-            "Next: repair the link, or start the standby's nodes if they are down. Do not switch.",
-            "回線を修理するか、停止中の待機系を起動します。サイトを切り替えないでください。",
-        ),
-        "",
-        "link-lost",
-    ),
-    "proposed": (
-        "bad",
-        "サイト切替の提案",
-        ("Next: decide, then send it.", "判断して実行します。"),
-        "",
-        "active-site-lost",
-    ),
-    "silent": (
-        "amber",
-        "{} が応答しません",
-        ("Next: why did it end?", "次に停止の原因を確認します。"),
-        "kessai logs {} --lines 50",
-        "node-lost",
-    ),
-    "given-up": (
-        "amber",
-        "{} のディスクは放棄済み",
-        NONE,
-        "kessai new-disk {}",
-        "promotion-with-loss",
-    ),
-    "halted": ("amber", "{} が自ら停止", NONE, "kessai logs {} --lines 50", "disk-lost"),
-    "not-in-sync": ("amber", "{} は同期外", NONE, "", "node-lost"),
-    "certificate": (
-        "amber",
-        "{} の証明書の期限が間近",
-        NONE,
-        "kessai certificates check",
-        "certificates",
-    ),
-    "overloaded": ("amber", "{} が過負荷、要求の一部を拒否", NONE, "kessai events", "overload"),
-    "next-loss": ("amber", "次の故障で決済停止のおそれ", NONE, "", "two-nodes-lost"),
-    "etcd-away": (
-        "bad",
-        "etcd が応答せず、リーダー交代不可",
-        NONE,
-        "kessai up",
-        "etcd-away",
-    ),
-    "etcd-full": (
-        "bad",
-        "etcd が容量超過、リーダー交代不可",
-        NONE,
-        "kessai etcdctl alarm list",
-        "etcd-full",
-    ),
-    "etcd-faulty": (
-        "bad",
-        "etcd が破損、リーダー交代不可",
-        NONE,
-        "kessai etcdctl alarm list",
-        "etcd-restored",
-    ),
-    "etcd-member": ("amber", "etcd {} 停止", NONE, "kessai up", "etcd-member-lost"),
-    "coordinator": ("amber", "監視役 {} が応答なし", NONE, "kessai up", "coordinator-lost"),
+    "failover-proposed": ("Next: decide whether to fail over.", "判断して実行します。"),
+    "node-unreachable": ("Next: find out why it exited.", "次に停止の原因を確認します。"),
+}
+_COMMANDS: Final = {
+    "unavailable": "kessai up",
+    "cluster-mismatch": "kessai status",
+    "standby-down": "kessai up",
+    "node-unreachable": "kessai logs {} --lines 50",
+    "replica-discarded": "kessai new-disk {}",
+    "node-halted": "kessai logs {} --lines 50",
+    "certificate-expiring": "kessai certificates check",
+    "overloaded": "kessai events",
+    "etcd-unavailable": "kessai up",
+    "etcd-full": "kessai etcdctl alarm list",
+    "etcd-faulty": "kessai etcdctl alarm list",
+    "etcd-member-down": "kessai up",
+    "coordinator-down": "kessai up",
+    "failover-paused": "kessai resume",
 }
 
 
 def _alarm(alarm: Alarm) -> dict[str, Any]:
-    level, what, step, command, runbook = _TO_DO[alarm.kind]
     # Without the seconds: a sentence that changes is read aloud again and again.
-    sentence = re.sub(r" \(silent for \d+ s\)", "", strip_disk_ids(alarm.sentence))
+    sentence = re.sub(r" \(no heartbeat for \d+ s\)", "", strip_disk_ids(alarm.sentence))
     return {
-        "level": level,
-        "what": (sentence, what.format(alarm.about)),
-        "step": step,
-        "command": command.format(alarm.about),
-        "runbook": runbook,
+        "level": "bad" if alarm.type.severity == "critical" else "amber",
+        "what": (sentence, alarm.summary_ja),
+        "step": _NEXT_STEPS.get(alarm.kind, NONE),
+        "command": _COMMANDS.get(alarm.kind, "").format(alarm.about),
+        "runbook": alarm.type.runbook,
     }
 
 
@@ -344,6 +292,9 @@ def _alarm(alarm: Alarm) -> dict[str, Any]:
 
 _EVENTS: Final = {
     "serving": ("", "決済を再開"),
+    "failover": ("amber", "障害切替"),
+    "failover-paused": ("amber", "自動サイト切替の一時停止"),
+    "failover-resumed": ("", "自動サイト切替の再開"),
     "set-change": ("", "同期対象の変更"),
     "in-sync": ("", "待機系が同期に復帰"),
     "batches": ("", "待機系は一括送信"),
@@ -367,7 +318,12 @@ def _event(event: Any) -> tuple[str, str, Pair, str]:
     at = local(event.at_ms, "%H:%M:%S")
     tone, japanese = _EVENTS.get(event.kind, ("", event.kind))
     why = strip_disk_ids(event.why)
-    return f"{at}.{event.at_ms % 1000 // 10:02d}", tone, (why, f"{japanese}：{why}"), event.source
+    return (
+        f"{at}.{event.at_ms % 1000 // 10:02d}",
+        tone,
+        (f"{event.kind}: {why}", f"{japanese}：{why}"),
+        event.source,
+    )
 
 
 def _planned(seen: Seen) -> Iterator[tuple[str, Pair]]:
@@ -375,4 +331,6 @@ def _planned(seen: Seen) -> Iterator[tuple[str, Pair]]:
         if window.end_ms > seen.sight.at_ms:
             words = f"service window {window.id} until {local(window.end_ms)[11:]}"
             japanese = f"利用制限 {window.id}（{local(window.end_ms)[11:]} まで）"
+            if window.is_open(seen.sight.at_ms):
+                words, japanese = f"active now: {words}", f"実施中：{japanese}"
             yield local(window.start_ms), (words, japanese)

@@ -13,6 +13,7 @@ import click
 import msgspec
 
 from deploy.cli import params
+from deploy.cli.json_output import json_option
 from deploy.signals import both_interrupt
 from deploy.state import STATE
 from loadtest.bench.audit import measure
@@ -34,7 +35,7 @@ _BYTES_PER_RECORD: Final = 350
 @click.option("--changes", type=_POSITIVE, default=18_000, help="Payments between two audits.")
 @click.option("--rounds", type=_POSITIVE, default=5, help="Audits measured per size.")
 @click.option("--full", is_flag=True, help="Also time one full audit per size.")
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON document.")
+@json_option
 def bench_audit(
     sizes: tuple[int, ...], changes: int, rounds: int, full: bool, as_json: bool
 ) -> None:

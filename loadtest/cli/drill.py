@@ -1,4 +1,4 @@
-"""`kessai demo`, `kessai capacity` and `kessai drill`: what there is to play, and playing it."""
+"""`kessai demo`, `kessai capacity` and `kessai drill`: list, inspect and run drills."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from rich.console import Console
 from rich.text import Text
 
 from deploy.cli import params
-from deploy.cli.json_output import print_json
+from deploy.cli.errors import Interrupted
+from deploy.cli.json_output import json_option, print_json
+from deploy.cli.language import tr
 from deploy.cli.options import told
 from deploy.cli.terminal import plain_console
 from deploy.clusters import ClusterError
@@ -29,8 +31,10 @@ from deploy.topology import TopologyError
 from deploy.topology import find as find_topology
 from loadtest.cli.console import keep_open, open_beside, watch_option
 from loadtest.cli.deprecated import planted_drills
-from loadtest.cli.drill_options import PagePath, rate_option, seed_option
+from loadtest.cli.drill_batch import run_batch
+from loadtest.cli.drill_options import PagePath, rate_option, repeat_option, seed_option
 from loadtest.cli.output import show, show_repeats
+from loadtest.cli.params import OutputFile
 from loadtest.drills import record, targets
 from loadtest.drills.drill import FOLDER, STEPS, Drill, DrillError, catalogue, find, path_of
 from loadtest.drills.faults import FAULTS
@@ -44,7 +48,7 @@ from loadtest.reports.compare import compare
 
 
 def of_played(drill: Drill, played: Sequence[Played], ruling: Ruling) -> str:
-    """One drill, played once or more often; `ruling` is that of all of them together."""
+    """The JSON document of a drill's runs. `ruling` is the worst of them."""
     figures = [each.verdict.figures for each in played if each.verdict.figures]
     document = {
         "drill": drill.name,
@@ -74,7 +78,7 @@ def _spread(values: Sequence[float]) -> dict[str, float] | None:
 
 @contextmanager
 def telling(console: Console) -> Iterator[Teller]:
-    """Whom to tell, in the block. A terminal also has a line that is up to date."""
+    """Prints a drill's events, and a live status line if `console` is a terminal."""
     doing = ""
 
     def begin(step: Doing) -> None:
@@ -82,7 +86,7 @@ def telling(console: Console) -> Iterator[Teller]:
         doing = f"{min(step.number, step.of)}/{step.of} {step.words}"
         status.update(Text(doing))
 
-    def hear(second: Progress) -> None:
+    def update(second: Progress) -> None:
         status.update(
             Text(
                 f"{doing}  {second.rate:.0f}/s  p99 {second.p99_ms:,.0f} ms  "
@@ -94,69 +98,68 @@ def telling(console: Console) -> Iterator[Teller]:
         console.print(Text(words), soft_wrap=True)
 
     with console.status("") as status:
-        yield Teller(say, hear, begin)
+        yield Teller(say, update, begin)
 
 
 EXIT: Final = {Ruling.PASS: 0, Ruling.FAIL: 1, Ruling.INCONCLUSIVE: 2}
-_INTERRUPTED: Final = 130
 _ROOT: Final = STATE / "runs" / "drill"
 _KINDS: Final = {
     Kind.PROCESSES: "processes on loopback",
     Kind.NETNS: "each host in a network namespace (netns)",
-    Kind.DOCKER: "each program in a container (docker)",
+    Kind.DOCKER: "each process in a container (docker)",
 }
 
 
-class NotPlayed(click.UsageError):
-    """Nothing was played, so there is no verdict."""
+class NotRunError(click.UsageError):
+    """The drill did not run, so there is no verdict."""
 
     exit_code = 3
 
 
 class Playing(click.Command):
-    """A command whose exit status is a verdict: click's own 2 would be taken for one."""
+    """A command whose exit status is a verdict. Errors exit with 3, since 2 is inconclusive."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """As ever, but a wrong command line has the exit status of what was not played."""
-        with _not_played():
+        with _as_not_run():
             return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
-        """As ever, but Ctrl-C, SIGTERM and whatever keeps it from being played have their own."""
         try:
-            with _not_played():
+            with _as_not_run():
                 return super().invoke(ctx)
         except KeyboardInterrupt:
-            click.echo("interrupted; healed and stopped", err=True)
-            sys.exit(_INTERRUPTED)
+            raise Interrupted("interrupted; healed and stopped") from None
 
 
 @contextmanager
-def _not_played() -> Iterator[None]:
+def _as_not_run() -> Iterator[None]:
     try:
         with told():
             yield
     except click.ClickException as problem:
         at = problem.ctx if isinstance(problem, click.UsageError) else None
-        raise NotPlayed(problem.format_message(), at) from problem
+        raise NotRunError(problem.format_message(), at) from problem
     except (ClusterError, DrillError, GeneratorFailed, OSError, TopologyError) as problem:
-        raise NotPlayed(str(problem)) from problem
+        raise NotRunError(str(problem)) from problem
 
 
 @click.command(cls=Playing)
 @rate_option
 @seed_option
-def demo(rate: float | None, seed: int) -> None:
-    """Thirty seconds of a payment centre that loses its leader, and the verdict.
+@json_option
+def demo(rate: float | None, seed: int, as_json: bool) -> None:
+    """Kill the leader of a temporary cluster under load.
 
-    Starts etcd and three nodes of its own, lets Locust's terminals pay, kills the leader in the
-    middle, checks that nothing was lost or settled twice, and stops everything. Exit status 0 only
-    if so.
+    Starts etcd and three nodes, generates payments with Locust, kills the leader, checks for lost
+    and duplicate payments, and stops everything. Takes about 30 seconds. Exit status as for
+    `kessai drill run`.
     """
     drill = find("demo")
-    console = plain_console()
-    console.print(f"{drill.titles}\n{drill.about}\n", soft_wrap=True)
+    console = plain_console(stderr=as_json)
+    console.print(f"{_title(drill)}\n{drill.about}\n", soft_wrap=True)
     played = play_alone(drill, console, rate=rate, seed=seed, root=STATE / "runs" / "demo")
+    if as_json:
+        click.echo(of_played(drill, [played], played.verdict.ruling))
     sys.exit(EXIT[played.verdict.ruling])
 
 
@@ -166,38 +169,44 @@ def demo(rate: float | None, seed: int) -> None:
     type=params.Number(min=0, min_open=True),
     default=150.0,
     show_default=True,
-    help="The planned peak, payments a second.",
+    help="Planned peak, in payments per second.",
 )
-@click.option("--topology", default="renewed-3node", show_default=True, help="A file, or a name.")
+@click.option(
+    "--topology", default="renewed-3node", show_default=True, help="A topology file or name."
+)
 @seed_option
 @click.option(
     "--out",
     type=PagePath(),
     default=Path("capacity.html"),
     show_default=True,
+    help="The HTML report.",
 )
-def capacity(peak: float, topology: str, seed: int, out: Path) -> None:
-    """How many payments a second a system carries: whole, without a node, without a site.
+@json_option
+def capacity(peak: float, topology: str, seed: int, out: Path, as_json: bool) -> None:
+    """Measure throughput when healthy, without a node and without a site.
 
-    Plays the drill `capacity` on a cluster of its own, and writes one page. Exit status as for
-    `kessai drill run`; 1 says that it is not enough for the peak.
+    Runs the drill `capacity` on a temporary cluster and writes a report. Exit status as for
+    `kessai drill run`; 1 means that the capacity is too low for the peak.
     """
-    console = plain_console()
+    console = plain_console(stderr=as_json)
     # Not an exact rate: a system that cannot carry the peak is measured, and fails.
     planned = _at_rate(find("capacity", topology), peak)
     played = play_alone(planned, console, rate=None, seed=seed)
     page.write(compare([build(record.read(played.folder), ())]), out)
-    click.echo(f"on a page: {out}")
+    click.echo(f"Open the report: {out}", err=as_json)
+    if as_json:
+        click.echo(of_played(planned, [played], played.verdict.ruling))
     sys.exit(EXIT[played.verdict.ruling])
 
 
 @click.group()
 def drill() -> None:
-    """Break a cluster on purpose, under load, and judge what terminals lived through."""
+    """Inject faults under load and check the result."""
 
 
 @drill.command("list")
-@click.option("--json", "as_json", is_flag=True, help="Print the list as JSON.")
+@json_option
 def list_(as_json: bool) -> None:
     """List the built-in drills."""
     if as_json:
@@ -205,7 +214,7 @@ def list_(as_json: bool) -> None:
         return
     for each in catalogue():
         click.echo(
-            f"{each.name:24} {each.titles}\n"
+            f"{each.name:24} {_title(each)}\n"
             f"{'':24} {each.about}\n"
             f"{'':24} {each.topology}, {_KINDS[choose(each.name, each.needs, each.on)]}\n"
         )
@@ -226,7 +235,7 @@ def _describe(drill: Drill) -> dict[str, object]:
 @drill.command()
 @click.argument("file", required=False, type=click.Path(path_type=Path, dir_okay=False))
 def new(file: Path | None) -> None:
-    """Write a runnable example drill to FILE, or to standard output."""
+    """Write an example drill to FILE or standard output."""
     template = FOLDER.with_name("template.toml").read_bytes()
     if file is None:
         click.echo(template, nl=False)
@@ -243,8 +252,9 @@ def new(file: Path | None) -> None:
 
 @drill.command()
 @click.argument("name")
+@click.option("--json", is_flag=True, expose_value=False, help="Print errors as JSON too.")
 def check(name: str) -> None:
-    """Validate the drill NAME (or a .toml file), and print it with all defaults as JSON."""
+    """Validate a drill and print it as JSON, with defaults."""
     try:
         found = find(name)
         choose(found.name, found.needs, found.on)
@@ -256,8 +266,7 @@ def check(name: str) -> None:
 @drill.command("show")
 @click.argument("name")
 def show_(name: str) -> None:
-    """How the drill NAME is written: a beginning for one of your own. `kessai drill steps` tells
-    what else can stand in it."""
+    """Print the source of the drill NAME."""
     try:
         click.echo(path_of(name).read_text(encoding="utf-8"), nl=False)
     except (DrillError, OSError) as problem:
@@ -265,8 +274,16 @@ def show_(name: str) -> None:
 
 
 @drill.command("steps")
-def steps_() -> None:
-    """What a drill's file can say: every step, every fault, and whom faults are done to."""
+@json_option
+def steps_(as_json: bool) -> None:
+    """List the steps, faults and targets of drill files."""
+    if as_json:
+        reference = {
+            section: {name: _describe_step(kind) for name, kind in kinds.items()}
+            for section, kinds in (("faults", FAULTS), ("steps", STEPS))
+        }
+        print_json({**reference, "targets": inspect.getdoc(targets)})
+        return
     for title, kinds in (("Faults", FAULTS), ("Other steps", STEPS)):
         click.echo(f"{title}\n")
         for do, kind in kinds.items():
@@ -276,6 +293,14 @@ def steps_() -> None:
     click.echo(f"Targets\n\n{textwrap.indent(inspect.getdoc(targets) or '', '  ')}")
 
 
+def _describe_step(kind: type[msgspec.Struct]) -> dict[str, object]:
+    return {"keys": kind.__struct_fields__, "about": inspect.getdoc(kind)}
+
+
+def _title(drill: Drill) -> str:
+    return tr(drill.title, drill.title_ja)
+
+
 def _key(field: msgspec.structs.FieldInfo) -> str:
     if field.required or field.default is None:
         return field.name
@@ -283,25 +308,25 @@ def _key(field: msgspec.structs.FieldInfo) -> str:
 
 
 @drill.command(cls=Playing)
-@click.argument("name", default="", metavar="NAME")  # omitted only with --planted
-@click.option("--repeat", default=1, show_default=True, type=params.Integer(1, 100))
+@click.argument("drills", nargs=-1, metavar="NAME...")
+@click.option("--all", "run_all", is_flag=True, help="Run every built-in drill.")
+@click.option("--junit", type=OutputFile(), help="Write the results as JUnit XML.")
+@repeat_option
 @rate_option
 @seed_option
-@click.option(
-    "--topology", default="", help="A file or a name in deploy/topologies; else the drill's own."
-)
+@click.option("--topology", default="", help="A topology file or name. Default: the drill's.")
 @click.option(
     "--on",
     type=params.Choice([str(kind) for kind in Kind]),
-    help="The kind of cluster; else the first that can do all that the drill needs.",
+    help="Cluster backend. Default: the first that supports the drill's faults.",
 )
-@click.option(
-    "--json", "as_json", is_flag=True, help="The verdict as one JSON document, and nothing else."
-)
+@json_option
 @watch_option
 @planted_drills
 def run(
-    name: str,
+    drills: tuple[str, ...],
+    run_all: bool,
+    junit: Path | None,
     repeat: int,
     rate: float | None,
     seed: int,
@@ -310,22 +335,34 @@ def run(
     as_json: bool,
     watch: bool,
 ) -> None:
-    """Play the drill NAME (or a .toml file) on a cluster of its own.
+    """Run drills, each on its own temporary cluster.
 
-    With --json, standard output has the document only; how it goes is told on standard error.
+    NAME is a built-in drill or a .toml file. A failure does not stop the remaining drills.
 
     \b
-    Exit status:
-      0    it passed, each time that it was played
-      1    it failed: a limit was not kept, or something is proven wrong
-      2    it is inconclusive: --rate not reached, a fault had no effect, or a checker has no answer
-      3    it was not played: no such drill, not possible here, or a wrong command line
-      130  it was interrupted (Ctrl-C, SIGTERM): everything is healed and stopped
+    Exit status (of several drills: the first of 1, 3, 2, 0 that applies):
+      0    every run passed
+      1    failed: a threshold was missed or a checker found a violation
+      2    inconclusive: --rate not reached, a fault had no effect, or no data
+      3    not run: usage error, unknown drill, or unsupported on this machine
+      130  interrupted; faults are removed and the cluster is stopped
     """
-    if not name:
-        raise click.UsageError("Missing argument 'NAME'.")
+    if run_all:
+        drills = (*(each.name for each in catalogue()), *drills)
+    if not drills:
+        raise click.UsageError("Missing argument 'NAME' (or --all).")
+    if len(drills) > 1 or junit:
+        names = {each: find(each, topology).name for each in drills}  # check all before running any
+        values = {"repeat": repeat, "rate": rate, "seed": seed, "topology": topology, "on": on}
+        options = [f"--{key}={value}" for key, value in values.items() if value is not None]
+        if watch:
+            open_beside()
+        status = run_batch(names, options, junit, as_json=as_json)
+        if watch:
+            keep_open()
+        sys.exit(status)
     console = plain_console(stderr=as_json)
-    wanted = find(name, topology)
+    wanted = find(drills[0], topology)
     if on is not None:
         wanted = msgspec.structs.replace(wanted, on=Kind(on))
     kind = choose(wanted.name, wanted.needs, wanted.on)
@@ -334,7 +371,7 @@ def run(
     enter(kind, wanted.needs, console.print)
     played: list[Played] = []
     for number in range(repeat):
-        console.print(f"{wanted.titles}{_of(number, repeat)}")
+        console.print(f"{_title(wanted)}{_of(number, repeat)}")
         played.append(play_alone(wanted, console, rate=rate, seed=seed + number))
     if repeat > 1:
         show_repeats(console, played)
@@ -349,7 +386,7 @@ def run(
 def play_alone(
     drill: Drill, console: Console, *, rate: float | None, seed: int, root: Path = _ROOT
 ) -> Played:
-    """Play a drill on a cluster of its own below `root`, and show its verdict."""
+    """Runs a drill on a temporary cluster under `root`, and prints its verdict."""
     if rate is not None:
         drill = _at_rate(drill, rate)
     wanted = Wanted(

@@ -16,6 +16,13 @@ rate_option = click.option(
     help="Requests per second; the result is inconclusive if this is not reached. "
     "By default the load is fitted to this machine.",
 )
+repeat_option = click.option(
+    "--repeat",
+    type=params.Integer(1, 100),
+    default=1,
+    show_default=True,
+    help="Runs per drill, with consecutive seeds.",
+)
 seed_option = click.option(
     "--seed",
     type=params.INTEGER,

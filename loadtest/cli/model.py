@@ -1,4 +1,4 @@
-"""`kessai model`: explores the protocol's model exhaustively and says what was found."""
+"""`kessai model`: model-checks the protocol with Spin."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from deploy.cli import params
-from deploy.cli.json_output import print_json
+from deploy.cli.json_output import json_option, print_json
 from deploy.local.tools.tool import ToolMissing
 from loadtest.cli.output import show_markdown
 from loadtest.model import spin as spin_binary
@@ -23,25 +23,25 @@ _Results = tuple[list[dict[str, object]], list[str]]
 
 
 @click.command("model")
-@click.option("--quick", is_flag=True, help="Only what takes a minute in all.")
-@click.option("--planted", is_flag=True, help="Break one rule after the other: is each noticed?")
+@click.option("--quick", is_flag=True, help="Check only the small instances (about a minute).")
+@click.option("--planted", is_flag=True, help="Check that breaking each rule is detected.")
 @click.option(
     "--instance",
     "names",
     multiple=True,
     type=params.Choice([each.name for each in INSTANCES]),
-    help="Only this one; may be given again.",
+    help="Check only this instance; repeatable.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")
+@json_option
 def model(quick: bool, planted: bool, names: Sequence[str], as_json: bool) -> None:
-    """Explore the model of the protocol: every state of a few small clusters.
+    """Model-check the replication protocol on small clusters.
 
-    Needs gcc; fetches Spin with apt where there is none. Exit status 0: every invariant holds in
-    every state, and what must be reachable is (with --planted: every broken rule was noticed).
+    Needs gcc; fetches Spin with apt if necessary. Exit status 0: all invariants hold and all
+    required states are reachable (with --planted: every broken rule was detected).
     """
     try:
         spin = spin_binary.find(say=_say)
-        _say(f"spin {spin_binary.version(spin)}, one instance after the other")
+        _say(f"spin {spin_binary.version(spin)}")
         results, table = (_planted if planted else _instances)(spin, quick, names)
     except (ToolMissing, SpinFailed) as problem:
         raise click.ClickException(str(problem)) from problem
@@ -55,7 +55,7 @@ def model(quick: bool, planted: bool, names: Sequence[str], as_json: bool) -> No
 
 
 def verdict(instance: Instance, found: Explored) -> str:
-    """What came of an instance, in words: `holds` is the only good one."""
+    """An instance's result as text. Only `holds` is a pass."""
     if found.violated:
         return f"violated: {found.violated}"
     if not found.complete:
@@ -89,12 +89,12 @@ def _planted(spin: Path, quick: bool, names: Sequence[str]) -> _Results:
             continue
         _say(f"{bug.rule}: {bug.about}")
         found = explore(bug.instance, spin, bug.macro)
-        noticed = found.violated == bug.caught_by
-        results.append({"planted": bug.macro, "rule": bug.rule, "good": noticed, **asdict(found)})
-        words = found.violated if noticed else f"{found.violated} (expected: {bug.caught_by})"
+        detected = found.violated == bug.caught_by
+        results.append({"planted": bug.macro, "rule": bug.rule, "good": detected, **asdict(found)})
+        words = found.violated if detected else f"{found.violated} (expected: {bug.caught_by})"
         figures = f"{found.states:,}", f"{found.depth:,}"
         rows.append((bug.rule, bug.about, bug.instance.name, *figures, words))
-    heads = ("rule", "broken", "instance", "states", "depth", "noticed by")
+    heads = ("rule", "broken", "instance", "states", "depth", "detected by")
     return results, markdown(heads, rows)
 
 

@@ -1,4 +1,4 @@
-"""`kessai mutants`: is every bug found that is put in on purpose?"""
+"""`kessai mutants`: mutation testing of the simulator and the drills."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Final
 import click
 
 from deploy.cli import params
-from deploy.cli.json_output import print_json
+from deploy.cli.json_output import json_option, print_json, progress_printer
 from deploy.state import PROJECT, STATE
 from loadtest.cli.output import show_markdown
 from loadtest.drills.runner import Teller
@@ -26,24 +26,26 @@ EVIDENCE: Final = PROJECT / "docs" / "evidence.md"
 
 @click.command()
 @click.argument("names", nargs=-1)
-@click.option("--drills", is_flag=True, help="Have real nodes with the bug convicted by a drill.")
+@click.option("--drills", is_flag=True, help="Run drills on real nodes instead of simulating.")
 @click.option(
     "--seed",
     type=params.INTEGER,
     default=1,
     show_default=True,
-    help="Of the drills; in the simulator the first one.",
+    help="The drills' seed, or the simulator's first seed.",
 )
 @click.option(
     "--days",
     type=params.INTEGER,
     default=300,
     show_default=True,
-    help="Simulated for each, at most.",
+    help="Maximum simulation runs per mutant.",
 )
-@click.option("--jobs", type=params.Integer(min=1), default=os.cpu_count() or 1, help="Processes.")
-@click.option("--write", is_flag=True, help="Put the table of all of them into the documents.")
-@click.option("--json", "as_json", is_flag=True, help="Print the simulator's results as JSON.")
+@click.option(
+    "--jobs", type=params.Integer(min=1), default=os.cpu_count() or 1, help="Worker processes."
+)
+@click.option("--write", is_flag=True, hidden=True, help="Update the table in the docs.")
+@json_option
 def mutants(
     names: tuple[str, ...],
     drills: bool,
@@ -53,11 +55,10 @@ def mutants(
     write: bool,
     as_json: bool,
 ) -> None:
-    """Put known bugs into the product, one at a time, all or those named, and look whether the
-    simulator finds each.
+    """Check that known bugs are detected: all mutants, or those in NAMES.
 
-    Exit status 0 if each was found (with --drills: convicted for what it is guilty of, and healthy
-    nodes acquitted), 1 if one was not, 2 if it was not asked for properly.
+    Exit status 0: all were detected (with --drills: by the expected check, and unmodified nodes
+    passed); 1: one was missed; 2: usage error.
     """
     known = catalogue.CONVICTED if drills else catalogue.SIMULATED
     unknown = sorted(set(names) - {each.name for each in known})
@@ -66,15 +67,13 @@ def mutants(
         raise click.UsageError(f"no mutant {', '.join(unknown)}; there are {there}")
     if write and names:
         raise click.UsageError("--write is for the table of all mutants")
-    if drills and as_json:
-        raise click.UsageError("--json cannot be combined with --drills")
     chosen = [each for each in known if not names or each.name in names]
     if drills:
-        sys.exit(_convicted(chosen, seed, write=write))
-    sys.exit(_found(chosen, seed, days, jobs, write=write, as_json=as_json))
+        sys.exit(_run_drills(chosen, seed, write=write, as_json=as_json))
+    sys.exit(_run_simulations(chosen, seed, days, jobs, write=write, as_json=as_json))
 
 
-def _found(
+def _run_simulations(
     chosen: Sequence[Mutant], first: int, days: int, jobs: int, *, write: bool, as_json: bool
 ) -> int:
     rows = []
@@ -90,22 +89,37 @@ def _found(
     return 0 if all(row.invariant for row in rows) else 1
 
 
-def _convicted(chosen: Sequence[Mutant], seed: int, *, write: bool) -> int:
+def _run_drills(chosen: Sequence[Mutant], seed: int, *, write: bool, as_json: bool) -> int:
+    say = progress_printer(as_json)
     court = trials.Court(
         STATE / "runs" / "mutants",
         STATE / "mutants",
         seed,
-        Teller(click.echo),
+        Teller(say),
     )
     held = list(trials.trials(chosen))
     rows = []
     for number, trial in enumerate(held, start=1):
-        click.echo(f"\n{trial.name} in {trial.drill}  ({number} of {len(held)})")
+        say(f"\n{trial.name} in {trial.drill}  ({number} of {len(held)})")
         rows.append(trials.hold(trial, court))
-        click.echo(f"{rows[-1].ruling}: {rows[-1].words or 'nothing was found'}")
-    show_markdown(trials.table(rows))
+        say(f"{rows[-1].ruling}: {rows[-1].words or 'nothing was found'}")
+    if as_json:
+        print_json(
+            [
+                {
+                    "mutant": trial.name,
+                    "drill": trial.drill,
+                    "ruling": row.ruling,
+                    "findings": row.words,
+                    "ok": row.just,
+                }
+                for trial, row in zip(held, rows, strict=True)
+            ]
+        )
+    else:
+        show_markdown(trials.table(rows))
     if write:
-        played = f"Played on {datetime.date.today():%d %B %Y}, with seed {seed}."
+        played = f"Run on {datetime.date.today():%d %B %Y}, with seed {seed}."
         _write(EVIDENCE, trials.MARKERS, [played, "", *trials.table(rows)])
     return 0 if all(row.just for row in rows) else 1
 

@@ -1,4 +1,4 @@
-"""Tables that commands print, and keep up to date in the documents, with pictures of pages."""
+"""Prints drill results and Markdown tables, and updates tables and screenshots in the docs."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from rich.markdown import Markdown
 from rich.table import Table
 from rich.text import Text
 
+from deploy.cli.language import tr
 from deploy.cli.terminal import plain_console
 from loadtest.checkers import Finding, Verdict
 from loadtest.drills.runner import Played
@@ -18,11 +19,11 @@ from loadtest.load.plan import Progress
 from loadtest.reports.compare import seconds
 
 _WIDTH = 140
-"""In a narrower console the words of a table would be cut."""
+"""Minimum console width; a narrower one truncates table cells."""
 
 
 def show_markdown(lines: Sequence[str]) -> None:
-    """On standard output."""
+    """Renders Markdown on standard output."""
     console = plain_console()
     console.width = max(console.width, _WIDTH)
     console.print(Markdown("\n".join(lines)))
@@ -30,7 +31,7 @@ def show_markdown(lines: Sequence[str]) -> None:
 
 _SHOWN = 5
 COLOURS = {Ruling.PASS: "green", Ruling.FAIL: "red", Ruling.INCONCLUSIVE: "yellow"}
-_ANSWERS = {Verdict.PASS: "green", Verdict.FAIL: "red", Verdict.UNKNOWN: "yellow"}
+_VERDICT_COLOURS = {Verdict.PASS: "green", Verdict.FAIL: "red", Verdict.UNKNOWN: "yellow"}
 _RULINGS_JA = {Ruling.PASS: "合格", Ruling.FAIL: "不合格", Ruling.INCONCLUSIVE: "判定不能"}
 
 
@@ -44,20 +45,18 @@ def progress_line(progress: Progress) -> str:
 
 
 def show(console: Console, played: Played) -> None:
-    """The verdict, why, and where the evidence is."""
+    """Prints the verdict, its reasons and the evidence directory."""
     verdict, course = played.verdict, played.verdict.course
     table = Table(show_edge=False, pad_edge=False)
-    table.add_column("verdict 判定", no_wrap=True)
+    table.add_column(tr("metric", "項目"), no_wrap=True)
     table.add_column("")
-    table.add_column("limit", no_wrap=True)
+    table.add_column(tr("threshold", "しきい値"), no_wrap=True)
     table.add_column("", no_wrap=True)
     for row in verdict.rows:
         mark = (
-            Text() if row.good is None else Text("ok", "green") if row.good else Text("NO", "red")
+            Text() if row.good is None else Text("ok", "green") if row.good else Text("FAIL", "red")
         )
-        table.add_row(
-            Text.assemble(row.what, "\n", (row.what_ja, "dim")), row.value, row.limit, mark
-        )
+        table.add_row(tr(row.what, row.what_ja), row.value, row.limit, mark)
     console.print()
     if verdict.rows:
         console.print(table)
@@ -70,7 +69,9 @@ def show(console: Console, played: Played) -> None:
         if len(finding.problems) > _SHOWN:
             console.print(f"           and {len(finding.problems) - _SHOWN} more")
     bad = [
-        f"{row.what}: {row.value} (limit {row.limit})" for row in verdict.rows if row.good is False
+        f"{row.what}: {row.value} (threshold {row.limit})"
+        for row in verdict.rows
+        if row.good is False
     ]
     if bad and not course.unplayed:
         console.print(Text("thresholds missed:", "red"), "; ".join(bad), soft_wrap=True)
@@ -80,18 +81,18 @@ def show(console: Console, played: Played) -> None:
         console.print(Text("not run as written:", "yellow"), course.unplayed, soft_wrap=True)
     colour = COLOURS[verdict.ruling]
     console.print(
-        Text(f"\n{verdict.ruling.upper()} {_RULINGS_JA[verdict.ruling]}", f"bold {colour}"),
+        Text(f"\n{tr(verdict.ruling.upper(), _RULINGS_JA[verdict.ruling])}", f"bold {colour}"),
         f" evidence: {played.folder}",
         soft_wrap=True,
     )
     if verdict.ruling is not Ruling.PASS:
-        console.print("what happened, on a page: kessai report latest")
+        console.print("For an HTML report, run: kessai report latest")
 
 
 def show_finding(console: Console, finding: Finding) -> None:
-    """A judge's answer, in one line."""
+    """Prints a checker's result on one line."""
     console.print(
-        Text(f"{finding.verdict:8}", _ANSWERS[finding.verdict]),
+        Text(f"{finding.verdict:8}", _VERDICT_COLOURS[finding.verdict]),
         finding.question,
         Text(f"({finding.checker}, {finding.looked_at:,} compared)", "dim"),
         soft_wrap=True,
@@ -99,7 +100,7 @@ def show_finding(console: Console, finding: Finding) -> None:
 
 
 def show_repeats(console: Console, played: Sequence[Played]) -> None:
-    """How many passed, and the longest gaps and waits."""
+    """Prints the pass count and the spread of downtime and latency."""
     figures = [each.verdict.figures for each in played if each.verdict.figures]
     passed = sum(each.verdict.ruling is Ruling.PASS for each in played)
     console.print(f"\n{passed} of {len(played)} passed")
@@ -107,7 +108,7 @@ def show_repeats(console: Console, played: Sequence[Played]) -> None:
         gaps = Spread.of([each.longest_gap_ms for each in figures])
         waits = Spread.of([each.longest_wait_ms for each in figures])
         console.print(
-            "least / median / greatest\n"
-            f"time terminals could not settle: {seconds(gaps)}\n"
-            f"longest wait while disturbed: {seconds(waits)}"
+            "min / median / max\n"
+            f"downtime: {seconds(gaps)}\n"
+            f"max latency during faults: {seconds(waits)}"
         )

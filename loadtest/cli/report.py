@@ -1,4 +1,4 @@
-"""`kessai verify` and `kessai report`: evidence judged again, and evidence shown."""
+"""`kessai verify` and `kessai report`: recheck a drill's evidence, or render it."""
 
 from __future__ import annotations
 
@@ -12,13 +12,16 @@ import msgspec
 from rich.console import Console
 from rich.text import Text
 
+from deploy.cli.errors import CannotRunError
+from deploy.cli.json_output import json_option
+from deploy.cli.language import tr
 from deploy.cli.terminal import plain_console
 from deploy.state import STATE
 from loadtest.cli.drill_options import PagePath
 from loadtest.cli.output import show_finding
 from loadtest.drills import record
 from loadtest.drills.verify import Verified
-from loadtest.drills.verify import verify as judge_again
+from loadtest.drills.verify import verify as verify_evidence
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import EvidenceError
 from loadtest.reports import page
@@ -26,31 +29,30 @@ from loadtest.reports.build import build
 from loadtest.reports.compare import compare
 from loadtest.reports.model import DrillReport
 
-_HOLDS, _DIFFERS, _UNREADABLE = range(3)
 _SHOWN: Final = 20
 _LATEST: Final = "latest"
 
 
 @click.command()
 @click.argument("folder", metavar="EVIDENCE")
-@click.option("--json", "as_json", is_flag=True, help="What came of it as JSON.")
+@json_option
 def verify(folder: str, as_json: bool) -> None:
-    """Judge a drill again from the folder EVIDENCE alone (a path, a name in .kessai/evidence, or
-    `latest`): every checker, every figure, and the hash of every file.
+    """Recheck a drill from its evidence: checkers, metrics and file hashes.
 
-    Exit status 0: the same verdict, and no file changed; 1: another verdict, or a file is changed,
-    missing or added; 2: there is no evidence that can be read.
+    EVIDENCE is a path, a name in .kessai/evidence, or `latest`.
+
+    Exit status 0: confirmed; 1: the verdict differs, or a file was changed, removed or added;
+    2: the evidence cannot be read.
     """
     try:
-        verified = judge_again(_folder(folder))
+        verified = verify_evidence(_folder(folder))
     except EvidenceError as problem:
-        click.echo(f"cannot be read: {problem}", err=True)
-        sys.exit(_UNREADABLE)
+        raise CannotRunError(f"cannot be read: {problem}") from problem
     if as_json:
         click.echo(msgspec.json.encode({**asdict(verified), "holds": verified.holds}))
     else:
         _show(plain_console(), verified)
-    sys.exit(_HOLDS if verified.holds else _DIFFERS)
+    sys.exit(0 if verified.holds else 1)
 
 
 @click.command()
@@ -60,14 +62,16 @@ def verify(folder: str, as_json: bool) -> None:
     type=PagePath(),
     default=Path("report.html"),
     show_default=True,
-    help="The page; the JSON of the same is written beside it.",
+    help="The HTML report; JSON is written beside it.",
 )
 @click.option("--by-topology", is_flag=True, help="Show one column per topology.")
-def report(folders: tuple[str, ...], out: Path, by_topology: bool) -> None:
-    """Write one page (and one JSON) of the drills in the folders EVIDENCE: paths, names in
-    .kessai/evidence, or `latest`. Repeats of a drill stand together.
+@json_option
+def report(folders: tuple[str, ...], out: Path, by_topology: bool, as_json: bool) -> None:
+    """Write an HTML and a JSON report from drill evidence.
 
-    Exit status 0: it was written; 2: a folder's evidence cannot be read.
+    EVIDENCE is a path, a name in .kessai/evidence, or `latest`. Runs of one drill are grouped.
+
+    Exit status 0: written; 2: the evidence cannot be read.
     """
     reports: list[DrillReport] = []
     for name in folders:
@@ -75,25 +79,26 @@ def report(folders: tuple[str, ...], out: Path, by_topology: bool) -> None:
             folder = _folder(name)
             reports.append(build(record.read(folder), bundle.altered(folder)))
         except EvidenceError as problem:
-            click.echo(f"cannot be read: {problem}", err=True)
-            sys.exit(_UNREADABLE)
+            raise CannotRunError(f"cannot be read: {problem}") from problem
     columns = tuple(dict.fromkeys(each.system for each in reports)) if by_topology else ()
     page.write(compare(reports, columns), out)
     click.echo(
-        f"{out}, {out.with_suffix('.json')}: {len(reports)} drill{'s' * (len(reports) != 1)}"
+        f"{out}, {out.with_suffix('.json')}: {len(reports)} drill{'s' * (len(reports) != 1)}",
+        err=as_json,
     )
+    if as_json:
+        click.echo(out.with_suffix(".json").read_bytes())
 
 
 def _folder(name: str) -> Path:
-    """A path, or a folder by its name where drills leave their evidence; `latest`: the newest one
-    that was judged."""
+    """Resolves a path, an evidence name, or `latest` (the newest with a verdict)."""
     path, kept = Path(name), STATE / "evidence"
     if path.exists():
         return path
     if name == _LATEST:  # their names begin with the time
         sealed = [each.parent for each in kept.glob(f"*/{bundle.MANIFEST}")]
         if not sealed:
-            raise EvidenceError("no drill has been judged here yet: `kessai demo` plays one")
+            raise EvidenceError("no drill has run here yet: try `kessai demo`")
         return max(sealed)
     return kept / name
 
@@ -111,7 +116,9 @@ def _show(console: Console, verified: Verified) -> None:
     if len(said) > _SHOWN:
         console.print(f"and {len(said) - _SHOWN} more")
     word = (
-        ("CONFIRMED 一致", "bold green") if verified.holds else ("NOT CONFIRMED 不一致", "bold red")
+        (tr("CONFIRMED", "一致"), "bold green")
+        if verified.holds
+        else (tr("NOT CONFIRMED", "不一致"), "bold red")
     )
     console.print(
         Text.assemble("\n", word),

@@ -1,4 +1,4 @@
-"""`kessai sim`: many simulated days, or one in detail."""
+"""`kessai sim`: runs many simulations, or one with its full log."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import Final
 import click
 
 from deploy.cli import params
-from deploy.cli.json_output import print_json
+from deploy.cli.json_output import json_option, print_json
 from loadtest.cli.deprecated import planted_simulations
 from loadtest.simulator import run
 from loadtest.simulator.events import Moment
@@ -26,25 +26,29 @@ from loadtest.simulator.run import Outcome, play
 from loadtest.simulator.shrink import smaller
 from loadtest.simulator.story import story
 
-_DAYS_TO_SHRINK: Final = 60
+_SHRINK_MAX_RUNS: Final = 60
 _EVERY_S: Final = 5.0
 _POSITIVE: Final = params.Integer(min=1)
 _SEEDS: Final = 100
 
 
 @click.command("sim")
-@click.option("--seeds", type=_POSITIVE, help=f"How many days to play.  [default: {_SEEDS}]")
+@click.option("--seeds", type=_POSITIVE, help=f"Number of runs.  [default: {_SEEDS}]")
 @click.option(
     "--from", "first", type=params.INTEGER, default=1, show_default=True, help="The first seed."
 )
 @click.option(
-    "--jobs", type=_POSITIVE, default=os.cpu_count() or 1, show_default=True, help="Processes."
+    "--jobs",
+    type=_POSITIVE,
+    default=os.cpu_count() or 1,
+    show_default=True,
+    help="Worker processes.",
 )
-@click.option("--minutes", type=params.Duration("min", min=0), help="Begin no day after so long.")
-@click.option("--seed", "only", type=params.INTEGER, help="Play this one day, and print its log.")
-@click.option("--shrink", is_flag=True, help="With --seed: as small as it still goes wrong.")
+@click.option("--minutes", type=params.Duration("min", min=0), help="Start no run after this time.")
+@click.option("--seed", "only", type=params.INTEGER, help="Run only this seed and print its log.")
+@click.option("--shrink", is_flag=True, help="With --seed: minimise the failing case.")
 @click.option("--coverage", is_flag=True, help="Count the faults injected at each protocol phase.")
-@click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")
+@json_option
 @click.option("--story", is_flag=True, hidden=True, expose_value=False)  # --seed implies it
 @planted_simulations
 def sim(
@@ -57,74 +61,76 @@ def sim(
     coverage: bool,
     as_json: bool,
 ) -> None:
-    """Play bad days from their seeds: the real programs in a world that loses, delays, repeats,
-    crashes and forgets, judged after every step. The same seed is the same day, event by event.
+    """Run the real node code in a deterministic fault simulator.
 
-    Exit status 0 if nothing was violated, 1 if something was, 2 if it was not asked for properly.
+    Injects message loss, delay and duplication, crashes and disk faults, and checks invariants
+    after every step. A seed always produces the same run.
+
+    Exit status 0: no violation; 1: an invariant was violated; 2: usage error.
     """
     if only is None and shrink:
-        raise click.UsageError("--shrink is about one day: name it with --seed")
+        raise click.UsageError("--shrink needs --seed")
     if only is not None and (seeds is not None or minutes is not None or coverage):
-        raise click.UsageError("--seed plays one day by itself")
+        raise click.UsageError("--seed cannot be combined with --seeds, --minutes or --coverage")
     if only is not None:
-        sys.exit(_play_one(only, shrink=shrink, as_json=as_json))
+        sys.exit(_run_one(only, shrink=shrink, as_json=as_json))
     unbounded = seeds is None and minutes is not None
     chosen = itertools.count(first) if unbounded else range(first, first + (seeds or _SEEDS))
-    sys.exit(_play_many(chosen, jobs, minutes, coverage=coverage, as_json=as_json))
+    sys.exit(_run_many(chosen, jobs, minutes, coverage=coverage, as_json=as_json))
 
 
-def _play_many(
+def _run_many(
     seeds: Iterable[int], jobs: int, minutes: float | None, *, coverage: bool, as_json: bool
 ) -> int:
     """Returns the exit status."""
     counts: Counter[str] = Counter()
     injected: Counter[Met] = Counter()
     virtual_ms = 0.0
-    days = excused = events = 0
+    runs = excused = events = 0
     bad: list[Outcome] = []
     began_s = said_s = time.monotonic()
-    for day in run.play_many(seeds, jobs=jobs, minutes=minutes):
-        days += 1
-        excused += bool(day.excused)
-        events += day.events
-        virtual_ms += day.virtual_ms
-        counts.update(day.counts)
-        injected.update(day.met)
-        if day.violation is not None:
-            bad.append(day)
-            click.echo(_end(day), err=True)
+    for outcome in run.play_many(seeds, jobs=jobs, minutes=minutes):
+        runs += 1
+        excused += bool(outcome.excused)
+        events += outcome.events
+        virtual_ms += outcome.virtual_ms
+        counts.update(outcome.counts)
+        injected.update(outcome.met)
+        if outcome.violation is not None:
+            bad.append(outcome)
+            click.echo(_end(outcome), err=True)
         now_s = time.monotonic()
         if now_s - said_s >= _EVERY_S:
             said_s = now_s
-            words = f"{now_s - began_s:6.0f} s  {days:6,} days  {len(bad):3} violated"
+            words = f"{now_s - began_s:6.0f} s  {runs:6,} runs  {len(bad):3} violated"
             click.echo(words, err=True)
     by_phase = _by_phase(injected)
     if as_json:
         unreached = [phase for phase, faults in by_phase.items() if not faults]
         print_json(
             {
-                "days": days,
+                "days": runs,
                 "excused": excused,
                 "events": events,
                 "virtual_ms": virtual_ms,
                 "elapsed_s": time.monotonic() - began_s,
                 "tally": _sums(counts).replace("\n", " "),
                 "coverage": {"pairs": by_phase, "unreached": unreached},
-                "violations": [_violation(day) for day in bad],
+                "violations": [_violation(outcome) for outcome in bad],
             }
         )
         return 1 if bad else 0
     if coverage:
         for phase, faults in by_phase.items():
             click.echo(f"{phase}: {_sums(faults) or 'no fault injected'}")
-    for day in bad:
-        click.echo(f"{_end(day)}\n    again: {_replay_command(day)}")
+    for outcome in bad:
+        click.echo(f"{_end(outcome)}\n    reproduce: {_replay_command(outcome)}")
     click.echo(_sums(counts))
-    click.echo(f"{excused:,} days ended with too few disks to come right again")
+    click.echo(f"{excused:,} runs lost too many disks to recover")
     if bad:
-        click.echo(f"{len(bad)} of {days:,} days violated what must always hold")
+        click.echo(f"{len(bad)} of {runs:,} runs violated an invariant")
     else:
-        click.echo(f"{days:,} days, and nothing was violated")
+        click.echo(f"{runs:,} runs, and nothing was violated")
     return 1 if bad else 0
 
 
@@ -149,11 +155,11 @@ def _replay_command(outcome: Outcome) -> str:
     return f"kessai sim --seed {outcome.plan.seed} --shrink"
 
 
-def _play_one(seed: int, *, shrink: bool, as_json: bool) -> int:
+def _run_one(seed: int, *, shrink: bool, as_json: bool) -> int:
     """Returns the exit status."""
     plan = draw(seed)
     if shrink and (violation := play(plan).violation):
-        plan = smaller(plan, violation.invariant, _DAYS_TO_SHRINK)
+        plan = smaller(plan, violation.invariant, _SHRINK_MAX_RUNS)
     log: list[str] = []
     outcome = play(plan, [lambda told: log.extend(story(told))])
     if as_json:
@@ -179,17 +185,17 @@ def _play_one(seed: int, *, shrink: bool, as_json: bool) -> int:
     return 1 if outcome.violation is not None else 0
 
 
-def _end(day: Outcome) -> str:
-    """How one day ended."""
-    bad = day.violation
+def _end(outcome: Outcome) -> str:
+    """The result of one run."""
+    bad = outcome.violation
     if bad is not None:
-        where = f"seed {day.plan.seed}, at {bad.at_ms / 1000:.3f} s"
+        where = f"seed {outcome.plan.seed}, at {bad.at_ms / 1000:.3f} s"
         return f"VIOLATION of {bad.invariant}, {where}: {bad.words}"
-    if day.excused:
-        return f"nothing was violated; it need not come right again: {day.excused}"
+    if outcome.excused:
+        return f"nothing was violated; recovery was not required: {outcome.excused}"
     return "nothing was violated"
 
 
 def _sums(counts: Counter[str]) -> str:
-    """How often what happened."""
+    """Event counts as wrapped text."""
     return textwrap.fill(", ".join(f"{name} {n:,}" for name, n in sorted(counts.items())), 100)

@@ -211,7 +211,8 @@ def sentence(event: AnyEvent) -> str:
             return f"cutover, {step}: {said.splitlines()[0]} ({took_ms / 1000:.1f} s)"
         case Surveyed(offered, refused):
             words = f"{len(offered)} of {len(offered) + len(refused)} services offered"
-            return f"{words}; {'; '.join(refused)}" if refused else words
+            names = ", ".join(each.split(": ")[0] for each in refused)
+            return f"{words}; not approved: {names}" if refused else words
         case Broken(why):
             return f"not as it must be: {why}"
         case Stopped(why):

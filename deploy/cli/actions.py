@@ -1,0 +1,52 @@
+"""Shared by commands that change a cluster: confirmation, dry runs and the audit trail."""
+
+from __future__ import annotations
+
+import getpass
+import os
+import socket
+import sys
+from collections.abc import Sequence
+from typing import Final
+
+import click
+
+from coordinator.event_log import WHY_MAX
+from coordinator.keyvalue import RegistryError
+from coordinator.tls import CertificateError
+from deploy.clusters.cluster_status import record_event
+from deploy.topology import Topology
+
+yes_option: Final = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+dry_run_option: Final = click.option(
+    "--dry-run", is_flag=True, help="Check and print the change without making it."
+)
+
+
+def is_interactive() -> bool:
+    """Whether all three standard streams are terminals."""
+    return all(stream and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr))
+
+
+def confirm(preview: Sequence[str], *, skip: bool = False) -> None:
+    """At a terminal, prints `preview` and raises `click.Abort` unless the operator agrees."""
+    if not skip and is_interactive():
+        click.confirm("\n".join([*preview, "Continue?"]), abort=True, err=True)
+
+
+def operator() -> str:
+    """The `user@host` that runs this command."""
+    try:
+        user = getpass.getuser()
+    except (KeyError, OSError):
+        user = f"uid-{os.getuid()}"
+    return f"{user}@{socket.gethostname()}".replace("/", "-")
+
+
+def record_action(topology: Topology, kind: str, detail: str) -> None:
+    """Adds an event under the operator's name. An etcd outage must not block a repair, so a
+    failure is only a warning."""
+    try:
+        record_event(topology, operator(), "", kind, detail[:WHY_MAX])
+    except (CertificateError, RegistryError) as problem:
+        click.echo(f"Warning: this action may be missing from `kessai events`: {problem}", err=True)

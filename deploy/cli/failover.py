@@ -1,0 +1,51 @@
+"""`kessai pause` and `kessai resume`: automatic site failover."""
+
+from __future__ import annotations
+
+import click
+
+from coordinator import pause as failover
+from coordinator.clocks import stamp
+from deploy.cli import params
+from deploy.cli.actions import operator
+from deploy.cli.json_output import json_option, print_result
+from deploy.cli.options import told, topology_option
+from deploy.clusters.cluster_status import with_etcd
+from deploy.topology import Topology
+
+
+@click.command()
+@topology_option
+@click.option("--reason", type=params.TEXT, default="", help="Shown in status and events.")
+@json_option
+def pause(topology: Topology, reason: str, as_json: bool) -> None:
+    """Pause automatic site failover until `kessai resume`.
+
+    Coordinators then only propose a failover. Leader election within the active site and
+    `kessai site switch` keep working. The pause is stored in etcd and survives restarts.
+    """
+    if len(topology.sites) == 1:
+        raise click.ClickException(f"{topology.cluster} has one site, so it has no site failover")
+    with told():
+        changed = with_etcd(
+            topology,
+            lambda etcd: failover.pause(etcd, topology.cluster, operator(), reason, stamp()),
+        )
+    text = f"automatic site failover {'is' if changed else 'was already'} paused"
+    print_result(as_json, {"paused": True, "changed": changed}, text)
+
+
+@click.command()
+@topology_option
+@json_option
+def resume(topology: Topology, as_json: bool) -> None:
+    """Resume automatic site failover.
+
+    If the active site is down, coordinators fail over immediately.
+    """
+    with told():
+        changed = with_etcd(
+            topology, lambda etcd: failover.resume(etcd, topology.cluster, operator(), stamp())
+        )
+    text = f"{'resumed' if changed else 'not paused'}; site failover is {topology.switching.mode}"
+    print_result(as_json, {"paused": False, "changed": changed}, text)

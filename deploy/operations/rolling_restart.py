@@ -1,0 +1,28 @@
+"""The order and the safety check of a rolling restart."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from deploy.clusters import ClusterError
+from deploy.clusters.cluster_status import ClusterStatus
+from deploy.operations.alarms import faults, tolerates_node_loss
+
+
+def restart_order(status: ClusterStatus, names: Iterable[str]) -> list[str]:
+    """Sorts `names`: standby nodes, followers, the leader, then coordinators and etcd members.
+
+    Raises `ClusterError` unless the cluster can spare a process now.
+    """
+    if found := faults(status):
+        raise ClusterError(f"a rolling restart needs a healthy cluster: {found[0].sentence}")
+    leader = status.leader
+    assert leader is not None, "having no leader is a fault"
+    if len(leader.in_sync) == 1 or not tolerates_node_loss(leader):
+        raise ClusterError("stopping one node would stop payments; use `kessai restart NODE`")
+
+    def rank(name: str) -> tuple[bool, bool, bool]:
+        node = status.statuses.get(name)
+        return node is None, node is leader, node is not None and node.site == leader.site
+
+    return sorted(dict.fromkeys(names), key=rank)

@@ -1,0 +1,77 @@
+"""Runs several drills in sequence.
+
+Each drill gets its own `kessai drill run` process, because a process that has entered network
+namespaces or a private Docker engine cannot leave them.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from deploy.cli.json_output import print_result, progress_printer
+from deploy.cli.language import tr
+from deploy.state import PROJECT
+from loadtest.reports.junit import junit_xml
+
+COMMAND: Final = (sys.executable, str(PROJECT / "kessai.py"), "drill", "run", "--json")
+_EXIT_CODES: Final = {"fail": 1, "not-run": 3, "inconclusive": 2, "pass": 0}
+"""By ruling, worst first."""
+
+
+def run_batch(
+    drills: Mapping[str, str], options: Sequence[str], junit: Path | None, *, as_json: bool
+) -> int:
+    """Runs `drills` (names, keyed by command-line argument) and returns the exit status.
+
+    `junit` is rewritten before each drill, so it is complete even if the batch is killed.
+    """
+    say = progress_printer(as_json)
+    results = [{"drill": name, **_not_run("interrupted")} for name in drills.values()]
+
+    def save() -> None:
+        if junit:
+            junit.write_text(junit_xml(results), encoding="utf-8")
+
+    for index, (argument, name) in enumerate(drills.items()):
+        save()
+        say(f"\ndrill {index + 1} of {len(drills)}: {name}")
+        results[index] = {"drill": name, **_run_child([*options, "--", argument])}
+    save()
+    rulings = [result["ruling"] for result in results]
+    ruling = next(each for each in _EXIT_CODES if each in rulings)
+    print_result(
+        as_json,
+        {"ruling": ruling, "drills": results},
+        "",
+        *(f"{result['ruling'].upper():13} {result['drill']}" for result in results),
+        f"{rulings.count('pass')} of {len(results)} passed" + (f"; wrote {junit}" if junit else ""),
+    )
+    return _EXIT_CODES[ruling]
+
+
+def _run_child(arguments: Sequence[str]) -> dict[str, Any]:
+    started = time.monotonic()
+    command = [*COMMAND, f"--lang={tr('en', 'ja')}", *arguments]
+    # In its own session: a second signal, from the terminal, would interrupt its cleanup.
+    with subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True) as child:
+        try:
+            output, _ = child.communicate()
+        except KeyboardInterrupt:
+            child.terminate()
+            child.communicate()
+            raise
+    try:
+        document = {"ruling": "not-run", **json.loads(output)}
+    except ValueError:
+        document = _not_run(f"the drill exited with status {child.returncode} and no result")
+    return {**document, "elapsed_s": time.monotonic() - started}
+
+
+def _not_run(message: str) -> dict[str, Any]:
+    return {"ruling": "not-run", "error": {"message": message, "exit_code": _EXIT_CODES["not-run"]}}
