@@ -156,6 +156,7 @@ class Real:
             return self.plan.rate
         rates = []
         for system in (self.plan.before, self.plan.after):
+            self.say(f"Calibrating the load on a temporary {system} cluster (about 30 s)")
             with _as_not_played():
                 folder = self._play(self.plan.on(system, _TRIAL), self.plan.seed, fitted=False)
                 course = record.read_verdict(folder).course
@@ -195,13 +196,14 @@ class Played:
         """Play everything. An interruption ends it, and what was played until then stands."""
         playings = self.plan.playings()
         names = [f"{drill.name} on {drill.topology}" for drill, _ in playings]
+        say(f"Runs: {len(names)}, about a minute each")
         for number, (drill, seed) in enumerate(playings):
             say(f"{number + 1} of {len(names)}: {names[number]}, seed {seed}")
             try:
                 report = player(drill, seed)
             except NotPlayed as problem:
                 self.unplayed.append((names[number], str(problem)))
-                say(f"not played: {problem}")
+                say(f"not run: {problem}")
             except KeyboardInterrupt:
                 self.interrupted = True
                 self.unplayed += [(each, "interrupted") for each in names[number:]]
@@ -209,7 +211,7 @@ class Played:
             else:
                 self.reports.append(report)
                 gap = compare.seconds(report.outcome.gap_ms)
-                say(f"{report.ruling}: {gap} without settlement, evidence {report.folder}")
+                say(f"{report.ruling}: downtime {gap}, evidence {report.folder}")
 
     def comparison(self) -> Comparison:
         """Both systems beside each other, as far as they were played."""

@@ -24,7 +24,7 @@ from deploy.web.app import Tab, build_app
 from deploy.web.server import HOST
 
 PORT: Final = 7500
-_LOOKS_S: Final = 30.0  # a picture shows what was seen until then
+_SCREENSHOT_DELAY_S: Final = 30.0  # lets the charts fill
 
 
 def console_command(make_drill_tab: Callable[[], Tab]) -> click.Command:
@@ -37,46 +37,40 @@ def console_command(make_drill_tab: Callable[[], Tab]) -> click.Command:
         type=params.Integer(1, 65535),
         default=PORT,
         show_default=True,
-        help=f"On {HOST}, for this machine only.",
+        help=f"Port to listen on, at {HOST}.",
     )
-    @click.option(
-        "--write", is_flag=True, help="Take the pictures of both pages in docs/, and end."
-    )
+    @click.option("--write", is_flag=True, hidden=True, help="Update the screenshots in docs/.")
     def console(topology: Topology | None, port: int, write: bool) -> None:
-        """Serve live pages for the running cluster (運用画面) and the current drill (訓練)."""
+        """Serve live pages for the running cluster and the current drill."""
         if write and topology is None:
-            raise click.ClickException(
-                "no cluster is up that could be photographed: `kessai up` first"
-            )
+            raise click.ClickException("screenshots need a running cluster: `kessai up` first")
         if not is_port_free(port):
-            raise click.ClickException(f"port {port} is in use; --port takes another")
-        now = partial(_as_it_is_now, topology) if topology else None
+            raise click.ClickException(f"port {port} is in use; choose another with --port")
+        now = partial(_current_topology, topology) if topology else None
         drills = make_drill_tab()
         serving = server.server_of(build_app(topology, now, [drills]), port)
         url = f"http://{HOST}:{port}"
         if not write:
             if topology is None:
-                click.echo(
-                    "no cluster is up: this shows drills only; `kessai up` first shows it, too"
-                )
+                click.echo("no cluster is up: this shows drills only")
             click.echo(f"{url}{'/' if topology else drills.page.path}   (Ctrl-C ends it)")
             serving.run()
             return
-        beside = threading.Thread(target=serving.run)
-        beside.start()
+        thread = threading.Thread(target=serving.run)
+        thread.start()
         try:
-            time.sleep(_LOOKS_S)
+            time.sleep(_SCREENSHOT_DELAY_S)
             for path, picture in (("/", "console.png"), (drills.page.path, "drill.png")):
                 photograph(url + path, PROJECT / "docs" / picture, "1440,960")
         finally:
             serving.should_exit = True
-            beside.join()
+            thread.join()
 
     return console
 
 
-def _as_it_is_now(topology: Topology) -> Topology:
-    """A cutover changes what a cluster is made of."""
+def _current_topology(topology: Topology) -> Topology:
+    """Rereads the topology, which a cutover changes."""
     root = CLUSTERS / topology.cluster
     with suppress(ClusterError):
         return with_certificates(Folder(root).topology(), root)

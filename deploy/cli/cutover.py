@@ -1,4 +1,4 @@
-"""`kessai cutover`: from the old system to the new one (切替), and back (切戻し)."""
+"""`kessai cutover`: migrates a running cluster to a new system, with rollback."""
 
 from __future__ import annotations
 
@@ -12,13 +12,21 @@ import click
 import msgspec
 
 from deploy.cli import params
+from deploy.cli.actions import operator
+from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
 from deploy.cli.options import cluster_of, told, topology_option
-from deploy.cli.site import operator
 from deploy.clusters import ClusterError
 from deploy.inputs.values import did_you_mean
 from deploy.local import started
 from deploy.local.folder import Folder
-from deploy.operations.cutover import STEP_DESCRIPTIONS, STEPS, Cutover, Step, carry_over
+from deploy.operations.cutover import (
+    STEP_DESCRIPTIONS,
+    STEPS,
+    Cutover,
+    Step,
+    StepRecord,
+    carry_over,
+)
 from deploy.operations.cutover_steps import CutoverRunner
 from deploy.operations.service_windows import local, read
 from deploy.state import STATE
@@ -33,8 +41,7 @@ _TEST_PAYMENTS: Final = f"{__name__}.test_payments"
 
 
 class Rehearsed(msgspec.Struct, frozen=True):
-    """The last cutover that was rehearsed and passed: to which system, and how long the way back
-    and a verification took."""
+    """The last successful rehearsal: its target, and how long rollback and verification took."""
 
     topology: str
     way_back_ms: int
@@ -42,19 +49,24 @@ class Rehearsed(msgspec.Struct, frozen=True):
 
 @click.command()
 @topology_option
+@json_option
 @click.option("--to", required=True, help="The new system's topology: a file, or a name.")
-@click.option("--windows", required=True, type=click.Path(path_type=Path, exists=True))
+@click.option(
+    "--windows",
+    required=True,
+    type=click.Path(path_type=Path, exists=True),
+    help="A service window file.",
+)
 @click.option(
     "--window",
     "name",
     type=params.IDENTIFIER,
     required=True,
     metavar="ID",
-    help="The night of the switch.",
+    help="The window in which to switch over.",
 )
-def plan(topology: Topology, to: str, windows: Path, name: str) -> None:
-    """Check whether the cluster that is up can become the new system, and in which service window.
-    Starts nothing."""
+def plan(topology: Topology, to: str, windows: Path, name: str, as_json: bool) -> None:
+    """Check and record a cutover plan, without starting it."""
     with told():
         by_id = {each.id: each for each in read(windows, 1).windows}
         if name not in by_id:
@@ -69,36 +81,44 @@ def plan(topology: Topology, to: str, windows: Path, name: str) -> None:
         if REHEARSED.exists():
             done = msgspec.json.decode(REHEARSED.read_bytes(), type=Rehearsed)
             way_back_ms = done.way_back_ms if done.topology == new.cluster else 0
-        _show(_operator(topology).plan(new, by_id[name], way_back_ms))
+        _show(_runner(topology, as_json).plan(new, by_id[name], way_back_ms), as_json)
 
 
 @click.command("next")
 @topology_option
-@click.option("--instead", is_flag=True, help="Of somebody whose command has ended.")
-def next_(topology: Topology, instead: bool) -> None:
-    """Take the next step, or go on with one whose command was ended."""
+@json_option
+@click.option("--instead", is_flag=True, help="Take over another operator's interrupted step.")
+def next_(topology: Topology, instead: bool, as_json: bool) -> None:
+    """Run the next step, or resume an interrupted one."""
     with told():
-        taken = _operator(topology).next(instead=instead)
-        click.echo(f"{taken.step} ({taken.took_ms / 1000:.1f} s): {taken.said}")
+        taken = _runner(topology, as_json).next(instead=instead)
+        print_result(
+            as_json,
+            _step_document(taken),
+            f"{taken.step} ({taken.took_ms / 1000:.1f} s): {taken.said}",
+        )
         if taken.step is Step.COPY:
             (cluster_of(topology).root / started.CUT_OVER).touch()
 
 
 @click.command()
 @topology_option
-@click.option("--instead", is_flag=True, help="Of somebody whose command has ended.")
-def back(topology: Topology, instead: bool) -> None:
-    """Let the old site settle again. Refused while it lacks anything."""
+@json_option
+@click.option("--instead", is_flag=True, help="Take over another operator's interrupted step.")
+def back(topology: Topology, instead: bool, as_json: bool) -> None:
+    """Roll back to the old site, if it is in sync."""
     with told():
-        click.echo(_operator(topology).back(instead=instead))
+        result = _runner(topology, as_json).back(instead=instead)
+    print_result(as_json, {"result": result}, result)
 
 
 @click.command()
 @topology_option
-def status(topology: Topology) -> None:
-    """The steps: who took them, when, what came of them, and what the next one waits for."""
+@json_option
+def status(topology: Topology, as_json: bool) -> None:
+    """Show the completed and the remaining steps."""
     with told():
-        _show(_operator(topology).read())
+        _show(_runner(topology, as_json).read(), as_json)
 
 
 def cutover_group(pay: TestPayments) -> click.Group:
@@ -107,18 +127,41 @@ def cutover_group(pay: TestPayments) -> click.Group:
     @click.group(commands=[plan, next_, back, status])
     @click.pass_context
     def cutover(context: click.Context) -> None:
-        """Change to a new system step by step, with a way back (切替・切戻し)."""
+        """Migrate to a new system step by step, with rollback."""
         context.meta[_TEST_PAYMENTS] = pay
 
     return cutover
 
 
-def _show(cutover: Cutover) -> None:
+def _step_document(step: StepRecord) -> dict[str, object]:
+    return {
+        "step": step.step,
+        "by": step.by,
+        "at_ms": step.at_ms,
+        "took_ms": step.took_ms,
+        "result": step.said,
+    }
+
+
+def _show(cutover: Cutover, as_json: bool) -> None:
     window = cutover.window
+    if as_json:
+        print_json(
+            {
+                "old_site": cutover.old_site,
+                "new_site": cutover.new_site,
+                "window": {"id": window.id, "start_ms": window.start_ms, "end_ms": window.end_ms},
+                "rollback_by_ms": cutover.back_by_ms if cutover.way_back_ms else None,
+                "completed": [_step_document(step) for step in cutover.taken],
+                "next": cutover.next,
+                "in_progress_by": cutover.begun or None,
+            }
+        )
+        return
     click.echo(
         f"site {cutover.old_site} -> site {cutover.new_site}, {window.id}: "
         f"{local(window.start_ms)} to {local(window.end_ms)}"
-        + f", the way back by {local(cutover.back_by_ms)}"
+        + f", roll back by {local(cutover.back_by_ms)}"
         * bool(cutover.way_back_ms)
     )
     for step, taken in itertools.zip_longest(STEPS, cutover.taken):
@@ -135,8 +178,11 @@ def _show(cutover: Cutover) -> None:
         click.echo(f"{cutover.begun} has begun the next step")
 
 
-def _operator(topology: Topology) -> CutoverRunner:
+def _runner(topology: Topology, as_json: bool) -> CutoverRunner:
     pay: TestPayments = click.get_current_context().meta[_TEST_PAYMENTS]
     return CutoverRunner(
-        cluster_of(topology), by=operator(), sell=partial(pay, topology), say=click.echo
+        cluster_of(topology, as_json),
+        by=operator(),
+        sell=partial(pay, topology),
+        say=progress_printer(as_json),
     )

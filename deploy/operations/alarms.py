@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import Final, Literal, NamedTuple
 
 from coordinator.configuration import majority
@@ -120,7 +121,7 @@ def _availability(sight: ClusterStatus) -> Iterator[Alarm]:
         if not any(statuses.values()):
             reasons = ["no node is reachable; `kessai up` starts stopped nodes"]
         text = "; ".join(reasons) or "no leader is serving"
-        yield Alarm("unavailable", f"nobody settles: {text}")
+        yield Alarm("unavailable", f"payments unavailable: {text}")
     identities = {each.cluster_id for each in statuses.values() if each and each.cluster_id}
     if len(identities) > 1:
         text = ", ".join(sorted(identities))
@@ -140,7 +141,7 @@ def _services(sight: ClusterStatus) -> Iterator[Alarm]:
         if refused:
             yield Alarm(
                 "services-limited",
-                f"site {sight.leader.site} settles and offers {', '.join(offered)} only; refused: "
+                f"site {sight.leader.site} is active and offers {', '.join(offered)} only; refused: "
                 f"{', '.join(refused)}",
                 sight.leader.site,
             )
@@ -239,20 +240,20 @@ def _redundancy(sight: ClusterStatus) -> Iterator[Alarm]:
     if not tolerates_node_loss(leader):
         count = active + standby
         text = f"{count} in sync, copies_min {copies_min}"
-        yield Alarm("no-redundancy", f"one more loss stops settling: {text}")
+        yield Alarm("no-redundancy", f"one more failure stops payments: {text}")
     if standby and majority(active) < copies_min:
         yield Alarm(
             "no-redundancy",
-            f"the loss of the standby site stops settling: {active} in sync in the active one, "
+            f"losing the standby site stops payments: {active} in sync in the active one, "
             f"copies_min {copies_min}",
         )
     if standby and majority(standby) < copies_min:
         text = f"{standby} in sync in the standby site, copies_min {copies_min}"
-        yield Alarm("no-redundancy", f"no switch is possible: {text}")
+        yield Alarm("no-redundancy", f"site failover is impossible: {text}")
     elif standby and majority(standby - 1) < copies_min:
         yield Alarm(
             "no-redundancy",
-            f"one more loss in the standby site makes a switch impossible: {standby} in sync "
+            f"one more failure in the standby site disables site failover: {standby} in sync "
             f"there, copies_min {copies_min}",
         )
 
@@ -305,8 +306,10 @@ def _certificates(sight: ClusterStatus) -> Iterator[Alarm]:
         ("a CA certificate trusted by", {each.node: each.ca_expires_ms for each in nodes}),
     ):
         if due := {name: at_ms for name, at_ms in expiries.items() if 0 < at_ms < soon_ms}:
-            names, first = ", ".join(due), local(min(due.values()))
-            yield Alarm("certificate-expiring", f"{what} {names} expires on {first}", names)
+            names, first = ", ".join(due), datetime.fromtimestamp(min(due.values()) / 1000, UTC)
+            yield Alarm(
+                "certificate-expiring", f"{what} {names} expires on {first:%Y-%m-%d} (UTC)", names
+            )
     if (leader := sight.leader) and leader.expiring_clients:
         yield Alarm(
             "certificate-expiring",

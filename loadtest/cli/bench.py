@@ -12,6 +12,7 @@ from click.core import ParameterSource
 from msgspec.structs import replace
 
 from deploy.cli.deprecated import removed_option
+from deploy.cli.json_output import json_option
 from deploy.cli.options import TopologyFile, told
 from deploy.cli.params import Duration, Integer, Number
 from deploy.topology import PLAIN
@@ -98,7 +99,7 @@ _SECONDS: Final = Duration(min_open=True)
 @click.option("--plain", is_flag=True, help="Also run each cluster without TLS.")
 @click.option("--isolate", is_flag=True, help="Run one cluster at a time, restarting every round.")
 @click.option("--plot", type=OutputFile(), help="Plot latency against throughput as SVG.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON; the summary goes to stderr.")
+@json_option
 @removed_option("--front", "compare the CPU time per request of the leader and the echo")
 @removed_option("--away", _CATCH_UP)
 @removed_option("--window", _CATCH_UP)

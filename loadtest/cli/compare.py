@@ -1,4 +1,4 @@
-"""`kessai compare`: the same drills on the system before the renewal and on the one after it."""
+"""`kessai compare`: runs the same drills on two topologies."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Final
 
 import click
 
-from deploy.cli import params
+from deploy.cli.json_output import json_option, print_json, progress_printer
 from deploy.cli.screenshot import photograph
 from deploy.local.open import Kind, choose, enter
 from deploy.state import PROJECT, STATE
@@ -22,7 +22,7 @@ from deploy.topology import find as find_topology
 from loadtest.before_after import NotPlayed, Plan, Played, Real, chosen
 from loadtest.cli.console import keep_open, open_beside, watch_option
 from loadtest.cli.drill import Playing
-from loadtest.cli.drill_options import PagePath, rate_option, seed_option
+from loadtest.cli.drill_options import PagePath, rate_option, repeat_option, seed_option
 from loadtest.cli.output import show_markdown
 from loadtest.client.request import JST
 from loadtest.drills.drill import catalogue, find
@@ -37,11 +37,10 @@ ALL_GOOD, AFTER_FAILED, NOT_KNOWN = range(3)
 
 
 def exit_status(comparison: Comparison) -> int:
-    """0: all was played and judged on both, and the system after the renewal passed all of it.
+    """0: the new system passed everything. 1: it failed a drill. 2: inconclusive or incomplete.
 
-    1: that one failed something. 2: something is inconclusive or was not played. What the system
-    before the renewal fails is a finding; equipment that one of them does not have is none, as long
-    as something was judged of each drill, and of the system after the renewal.
+    Failures of the old system do not count. Neither does a drill that one topology lacks the
+    equipment for, provided that every drill and the new system have at least one result.
     """
     after = [line.cells[-1] for line in comparison.lines]
     if any(cell.ruling is Ruling.FAIL for cell in after):
@@ -67,9 +66,9 @@ _HEADS: Final = (
     "drill",
     "",
     "verdict",
-    "without settlement",
+    "downtime",
     "lost",
-    "doubled",
+    "duplicates",
     "unknown",
     "services",
     "operator steps",
@@ -83,11 +82,10 @@ def sentence(comparison: Comparison) -> str:
 
 
 def lines(comparison: Comparison, played: datetime.date) -> list[str]:
-    """What the terminal and docs/comparison.md have, in Markdown: the verdict, the table, what got
-    worse, where and how it was played."""
+    """The comparison as Markdown, for the terminal and docs/comparison.md."""
     renewal = comparison.renewal
     assert renewal is not None, "a comparison of before and after"
-    unplayed = [escape_markdown(f"- {name}: not played: {why}") for name, why in renewal.unplayed]
+    unplayed = [escape_markdown(f"- {name}: not run: {why}") for name, why in renewal.unplayed]
     worse = [
         f"{word('worse').en}:",
         "",
@@ -103,7 +101,7 @@ def lines(comparison: Comparison, played: datetime.date) -> list[str]:
         *unplayed,
         "",
         *(worse if renewal.worse else ()),
-        f"Played on {played:%d %B %Y}; nodes, etcd and terminals all on {machine()}. Again:",
+        f"Run on {played:%d %B %Y}; nodes, etcd and terminals all on {machine()}. To reproduce:",
         "",
         "```sh",
         f"./{renewal.command}",
@@ -113,7 +111,7 @@ def lines(comparison: Comparison, played: datetime.date) -> list[str]:
 
 
 def machine() -> str:
-    """The machine this runs on, in words."""
+    """Describes this machine."""
     try:
         system = platform.freedesktop_os_release()["PRETTY_NAME"]
     except (OSError, KeyError):
@@ -149,24 +147,35 @@ PICTURE: Final = PROJECT / "docs" / "before-and-after.png"
 
 
 @click.command(cls=Playing)
-@click.option("--quick", is_flag=True, help="Eight telling drills, in about a quarter of an hour.")
+@click.option("--quick", is_flag=True, help="Run eight representative drills (about 15 minutes).")
 @click.option(
-    "--drill", "names", multiple=True, metavar="NAME", help="Only this one; may be repeated."
+    "--drill", "names", multiple=True, metavar="NAME", help="Run only this drill; repeatable."
 )
-@click.option("--repeat", default=1, show_default=True, type=params.Integer(1, 100))
+@repeat_option
 @seed_option
 @rate_option
-@click.option("--before", default="legacy-2node", show_default=True, metavar="TOPOLOGY")
-@click.option("--after", default="renewed-3node", show_default=True, metavar="TOPOLOGY")
+@click.option(
+    "--before",
+    default="legacy-2node",
+    show_default=True,
+    help="The old system.",
+    metavar="TOPOLOGY",
+)
+@click.option(
+    "--after",
+    default="renewed-3node",
+    show_default=True,
+    help="The new system.",
+    metavar="TOPOLOGY",
+)
 @click.option(
     "--out",
     type=PagePath(),
-    help="The page, else comparison-TIME.html; the JSON of the same is written beside it.",
+    help="The HTML report; JSON is written beside it. Default: comparison-TIME.html.",
 )
-@click.option(
-    "--write", is_flag=True, help="Also bring README.md and docs/comparison.md up to date."
-)
+@click.option("--write", is_flag=True, hidden=True, help="Update README.md and docs/comparison.md.")
 @watch_option
+@json_option
 def compare(
     quick: bool,
     names: tuple[str, ...],
@@ -178,17 +187,17 @@ def compare(
     out: Path | None,
     write: bool,
     watch: bool,
+    as_json: bool,
 ) -> None:
-    """Play the same drills, with the same seed, load and timings, on the system before the renewal
-    and on the one after it, and lay both beside each other.
+    """Run the same drills on an old and a new topology.
 
-    All of it is played in network namespaces. Without --quick or --drill: every drill that can be
-    compared. Interrupted, it heals, stops, and still writes what was played until then.
+    Both get the same seed, load and timings, in network namespaces. By default every comparable
+    drill runs. After Ctrl-C the report covers the completed runs.
 
-    Exit status 0: everything was played and judged on both, and AFTER passed (what BEFORE fails is
-    a finding); 1: AFTER failed something; 2: something is inconclusive, or was not played; 3: it
-    could not begin (a wrong command line, not possible here); 130: it was interrupted.
+    Exit status 0: the new system passed (failures of the old one do not count); 1: it failed a
+    drill; 2: inconclusive or incomplete; 3: could not start; 130: interrupted.
     """
+    say = progress_printer(as_json)
     plan = _plan(quick, names, before, after, seed, repeat, rate)
     lacking = [f"{' on '.join(where)}: {absent}" for where, absent in plan.lacking().items()]
     if not plan.playings():
@@ -199,55 +208,61 @@ def compare(
         choose(each.name, each.needs, Kind.NETNS)
     if watch:
         open_beside()
-    enter(Kind.NETNS, frozenset().union(*(each.needs for each in plan.drills)), click.echo)
-    _alone()
+    enter(Kind.NETNS, frozenset().union(*(each.needs for each in plan.drills)), say)
+    _take_lock()
     for words in lacking:
-        click.echo(f"not played, {words}")
-    real = Real(plan, STATE / "runs" / "compare", STATE / "evidence", click.echo)
+        say(f"not run, {words}")
+    real = Real(plan, STATE / "runs" / "compare", STATE / "evidence", say)
     try:
         fitted = real.rate()
     except NotPlayed as problem:
         raise click.ClickException(str(problem)) from problem
     if fitted < plan.rate:
-        click.echo(f"both systems are played at {fitted:.0f} a second: this machine serves no more")
+        say(f"Load reduced from {plan.rate:.0f} to {fitted:.0f} requests/s for both systems.")
     plan = replace(plan, rate=fitted)
     played = Played(plan)
-    played.play(replace(real, plan=plan), click.echo)
+    played.play(replace(real, plan=plan), say)
     comparison = played.comparison()
     if comparison.lines:
         now = datetime.datetime.now(JST)
-        show_markdown(lines(comparison, now.date()))
+        if not as_json:
+            show_markdown(lines(comparison, now.date()))
         out = out or Path(f"comparison-{now:%Y%m%d-%H%M%S}.html")
         page.write(comparison, out)
-        click.echo(f"{out}, {out.with_suffix('.json')}: {len(comparison.reports)} playings")
-        if write and not played.unplayed:  # an interruption is in there, too
+        if write and not run.unplayed:  # an interruption is in there, too
             _publish(comparison, out, now.date())
+        say(f"Open the report: {out} (data: {out.with_suffix('.json')})")
     if played.interrupted:
         raise KeyboardInterrupt
+    if as_json:
+        if comparison.lines and out:
+            click.echo(out.with_suffix(".json").read_bytes())
+        else:
+            print_json(comparison)
     if watch:
         keep_open()
     sys.exit(exit_status(comparison))
 
 
-def _alone() -> None:
-    """Two at a time would take each other's clusters away. The lock goes with this process."""
+def _take_lock() -> None:
+    """Comparisons share a run directory, so only one may run. Held until the process exits."""
     STATE.mkdir(exist_ok=True)
     lock = os.open(STATE / "compare.lock", os.O_CREAT | os.O_RDWR)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError as problem:
-        raise click.ClickException("another `kessai compare` is running; let it end") from problem
+        raise click.ClickException("another `kessai compare` is running; wait for it") from problem
 
 
 def _publish(comparison: Comparison, made: Path, today: datetime.date) -> None:
-    """Into the documents of this copy of the project, with a picture of the page that was made."""
+    """Updates this checkout's docs with the results and a screenshot."""
     try:
         photograph(made.resolve().as_uri(), PICTURE)
         RESULT.update(README, [sentence(comparison)])
         TABLE.update(PAGE, lines(comparison, today))
     except (OSError, ValueError) as problem:
         raise click.ClickException(str(problem)) from problem
-    click.echo(f"{README}, {PAGE}: brought up to date")
+    click.echo(f"Updated {README} and {PAGE}", err=True)
 
 
 def _plan(
@@ -261,7 +276,7 @@ def _plan(
 ) -> Plan:
     if before == after:
         raise click.UsageError("--before and --after are the same topology")
-    # A drill of one's own is found by its file, as `kessai drill run` finds it.
+    # A name may be a file, as for `kessai drill run`.
     asked = {find(name).name: name for name in names}
     known = {drill.name: drill for drill in (*catalogue(), *map(find, names))}
     drills = chosen(tuple(known.values()), tuple(asked), quick=quick)

@@ -25,7 +25,7 @@ from deploy.web.app import Tab, build_app
 from deploy.web.server import HOST, Page
 from loadtest.reports import live
 
-_BESIDE: Final = "KESSAI_CONSOLE"
+_PORT_VARIABLE: Final = "KESSAI_CONSOLE"
 _DRILL_EVERY_S: Final = 0.5
 
 
@@ -67,14 +67,14 @@ def _runs(pid: int) -> bool:
 watch_option = click.option(
     "--watch",
     is_flag=True,
-    help="Also on a page that is live; at a terminal it stays until Ctrl-C.",
+    help="Also serve a live page; at a terminal it stays open until Ctrl-C.",
 )
 
 
 def open_beside() -> None:
-    """The page of drills, in a process of its own that ends with this one. To be called before this
-    network is left: whoever goes on from there has it already."""
-    if _BESIDE in os.environ:
+    """Serves the drill page from a child process that exits with this one. Call it before entering
+    a network namespace; later calls, also in child processes, do nothing."""
+    if _PORT_VARIABLE in os.environ:
         return
     port = next(filter(is_port_free, range(PORT, PORT + 100)))
     command = [sys.executable, "-m", "loadtest.cli.console", str(port), str(os.getpid())]
@@ -86,12 +86,12 @@ def open_beside() -> None:
         if beside.poll() is not None:
             raise click.ClickException(f"the page could not be opened: {' '.join(command)}")
         time.sleep(0.1)
-    os.environ[_BESIDE] = str(port)
-    click.echo(f"on a page: http://{HOST}:{port}{live.PATH}", err=True)
+    os.environ[_PORT_VARIABLE] = str(port)
+    click.echo(f"Live page: http://{HOST}:{port}{live.PATH}", err=True)
 
 
 def keep_open() -> None:
-    """Until Ctrl-C, if anybody is there to press that."""
+    """At a terminal, blocks until Ctrl-C."""
     if sys.stdin.isatty():
         click.echo("the page stays until Ctrl-C", err=True)
         with suppress(KeyboardInterrupt):

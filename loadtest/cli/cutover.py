@@ -11,11 +11,12 @@ import click
 import msgspec
 
 from deploy.cli.cutover import REHEARSED, Rehearsed, cutover_group
+from deploy.cli.json_output import json_option
 from deploy.cli.terminal import plain_console
 from deploy.operations.cutover import Step
 from deploy.state import STATE
 from deploy.topology import Topology, find
-from loadtest.cli.drill import EXIT, Playing, play_alone
+from loadtest.cli.drill import EXIT, Playing, of_played, play_alone
 from loadtest.cli.drill_options import rate_option, seed_option
 from loadtest.client.batch import send_batch
 from loadtest.client.directory import directory
@@ -28,33 +29,35 @@ from loadtest.drills.verdict import Ruling
 from loadtest.evidence.events import Stepped
 
 
-def _sell(topology: Topology, at_ms: int) -> Sequence[str]:
-    """One payment of each service, taken back at once; what was refused. The terminals' names begin
-    with TEST, which a service window can let pass, and go on with the time: repeated, it sells the
-    same."""
+def _test_payments(topology: Topology, at_ms: int) -> Sequence[str]:
+    """Pays and reverses once per service, and returns the failures. Terminal ids start with TEST,
+    which a window can exempt, and derive from `at_ms`, so a retry uses the same keys."""
     date = date_of(datetime.datetime.fromtimestamp(at_ms / 1000, JST))
     folder = STATE / "cutover" / f"{datetime.datetime.now(JST):%Y%m%d-%H%M%S}"
     folder.mkdir(parents=True)
     return sold(at_ms // 1000 % 10_000_000, date, folder, partial(send_batch, directory(topology)))
 
 
-cutover = cutover_group(_sell)
+cutover = cutover_group(_test_payments)
 
 
 @cutover.command(cls=Playing)
 @click.option("--to", default="renewed-3node", show_default=True, help="The new system's topology.")
 @rate_option
 @seed_option
-def rehearse(to: str, rate: float | None, seed: int) -> None:
-    """Play every step, and the way back, under load, on a cluster of its own.
+@json_option
+def rehearse(to: str, rate: float | None, seed: int, as_json: bool) -> None:
+    """Rehearse cutover and rollback on a temporary cluster.
 
-    `kessai report latest` has it on a page. Exit status as for `kessai drill run`.
+    `kessai report latest` writes the report. Exit status as for `kessai drill run`.
     """
-    drill, console = find_drill("cutover", to), plain_console()
+    drill, console = find_drill("cutover", to), plain_console(stderr=as_json)
     played = play_alone(drill, console, rate=rate, seed=seed)
     if played.verdict.ruling is Ruling.PASS:
         steps = [each for each in record.read_events(played.folder) if isinstance(each, Stepped)]
         longest = {each.step: each.took_ms for each in sorted(steps, key=lambda each: each.took_ms)}
         done = Rehearsed(find(to).cluster, longest[BACK] + longest[Step.VERIFY])
         REHEARSED.write_bytes(msgspec.json.encode(done))
+    if as_json:
+        click.echo(of_played(drill, [played], played.verdict.ruling))
     sys.exit(EXIT[played.verdict.ruling])

@@ -12,7 +12,6 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
-from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -20,6 +19,8 @@ import click
 from click.core import ParameterSource
 
 from deploy.cli.deprecated import removed_option
+from deploy.cli.errors import CannotRunError, Interrupted
+from deploy.cli.json_output import json_option, progress_printer
 from deploy.cli.options import knock, told, topology_option
 from deploy.cli.params import INTEGER, Duration, Integer, Number
 from deploy.state import STATE
@@ -38,7 +39,6 @@ from loadtest.load.preflight import certificate_problem
 from loadtest.load.schedule import CATALOGUE, Profile
 from loadtest.load.verdict import LoadThresholds, check, served_share
 
-_COULD_NOT_RUN: Final = 2
 _INTERRUPTED: Final = 130
 _EXIT: Final = {Ruling.PASS: 0, Ruling.FAIL: 1, Ruling.INCONCLUSIVE: 2}
 _MARKS: Final = {Ruling.PASS: "ok", Ruling.FAIL: "NO", Ruling.INCONCLUSIVE: "??"}
@@ -83,9 +83,15 @@ _REMOVED_PROFILES: Final = {
 @click.option("--max-unsent", type=_COUNT, help="Requests that were never sent.  [default: 0]")
 @click.option("--html", type=OutputFile(), help="Write Locust's HTML report.")
 @click.option("--csv", type=OutputFile(), help="File name prefix for Locust's CSV statistics.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON; other output goes to stderr.")
+@json_option
 @click.option("--web", is_flag=True, help="Control the test from Locust's web UI.")
-@click.option("--web-port", type=Integer(1, 65535), default=8089, show_default=True)
+@click.option(
+    "--web-port",
+    type=Integer(1, 65535),
+    default=8089,
+    show_default=True,
+    help="Port of the web UI.",
+)
 @click.option("--peak", type=_RATE, hidden=True)
 @click.option(
     "--pattern",
@@ -129,13 +135,13 @@ def load(
         usual, duration_s=duration or usual.duration_s, terminals=terminals or usual.terminals
     )
     options = [f"--{name}={path}" for name, path in (("html", html), ("csv", csv)) if path]
-    say = partial(click.echo, err=as_json)
+    say = progress_printer(as_json)
     with _status_2(), told():
         nodes = _reachable_nodes(topology)
         if web:
             options += [f"--max-p99-ms={limits['max_p99_ms'] or 0}"]
             options += [f"--run-time={math.ceil(duration)}"] if duration else []
-            _become_web_page(nodes, wanted, options, web_port)
+            _exec_web_ui(nodes, wanted, options, web_port)
         path, interrupted = _run(nodes, wanted, seed, options, say)
         try:
             history = history_file.read([path])
@@ -244,7 +250,7 @@ def _summary(figures: Figures) -> str:
     return "\n".join(lines)
 
 
-def _become_web_page(nodes: Directory, profile: Profile, options: list[str], port: int) -> NoReturn:
+def _exec_web_ui(nodes: Directory, profile: Profile, options: list[str], port: int) -> NoReturn:
     """Replaces this process with Locust, so that no child can outlive it."""
     try:
         socket.create_server(("127.0.0.1", port)).close()
@@ -266,16 +272,12 @@ def _become_web_page(nodes: Directory, profile: Profile, options: list[str], por
 
 @contextmanager
 def _status_2() -> Iterator[None]:
-    """Whatever keeps it from running becomes one line and exit status 2."""
+    """Turns a failure to run into a one-line error with exit status 2."""
     try:
         yield
     except (GeneratorFailed, NothingMeasured, history_file.HistoryError, OSError) as problem:
-        click.echo(f"Error: {problem}", err=True)
+        raise CannotRunError(str(problem)) from problem
     except click.ClickException as problem:
-        problem.show()
+        raise CannotRunError(problem.format_message()) from problem
     except KeyboardInterrupt:
-        click.echo("interrupted", err=True)
-        sys.exit(_INTERRUPTED)
-    else:
-        return
-    sys.exit(_COULD_NOT_RUN)
+        raise Interrupted("interrupted") from None

@@ -5,9 +5,12 @@ from __future__ import annotations
 import io
 import json
 import re
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
+from xml.etree import ElementTree
 
 import msgspec
 import pytest
@@ -18,6 +21,7 @@ from deploy.clusters import ClusterError
 from kessai import main
 from loadtest.checkers import ask_all
 from loadtest.cli import drill as command
+from loadtest.cli import drill_batch
 from loadtest.cli.drill import telling
 from loadtest.cli.output import show_markdown
 from loadtest.drills.drill import STEPS, catalogue, load
@@ -95,7 +99,8 @@ def test_a_verdict_for_people_has_notes_and_no_line_a_second(pretended: Pretende
     done = kessai("run", "leader-crash")
     assert done.exit_code == 0
     assert "-- kill a1 (leader)" in done.output
-    assert "PASS 合格" in done.output
+    assert "PASS" in done.output
+    assert done.output.count("何") == done.output.count("合格") == 0
     assert "59/s" not in done.output
 
 
@@ -143,7 +148,7 @@ def test_what_was_not_played_is_no_verdict(
 
     pretended.trouble = trouble
     done = kessai("run", "leader-crash", "--json")
-    assert (done.exit_code, done.stdout) == (status, "")
+    assert done.exit_code == json.loads(done.stdout)["error"]["exit_code"] == status
     assert words in done.stderr
 
 
@@ -152,6 +157,7 @@ def test_what_was_not_played_is_no_verdict(
     [
         (("tea-break",), "no drill is called 'tea-break'"),
         (("leader-crash", "--topology", "moon"), "moon"),
+        (("leader-crash", "tea-break"), "no drill is called"),
         (("leader-crash", "--rate", "0"), "--rate"),
     ],
 )
@@ -213,3 +219,38 @@ def test_an_unusable_report_path_is_rejected_before_anything_runs(arguments, out
     done = CliRunner().invoke(main, [*arguments, "--out", str(tmp_path / out)])
     assert done.exit_code in (2, 3)
     assert error in done.output
+
+
+@pytest.mark.parametrize(
+    ("ruling", "status", "tag"),
+    [
+        (Ruling.PASS, 0, "system-out"),
+        (Ruling.FAIL, 1, "failure"),
+        (Ruling.INCONCLUSIVE, 2, "error"),
+        (None, 3, "error"),
+    ],
+)
+def test_several_drills_give_the_worst_status_and_junit(
+    pretended, tmp_path, monkeypatch, ruling, status, tag
+):
+    pretended.rulings, pretended.row = [Ruling.PASS, ruling], "<a> & \x1b"
+    for name in ("leader-crash", "demo") if ruling else ("leader-crash",):
+        (tmp_path / name).write_text(kessai("run", name, "--json").stdout)
+    monkeypatch.chdir(tmp_path)
+    replay = "import sys; print(open(sys.argv[-1]).read())"
+    monkeypatch.setattr(drill_batch, "COMMAND", (sys.executable, "-c", replay))
+    done = kessai("run", "demo", "leader-crash", "--junit", "junit.xml", "--json")
+    assert done.exit_code == status
+    assert [each["ruling"] for each in json.loads(done.stdout)["drills"]] == [
+        ruling or "not-run",
+        "pass",
+    ]
+    root = ElementTree.parse("junit.xml").getroot()
+    assert [case[0].tag for case in root.iter("testcase")] == [tag, "system-out"]
+    assert int(root.get("failures")) + int(root.get("errors")) == bool(status)
+
+
+def test_an_interrupted_batch_reports_the_remaining_drills_as_errors(tmp_path, monkeypatch):
+    monkeypatch.setattr(drill_batch, "_run_child", Mock(side_effect=KeyboardInterrupt))
+    assert kessai("run", "--all", "--junit", str(tmp_path / "j.xml")).exit_code == 130
+    assert ElementTree.parse(tmp_path / "j.xml").getroot().get("errors") == str(len(catalogue()))

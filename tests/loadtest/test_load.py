@@ -273,7 +273,7 @@ def test_what_cannot_run_is_exit_status_2(shop: Shop, tmp_path: Path) -> None:
     nobody = Shop(gone, tmp_path).run("load", *SMALL)
     assert page.exit_code == nobody.exit_code == 2
     assert "(--web-port): Address already in use" in page.output
-    assert "nobody answers for fake" in nobody.output
+    assert "no node of fake is reachable" in nobody.output
 
 
 def test_ctrl_c_drains_and_is_exit_status_130(shop: Shop) -> None:

@@ -127,7 +127,7 @@ def test_with_nobody_there_nothing_is_tried(tmp_path: Path) -> None:
     for command in (["pay"], ["inquire", "T0001.20261123.000001.0200"]):
         done = shop.run(*command)
         assert done.exit_code == 2
-        assert done.output == "Error: nobody answers for fake: `kessai up` starts it again\n"
+        assert done.output == "Error: no node of fake is reachable: `kessai up` starts it again\n"
 
 
 @pytest.fixture

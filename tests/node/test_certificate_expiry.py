@@ -47,7 +47,7 @@ class Leader:
 def test_a_nodes_certificate_raises_an_alarm_until_it_is_renewed(tmp_path):
     leader = Leader(tmp_path)
     until = leader.issue_and_call(Role.NODE, "a1", 13).until
-    assert leader.alarms() == [f"the TLS certificate of a1 expires on {until:%Y-%m-%d}"]
+    assert leader.alarms() == [f"the TLS certificate of a1 expires on {until:%Y-%m-%d} (UTC)"]
     assert read(leader.metrics, EXPIRY, certificate="node") == until.timestamp()
     leader.issue_and_call(Role.NODE, "a1", 15)
     assert leader.alarms() == []

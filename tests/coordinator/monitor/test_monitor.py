@@ -14,6 +14,7 @@ from typing import TypeVar
 import pytest
 
 from coordinator.event_log import events
+from coordinator.keyvalue import Delete, Put
 from coordinator.monitor.__main__ import main
 from coordinator.monitor.settings import CoordinatorSettings, Mode, Watched
 from coordinator.records import EventRecord, Keys, ReportRecord
@@ -75,6 +76,19 @@ def test_a_failover_event_names_the_old_leader_and_the_cause(day):
     cause = "(?:connection lost|heartbeat timeout)"
     found = re.match(rf"{old} to {day.leader()}: {cause}; serving (\d+) ms", event.why)
     assert 0 < int(found[1]) < 3_000
+
+
+def test_paused_coordinators_propose_a_failover_and_make_it_when_resumed(day):
+    day.etcd.transact("operator", (), (Put(KEYS.pause, b"{}"),))
+    day.lose(A)
+    day.go(10_000)
+    assert day.configuration.active_site == "a"
+    assert "failover is paused" in day.events("switch-proposed")[0].why
+    assert {each.mode for each in day.records(ReportRecord, KEYS.reports)} == {"paused"}
+    day.etcd.transact("operator", (), (Delete(KEYS.pause),))
+    day.go(5_000)
+    assert day.leader() in B
+    assert day.events("failover")[0].why.startswith("a1 to b")
 
 
 def test_a_report_says_what_a_place_sees(day: Automatic) -> None:

@@ -11,6 +11,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 import deploy.cli.options
+from deploy.cli.actions import operator
 from deploy.local.folder import Folder
 from deploy.local.processes import ProcessCluster
 from deploy.topology import DEFAULT, load
@@ -89,7 +90,7 @@ def test_up_again_and_init_again_change_nothing(shell: Shell) -> None:
     assert "renewed is up already, and nothing was started" in shell.run("up").output
     again = shell.run("init")
     assert again.exit_code == 0
-    assert "was there already, and is left as it is" in again.output
+    assert "already exists and is unchanged" in again.output
     assert [cluster.pid(name) for name in cluster.running()] == before
 
 
@@ -112,7 +113,19 @@ def test_handover(shell: Shell) -> None:
     assert f"-> {target} (" in result.output
     assert document(shell.run("status", "--json"))["leader"] == target
     nobody = shell.run("handover", "b9")
-    assert (nobody.exit_code, "does not hand over" in nobody.output) == (1, True)
+    assert (nobody.exit_code, "unknown node" in nobody.output) == (1, True)
+    again = shell.run("handover", target)
+    assert (again.exit_code, again.output) == (0, f"{target} is already the leader\n")
+    assert "b1 is in site b: use `kessai site switch" in shell.run("handover", "b1").output
+    assert f"JST  {operator()}  handover-requested" in shell.run("events").output
+
+
+def test_a_pause_shows_in_status_until_it_is_resumed(shell):
+    assert document(shell.run("pause", "--reason", "cabling", "--json"))["changed"]
+    assert document(shell.run("status", "--json"))["pause"]["reason"] == "cabling"
+    assert "failover paused" in shell.run("status", "--wait").output.splitlines()[0]
+    assert document(shell.run("resume", "--json"))["changed"]
+    assert document(shell.run("status", "--json"))["pause"] is None
 
 
 def site(shell: Shell, *arguments: str) -> Result:
@@ -120,19 +133,20 @@ def site(shell: Shell, *arguments: str) -> Result:
     for _ in range(10):
         words = ["site", arguments[0], "-t", str(shell.file), *arguments[1:]]
         result = CliRunner().invoke(main, words)
-        if result.exit_code == 0 or "is the active one already" in result.output:
+        if result.exit_code == 0:
             break
     return result
 
 
 def test_a_switch_of_the_sites_there_and_back(shell: Shell) -> None:
     assert site(shell, "switch", "--to", "c").exit_code == 1
+    assert "dry run: site a -> site b" in site(shell, "switch", "--to", "b", "--dry-run").output
     there = site(shell, "switch", "--to", "b")
     assert "site a -> site b: b" in there.output
     as_json = document(shell.run("status", "--json"))
     assert as_json["active_site"] == "b"
     assert as_json["mode"] == "in sync"
-    assert "site b is the active one already" in site(shell, "switch", "--to", "b").output
+    assert "site b is already active" in site(shell, "switch", "--to", "b").output
     back = site(shell, "switch", "--to", "a")
     assert "site b -> site a: a" in back.output
     assert document(shell.run("status", "--json"))["active_site"] == "a"
@@ -144,7 +158,7 @@ def test_a_switch_of_the_sites_there_and_back(shell: Shell) -> None:
 def test_a_disk_that_counts_is_not_put_aside(shell: Shell) -> None:
     result = shell.run("new-disk", "b3")
     assert result.exit_code == 1
-    assert "the disk of b3 counts: it is in the in-sync set of site b" in result.output
+    assert "reinitialising b3 would remove an in-sync replica" in result.output
 
 
 def test_logs(shell: Shell) -> None:
@@ -153,3 +167,16 @@ def test_logs(shell: Shell) -> None:
     unknown = shell.run("logs", "b9")
     assert unknown.exit_code == 1
     assert "no 'b9' here; expected one of" in unknown.output
+
+
+@pytest.mark.soak
+def test_a_rolling_restart_replaces_every_process(shell):
+    cluster = ProcessCluster(Folder(shell.root).topology(), shell.root)
+    before = {name: cluster.pid(name) for name in cluster.running()}
+    assert shell.run("status", "--wait").exit_code == 0
+    assert "order: b1, b2, b3, a" in shell.run("restart", "--rolling", "--dry-run").output
+    assert all(cluster.pid(name) == pid for name, pid in before.items())
+    result = shell.run("restart", "--rolling", "--json")
+    assert set(json.loads(result.stdout).get("processes", ())) == set(before), result.output
+    assert cluster.running() == tuple(before)
+    assert all(cluster.pid(name) != pid for name, pid in before.items())

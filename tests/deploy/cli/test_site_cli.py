@@ -52,7 +52,7 @@ def test_refusals_are_one_line(etcd: EtcdCluster) -> None:
         two.nodes["a1"].on_switch = lambda site: MoveReply(reason="site b is not in sync")
         degraded = run(two, "switch", "--to", "b")
         assert degraded.exit_code == 1
-        assert degraded.output == "Error: a1 does not switch: site b is not in sync\n"
+        assert degraded.output == "Error: a1 rejected the switchover: site b is not in sync\n"
         assert run(two, "switch").exit_code == 2
 
 
@@ -74,13 +74,17 @@ def test_promotion_with_loss_asks_for_the_name(etcd: EtcdCluster, home: Path) ->
         assert "site b lacks 5 settlements" in refused.output
         assert "Type the name of the site that takes over (b)" in refused.output
         assert "not confirmed: site a stays active" in refused.output
+        forced = ("switch", "--to", "b", "--allow-data-loss")
+        assert run(two, *forced, "--yes").exit_code == 1
+        dry = run(two, *forced, "--confirm", "b", "--dry-run", "--json")
+        assert (dry.exit_code, json.loads(dry.stdout)["changed"]) == (0, False)
         assert two.active_site() == "a"
         assert all(each.asked == [] for each in two.nodes.values())
 
         two.nodes["b1"].on_fence = lambda count: two.leads("b1", 99)
         done = run(two, "switch", "--to", "b", "--allow-data-loss", typed="b\n")
         assert done.exit_code == 0, done.output
-        assert "site a is given up" in done.output
+        assert "site a is discarded" in done.output
         assert "lost: 3 settlements above index 42, 3 of them approved (JPY 300)" in done.output
         assert "b1 leads in site b, epoch 99" in done.output
         assert list((home / two.topology.cluster / "given-up").iterdir())

@@ -1,5 +1,6 @@
 """Window files and `kessai window apply`."""
 
+import json
 import re
 from contextlib import nullcontext
 
@@ -95,6 +96,7 @@ class FakeLeader:
 def leader(monkeypatch):
     fake = FakeLeader()
     monkeypatch.setattr(cli, "leaders_control", lambda *_: nullcontext(fake))
+    monkeypatch.setattr(cli, "record_action", lambda *_: None)
     return fake
 
 
@@ -106,7 +108,7 @@ def test_only_an_explicit_empty_list_removes_all_windows(file, leader, capsys):
     file.write_text("window = []")
     cli.apply.callback(None, file)
     assert leader.stored.windows == ()
-    assert "removed night: planned, 2017-05-29 03:00" in capsys.readouterr().err
+    assert "remove night: scheduled, 2017-05-29 03:00" in capsys.readouterr().err
 
 
 def test_an_open_window_that_an_earlier_release_accepted_can_be_extended(file, leader):
@@ -114,3 +116,37 @@ def test_an_open_window_that_an_earlier_release_accepted_can_be_extended(file, l
     file.write_text(TEXT.replace("06-10", "05-28").replace("04:40", "05:00"))
     cli.apply.callback(None, file)
     assert leader.stored.windows[0].end_ms == START + 120 * MINUTE
+
+
+def test_a_dry_run_warns_of_a_window_that_starts_at_once(file, leader, capsys):
+    leader.stored, leader.now_ms = Windows(), START
+    file.write_text(TEXT)
+    cli.apply.callback(None, file, dry_run=True, as_json=True)
+    (change,) = json.loads(capsys.readouterr().out)["changes"]
+    assert "add night: active, 2017-05-29 03:00 JST" in change
+    assert "IMMEDIATELY" in change
+    assert leader.stored == Windows()
+
+
+def test_a_terminal_is_asked_first(leader, monkeypatch):
+    monkeypatch.setattr("deploy.cli.actions.is_interactive", lambda: True)
+    monkeypatch.setattr("click.termui.visible_prompt_func", lambda _: "n")
+    with pytest.raises(click.Abort):
+        cli.end.callback(None, "night")
+    assert leader.stored.windows == (NIGHT,)
+    cli.end.callback(None, "night", yes=True)
+    assert leader.stored.windows == ()
+
+
+def test_a_change_during_the_prompt_is_not_overwritten(leader, monkeypatch):
+    monkeypatch.setattr(
+        cli, "confirm", lambda *_, **__: setattr(leader, "stored", Windows(2, (NIGHT,)))
+    )
+    with pytest.raises(click.ClickException, match="another operator"):
+        cli.end.callback(None, "night")
+
+
+def test_end_closes_an_active_window_now(leader):
+    leader.now_ms = START + MINUTE
+    cli.end.callback(None, "night")
+    assert leader.stored.windows == (replace(NIGHT, end_ms=START + MINUTE),)

@@ -59,7 +59,11 @@ def test_a_planned_switch_goes_through_the_leader(etcd: EtcdCluster, dies: bool)
 @pytest.mark.parametrize(
     ("started", "reason", "words"),
     [
-        (False, "a set change is on its way", "a1 does not switch: a set change is on its way"),
+        (
+            False,
+            "a set change is on its way",
+            "a1 rejected the switchover: a set change is on its way",
+        ),
         (True, "called off: b1 did not catch up", "called off, a1 goes on in site a: called off"),
     ],
 )

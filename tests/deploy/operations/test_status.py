@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from io import StringIO
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -12,13 +13,18 @@ from rich.console import Console
 from rich.table import Table
 
 from coordinator.configuration import Configuration, ReplicaId
-from coordinator.records import ReportRecord
+from coordinator.records import NodeSight, Reach, ReportRecord
 from deploy.cli import view
+from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, EtcdRecords
 from deploy.clusters.etcd_health import Health
 from deploy.clusters.node_client import NodeStatus, PeerStatus, leader_of
 from deploy.operations.alarms import alarms as raised_by
+from deploy.operations.rolling_restart import restart_order
 from deploy.topology import DEFAULT, FOLDER, Topology, load
+from loadtest.drills.old_alarms import old_wording
+from node.ledger.windows import Window
+from tests.compatibility.command_line import kessai
 from tests.coordinator.monitor.test_failover_policy import report as what_is_seen_from
 from tests.deploy.small import status
 
@@ -82,13 +88,13 @@ BEHIND = PeerStatus("a3", "da3", True, 1000, 3)
         ({}, []),
         (
             {"a1": status("a1", "campaigning", reason="etcd does not answer")},
-            ["nobody settles: etcd does not answer"],
+            ["payments unavailable: etcd does not answer"],
         ),
         (
             {"a1": status("a1", "leader", in_sync=("a1/da1", "a2/da2")), "a3": None},
             [
-                "a3 does not answer, and is not in sync",
-                "one more loss stops settling: 2 in sync, copies_min 2",
+                "a3 is unreachable, and is not in sync",
+                "one more failure stops payments: 2 in sync, copies_min 2",
             ],
         ),
         ({"a1": status("a1", "leader", peers=(BEHIND,))}, ["a3 is 1000 entries behind"]),
@@ -122,7 +128,7 @@ def test_two_sites_at_a_glance() -> None:
     assert alarms(sight) == []
     assert view.headline(sight) == "renewed: a1 leads epoch 5 in site a, in sync"
     assert text(view.sites(sight)) == [
-        ["a", "active", "settles", "3", "of", "3", "a1", "a2", "a3"],
+        ["a", "active", "serving", "3", "of", "3", "a1", "a2", "a3"],
         ["b", "standby", "in", "sync", "3", "of", "3", "b1", "b2", "b3"],
     ]
     rows = text(view.table(sight))
@@ -136,7 +142,7 @@ def test_two_sites_at_a_glance() -> None:
 def test_people_read_names_not_disks_and_programs_read_everything() -> None:
     change = f"evict b1/{'0a' * 16} b2/{'1b' * 16} (configuration 108)"
     sight = seen(both(last_set_change=change))
-    assert list(view.reasons(sight)) == ["last set change  evict b1 b2 (configuration 108)"]
+    assert list(view.reasons(sight)) == ["last membership change  evict b1 b2 (configuration 108)"]
     found = json.loads(view.document(sight))
     assert (found["nodes"]["a1"]["last_set_change"], found["mode"]) == (change, "in sync")
     assert found["nodes"]["b3"]["disk_id"] == "db3"
@@ -154,14 +160,16 @@ def test_degraded() -> None:
     statuses["b2"] = status("b2", snapshot="takes in a snapshot at 80: 40 of 120 MB")
     sight = seen(statuses)
     assert alarms(sight) == [
-        "degraded: standby site b is not in sync, what is settled now is only in site a "
+        "degraded: standby site b is not in sync, new payments are stored only in site a "
         "(site b dropped: silent for 1500 ms)",
-        "b1 does not answer (silent for 34 s), and is not in sync",
+        "b1 is unreachable (no heartbeat for 34 s), and is not in sync",
         "b2 is not in sync: takes in a snapshot at 80: 40 of 120 MB",
         "b3 is not in sync (streaming)",
     ]
     assert text(view.sites(sight))[1] == ["b", "standby", "not", "in", "sync", "0", "of", "3", "-"]
-    assert list(view.reasons(sight)) == ["last set change  site b dropped: silent for 1500 ms"]
+    assert list(view.reasons(sight)) == [
+        "last membership change  site b dropped: silent for 1500 ms"
+    ]
 
 
 def test_what_one_more_loss_would_do() -> None:
@@ -179,14 +187,16 @@ def test_what_one_more_loss_would_do() -> None:
 
     assert with_sets(3, 3) == []
     assert with_sets(3, 2) == [
-        "one more loss in the standby site makes a switch impossible: 2 in sync there, copies_min 2"
+        "one more failure in the standby site disables site failover: 2 in sync there, copies_min 2"
     ]
-    assert with_sets(3, 1) == ["no switch is possible: 1 in sync in the standby site, copies_min 2"]
+    assert with_sets(3, 1) == [
+        "site failover is impossible: 1 in sync in the standby site, copies_min 2"
+    ]
     assert with_sets(2, 3) == []
     assert with_sets(1, 3) == [
-        "the loss of the standby site stops settling: 1 in sync in the active one, copies_min 2"
+        "losing the standby site stops payments: 1 in sync in the active one, copies_min 2"
     ]
-    assert with_sets(2, 0) == ["one more loss stops settling: 2 in sync, copies_min 2"]
+    assert with_sets(2, 0) == ["one more failure stops payments: 2 in sync, copies_min 2"]
 
 
 def test_coordinators_that_are_silent_or_propose() -> None:
@@ -197,7 +207,7 @@ def test_coordinators_that_are_silent_or_propose() -> None:
     sight = seen(both(), reports=reports)
     assert alarms(sight) == [
         "proposed: switch to b: site a has served nobody for 1300 ms",
-        "coordinator ca at a has been silent for 12 s",
+        "coordinator ca at a has not reported for 12 s",
         "coordinator cw at witness has not reported: is it running?",
     ]
     assert text(view.coordinators(sight))[2] == ["cw", "witness", "never"]
@@ -237,8 +247,8 @@ def test_a_disk_that_was_given_up_needs_a_person() -> None:
     )
     found = alarms(seen(both(), configuration=configuration))
     assert found == [
-        "the disk of a2 was given up and never counts again: `kessai new-disk a2` keeps its "
-        "files aside and takes the node back"
+        "the data of a2 was discarded by a forced failover: `kessai new-disk a2` archives "
+        "it and rejoins the node"
     ]
 
 
@@ -253,7 +263,7 @@ def test_without_a_leader_etcd_says_who_counts() -> None:
         ("standby", ()),
         ("active", ("b1/db1",)),
     ]
-    assert text(view.sites(sight))[1][:4] == ["b", "active", "settles", "nothing"]
+    assert text(view.sites(sight))[1][:3] == ["b", "active", "unavailable"]
     active = {"a": frozenset([ReplicaId("a1", "da1")]), "b": frozenset[ReplicaId]()}
     old = Configuration("c1", "a", active, 1)
     assert seen(dict.fromkeys(statuses), topology=LEGACY, configuration=old).mode == "batches"
@@ -270,10 +280,10 @@ def legacy(**changed: object) -> dict[str, NodeStatus | None]:
 def test_a_standby_that_is_fed_in_batches_is_no_alarm_and_said_in_words() -> None:
     sight = seen(legacy(), topology=LEGACY)
     assert alarms(sight) == []
-    assert alarms(seen({**legacy(), "b1": None}, topology=LEGACY)) == ["b1 does not answer"]
+    assert alarms(seen({**legacy(), "b1": None}, topology=LEGACY)) == ["b1 is unreachable"]
     b1 = PeerStatus("b1", "db1", True, 1200, 3, "b", "snapshot")
     assert alarms(seen(legacy(peers=(b1,)), topology=LEGACY)) == ["b1 is 1200 entries behind"]
-    assert view.headline(sight) == "legacy: a1 leads epoch 5 in site a, standby in batches"
+    assert view.headline(sight) == "legacy: a1 leads epoch 5 in site a, asynchronous standby"
     assert text(view.sites(sight))[1][:7] == ["b", "standby", "a", "batch", "every", "5", "s"]
     assert text(view.table(sight))[2][:5] == ["b1", "b", "follower", "5", "never"]
 
@@ -284,12 +294,79 @@ def test_what_the_site_that_settles_does_not_offer() -> None:
     )
     sight = seen({"a1": None, "a2": None, "b1": leader}, topology=LEGACY)
     assert alarms(sight)[:2] == [
-        "site b settles and offers CREDIT only; refused: UNIONPAY, J_DEBIT, E_MONEY, POINT, "
+        "site b is active and offers CREDIT only; refused: UNIONPAY, J_DEBIT, E_MONEY, POINT, "
         "COUPON, DCC",
-        "degraded: standby site a is not in sync, what is settled now is only in site b",
+        "degraded: standby site a is not in sync, new payments are stored only in site b",
     ]
 
 
 def test_sustained_load_shedding_is_an_alarm_and_past_shedding_is_not():
     assert alarms(seen(both(shed=9, overloaded=True))) == ["a1 is overloaded and is shedding load"]
     assert alarms(seen(both(shed=9))) == []
+
+
+HEALTHY, DEGRADED, DOWN = seen(both()), seen(both() | {"b3": None}), seen(dict.fromkeys(both()))
+
+
+@pytest.fixture
+def run_status(monkeypatch):
+    def run(states, *options, windows=()):
+        monkeypatch.setattr("deploy.cli.options.started.the_one", lambda _: TWO)
+        monkeypatch.setattr("deploy.cli.status.fetch_status", Mock(side_effect=states))
+        monkeypatch.setattr("deploy.cli.status._open_windows", lambda _: windows)
+        monkeypatch.setattr("deploy.cli.status._POLL_INTERVAL_S", 0)
+        return kessai("status", *options)
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("state", "plain", "check"), [(HEALTHY, 0, 0), (DEGRADED, 0, 1), (DOWN, 1, 2)]
+)
+def test_check_tells_healthy_from_degraded_and_down(run_status, state, plain, check):
+    assert run_status([state]).exit_code == plain
+    assert run_status([state], "--check").exit_code == check
+    assert run_status([state], "--wait", "0").exit_code == check
+
+
+def test_wait_returns_when_the_cluster_has_recovered(run_status):
+    result = run_status([DOWN, DEGRADED, HEALTHY], "--wait", "--json")
+    assert (result.exit_code, json.loads(result.stdout)["health"]) == (0, "healthy")
+
+
+def test_an_open_window_is_on_the_first_line(run_status):
+    result = run_status([HEALTHY], "--check", windows=[Window("night", 0, 3_600_000, ())])
+    assert result.exit_code == 1
+    assert result.output.splitlines()[0].endswith("window night until 1970-01-01 10:00 JST")
+
+
+def test_alarms_have_codes_and_a_japanese_summary(run_status):
+    assert json.loads(run_status([DEGRADED], "--json").stdout)["alarm_details"] == [
+        {
+            "code": "node-unreachable",
+            "severity": "warning",
+            "subject": "b3",
+            "message": "b3 is unreachable",
+            "runbook": "docs/operations/node-lost.md",
+        }
+    ]
+    assert "b3 が応答しません" in run_status([DEGRADED], "--lang", "ja").output
+    assert old_wording(alarms(DEGRADED)[0]) == "b3 does not answer"
+
+
+@pytest.mark.parametrize(
+    ("reach", "code"), [(Reach.SILENT, "standby-down"), (Reach.ANSWERS, "standby-out-of-sync")]
+)
+def test_a_lost_standby_site_is_told_from_a_lost_link(reach, code):
+    statuses = both() | dict.fromkeys(("b1", "b2", "b3"))
+    statuses["a1"] = replace(statuses["a1"], standby_in_sync=(), mode="degraded")
+    witness = report("witness", nodes=(NodeSight("b1", "b", reach, 9000),))
+    assert raised_by(seen(statuses, reports=(witness,)))[0].kind == code
+
+
+def test_a_rolling_restart_takes_the_leader_last_and_needs_a_healthy_cluster():
+    assert restart_order(HEALTHY, ["e1", "a1", "a2", "b1"]) == ["b1", "a2", "a1", "e1"]
+    with pytest.raises(ClusterError, match="b3 is unreachable"):
+        restart_order(DEGRADED, ["a2"])
+    with pytest.raises(ClusterError, match="would stop payments"):
+        restart_order(seen(legacy(copies_min=2), topology=LEGACY), ["a2"])

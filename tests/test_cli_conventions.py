@@ -1,0 +1,124 @@
+"""The conventions of docs/cli.md, checked for every command."""
+
+import json
+import re
+import subprocess
+import sys
+
+import click
+import pytest
+
+from deploy.operations.alarms import ALARM_TYPES
+from deploy.state import PROJECT
+from kessai import main
+from tests.compatibility.command_line import kessai
+
+# These print a file, serve pages or run another program.
+WITHOUT_JSON = {
+    "compose",
+    "console",
+    "docker",
+    "drill new",
+    "drill show",
+    "etcdctl",
+    "etcdutl",
+    "logs",
+}
+
+
+def visible(group=main, prefix=""):
+    for name, command in group.commands.items():
+        if not command.hidden:
+            yield prefix + name, command
+            if isinstance(command, click.Group):
+                yield from visible(command, f"{prefix}{name} ")
+
+
+COMMANDS = dict(visible())
+GROUPS = {name for name, command in COMMANDS.items() if isinstance(command, click.Group)}
+
+
+@pytest.mark.parametrize("name", sorted(COMMANDS.keys() - GROUPS - WITHOUT_JSON))
+def test_every_command_takes_json_and_reports_errors_in_it(name):
+    result = kessai(*name.split(), "--json", "--bogus")
+    error = json.loads(result.stdout)["error"]
+    assert "--bogus" in error["message"]
+    assert error["exit_code"] == result.exit_code != 0
+
+
+@pytest.mark.parametrize("command", ["status", "load", "window list", "verify /nonexistent"])
+def test_a_command_that_cannot_start_prints_json(command, tmp_path, monkeypatch):
+    monkeypatch.setattr("deploy.cli.options.CLUSTERS", tmp_path)
+    result = kessai(*command.split(), "--json")
+    assert json.loads(result.stdout)["error"]["exit_code"] == result.exit_code == 2
+
+
+@pytest.mark.parametrize("group", ["", *sorted(GROUPS)])
+def test_help_has_a_complete_one_line_summary_of_every_command(group):
+    text = kessai(*group.split(), "--help").output
+    for name, command in COMMANDS.get(group, main).commands.items():
+        listed = re.search(rf"^  {name}  +[A-Z].*[^.]\.$", text, re.MULTILINE)
+        assert bool(listed) != command.hidden, name
+
+
+def test_every_visible_option_has_help():
+    assert not [
+        f"{name} {option.opts[0]}"
+        for name, command in COMMANDS.items()
+        for option in command.params
+        if isinstance(option, click.Option) and not (option.hidden or option.help)
+    ]
+
+
+def test_help_imports_no_subcommand():
+    code = "import kessai, sys; kessai.main(['--help'], standalone_mode=False); print(*sys.modules)"
+    output = subprocess.check_output([sys.executable, "-c", code], cwd=PROJECT, text=True)
+    modules = set(output.splitlines()[-1].split())
+    assert "click" in modules
+    assert not modules & {"grpc", "rich", "msgspec", "node", "coordinator"}
+
+
+@pytest.mark.parametrize(
+    ("variables", "command", "japanese"),
+    [
+        ({}, "drill list", False),
+        ({}, "drill list --lang ja", True),
+        ({"LANG": "ja_JP.UTF-8"}, "--help", True),
+        ({"LANG": "ja_JP.UTF-8"}, "--lang en --help", False),
+        ({"LANG": "ja_JP.UTF-8", "LC_ALL": "C"}, "--help", False),
+        ({"KESSAI_LANG": "ja", "LC_ALL": "C"}, "--help", True),
+    ],
+)
+def test_the_language_comes_from_the_option_or_the_locale(
+    variables, command, japanese, monkeypatch
+):
+    for name in ("KESSAI_LANG", "LC_ALL", "LC_MESSAGES", "LANG"):
+        monkeypatch.setenv(name, variables.get(name, ""))
+    assert ("リーダー" in kessai(*command.split()).output) is japanese
+
+
+def test_every_alarm_code_is_documented_with_its_runbook():
+    page = (PROJECT / "docs/operations/reading-status.md").read_text()
+    for code, (severity, runbook, _) in ALARM_TYPES.items():
+        assert re.search(rf"`{code}` \| {severity} .*\({runbook}\.md\)", page), code
+
+
+def test_validate_detects_the_kind_of_each_file(tmp_path):
+    (tmp_path / "w.toml").write_text("window = []")
+    files = (
+        PROJECT / "deploy/topologies/renewed-3node.toml",
+        PROJECT / "loadtest/drills/template.toml",
+    )
+    result = kessai("validate", *files, tmp_path / "w.toml", "--json")
+    assert result.exit_code == 0
+    assert [each["kind"] for each in json.loads(result.stdout)] == ["topology", "drill", "windows"]
+
+
+@pytest.mark.parametrize("text", [None, "", "=", "cluster = 1", "[[window]]", "method = ['kil']"])
+def test_validate_rejects_an_invalid_file_and_checks_the_rest(text, tmp_path):
+    if text is not None:
+        (tmp_path / "bad.toml").write_text(text)
+    (tmp_path / "good.toml").write_text("window = []")
+    result = kessai("validate", tmp_path / "bad.toml", tmp_path / "good.toml")
+    assert result.exit_code == 1
+    assert re.search(r"bad.toml: invalid: .+good.toml: valid", result.output, re.DOTALL)
