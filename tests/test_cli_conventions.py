@@ -1,7 +1,9 @@
 """The conventions of docs/cli.md, checked for every command."""
 
 import json
+import os
 import re
+import shlex
 import subprocess
 import sys
 
@@ -122,3 +124,14 @@ def test_validate_rejects_an_invalid_file_and_checks_the_rest(text, tmp_path):
     result = kessai("validate", tmp_path / "bad.toml", tmp_path / "good.toml")
     assert result.exit_code == 1
     assert re.search(r"bad.toml: invalid: .+good.toml: valid", result.output, re.DOTALL)
+
+
+@pytest.mark.parametrize(("job_control", "asks"), [("-m", True), ("+m", False)])
+def test_a_script_at_a_terminal_is_never_prompted(job_control, asks):
+    code = "from deploy.cli.actions import is_interactive; exit(10 + is_interactive())"
+    script = f"set {job_control}; {shlex.join([sys.executable, '-c', code])}; exit $?"
+    primary, secondary = os.openpty()
+    with open(primary, "rb"), open(secondary, "rb") as terminal:
+        streams = dict.fromkeys(("stdin", "stdout", "stderr"), terminal)
+        status = subprocess.call(["setsid", "-cw", "bash", "-c", script], cwd=PROJECT, **streams)
+    assert status == 10 + asks

@@ -24,12 +24,17 @@ dry_run_option: Final = click.option(
 
 
 def is_interactive() -> bool:
-    """Whether all three standard streams are terminals."""
-    return all(stream and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr))
+    """Whether the command was typed at an interactive shell, without redirection.
+
+    Such a shell gives each command its own process group. A script's commands share the script's
+    group, and under `ssh -t` or `docker run -t` the command leads the session.
+    """
+    terminals = all(stream and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr))
+    return terminals and os.getpgrp() == os.getpid() != os.getsid(0)
 
 
 def confirm(preview: Sequence[str], *, skip: bool = False) -> None:
-    """At a terminal, prints `preview` and raises `click.Abort` unless the operator agrees."""
+    """If interactive, prints `preview` and raises `click.Abort` unless the operator agrees."""
     if not skip and is_interactive():
         click.confirm("\n".join([*preview, "Continue?"]), abort=True, err=True)
 

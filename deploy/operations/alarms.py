@@ -141,8 +141,8 @@ def _services(sight: ClusterStatus) -> Iterator[Alarm]:
         if refused:
             yield Alarm(
                 "services-limited",
-                f"site {sight.leader.site} is active and offers {', '.join(offered)} only; refused: "
-                f"{', '.join(refused)}",
+                f"site {sight.leader.site} is active and offers {', '.join(offered)} only; "
+                f"refused: {', '.join(refused)}",
                 sight.leader.site,
             )
 

@@ -229,7 +229,7 @@ def compare(
             show_markdown(lines(comparison, now.date()))
         out = out or Path(f"comparison-{now:%Y%m%d-%H%M%S}.html")
         page.write(comparison, out)
-        if write and not run.unplayed:  # an interruption is in there, too
+        if write and not played.unplayed:  # an interruption is in there, too
             _publish(comparison, out, now.date())
         say(f"Open the report: {out} (data: {out.with_suffix('.json')})")
     if played.interrupted:

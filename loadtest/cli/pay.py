@@ -19,6 +19,9 @@ from click.core import ParameterSource
 from msgspec.structs import replace
 
 from deploy.cli import params
+from deploy.cli.errors import Interrupted
+from deploy.cli.json_output import json_option
+from deploy.cli.language import tr
 from deploy.cli.options import knock, topology_option
 from deploy.inputs import values
 from deploy.state import STATE
@@ -70,6 +73,10 @@ class _NotSent(click.ClickException):
     exit_code = _EXIT[Result.REFUSED]
 
 
+class _OutcomeUnknown(Interrupted):
+    exit_code = _EXIT[Result.UNKNOWN]
+
+
 class _ServiceChoice(click.Choice[Any]):
     """`params.SERVICE`, with the names listed for `--help` and shell completion."""
 
@@ -90,9 +97,6 @@ def _parse_dcc(text: str) -> Dcc | None:
     return Dcc(values.parse_amount(parts[0]), parts[1].upper(), parts[2])
 
 
-_json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON document.")
-
-
 @click.command()
 @topology_option
 @click.option(
@@ -102,9 +106,15 @@ _json_option = click.option("--json", "as_json", is_flag=True, help="Print one J
     help="Default: credit, or all services with --close.",
 )
 @click.option(
-    "--type", "-y", "kind", type=params.Choice(_names(Type)), default="sale", show_default=True
+    "--type",
+    "-y",
+    "kind",
+    type=params.Choice(_names(Type)),
+    default="sale",
+    show_default=True,
+    help="Transaction type.",
 )
-@click.option("--close", is_flag=True, help="Run the daily close (日計) instead of a payment.")
+@click.option("--close", is_flag=True, help="Run the daily close instead of a payment.")
 @click.option(
     "--amount",
     "-a",
@@ -132,8 +142,16 @@ _json_option = click.option("--json", "as_json", is_flag=True, help="Print one J
 )
 @click.option("--card-write", type=params.Choice(_names(CardWrite)), help="For advice.")
 @click.option("--memo", type=params.TEXT, default="", help="Free text of up to 64 characters.")
-@click.option("--merchant", type=params.IDENTIFIER, default="SHOP-0001", show_default=True)
-@click.option("--terminal", type=params.IDENTIFIER, default="T0001", show_default=True)
+@click.option(
+    "--merchant",
+    type=params.IDENTIFIER,
+    default="SHOP-0001",
+    show_default=True,
+    help="Merchant id.",
+)
+@click.option(
+    "--terminal", type=params.IDENTIFIER, default="T0001", show_default=True, help="Terminal id."
+)
 @click.option(
     "--stan",
     type=params.Integer(1, STAN_MAX),
@@ -147,7 +165,7 @@ _json_option = click.option("--json", "as_json", is_flag=True, help="Print one J
     show_default=True,
     help="Seconds to retry before printing a fault slip.",
 )
-@_json_option
+@json_option
 def pay(
     topology: Topology,
     service: int | None,
@@ -168,7 +186,7 @@ def pay(
     deadline: float,
     as_json: bool,
 ) -> None:
-    """Settle one payment and print its slip.
+    """Send one payment and print its receipt.
 
     Exit status 0: approved, 1: declined, 2: refused or not sent, 3: outcome unknown.
     """
@@ -203,33 +221,37 @@ def pay(
     try:
         heard, call = _send(topology, journal, intent, deadline)
     except KeyboardInterrupt:
-        click.echo(f"Interrupted: the outcome is unknown.\n{_retry_advice(request)}", err=True)
-        sys.exit(_EXIT[Result.UNKNOWN])
+        raise _OutcomeUnknown(
+            f"Interrupted: the outcome is unknown.\n{_retry_advice(request)}"
+        ) from None
     if as_json:
         _print_json(heard, call.attempt.response)
     else:
-        _print_slip([*receipt(request, heard), *_total_lines(call.attempt.response)])
+        _print_slip([*receipt(request, heard, tr), *_total_lines(call.attempt.response)])
         if heard.result is Result.UNKNOWN:
             click.echo(_retry_advice(request))
         if request.type in REVERSIBLE and (heard.result is Result.UNKNOWN or call.needs_reversal):
-            click.echo(f"Paid by other means 別手段で支払済: kessai reverse {request.key}")
+            click.echo(
+                f"{tr('Paid by other means', '別手段で支払済')}: kessai reverse {request.key}"
+            )
     sys.exit(_EXIT[heard.result])
 
 
 @click.command()
 @topology_option
 @click.argument("key", type=params.IDENTIFIER)
-def reverse(topology: Topology, key: str) -> None:
+@json_option
+def reverse(topology: Topology, key: str, as_json: bool) -> None:
     """Reverse a payment so that the customer is not charged.
 
-    Use it when the customer has paid by other means (別手段で支払済). It works whether KEY was
+    Use it when the customer has paid by other means. It works whether KEY was
     settled, was lost or is still in flight, and retries until it gets a response. It cannot be
     undone. If it is interrupted, run the same command again.
 
     Exit status 0: nothing is charged, 1: declined or not this terminal's payment, 2: refused or
     not sent.
     """
-    _exit_if_invalid(check_key(key), as_json=False)
+    _exit_if_invalid(check_key(key), as_json)
     with _journal(terminal_of(key)) as journal:
         payments = journal.reversible(key) if journal.path.exists() else []
         # Earlier releases also journaled invalid requests, which cannot have been settled.
@@ -242,7 +264,10 @@ def reverse(topology: Topology, key: str) -> None:
             heard, _ = _send(topology, journal, intent, _REVERSAL_DEADLINE_S)
             if heard.result in (Result.OK, Result.UNKNOWN):
                 break
-    _print_slip(receipt(intent.request, heard))
+    if as_json:
+        _print_json(heard)
+    else:
+        _print_slip(receipt(intent.request, heard, tr))
     sys.exit(_EXIT[heard.result])
 
 
@@ -255,7 +280,7 @@ def reverse(topology: Topology, key: str) -> None:
     default="",
     help="Search only this merchant's transactions. Required with a named gateway's certificate.",
 )
-@_json_option
+@json_option
 def inquire(topology: Topology, key: str, merchant: str, as_json: bool) -> None:
     """Look up a transaction by its idempotency key.
 
@@ -302,7 +327,7 @@ def _exit_if_invalid(problems: list[FieldProblem], as_json: bool) -> None:
             ResultRecord("", "", Result.REFUSED, 0.0, 0.0, 0.0, 0, "", code=code, detail=detail)
         )
     else:
-        _print_slip(["REFUSED エラー", f"{code}: {detail}"])
+        _print_slip([tr("REFUSED", "エラー"), f"{code}: {detail}"])
     sys.exit(_EXIT[Result.REFUSED])
 
 
@@ -404,11 +429,12 @@ def _print_inquiry(key: str, answer: pb.InquireReply) -> None:
     outcome, state = _outcome_name(reply.outcome), _state_name(answer.state_now)
     lines = [
         f"{outcome.lower()}, now {state.lower()}, as of entry {answer.commit_index}",
-        f"response 応答コード {reply.response_code}",
-        f"reference 照会番号 {reply.rrn}  approval 承認番号 {reply.approval_code or '-'}",
-        f"captured 売上 {money(answer.captured_minor, 'JPY')}"
-        f"  refunded 返品 {money(answer.refunded_minor, 'JPY')}",
-        f"key 取引キー {key}",
+        f"{tr('response', '応答コード')} {reply.response_code}",
+        f"{tr('reference', '照会番号')} {reply.rrn}  "
+        f"{tr('approval', '承認番号')} {reply.approval_code or '-'}",
+        f"{tr('captured', '売上')} {money(answer.captured_minor, 'JPY')}"
+        f"  {tr('refunded', '返品')} {money(answer.refunded_minor, 'JPY')}",
+        f"{tr('key', '取引キー')} {key}",
     ]
     _print_slip(lines)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from loadtest.client.history import Result, ResultRecord
 from loadtest.client.request import TYPE_NAMES, Call, Request, Type
 from loadtest.client.services import Service
@@ -16,44 +18,68 @@ _HEADLINES = {
 }
 
 
-def receipt(request: Request, heard: ResultRecord) -> tuple[str, ...]:
+Translate = Callable[[str, str], str]
+"""Given the English and the Japanese text, returns what to print."""
+
+
+def _both(english: str, japanese: str) -> str:
+    """Labels side by side, sentences on separate lines."""
+    return ("\n" if english.endswith(".") else " ").join(dict.fromkeys((english, japanese)))
+
+
+def receipt(request: Request, heard: ResultRecord, tr: Translate = _both) -> tuple[str, ...]:
     """Format a receipt, or a fault slip if the result is UNKNOWN."""
     if heard.result is Result.UNKNOWN:
-        return fault_slip(request)
+        return fault_slip(request, tr)
     english, japanese = _HEADLINES[heard.result]
     if heard.result is Result.OK and request.type == Type.REVERSAL:
         english, japanese = "NOT CHARGED", "請求なし"
-    lines = [f"{english} {japanese}", *_request_lines(request)]
+    lines = [tr(english, japanese), *_request_lines(request, tr)]
     reply = heard.reply
     if reply is not None:
-        lines.append(f"response 応答コード {reply.response_code}" + _suffix(reply.reason))
-        lines.append(f"reference 照会番号 {reply.rrn}")
+        lines.append(
+            f"{tr('response', '応答コード')} {reply.response_code}" + _suffix(reply.reason)
+        )
+        lines.append(f"{tr('reference', '照会番号')} {reply.rrn}")
         if reply.approval_code:
-            lines.append(f"approval 承認番号 {reply.approval_code}")
+            lines.append(f"{tr('approval', '承認番号')} {reply.approval_code}")
         if reply.balance_minor is not None:
-            lines.append(f"balance 残高 {money(reply.balance_minor, request.currency)}")
+            lines.append(f"{tr('balance', '残高')} {money(reply.balance_minor, request.currency)}")
         if reply.replayed:
-            lines.append("settled before; this is the first answer again 処理済み（再送応答）")
+            lines.append(
+                tr("settled before; this is the first answer again", "処理済み（再送応答）")
+            )
     elif heard.result is Result.REFUSED:
         lines.append(f"{heard.code}" + _suffix(heard.detail))
-    lines.append(f"key 取引キー {request.key}")
+    lines.append(f"{tr('key', '取引キー')} {request.key}")
     return tuple(lines)
 
 
-def fault_slip(request: Request) -> tuple[str, ...]:
+def fault_slip(request: Request, tr: Translate = _both) -> tuple[str, ...]:
     """Format the slip for a request whose deadline passed without a response."""
+    advice = (
+        tr(
+            "The request timed out: its outcome is unknown.",
+            "時間内に応答がありませんでした。取引の成否は不明です。",
+        ),
+        tr(
+            "Do not enter it again. The terminal retries with the same key.",
+            "再入力しないでください。端末が同じ取引キーで自動的に照会します。",
+        ),
+        tr(
+            "Hand the customer this slip; the result follows.",
+            "お客様にこの伝票をお渡しください。結果は後ほど確定します。",
+        ),
+        tr(
+            "If the customer pays another way, tell the terminal: the card is then not charged.",
+            "別手段で支払済の場合は端末に入力してください。カードには請求されません。",
+        ),
+    )
     return (
-        "FAULT SLIP 障害伝票",
-        *_request_lines(request),
-        "No answer came in time: it is not known whether this was settled.",
-        "時間内に応答がありませんでした。取引の成否は不明です。",
-        "Do not enter it again. The terminal asks with the same key until it hears.",
-        "再入力しないでください。端末が同じ取引キーで自動的に照会します。",
-        "Hand the customer this slip; the result follows.",
-        "お客様にこの伝票をお渡しください。結果は後ほど確定します。",
-        "Who pays otherwise now is not charged: tell the terminal.",
-        "別手段で支払済の場合は端末に入力してください。カードには請求されません。",
-        f"key 取引キー {request.key}",
+        tr("FAULT SLIP", "障害伝票"),
+        *_request_lines(request, tr),
+        *"\n".join(advice).splitlines(),
+        f"{tr('key', '取引キー')} {request.key}",
     )
 
 
@@ -64,23 +90,26 @@ def money(amount_minor: int, currency: str) -> str:
     return f"{amount_minor / 100:,.2f} {currency}"
 
 
-def _request_lines(request: Request) -> list[str]:
+def _request_lines(request: Request, tr: Translate) -> list[str]:
     service = Service(request.service).facts
     if request.call is Call.CLOSE:
         act, act_ja = "daily close", "日計"
     else:
         act, act_ja = TYPE_NAMES.get(request.type, (request.call.value, "照会"))
     lines = [
-        f"{service.name} {service.name_ja}" if service.name != service.name_ja else service.name,
-        f"{act} {act_ja}"
+        tr(service.name, service.name_ja),
+        tr(act, act_ja)
         + (f"  {money(request.amount_minor, request.currency)}" if request.amount_minor else ""),
     ]
     if request.dcc is not None:
         paid = f"{request.dcc.card_amount_minor} {request.dcc.card_currency} (minor units)"
-        lines.append(f"card is charged カード請求額 {paid} at {request.dcc.rate}")
+        lines.append(f"{tr('card is charged', 'カード請求額')} {paid} at {request.dcc.rate}")
     if request.card_last4:
-        lines.append(f"card カード ****{request.card_last4}")
-    lines.append(f"terminal 端末 {request.terminal}  date 取引日 {request.business_date}")
+        lines.append(f"{tr('card', 'カード')} ****{request.card_last4}")
+    lines.append(
+        f"{tr('terminal', '端末')} {request.terminal}  "
+        f"{tr('date', '取引日')} {request.business_date}"
+    )
     return lines
 
 

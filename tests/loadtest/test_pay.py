@@ -22,7 +22,7 @@ from tests.loadtest.fake_centre import FakeCentre, Shop
 def test_a_payment_prints_its_slip_and_is_remembered(shop: Shop) -> None:
     done = shop.run("pay", "--amount", "1200", "--last4", "4242")
     assert done.exit_code == 0
-    assert "APPROVED 承認" in done.output
+    assert "APPROVED\n" in done.output
     assert "¥1,200" in done.output
     told = history_file.read([shop.home / "terminals" / "T0001.ndjson"])
     assert [intent.request.stan for intent in told.intents] == [1]
@@ -56,12 +56,16 @@ def test_every_payment_has_its_own_number_unless_it_is_repeated(shop: Shop) -> N
 @pytest.mark.parametrize(
     ("arguments", "status", "words"),
     [
-        (("--card", "tok-NOFUNDS51"), 1, "DECLINED 不承認"),
+        (("--card", "tok-NOFUNDS51"), 1, "DECLINED"),
         (("--amount", "-1"), 2, "amount_minor: from 1 to"),
-        (("--close",), 0, "daily close 日計"),
+        (("--close",), 0, "daily close"),
         (("--service", "dcc", "--dcc", "670,USD,0.0067"), 0, "670 USD"),
         (("-s", "DCC", "-a", "2,000", "--dcc", "1,340, usd, 0.0067"), 0, "1340 USD"),
-        (("-s", "E_MONEY", "-y", "TOP_UP", "--amount", "¥1,080"), 0, "チャージ  ¥1,080"),
+        (
+            ("-s", "E_MONEY", "-y", "TOP_UP", "--amount", "¥1,080", "--lang=ja"),
+            0,
+            "チャージ  ¥1,080",
+        ),
         (("-s", "Credit", "--amount", "１０８０円", "--deadline", "1m"), 0, "¥1,080"),
         (("--date", "2017/05/29"), 0, "T0001.20170529."),
         (("--date", "201705290300"), 2, "such as 2017-05-29"),
@@ -73,7 +77,7 @@ def test_every_payment_has_its_own_number_unless_it_is_repeated(shop: Shop) -> N
         (("-s", "e-money", "-y", "balance", "--amount", "5"), 2, "0 for BALANCE"),
         (("--close", "--amount", "1000", "--memo", "x"), 2, "combined with --amount, --memo"),
         (("--service", "dcc", "--dcc", "a lot"), 2, "AMOUNT,CURRENCY,RATE"),
-        (("--service", "e-money", "--type", "balance"), 0, "残高照会"),
+        (("--service", "e-money", "--type", "balance", "--lang=ja"), 0, "残高照会"),
     ],
 )
 def test_outcomes_have_their_exit_status(
@@ -88,7 +92,7 @@ def test_no_answer_is_a_fault_slip_and_says_how_to_go_on(shop: Shop) -> None:
     shop.centre.leader = None
     done = shop.run("pay", "--deadline", "0.3")
     assert done.exit_code == 3
-    assert "FAULT SLIP 障害伝票" in done.output
+    assert "FAULT SLIP" in done.output
     assert "kessai inquire T0001." in done.output
     shop.centre.leader = 1
     assert shop.run("pay", "--stan", "1").exit_code == 0
@@ -102,10 +106,10 @@ def test_who_has_paid_otherwise_is_not_charged_however_often_it_is_said(shop: Sh
     for _ in range(2):
         done = shop.run("reverse", key)
         assert done.exit_code == 0
-        assert "NOT CHARGED 請求なし" in done.output
-        assert "reversal 障害取消  ¥12,800" in done.output
+        assert "NOT CHARGED" in done.output
+        assert "reversal  ¥12,800" in done.output
     assert [each.endswith(".0400") for each in shop.centre.ledger] == [True]
-    (closed,) = re.findall("key 取引キー (.*)", shop.run("pay", "--close").output)
+    (closed,) = re.findall("key (.*)", shop.run("pay", "--close").output)
     for no_payment in (closed, "T0001.20261123.000001.0200"):
         assert "never asked for a payment" in shop.run("reverse", no_payment).output
 

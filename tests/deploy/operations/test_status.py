@@ -22,7 +22,7 @@ from deploy.clusters.node_client import NodeStatus, PeerStatus, leader_of
 from deploy.operations.alarms import alarms as raised_by
 from deploy.operations.rolling_restart import restart_order
 from deploy.topology import DEFAULT, FOLDER, Topology, load
-from loadtest.drills.old_alarms import old_wording
+from loadtest.compat.drill_files import alarm_contains
 from node.ledger.windows import Window
 from tests.compatibility.command_line import kessai
 from tests.coordinator.monitor.test_failover_policy import report as what_is_seen_from
@@ -293,9 +293,10 @@ def test_what_the_site_that_settles_does_not_offer() -> None:
         status("b1", "leader"), active_site="b", in_sync=("b1/db1",), copies_min=1, mode="degraded"
     )
     sight = seen({"a1": None, "a2": None, "b1": leader}, topology=LEGACY)
-    assert alarms(sight)[:2] == [
+    assert alarms(sight)[:3] == [
         "site b is active and offers CREDIT only; refused: UNIONPAY, J_DEBIT, E_MONEY, POINT, "
         "COUPON, DCC",
+        "standby site a is down: neither this host nor any coordinator reaches its nodes",
         "degraded: standby site a is not in sync, new payments are stored only in site b",
     ]
 
@@ -351,7 +352,7 @@ def test_alarms_have_codes_and_a_japanese_summary(run_status):
         }
     ]
     assert "b3 が応答しません" in run_status([DEGRADED], "--lang", "ja").output
-    assert old_wording(alarms(DEGRADED)[0]) == "b3 does not answer"
+    assert alarm_contains(alarms(DEGRADED)[0], "b3 does not answer")
 
 
 @pytest.mark.parametrize(
