@@ -112,7 +112,7 @@ def wrong(command: str) -> str:
         return ""
     found: click.Command = main
     context = click.Context(main, info_name="kessai")
-    while isinstance(found, click.Group):
+    while isinstance(found, click.Group) and not "".join(words).startswith("-"):
         name = words.pop(0) if words else ""
         below = found.get_command(context, name)
         if below is None:

@@ -12,6 +12,7 @@ from coordinator.keyvalue import RegistryError
 from coordinator.records import EventRecord
 from deploy.local.folder import Folder
 from deploy.local.program import Program
+from deploy.operations.site_switch import SwitchoverResult
 from deploy.state import PROJECT
 from loadtest.cli.mutants import mutants
 from loadtest.model.instances import INSTANCES
@@ -42,7 +43,8 @@ def test_site_status_prints_the_sites(etcd):
 
 
 def test_switch_back_targets_the_topologys_active_site(monkeypatch):
-    switch = Mock(return_value=Mock(direct=False))
+    switch = Mock(return_value=SwitchoverResult("b", "a", "a1", 7, 200, direct=False))
+    monkeypatch.setattr("deploy.cli.site.fetch_status", lambda _: Mock(active_site="b"))
     monkeypatch.setattr("deploy.operations.site_switch.switch", switch)
     with known(TWO) as option:
         assert kessai("site", "switch-back", *option).exit_code == 0

@@ -108,7 +108,7 @@ def test_the_checks_after_a_network_switch_is_repaired(book, cluster):
 def test_a_crashed_node_is_readmitted(book, cluster):
     cluster.kill(["a2"])
     book.await_alarm(cluster, ", and is not in sync")
-    assert "a2 does not answer" in book.run(1)
+    assert "a2 is unreachable" in book.run(1)
     book.run(2)
     await_healthy(cluster)
     assert "admit a2" in book.inline("kessai events")
@@ -117,9 +117,9 @@ def test_a_crashed_node_is_readmitted(book, cluster):
 @covers("two-nodes-lost", 1)
 def test_payments_resume_after_the_write_quorum_was_lost(book, cluster):
     cluster.kill([*STANDBY, "a3"])
-    book.await_alarm(cluster, "one more loss stops settling: 2 in sync")
+    book.await_alarm(cluster, "one more failure stops payments: 2 in sync")
     cluster.kill(["a2"])
-    book.await_alarm(cluster, "nobody settles: no write quorum")
+    book.await_alarm(cluster, "payments unavailable: no write quorum")
     book.inline("kessai status", status=1)
     book.run(1)
     await_healthy(cluster)
@@ -129,7 +129,7 @@ def test_payments_resume_after_the_write_quorum_was_lost(book, cluster):
 @covers("coordinator-lost", 1)
 def test_a_coordinator_is_restarted(book, cluster):
     cluster.kill(["cw"])
-    book.await_alarm(cluster, "has been silent for")
+    book.await_alarm(cluster, "has not reported for")
     book.run(1)
     await_healthy(cluster)
 
@@ -163,6 +163,19 @@ def test_an_unreachable_standby_catches_up(book, cluster):
     book.run(1)
     await_healthy(cluster)
     book.run(2)
+
+
+@covers("standby-site-lost", 1)
+def test_a_lost_standby_site_is_restarted(book, cluster):
+    cluster.kill(["site:b"])
+    book.await_alarm(cluster, "standby site b is down")
+    assert "all 6 agree" in book.run(1)
+
+
+@covers("pause-failover", 1)
+def test_failover_is_paused_and_resumed(book, cluster):
+    assert ", failover paused" in book.run(1)
+    await_healthy(cluster)
 
 
 @covers("long-absence")
