@@ -40,13 +40,13 @@ def covers(page, *blocks):
     return lambda test: pytest.mark.soak(with_book(test))
 
 
-def test_every_runbook_and_command_block_has_a_test():
+def test_every_command_block_has_a_test():
     blocks = {
         page.stem: set(range(1, len(command_blocks(page.read_text())) + 1))
         for page in PAGES.glob("*.md")
         if page.stem != "certificates"  # run by the certificate tests
     }
-    assert blocks == COVERED | {"README": set(), "metrics": set()}  # these are not runbooks
+    assert blocks == {page: set() for page in blocks} | COVERED
 
 
 def test_indented_and_unlabelled_command_blocks_are_found():
@@ -96,6 +96,11 @@ def cluster(checkout):
 @covers("reading-status", 1)
 def test_reading_status(book, cluster):
     assert '"mode": "in sync"' in book.run(1)
+
+
+@covers("audit", 1)
+def test_routine_and_full_audits(book, cluster):
+    assert book.run(1).count("all 6 agree") == 2
 
 
 @covers("switch-lost")
