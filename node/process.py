@@ -65,9 +65,12 @@ def make_servers(
 
     Raises `ListenError` for an address in use.
     """
-    nodes = (settings, *settings.others)
     terminals = build_server(
-        [SettlementService(engine, metrics, relay=relay, nodes=nodes).handler()],
+        [
+            SettlementService(
+                engine, metrics, relay=relay, nodes=[settings, *settings.others]
+            ).handler()
+        ],
         services=[messages.SERVICE],
         health=payment_health(engine.status),
         message_bytes=settings.limits.message_bytes,

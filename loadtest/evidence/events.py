@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from loadtest.client.history_file import append_line, open_for_append
+from kessai_client.line_file import append_line, open_for_append
 from loadtest.evidence.overload import OverloadResult
 
 
