@@ -15,7 +15,7 @@ from deploy.topology import find
 try:
     from deploy.local.open import Kind, opened
 except ModuleNotFoundError:  # its location in release a6be0eb
-    from deploy.clusters.open import Kind, opened  # type: ignore[import-not-found,no-redef]
+    from deploy.clusters.open import Kind, opened  # type: ignore[import-untyped,no-redef]
 
 if __name__ == "__main__":
     with opened(Kind.PROCESSES, find(sys.argv[1]), Path(sys.argv[2])) as cluster:

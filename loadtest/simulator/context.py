@@ -1,11 +1,12 @@
-"""What everybody in a world stands on: time, chance, wires, etcd, and whoever watches."""
+"""The environment shared by all simulated hosts."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from loadtest.simulator.disk import SimDisk
 from loadtest.simulator.etcd_client import SimRegistry
 from loadtest.simulator.etcd_server import SimEtcd
 from loadtest.simulator.events import Happened, Kind, Listener
@@ -15,23 +16,23 @@ from loadtest.simulator.network import Network
 from loadtest.simulator.plan import CLUSTER, ETCD, Setup
 from node.settings import Peer, Settings
 
-if TYPE_CHECKING:
-    from loadtest.simulator.node import SimNode
-
 UNIX_AT_ZERO_MS: Final = 1_900_000_000_000
 """What honest wall clocks show when a day begins."""
 
 
 @dataclass(slots=True)
-class Ground:
-    """One world's ground. `violation` is the first thing that should not have been."""
+class SimContext:
+    """The clock, randomness, network, disks and etcd shared by the hosts of one simulation.
+
+    `violation` is the first invariant violation.
+    """
 
     setup: Setup
     dice: Dice
     listeners: Sequence[Listener]
     timeline: Timeline = field(default_factory=Timeline)
     witness: Witness = field(default_factory=Witness)
-    nodes: dict[str, SimNode] = field(default_factory=dict)
+    disks: dict[str, list[SimDisk]] = field(default_factory=dict)  # by node, the current one last
     violation: Violation | None = None
     promoted_ms: float = -1.0  # when a site was last promoted with loss
     network: Network = field(init=False)
@@ -86,13 +87,3 @@ class Ground:
             timings=setup.timings,
             limits=setup.limits,
         )
-
-
-class Outsider:
-    """A host that stands in no site, and whose process always runs."""
-
-    def __init__(self, name: str, ground: Ground) -> None:
-        self.name = name
-        self.loop = VirtualLoop(name, ground.timeline, ground.dice.of(f"loop {name}"))
-        self._ground = ground
-        ground.network.attach(self)

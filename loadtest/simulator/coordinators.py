@@ -17,12 +17,11 @@ from coordinator.records import Keys, Reach
 from kessai_client.wire import METHODS
 from kessai_wire import settlement_pb2
 from loadtest.client.request import Call
-from loadtest.simulator.context import Ground
 from loadtest.simulator.events import Kind
 from loadtest.simulator.grpc import NO_LISTENER, Attempt, Status, result, settlement
 from loadtest.simulator.grpc import Answer as Told
 from loadtest.simulator.loop import VirtualLoop
-from loadtest.simulator.node import Process
+from loadtest.simulator.node import ClusterContext, Life, Process
 from loadtest.simulator.plan import CLUSTER, ETCD
 
 
@@ -32,7 +31,7 @@ class SimWatch(Process):
     It looks at the nodes as terminals do, over the links from its own name.
     """
 
-    def __init__(self, place: str, ground: Ground) -> None:
+    def __init__(self, place: str, ground: ClusterContext) -> None:
         super().__init__(f"watch-{place}", place, ground)
         self._stamps = 0
 
@@ -74,7 +73,7 @@ class SimWatch(Process):
 class SimLine:
     """The probe's `Line` from address `caller` to `node`."""
 
-    def __init__(self, ground: Ground, caller: str, node: str) -> None:
+    def __init__(self, ground: ClusterContext, caller: str, node: str) -> None:
         self._ground = ground
         self._caller = caller
         self._node = node
@@ -92,7 +91,9 @@ class SimLine:
 
         question = settlement_pb2.InquireRequest(idempotency_key=key).SerializeToString()
         path = METHODS[Call.INQUIRE].path
-        attempt = Attempt(self._caller, settlement(path, question), within_s * 1000, hear)
+        attempt: Attempt[Life] = Attempt(
+            self._caller, settlement(path, question), within_s * 1000, hear
+        )
         self._ground.nodes[self._node].front.call(attempt, "probe")
         timer = loop.call_later(within_s, hear, NO_LISTENER)
         try:

@@ -6,56 +6,37 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
+from typing import Any, Final, Generic, NoReturn, Protocol, TypeVar, cast
 
 import grpc
 
 from kessai_client.wire import DETAILS_KEY
-from loadtest.simulator.context import Ground
 from loadtest.simulator.loop import Defect, VirtualLoop
 from loadtest.simulator.network import Network
 from node.api.errors import UNFORESEEN
 from node.api.settlement import SettlementService
 from node.engine import Engine, EngineError
 
-if TYPE_CHECKING:
-    from loadtest.simulator.node import Life, SimNode
+P = TypeVar("P")
+"""The type of the process that handles a call."""
 
-T = TypeVar("T")
+
+class ServerHost(Protocol[P]):
+    """A simulated host that accepts calls. `running` and `loop` are None while it is down."""
+
+    name: str
+    loop: VirtualLoop | None
+    running: P | None
+
+
+class SettlementProcess(Protocol):
+    """A simulated process that serves the settlement API."""
+
+    service: grpc.GenericRpcHandler
 
 
 class Unanswered(Exception):
     """Nobody answered, or the node said why it does not; the message tells which."""
-
-
-async def call(
-    ground: Ground,
-    caller: str,
-    node: str,
-    what: str,
-    work: Callable[[Life], Awaitable[T]],
-    within_s: float,
-) -> T:
-    """Have `work` done by the process of `node`, and hear what came of it.
-
-    To be called as the process of host `caller`. Raises `Unanswered`.
-    """
-    heard: asyncio.Future[T | Status] = asyncio.get_running_loop().create_future()
-
-    def hear(answer: T | Status) -> None:
-        if not heard.done():
-            heard.set_result(answer)
-
-    attempt = Attempt(caller, lambda life, context: work(life), within_s * 1000, hear)
-    ground.nodes[node].front.call(attempt, what)
-    try:
-        async with asyncio.timeout(within_s):
-            answer = await heard
-    except TimeoutError:
-        raise Unanswered(f"{node}: no answer in time") from None
-    if isinstance(answer, Status):
-        raise Unanswered(f"{node}: {answer.message}")
-    return answer
 
 
 def result(task: asyncio.Task[None]) -> None:
@@ -80,20 +61,20 @@ Answer = bytes | Status
 
 
 @dataclass(frozen=True, slots=True)
-class Attempt:
+class Attempt(Generic[P]):
     """One call on its way. `work`: what the node's process does for it; `timeout_ms`: how long
     `caller` waits; `hear` takes the answer, or a `Status`, as the caller's process."""
 
     caller: str
-    work: Callable[[Life, _Context], Awaitable[Any]]
+    work: Callable[[P, _Context], Awaitable[Any]]
     timeout_ms: float
     hear: Callable[[Any], None]
 
 
-def settlement(path: str, data: bytes) -> Callable[[Life, _Context], Awaitable[bytes]]:
+def settlement(path: str, data: bytes) -> Callable[[SettlementProcess, _Context], Awaitable[bytes]]:
     """A call of the settlement service, from bytes to bytes."""
 
-    async def work(life: Life, context: _Context) -> bytes:
+    async def work(life: SettlementProcess, context: _Context) -> bytes:
         method = cast("Any", life.service.service(_Called(path)))
         reply = await method.unary_unary(method.request_deserializer(data), context)
         return cast("bytes", method.response_serializer(reply))
@@ -106,16 +87,16 @@ def service(engine: Engine) -> grpc.GenericRpcHandler:
     return SettlementService(engine, _Observer()).handler()
 
 
-class Front:
+class Front(Generic[P]):
     """One node's front; it outlives the node's processes as an address does."""
 
-    def __init__(self, node: SimNode, network: Network) -> None:
+    def __init__(self, node: ServerHost[P], network: Network) -> None:
         self._node = node
         self._network = network
-        self._open: dict[int, Attempt] = {}
+        self._open: dict[int, Attempt[P]] = {}
         self._calls = 0
 
-    def call(self, attempt: Attempt, what: str) -> None:
+    def call(self, attempt: Attempt[P], what: str) -> None:
         """Put a call on its way to here; to be called as the caller's process."""
         self._network.send(
             attempt.caller,
@@ -126,7 +107,7 @@ class Front:
             refused=partial(attempt.hear, NO_LISTENER),
         )
 
-    def _take(self, attempt: Attempt) -> None:
+    def _take(self, attempt: Attempt[P]) -> None:
         running, loop = self._node.running, self._node.loop
         if running is None or loop is None:
             self._answer(attempt, NO_LISTENER)
@@ -142,7 +123,7 @@ class Front:
         for attempt in waiting.values():
             self._answer(attempt, RESET)
 
-    async def _serve(self, loop: VirtualLoop, life: Life, attempt: Attempt) -> None:
+    async def _serve(self, loop: VirtualLoop, life: P, attempt: Attempt[P]) -> None:
         context = _Context(loop, loop.time() + attempt.timeout_ms / 1000)
         try:
             # As grpc.aio does: when the time is over the handler is cancelled, and nobody listens.
@@ -160,7 +141,7 @@ class Front:
         self._open.pop(number, None)
         task.result()  # what nobody foresaw is a defect, and the loop is told of it
 
-    def _answer(self, attempt: Attempt, answer: object) -> None:
+    def _answer(self, attempt: Attempt[P], answer: object) -> None:
         self._network.send(
             self._node.name,
             attempt.caller,

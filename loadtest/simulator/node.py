@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from coordinator.configuration import ReplicaId
 from coordinator.election_messages import ElectionEvent
 from coordinator.records import NodeRecord
 from coordinator.session import Session
-from loadtest.simulator.context import Ground
+from loadtest.simulator.context import SimContext
 from loadtest.simulator.disk import SimDisk
 from loadtest.simulator.events import Glance, Kind, Step, glance
-from loadtest.simulator.grpc import Front, result, service
+from loadtest.simulator.grpc import Attempt, Front, Status, Unanswered, result, service
 from loadtest.simulator.loop import VirtualLoop
 from loadtest.simulator.observer import see
 from loadtest.simulator.plan import CLUSTER
@@ -29,7 +30,15 @@ from node.replication.messages import Message, Offer
 from node.storage import FULL, SnapshotFile, StoreFull, StoreRefused
 from node.wiring import hand_over, make_engine, make_replica
 
+T = TypeVar("T")
 OnStep = Callable[["Observed", Input, Glance, Glance, Output], None]
+
+
+@dataclass(slots=True)
+class ClusterContext(SimContext):
+    """A simulation's shared environment together with its settlement nodes."""
+
+    nodes: dict[str, SimNode] = field(default_factory=dict)
 
 
 class Observed(Replica):
@@ -52,7 +61,7 @@ class Observed(Replica):
 class Process:
     """A host with one process after another; `loop` is that of the present one."""
 
-    def __init__(self, name: str, site: str, ground: Ground) -> None:
+    def __init__(self, name: str, site: str, ground: ClusterContext) -> None:
         self.name = name
         self.site = site
         self.loop: VirtualLoop | None = None
@@ -111,7 +120,9 @@ _ON_DISK: Final = ("OSError", FULL)
 class Life:
     """Made inside its own loop (`VirtualLoop.enter`); it ends when that is killed."""
 
-    def __init__(self, node: SimNode, ground: Ground, loop: VirtualLoop, store: SimStore) -> None:
+    def __init__(
+        self, node: SimNode, ground: ClusterContext, loop: VirtualLoop, store: SimStore
+    ) -> None:
         self._node = node
         self._ground = ground
         self._loop = loop
@@ -274,7 +285,7 @@ class Life:
         ground, node = self._ground, self._node
         if node.loop is not self._loop:
             ground.broken("fault in the simulator", f"{self.me} goes on after its end")
-        see(ground, node, self.me, replica, input, output)
+        see(ground, self.me, node.life, replica, input, output)
         ground.timeline.note(
             f"{after.role} {after.promised} {after.commit} {after.applied} {after.last} "
             f"{len(output.send)} {len(output.persist)} {replica.state.log.last.hash.hex()}"
@@ -304,7 +315,7 @@ class SimNode(Process):
     clock of its *next* life a true second.
     """
 
-    def __init__(self, name: str, ground: Ground) -> None:
+    def __init__(self, name: str, ground: ClusterContext) -> None:
         super().__init__(name, ground.setup.nodes[name], ground)
         self.clock_rate = 1.0
         self.returns = False
@@ -312,8 +323,8 @@ class SimNode(Process):
         self.running: Life | None = None
         self.log: list[tuple[int, Event]] = []
         """What its processes told, each with its wall clock."""
-        self.front = Front(self, ground.network)
-        self.disks: list[SimDisk] = []
+        self.front: Front[Life] = Front(self, ground.network)
+        self.disks = ground.disks.setdefault(name, [])
         self.disk = self._new_disk()
 
     def _new_disk(self) -> SimDisk:
@@ -413,3 +424,45 @@ class SimNode(Process):
         """Did one of its disks forget what it had synced? Only such a one may be called rolled
         back by its peers (D5)."""
         return any(disk.lied for disk in self.disks if disk.meta.disk_id == disk_id)
+
+
+async def call(
+    ground: ClusterContext,
+    caller: str,
+    node: str,
+    what: str,
+    work: Callable[[Life], Awaitable[T]],
+    within_s: float,
+) -> T:
+    """Have `work` done by the process of `node`, and hear what came of it.
+
+    To be called as the process of host `caller`. Raises `Unanswered`.
+    """
+    heard: asyncio.Future[T | Status] = asyncio.get_running_loop().create_future()
+
+    def hear(answer: T | Status) -> None:
+        if not heard.done():
+            heard.set_result(answer)
+
+    attempt: Attempt[Life] = Attempt(
+        caller, lambda life, context: work(life), within_s * 1000, hear
+    )
+    ground.nodes[node].front.call(attempt, what)
+    try:
+        async with asyncio.timeout(within_s):
+            answer = await heard
+    except TimeoutError:
+        raise Unanswered(f"{node}: no answer in time") from None
+    if isinstance(answer, Status):
+        raise Unanswered(f"{node}: {answer.message}")
+    return answer
+
+
+class Outsider:
+    """A host that stands in no site, and whose process always runs."""
+
+    def __init__(self, name: str, ground: ClusterContext) -> None:
+        self.name = name
+        self.loop = VirtualLoop(name, ground.timeline, ground.dice.of(f"loop {name}"))
+        self._ground = ground
+        ground.network.attach(self)

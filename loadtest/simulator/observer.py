@@ -2,32 +2,27 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from coordinator.configuration import ReplicaId
 from coordinator.election_messages import ChangeConfiguration, ConfigurationSeen, GuardPassed
 from loadtest.client.history import ResultRecord
-from loadtest.simulator.context import Ground
+from loadtest.simulator.context import SimContext
+from loadtest.simulator.disk import SimDisk
 from loadtest.simulator.invariants import Violation, check
 from node.replication import Replica
 from node.replication.interface import Input, Inquired, Install, Output
 from node.replication.leader import Leader
 from node.replication.log import Entry
 
-if TYPE_CHECKING:
-    from loadtest.simulator.disk import SimDisk
-    from loadtest.simulator.node import SimNode
-
 
 def see(
-    ground: Ground, node: SimNode, me: ReplicaId, replica: Replica, input: Input, output: Output
+    ground: SimContext, me: ReplicaId, life: int, replica: Replica, input: Input, output: Output
 ) -> None:
-    """The replica `me` of `node` has taken a step. What must not be ends the day."""
-    witness, disk = ground.witness, node.disk
+    """Check the invariants after a step of replica `me` in its incarnation number `life`."""
+    witness, node, disk = ground.witness, me.node, ground.disks[me.node][-1]
     try:
         check(replica, chain=bool(output.persist))
         if isinstance(input, Inquired):
-            witness.asked(node.name, node.life, input.read)
+            witness.asked(node, life, input.read)
         for write in output.persist:
             if isinstance(write, Install):
                 witness.installing(me, write.promised, write.offer, disk)
@@ -37,7 +32,7 @@ def see(
             _pruning(ground, me, output.prune)
         if isinstance(replica.role, Leader):
             _leading(ground, node, replica, replica.role, output)
-        witness.stepped(node.name, node.life, replica, disk.entries, output, disk.promised)
+        witness.stepped(node, life, replica, disk.entries, output, disk.promised)
         if isinstance(replica.role, Leader) and output.apply:
             _committed(ground, node, replica.role, output.apply[-1].index)
         if isinstance(input, GuardPassed | ConfigurationSeen):
@@ -46,7 +41,7 @@ def see(
         ground.broken(violation.invariant, violation.words)
 
 
-def hear(ground: Ground, terminal: str, heard: ResultRecord) -> None:
+def hear(ground: SimContext, terminal: str, heard: ResultRecord) -> None:
     """A terminal has heard something."""
     if heard.reply is not None:
         try:
@@ -55,7 +50,7 @@ def hear(ground: Ground, terminal: str, heard: ResultRecord) -> None:
             ground.broken(violation.invariant, violation.words)
 
 
-def _pruning(ground: Ground, me: ReplicaId, index: int) -> None:
+def _pruning(ground: SimContext, me: ReplicaId, index: int) -> None:
     configuration = ground.etcd.configuration
     if configuration is None or me in configuration.given_up:
         return  # whatever it does, nobody asks for it any more
@@ -65,13 +60,13 @@ def _pruning(ground: Ground, me: ReplicaId, index: int) -> None:
 
 
 def _leading(
-    ground: Ground, node: SimNode, replica: Replica, leader: Leader, output: Output
+    ground: SimContext, node: str, replica: Replica, leader: Leader, output: Output
 ) -> None:
     """It has begun to lead, or asks for a change of the sets."""
     witness = ground.witness
     if leader.epoch not in witness.leaders and not _has_lied(ground):
         promised = {replica: disk.promised for replica, disk in _disks(ground).items()}
-        witness.won(node.name, leader.epoch, leader.configuration, promised)
+        witness.won(node, leader.epoch, leader.configuration, promised)
     for ask in output.ask_registry:
         if (
             isinstance(ask, ChangeConfiguration)
@@ -80,16 +75,16 @@ def _leading(
         ):
             cover = max(replica.state.commit, leader.start_index)
             chain = replica.state.log.at(cover).hash
-            witness.changing(node.name, cover, chain, ask, _all_logs(ground))
+            witness.changing(node, cover, chain, ask, _all_logs(ground))
 
 
-def _committed(ground: Ground, node: SimNode, leader: Leader, index: int) -> None:
+def _committed(ground: SimContext, node: str, leader: Leader, index: int) -> None:
     configuration = ground.etcd.configuration
     if configuration is not None and _holds_the_key(ground, leader):
-        ground.witness.counted(node.name, index, configuration, _all_logs(ground))
+        ground.witness.counted(node, index, configuration, _all_logs(ground))
 
 
-def _configured(ground: Ground) -> None:
+def _configured(ground: SimContext) -> None:
     """Somebody is the first to hear of another configuration: etcd has held it for a moment."""
     witness = ground.witness
     configuration, revision = ground.etcd.configuration, ground.etcd.revision
@@ -103,30 +98,31 @@ def _configured(ground: Ground) -> None:
         witness.configured(configuration, _all_logs(ground))
 
 
-def _holds_the_key(ground: Ground, leader: Leader) -> bool:
+def _holds_the_key(ground: SimContext, leader: Leader) -> bool:
     """While it does nobody else can have changed the sets, or promised more than it asked for; but
     a disk that lied no longer holds what it rightly vouched for."""
     held = ground.etcd.epoch
     return held == leader.epoch and not _has_lied(ground)
 
 
-def _has_lied(ground: Ground) -> bool:
-    return any(disk.lied for node in ground.nodes.values() for disk in node.disks)
+def _has_lied(ground: SimContext) -> bool:
+    return any(disk.lied for used in ground.disks.values() for disk in used)
 
 
-def _disks(ground: Ground) -> dict[ReplicaId, SimDisk]:
+def _disks(ground: SimContext) -> dict[ReplicaId, SimDisk]:
     """Every disk there ever was."""
-    disks = [disk for node in ground.nodes.values() for disk in node.disks]
+    disks = [disk for used in ground.disks.values() for disk in used]
     return {ReplicaId(disk.name, disk.disk_id): disk for disk in disks}
 
 
-def _all_logs(ground: Ground) -> dict[ReplicaId, list[Entry]]:
+def _all_logs(ground: SimContext) -> dict[ReplicaId, list[Entry]]:
     """What is on every disk there ever was."""
     return {replica: disk.entries for replica, disk in _disks(ground).items()}
 
 
-def _logs(ground: Ground) -> dict[ReplicaId, list[Entry]]:
+def _logs(ground: SimContext) -> dict[ReplicaId, list[Entry]]:
     """What is on the disks that the nodes have now."""
     return {
-        ReplicaId(node.name, node.disk.disk_id): node.disk.entries for node in ground.nodes.values()
+        ReplicaId(node, disks[-1].disk_id): disks[-1].entries
+        for node, disks in ground.disks.items()
     }

@@ -20,11 +20,10 @@ from coordinator.configuration import Configuration, ReplicaId, SwitchRefused, m
 from coordinator.keyvalue import RegistryError
 from deploy.operations.forced_promotion import NotFenced, PromotionResult, promote
 from kessai_wire.control_pb2 import FenceReply, MoveReply, NodeStatus, WindowsReply
-from loadtest.simulator.context import Ground, Outsider
 from loadtest.simulator.events import Happened, Kind, Told
-from loadtest.simulator.grpc import Unanswered, call, result
+from loadtest.simulator.grpc import Unanswered, result
 from loadtest.simulator.invariants import Violation
-from loadtest.simulator.node import Life
+from loadtest.simulator.node import ClusterContext, Life, Outsider, call
 from loadtest.simulator.plan import CLUSTER
 from node.ledger.commands import Service, decode_batch
 from node.ledger.windows import Act, Stop, Window, Windows, decode_windows, encode_windows
@@ -64,7 +63,7 @@ class Desk(Outsider):
     `losses` are those of the promotions that were made, in order.
     """
 
-    def __init__(self, ground: Ground) -> None:
+    def __init__(self, ground: ClusterContext) -> None:
         super().__init__(BY, ground)
         self.losses: list[Loss] = []
         self._registry = ground.registry(BY, self.loop)

@@ -14,9 +14,8 @@ from loadtest.client.history import Intent, Line, Result, ResultRecord
 from loadtest.client.request import CardWrite, Request, Type
 from loadtest.client.services import Service
 from loadtest.load.traffic import Desk
-from loadtest.simulator.context import Ground, Outsider
-from loadtest.simulator.grpc import Unanswered, call, result
-from loadtest.simulator.node import Life
+from loadtest.simulator.grpc import Unanswered, result
+from loadtest.simulator.node import ClusterContext, Life, Outsider, call
 from loadtest.simulator.terminals import BUSINESS_DATE
 from node.api import messages
 from node.engine import Current
@@ -35,7 +34,7 @@ class Probe(Outsider, ABC):
         name: str,
         chance: str,
         every_s: tuple[float, float],
-        ground: Ground,
+        ground: ClusterContext,
         lines: Sequence[Line],
     ) -> None:
         super().__init__(name, ground)
@@ -76,7 +75,7 @@ denied."""
 class Headquarters(Probe):
     """Any node must know what a terminal has heard of (R1)."""
 
-    def __init__(self, ground: Ground, lines: Sequence[Line]) -> None:
+    def __init__(self, ground: ClusterContext, lines: Sequence[Line]) -> None:
         super().__init__("hq", "headquarters", (0.02, 0.2), ground, lines)
 
     def _question(self) -> Awaitable[object] | None:
@@ -110,7 +109,7 @@ class SecondShop(Probe):
     card was not written: whether one was taken back so is for the checkers to find.
     """
 
-    def __init__(self, ground: Ground, lines: Sequence[Line]) -> None:
+    def __init__(self, ground: ClusterContext, lines: Sequence[Line]) -> None:
         super().__init__("second-shop", "second-shop", (0.1, 0.6), ground, lines)
         self._till = Desk("SHOP-SECOND", "TSECOND", BUSINESS_DATE, self._draw)
 

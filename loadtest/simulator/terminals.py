@@ -26,9 +26,9 @@ from loadtest.client.request import TYPE_NAMES, Request
 from loadtest.load.schedule import arrivals
 from loadtest.load.traffic import Action, Till
 from loadtest.simulator import observer
-from loadtest.simulator.context import Ground, Outsider
 from loadtest.simulator.events import Kind
 from loadtest.simulator.grpc import Answer, Attempt, Status, settlement
+from loadtest.simulator.node import ClusterContext, Life, Outsider
 
 TAG: Final = "SIM"
 BUSINESS_DATE: Final = 20300317
@@ -52,7 +52,7 @@ class _Slot:
 class SimTerminal(Outsider):
     """One terminal. `record` takes its history."""
 
-    def __init__(self, number: int, ground: Ground, record: Callable[[Line], None]) -> None:
+    def __init__(self, number: int, ground: ClusterContext, record: Callable[[Line], None]) -> None:
         super().__init__(f"t{number:04d}", ground)
         setup, dice = ground.setup, ground.dice
         self.is_off = True
@@ -212,7 +212,9 @@ class SimTerminal(Outsider):
 
         alarm = self._ground.timeline.after(send.timeout_ms, lambda: hear(_TIME_IS_OVER))
         data = method.serialize(encode(call.request))
-        attempt = Attempt(self.name, settlement(method.path, data), send.timeout_ms, hear)
+        attempt: Attempt[Life] = Attempt(
+            self.name, settlement(method.path, data), send.timeout_ms, hear
+        )
         self._ground.nodes[send.endpoint].front.call(attempt, f"{call.call_id} #{send.attempt}")
 
     # -- what is told ----------------------------------------------------------------------------

@@ -13,11 +13,10 @@ from coordinator.configuration import (
     is_write_quorum,
 )
 from loadtest.client.history import History, Line, gathered
-from loadtest.simulator.context import Ground
 from loadtest.simulator.coordinators import SimWatch
 from loadtest.simulator.events import Happened, Kind, Listener, Told
 from loadtest.simulator.loop import Dice
-from loadtest.simulator.node import SimNode
+from loadtest.simulator.node import ClusterContext, SimNode
 from loadtest.simulator.operators import Desk
 from loadtest.simulator.plan import Setup
 from loadtest.simulator.probes import Headquarters, SecondShop
@@ -77,7 +76,7 @@ _ATTENDED_MS: Final = (800.0, 4_000.0)
 """How long it takes until somebody attends to a node that fell silent: least and most."""
 
 
-class World(Ground):
+class World(ClusterContext):
     """One day's world, from one seed; `listeners` are told of everything that happens in it."""
 
     def __init__(self, seed: int, setup: Setup, listeners: Sequence[Listener] = ()) -> None:

@@ -12,7 +12,8 @@ from coordinator.records import PROBE_KEY, Reach
 from kessai_wire.control_pb2 import FenceReply
 from loadtest.simulator.coordinators import SimLine
 from loadtest.simulator.events import Kind
-from loadtest.simulator.grpc import Unanswered, call
+from loadtest.simulator.grpc import Unanswered
+from loadtest.simulator.node import call
 from tests.loadtest.simulator.day import A, B, Day
 
 

@@ -24,7 +24,6 @@ from loadtest.simulator.events import Kind
 from loadtest.simulator.grpc import Answer, Attempt, Front, Status, service, settlement
 from loadtest.simulator.loop import Defect, Dice, Timeline, VirtualLoop
 from loadtest.simulator.network import Manners, Network
-from loadtest.simulator.node import SimNode
 from loadtest.simulator.plan import Setup
 from loadtest.simulator.terminals import BUSINESS_DATE, SimTerminal
 from loadtest.simulator.world import World
@@ -48,7 +47,7 @@ class Node:
     running: object = None
 
     def __post_init__(self) -> None:
-        self.front = Front(cast("SimNode", self), self.network)
+        self.front = Front(self, self.network)
         self.network.attach(self)
         self.start()
 
