@@ -12,7 +12,7 @@ from typing import Final
 import click
 from msgspec.structs import replace
 
-from deploy.cli.options import told
+from deploy.cli.options import cli_errors
 from deploy.local.open import Kind
 from deploy.topology import find as find_topology
 from loadtest.drills import record
@@ -177,7 +177,7 @@ class Real:
 @contextmanager
 def _as_not_played() -> Iterator[None]:
     try:
-        with told():
+        with cli_errors():
             yield
     except (click.ClickException, GeneratorFailed, OSError, ValueError) as problem:
         raise NotPlayed(str(problem)) from problem

@@ -13,7 +13,7 @@ import msgspec
 
 from coordinator.clocks import wall_ms
 from deploy.cli import params
-from deploy.cli.options import told, topology_option
+from deploy.cli.options import cli_errors, topology_option
 from deploy.operations.audit import ClusterAudit, ShowProgress
 from deploy.operations.audit import audit as audit_cluster
 from deploy.operations.service_windows import local
@@ -64,7 +64,7 @@ def audit(
     try:
         while True:
             next_round = time.monotonic() + every_s
-            with told():
+            with cli_errors():
                 found = audit_cluster(endpoints, full=full or rederive, show_progress=_printer())
             rounds += 1
             agreed += found.ok

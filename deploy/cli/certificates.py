@@ -17,7 +17,7 @@ from coordinator.revocations import REVOKED_FILE, RevocationList, Revocations, r
 from coordinator.trust import read_certificates
 from deploy.cli.actions import record_action
 from deploy.cli.json_output import json_option, print_result
-from deploy.cli.options import told, topology_or_default
+from deploy.cli.options import cli_errors, topology_or_default
 from deploy.cli.params import Parsed
 from deploy.clusters.cluster_status import with_etcd
 from deploy.inputs.values import InputError, clean, did_you_mean, parse_enum, quote
@@ -70,7 +70,7 @@ def create(topology: Topology, folder: Path | None, as_json: bool) -> None:
     A second run keeps the CAs and replaces those certificates; no restart is needed.
     """
     folder = _resolve(topology, folder)
-    with told():
+    with cli_errors():
         directory.create(folder, topology)
     print_result(
         as_json,
@@ -95,7 +95,7 @@ def issue(topology: Topology, folder: Path | None, holder: Holder, as_json: bool
     """
     if holder.role in directory.SERVER_ROLES:
         raise click.UsageError(f"use `kessai certificates create` for the role {holder.role}")
-    with told():
+    with cli_errors():
         issued = str(directory.issue(_resolve(topology, folder), topology.cluster, *holder))
     print_result(as_json, {"directory": issued}, issued)
 
@@ -110,7 +110,7 @@ def renew(topology: Topology, folder: Path | None, offline: bool, as_json: bool)
     folder = _resolve(topology, folder)
     if not directory.has_ca_key(folder):
         raise click.ClickException(f"{folder} has no CA key: renew with the CA that issued them")
-    with told():
+    with cli_errors():
         try:
             revoked = (
                 read_revocations(folder / REVOKED_FILE) if offline else _sync(topology, folder)
@@ -149,7 +149,7 @@ def revoke(
         # Also by serial number, in case this host's clock is behind the CA's.
         with suppress(CertificateError):
             keys.append(serial_key(name, read_certificates(holder.file(folder))[0].serial_number))
-    with told():
+    with cli_errors():
         _sync(topology, folder, *keys)
     scope = "its current certificates" if serial is None else f"serial number {serial:X}"
     record_action(
@@ -177,7 +177,7 @@ def revoke(
 @json_option
 def check(topology: Topology, folder: Path | None, as_json: bool) -> None:
     """Check every certificate. Exit 1 if one is unusable or expires within 14 days."""
-    with told():
+    with cli_errors():
         findings = check_all(_resolve(topology, folder), topology)
         _report([(each.holder, each.ok, each.message) for each in findings], as_json)
 

@@ -18,9 +18,9 @@ from deploy.cli import options, params
 from deploy.cli.actions import record_action
 from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
 from deploy.cli.options import (
+    cli_errors,
     cluster_of,
-    leaders_control,
-    told,
+    connect_to_leader,
     topology_option,
     topology_or_default,
     topology_or_none,
@@ -46,7 +46,7 @@ _FOLLOW_INTERVAL_S: Final = 0.5
 @json_option
 def init(topology: Topology, as_json: bool) -> None:
     """Write a running cluster's initial configuration to etcd. `kessai up` does this too."""
-    with told():
+    with cli_errors():
         configuration, is_new = first_configuration(topology)
     state = "was created" if is_new else "already exists and is unchanged"
     members = sorted(map(str, configuration.members))
@@ -63,7 +63,7 @@ def up(topology: Topology, as_json: bool) -> None:
     Starts only the processes that are not running. Other commands then default to this cluster.
     """
     cluster = cluster_of(topology, as_json)
-    with told():
+    with cli_errors():
         move_legacy_folder(cluster.root, progress_printer(as_json))
     cut_over = (cluster.root / started.CUT_OVER).exists()
     if cut_over and cluster.topology != Folder(cluster.root).topology():
@@ -74,7 +74,7 @@ def up(topology: Topology, as_json: bool) -> None:
     started.forget_the_dead(options.CLUSTERS, but=topology.cluster)
     others = [root.name for root in started.started(options.CLUSTERS) if root != cluster.root]
     running = cluster.running()
-    with told():
+    with cli_errors():
         try:
             cluster.start()
         except EtcdDegraded:
@@ -125,7 +125,7 @@ def down(topology: Topology | None, as_json: bool) -> None:
         return
     cluster = cluster_of(topology, as_json)
     running = cluster.running()
-    with told():
+    with cli_errors():
         cluster.stop()
     started.mark_down(cluster.root)
     lines = [f"stopped {', '.join(running)}" if running else "nothing was running"]
@@ -148,7 +148,7 @@ def down(topology: Topology | None, as_json: bool) -> None:
 )
 def logs(topology: Topology, node: str, follow: bool, lines: int) -> None:
     """Show the log of a node, etcd member or coordinator."""
-    with told():
+    with cli_errors():
         path = cluster_of(topology).log(node)
     if not path.exists():
         raise click.ClickException(f"{node} has no log yet: there is no {path}")
@@ -172,7 +172,7 @@ def logs(topology: Topology, node: str, follow: bool, lines: int) -> None:
 @click.option("--follow", "-f", is_flag=True, help="Keep printing new events until interrupted.")
 def events(topology: Topology, as_json: bool, lines: int, follow: bool) -> None:
     """List failovers, membership changes, alarms and operator actions."""
-    with told():
+    with cli_errors():
         found = _read_events(topology)
     latest = found[-lines:] if lines > 0 else []
     for each in itertools.chain(latest, _new_events(topology, found) if follow else ()):
@@ -222,11 +222,11 @@ def handover(topology: Topology, target: str, as_json: bool) -> None:
     if target and target not in names:
         raise click.ClickException(f"unknown node {target!r}; expected one of {', '.join(names)}")
     cluster = cluster_of(topology)
-    with told():
-        sight = fetch_status(topology)
-        if sight.etcd_alarms:
-            raise ClusterError(describe_alarm(max(sight.etcd_alarms.values())))
-        before = sight.leader
+    with cli_errors():
+        current = fetch_status(topology)
+        if current.etcd_alarms:
+            raise ClusterError(describe_alarm(max(current.etcd_alarms.values())))
+        before = current.leader
         if before is None:
             raise ClusterError("there is no leader to hand over: see `kessai status`")
         result = {"previous": before.node, "leader": before.node, "epoch": before.epoch}
@@ -262,11 +262,11 @@ def new_disk(topology: Topology, node: str, as_json: bool) -> None:
     The node rejoins the in-sync set as a new replica once it has caught up.
     """
     cluster = cluster_of(topology, as_json)
-    with told():
+    with cli_errors():
         cluster.log(node)  # validates the name
-        sight = fetch_status(topology)
-        status = sight.statuses.get(node)
-        in_sync = {replica for site in sight.sites() for replica in site.in_sync}
+        current = fetch_status(topology)
+        status = current.statuses.get(node)
+        in_sync = {replica for site in current.sites() for replica in site.in_sync}
         if status is not None and status.replica in in_sync:
             raise ClusterError(
                 f"reinitialising {node} would remove an in-sync replica of site {status.site}. "
@@ -295,7 +295,7 @@ def finish(topology: Topology, as_json: bool) -> None:
 
     Rollback to the old release is impossible afterwards.
     """
-    with told(), leaders_control(topology, "finish the upgrade") as control:
+    with cli_errors(), connect_to_leader(topology, "finish the upgrade") as control:
         reply = control.finish_upgrade()
         if reply.refused:
             raise ClusterError(f"the upgrade is not finished: {reply.refused}")

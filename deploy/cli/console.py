@@ -14,7 +14,7 @@ import click
 
 from deploy.cli import params
 from deploy.cli.options import CLUSTERS, topology_or_none
-from deploy.cli.screenshot import photograph
+from deploy.cli.screenshot import save_screenshot
 from deploy.clusters import ClusterError
 from deploy.local.folder import Folder
 from deploy.state import PROJECT
@@ -61,7 +61,7 @@ def console_command(make_drill_tab: Callable[[], Tab]) -> click.Command:
         try:
             time.sleep(_SCREENSHOT_DELAY_S)
             for path, picture in (("/", "console.png"), (drills.page.path, "drill.png")):
-                photograph(url + path, PROJECT / "docs" / picture, "1440,960")
+                save_screenshot(url + path, PROJECT / "docs" / picture, "1440,960")
         finally:
             serving.should_exit = True
             thread.join()

@@ -14,7 +14,7 @@ import msgspec
 from deploy.cli import params
 from deploy.cli.actions import operator
 from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
-from deploy.cli.options import cluster_of, told, topology_option
+from deploy.cli.options import cli_errors, cluster_of, topology_option
 from deploy.clusters import ClusterError
 from deploy.inputs.values import did_you_mean
 from deploy.local import started
@@ -67,7 +67,7 @@ class Rehearsed(msgspec.Struct, frozen=True):
 )
 def plan(topology: Topology, to: str, windows: Path, name: str, as_json: bool) -> None:
     """Check and record a cutover plan, without starting it."""
-    with told():
+    with cli_errors():
         by_id = {each.id: each for each in read(windows, 1).windows}
         if name not in by_id:
             hint = did_you_mean(name, by_id) or f"; it has {', '.join(by_id) or 'none'}"
@@ -90,7 +90,7 @@ def plan(topology: Topology, to: str, windows: Path, name: str, as_json: bool) -
 @click.option("--instead", is_flag=True, help="Take over another operator's interrupted step.")
 def next_(topology: Topology, instead: bool, as_json: bool) -> None:
     """Run the next step, or resume an interrupted one."""
-    with told():
+    with cli_errors():
         taken = _runner(topology, as_json).next(instead=instead)
         print_result(
             as_json,
@@ -107,7 +107,7 @@ def next_(topology: Topology, instead: bool, as_json: bool) -> None:
 @click.option("--instead", is_flag=True, help="Take over another operator's interrupted step.")
 def back(topology: Topology, instead: bool, as_json: bool) -> None:
     """Roll back to the old site, if it is in sync."""
-    with told():
+    with cli_errors():
         result = _runner(topology, as_json).back(instead=instead)
     print_result(as_json, {"result": result}, result)
 
@@ -117,7 +117,7 @@ def back(topology: Topology, instead: bool, as_json: bool) -> None:
 @json_option
 def status(topology: Topology, as_json: bool) -> None:
     """Show the completed and the remaining steps."""
-    with told():
+    with cli_errors():
         _show(_runner(topology, as_json).read(), as_json)
 
 

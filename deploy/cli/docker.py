@@ -8,7 +8,7 @@ from itertools import pairwise
 import click
 import msgspec
 
-from deploy.cli.options import CLUSTERS, told, topology_or_default
+from deploy.cli.options import CLUSTERS, cli_errors, topology_or_default
 from deploy.local.docker import engine, image
 from deploy.local.docker.compose import document
 from deploy.topology import Topology
@@ -23,7 +23,7 @@ def docker(arguments: tuple[str, ...]) -> None:
     `kessai docker -- COMMAND` runs any other command in that engine's network.
     """
     command = arguments if ("docker", "--") in pairwise(sys.argv[:5]) else ("docker", *arguments)
-    with told():
+    with cli_errors():
         if command[:2] == ("docker", "compose"):
             command = (*engine.compose_command(_say), *command[2:])
         with engine.running(_say) as found:
@@ -39,7 +39,7 @@ def compose(topology: Topology, name: str) -> None:
 
     Settings and data go under .kessai. Other commands know the cluster as NAME-compose.
     """
-    with told():
+    with cli_errors():
         if not name:
             with engine.running(_say) as found:
                 engine.check_local(found.client)

@@ -10,7 +10,7 @@ from typing import Final
 import click
 
 from coordinator.tls import CERTIFICATE, CLUSTER_CA
-from deploy.cli.options import told, topology_option
+from deploy.cli.options import cli_errors, topology_option
 from deploy.environment import child_environment
 from deploy.local import etcd
 from deploy.topology import Topology
@@ -50,6 +50,6 @@ def etcdutl(arguments: tuple[str, ...]) -> None:
 
 
 def _exec(name: str, arguments: Sequence[str]) -> None:
-    with told():
+    with cli_errors():
         path = etcd.admin_tool(name).find(say=lambda line: click.echo(line, err=True))
     os.execve(path, [name, *arguments], child_environment())

@@ -9,7 +9,7 @@ from coordinator.clocks import stamp
 from deploy.cli import params
 from deploy.cli.actions import operator
 from deploy.cli.json_output import json_option, print_result
-from deploy.cli.options import told, topology_option
+from deploy.cli.options import cli_errors, topology_option
 from deploy.clusters.cluster_status import with_etcd
 from deploy.topology import Topology
 
@@ -26,7 +26,7 @@ def pause(topology: Topology, reason: str, as_json: bool) -> None:
     """
     if len(topology.sites) == 1:
         raise click.ClickException(f"{topology.cluster} has one site, so it has no site failover")
-    with told():
+    with cli_errors():
         changed = with_etcd(
             topology,
             lambda etcd: failover.pause(etcd, topology.cluster, operator(), reason, stamp()),
@@ -43,7 +43,7 @@ def resume(topology: Topology, as_json: bool) -> None:
 
     If the active site is down, coordinators fail over immediately.
     """
-    with told():
+    with cli_errors():
         changed = with_etcd(
             topology, lambda etcd: failover.resume(etcd, topology.cluster, operator(), stamp())
         )

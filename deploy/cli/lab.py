@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from deploy.cli.options import told
+from deploy.cli.options import cli_errors
 from deploy.clusters import ClusterError
 from deploy.local.folder import Folder
 from deploy.local.program import end_all
@@ -33,7 +33,7 @@ def clean() -> None:
         except ClusterError as problem:
             click.echo(f"skipped: {problem}")
             continue
-        with lock, told():
+        with lock, cli_errors():
             end_all(folder.root)
             folder.clear()
         click.echo(f"cleaned {folder.root}")

@@ -45,7 +45,7 @@ class TopologyFile(click.ParamType[Topology]):
                 self.fail(str(problem), param, ctx)
 
 
-class NotUp(CannotRunError):
+class NotRunningError(CannotRunError):
     """The cluster is not running."""
 
 
@@ -58,10 +58,12 @@ def _option(
         ctx: click.Context, param: click.Parameter, given: Topology | None
     ) -> Topology | None:
         if given is None and not ctx.resilient_parsing:
-            with told():
+            with cli_errors():
                 given = default()
         elif given is not None and running and started.is_down(CLUSTERS / given.cluster, given):
-            raise NotUp(f"{given.cluster} is not up: `kessai up` with the same option starts it")
+            raise NotRunningError(
+                f"{given.cluster} is not up: `kessai up` with the same option starts it"
+            )
         return with_certificates(given, CLUSTERS / given.cluster) if given else None
 
     return click.option(
@@ -76,7 +78,7 @@ def _option(
 def _needed() -> Topology:
     found = started.the_one(CLUSTERS)
     if found is None:
-        raise NotUp("no cluster is up: `kessai up` starts one")
+        raise NotRunningError("no cluster is up: `kessai up` starts one")
     return found
 
 
@@ -89,7 +91,7 @@ topology_or_none = _option(lambda: started.the_one(CLUSTERS), "the cluster that 
 
 
 @contextmanager
-def leaders_control(topology: Topology, to: str) -> Iterator[Control]:
+def connect_to_leader(topology: Topology, to: str) -> Iterator[Control]:
     """Connects to the leader's control port. `to` names the purpose in the `ClusterError`."""
     leader = leader_of(cluster_of(topology).statuses())
     if leader is None:
@@ -98,17 +100,19 @@ def leaders_control(topology: Topology, to: str) -> Iterator[Control]:
         yield control
 
 
-def knock(topology: Topology) -> None:
-    """Raises `NotUp` if no node accepts a connection on its payment port."""
+def require_reachable(topology: Topology) -> None:
+    """Raises `NotRunningError` if no node accepts a connection on its payment port."""
     for endpoint in topology.terminal_endpoints.values():
         with suppress(OSError):
             socket.create_connection(split_address(endpoint), timeout=_CONNECT_TIMEOUT_S).close()
             return
-    raise NotUp(f"no node of {topology.cluster} is reachable: `kessai up` starts it again")
+    raise NotRunningError(
+        f"no node of {topology.cluster} is reachable: `kessai up` starts it again"
+    )
 
 
 @contextmanager
-def told() -> Iterator[None]:
+def cli_errors() -> Iterator[None]:
     """Turns expected failures into a one-line error with exit status 1."""
     try:
         yield

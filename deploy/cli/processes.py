@@ -11,7 +11,7 @@ import click
 from coordinator.clocks import wall_ms
 from deploy.cli.actions import confirm, dry_run_option, record_action, yes_option
 from deploy.cli.json_output import json_option, print_result
-from deploy.cli.options import cluster_of, told, topology_option
+from deploy.cli.options import cli_errors, cluster_of, topology_option
 from deploy.cli.status import await_recovery
 from deploy.clusters import ClusterError, etcd_health
 from deploy.clusters.node_client import leader_of
@@ -33,7 +33,7 @@ def stop(topology: Topology, names: tuple[str, ...], as_json: bool) -> None:
 
     A leader hands over first. `kessai restart NODE` or `kessai up` starts them again.
     """
-    with told():
+    with cli_errors():
         cluster = _local_cluster(topology, names, as_json)
         running = [name for name in names if name in cluster.running()]
         if running:
@@ -65,7 +65,7 @@ def restart(
     """
     if not names and not rolling:
         raise click.UsageError("Missing argument 'NODE...' (or --rolling).")
-    with told():
+    with cli_errors():
         cluster = _local_cluster(topology, names, as_json)
         if rolling:
             groups = (topology.nodes, topology.coordinators, topology.etcd)

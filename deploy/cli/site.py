@@ -11,7 +11,7 @@ from coordinator.configuration import SwitchRefused
 from deploy.cli import actions
 from deploy.cli.actions import operator
 from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
-from deploy.cli.options import cluster_of, told, topology_option
+from deploy.cli.options import cli_errors, cluster_of, topology_option
 from deploy.cli.status import status as status_command
 from deploy.clusters.cluster_status import fetch_status
 from deploy.operations import site_switch
@@ -58,7 +58,7 @@ def switch(
     """
     if not allow_data_loss and (confirm or confirm_off):
         raise click.UsageError("--confirm and --confirm-off need --allow-data-loss")
-    with told():
+    with cli_errors():
         if allow_data_loss:
             _force_failover(topology, to, confirm, confirm_off, dry_run=dry_run, as_json=as_json)
         else:

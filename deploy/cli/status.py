@@ -13,7 +13,7 @@ from rich.text import Text
 from deploy.cli import params, view
 from deploy.cli.json_output import json_option
 from deploy.cli.language import tr
-from deploy.cli.options import told, topology_option
+from deploy.cli.options import cli_errors, topology_option
 from deploy.cli.terminal import plain_console
 from deploy.clusters.cluster_status import ClusterStatus, fetch_status
 from deploy.clusters.node_client import Control, ControlError
@@ -43,34 +43,34 @@ def status(topology: Topology, check: bool, wait_s: float | None, as_json: bool)
 
     Without --check or --wait, exits with 0 if a leader is serving and 1 if not.
     """
-    with told():
-        sight = await_recovery(topology, wait_s or 0.0)
-        windows = _open_windows(sight)
+    with cli_errors():
+        cluster = await_recovery(topology, wait_s or 0.0)
+        windows = _open_windows(cluster)
     if as_json:
-        click.echo(view.document(sight, windows).decode())
+        click.echo(view.document(cluster, windows).decode())
     else:
-        _print_status(sight, windows)
-    timed_out = wait_s is not None and faults(sight)
+        _print_status(cluster, windows)
+    timed_out = wait_s is not None and faults(cluster)
     if timed_out:
         click.echo(f"timed out after {wait_s:g} s", err=True)
     if check or timed_out:
-        sys.exit(_EXIT_CODES[view.health(sight, windows)])
-    sys.exit(0 if sight.leader else 1)
+        sys.exit(_EXIT_CODES[view.health(cluster, windows)])
+    sys.exit(0 if cluster.leader else 1)
 
 
 def await_recovery(topology: Topology, timeout_s: float) -> ClusterStatus:
     """Polls until the cluster has no faults or the timeout passes. Returns the last status."""
     deadline = time.monotonic() + timeout_s
-    while faults(sight := fetch_status(topology)) and time.monotonic() < deadline:
+    while faults(cluster := fetch_status(topology)) and time.monotonic() < deadline:
         time.sleep(_POLL_INTERVAL_S)
-    return sight
+    return cluster
 
 
-def _open_windows(sight: ClusterStatus) -> list[Window]:
-    if sight.leader is None:
+def _open_windows(cluster: ClusterStatus) -> list[Window]:
+    if cluster.leader is None:
         return []
     try:
-        with Control(sight.topology.control_endpoints[sight.leader.node]) as control:
+        with Control(cluster.topology.control_endpoints[cluster.leader.node]) as control:
             reply = control.windows()
     except ControlError as problem:
         click.echo(f"Warning: cannot read the service windows: {problem}", err=True)
@@ -78,17 +78,17 @@ def _open_windows(sight: ClusterStatus) -> list[Window]:
     return [each for each in decode_windows(reply.windows).windows if each.is_open(reply.now_ms)]
 
 
-def _print_status(sight: ClusterStatus, windows: Sequence[Window]) -> None:
+def _print_status(cluster: ClusterStatus, windows: Sequence[Window]) -> None:
     console = plain_console(width=None if sys.stdout.isatty() else 160)
-    console.print(view.headline(sight, windows), soft_wrap=True)
-    if len(sight.topology.sites) > 1:
-        console.print(view.sites(sight))
-    console.print(view.table(sight))
-    if sight.topology.coordinators:
-        console.print(view.coordinators(sight))
-    for line in view.reasons(sight):
+    console.print(view.headline(cluster, windows), soft_wrap=True)
+    if len(cluster.topology.sites) > 1:
+        console.print(view.sites(cluster))
+    console.print(view.table(cluster))
+    if cluster.topology.coordinators:
+        console.print(view.coordinators(cluster))
+    for line in view.reasons(cluster):
         console.print(line, style="dim", soft_wrap=True)
-    raised = alarms(sight)
+    raised = alarms(cluster)
     for alarm in raised:
         colour = "red" if alarm.type.severity == "critical" else "yellow"
         label = Text(tr("alarm ", "警報 "), colour)

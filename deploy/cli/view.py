@@ -56,25 +56,25 @@ def _term(english: str) -> str:
     return tr(english, _JAPANESE.get(english, english))
 
 
-def health(sight: ClusterStatus, open_windows: Sequence[Window] = ()) -> str:
+def health(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> str:
     """`down` without a leader, `degraded` with an alarm or an open window, else `healthy`."""
-    if sight.leader is None:
+    if cluster.leader is None:
         return "down"
-    return "degraded" if alarms(sight) or open_windows else "healthy"
+    return "degraded" if alarms(cluster) or open_windows else "healthy"
 
 
-def headline(sight: ClusterStatus, open_windows: Sequence[Window] = ()) -> str:
+def headline(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> str:
     """The leader, the replication mode, a failover pause and open service windows."""
     parts = [_term("no leader")]
-    if leader := sight.leader:
-        where = f" in site {leader.site}" if len(sight.topology.sites) > 1 else ""
+    if leader := cluster.leader:
+        where = f" in site {leader.site}" if len(cluster.topology.sites) > 1 else ""
         parts[0] = tr(
             f"{leader.node} leads epoch {leader.epoch}{where}",
             f"リーダー {leader.node}（サイト {leader.site}、エポック {leader.epoch}）",
         )
-    if sight.mode:
-        parts.append(_term("asynchronous standby" if sight.mode == "batches" else sight.mode))
-    if sight.pause:
+    if cluster.mode:
+        parts.append(_term("asynchronous standby" if cluster.mode == "batches" else cluster.mode))
+    if cluster.pause:
         parts.append(_term("failover paused"))
     for window in open_windows:
         end = local(window.end_ms)
@@ -84,46 +84,46 @@ def headline(sight: ClusterStatus, open_windows: Sequence[Window] = ()) -> str:
                 f"利用制限中 {window.id}（{end} まで）",
             )
         )
-    return f"{sight.topology.cluster}: {', '.join(parts)}"
+    return f"{cluster.topology.cluster}: {', '.join(parts)}"
 
 
-def sites(sight: ClusterStatus) -> Table:
+def sites(cluster: ClusterStatus) -> Table:
     """One row per site."""
     result = _table("site", "role", "replication", "in sync", "replicas")
-    for site in sight.sites():
+    for site in cluster.sites():
         result.add_row(
             site.name,
             _term(site.role) or "?",
-            _replication(sight, site),
+            _replication(cluster, site),
             f"{len(site.in_sync)} of {len(site.nodes)}",
             " ".join(replica.partition("/")[0] for replica in site.in_sync) or "-",
         )
     return result
 
 
-def _replication(sight: ClusterStatus, site: SiteStatus) -> str | Text:
+def _replication(cluster: ClusterStatus, site: SiteStatus) -> str | Text:
     if site.role == "active":
-        return _term("serving") if sight.leader else Text(_term("unavailable"), "red")
+        return _term("serving") if cluster.leader else Text(_term("unavailable"), "red")
     if not site.role:
         return "?"
-    if sight.mode == "batches":
-        return f"a batch every {sight.batch_every_ms(site.name) / 1000:g} s"
-    return _term("in sync") if sight.mode == "in sync" else Text(_term("not in sync"), "red")
+    if cluster.mode == "batches":
+        return f"a batch every {cluster.batch_every_ms(site.name) / 1000:g} s"
+    return _term("in sync") if cluster.mode == "in sync" else Text(_term("not in sync"), "red")
 
 
-def table(sight: ClusterStatus) -> Table:
+def table(cluster: ClusterStatus) -> Table:
     """One row per node."""
-    leader = sight.leader
+    leader = cluster.leader
     peers = {peer.node: peer for peer in leader.peers} if leader else {}
-    synced = {replica for site in sight.sites() for replica in site.in_sync}
+    synced = {replica for site in cluster.sites() for replica in site.in_sync}
     result = _table("node", "site", "role", "epoch", "in sync")
     for name in ("commit", "applied", "lag"):
         result.add_column(_term(name), no_wrap=True, justify="right")
     result.add_column(_term("replication"), no_wrap=True)
     result.add_column(_term("processed"), no_wrap=True, justify="right")
-    for name, each in sight.statuses.items():
+    for name, each in cluster.statuses.items():
         if each is None:
-            result.add_row(name, sight.topology.site_of(name), Text(_term("unreachable"), "red"))
+            result.add_row(name, cluster.topology.site_of(name), Text(_term("unreachable"), "red"))
             continue
         peer = peers.get(name)
         result.add_row(
@@ -131,7 +131,7 @@ def table(sight: ClusterStatus) -> Table:
             each.site,
             _role(each, leader),
             str(each.epoch),
-            "" if leader is None else _in_sync(sight, each, synced),
+            "" if leader is None else _in_sync(cluster, each, synced),
             str(each.commit_index),
             str(each.applied_index),
             str(peer.lag) if peer else "-",
@@ -141,10 +141,10 @@ def table(sight: ClusterStatus) -> Table:
     return result
 
 
-def _in_sync(sight: ClusterStatus, status: NodeStatus, synced: Container[str]) -> str | Text:
+def _in_sync(cluster: ClusterStatus, status: NodeStatus, synced: Container[str]) -> str | Text:
     if status.replica in synced:
         return _term("yes")
-    return _term("never") if sight.batch_every_ms(status.site) else Text(_term("no"), "red")
+    return _term("never") if cluster.batch_every_ms(status.site) else Text(_term("no"), "red")
 
 
 def _role(status: NodeStatus, leader: NodeStatus | None) -> str | Text:
@@ -153,19 +153,19 @@ def _role(status: NodeStatus, leader: NodeStatus | None) -> str | Text:
     return "leader, not serving" if status.role == "leader" else _term(status.role)
 
 
-def coordinators(sight: ClusterStatus) -> Table:
+def coordinators(cluster: ClusterStatus) -> Table:
     """One row per coordinator: what it last reported."""
     result = _table("coordinator", "location", "reported", "mode", "etcd")
     result.add_column(_term("assessment"))
-    for each in sight.topology.coordinators:
-        report = sight.report_of(each.place)
+    for each in cluster.topology.coordinators:
+        report = cluster.report_of(each.place)
         if report is None:
             result.add_row(each.name, each.place, Text(_term("never"), "red"))
             continue
         result.add_row(
             each.name,
             each.place,
-            f"{max(0, sight.at_ms - report.at_ms) / 1000:.1f} s ago",
+            f"{max(0, cluster.at_ms - report.at_ms) / 1000:.1f} s ago",
             report.mode,
             report.etcd,
             report.says or _assessment(report.active_site, report.unserved_ms),
@@ -179,44 +179,44 @@ def _assessment(active_site: str, unserved_ms: int) -> str:
     return f"site {active_site} serves"
 
 
-def reasons(sight: ClusterStatus) -> Iterator[str]:
+def reasons(cluster: ClusterStatus) -> Iterator[str]:
     """The operation in progress, the last membership change, and why a node is neither leader nor
     follower."""
-    leader = sight.leader
+    leader = cluster.leader
     if leader is not None and leader.manoeuvre:
         yield f"in progress  {strip_disk_ids(leader.manoeuvre)}"
     if leader is not None and leader.last_set_change:
         yield f"last membership change  {strip_disk_ids(leader.last_set_change)}"
-    for name, each in sight.statuses.items():
+    for name, each in cluster.statuses.items():
         if each is None or (leader is not None and each.role in ("leader", "follower")):
             continue
         if each.reason:
             yield f"{name}  {strip_disk_ids(each.reason)}"
 
 
-def document(sight: ClusterStatus, open_windows: Sequence[Window] = ()) -> bytes:
+def document(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> bytes:
     """The output of `kessai status --json`."""
-    leader = sight.leader
+    leader = cluster.leader
     result = {
-        "cluster": sight.topology.cluster,
+        "cluster": cluster.topology.cluster,
         "leader": leader.node if leader else None,
         "epoch": leader.epoch if leader else None,
-        "active_site": sight.active_site,
-        "mode": sight.mode,
+        "active_site": cluster.active_site,
+        "mode": cluster.mode,
         "in_sync": leader.in_sync if leader else [],
         "standby_in_sync": leader.standby_in_sync if leader else [],
         "manoeuvre": leader.manoeuvre if leader else "",
         "last_set_change": leader.last_set_change if leader else "",
-        "given_up": sorted(sight.given_up()),
-        "sites": sight.sites(),
-        "nodes": sight.statuses,
-        "etcd": sight.etcd,
-        "etcd_alarms": sight.etcd_alarms,
+        "given_up": sorted(cluster.given_up()),
+        "sites": cluster.sites(),
+        "nodes": cluster.statuses,
+        "etcd": cluster.etcd,
+        "etcd_alarms": cluster.etcd_alarms,
         "coordinators": [
-            {"name": each.name, "place": each.place, "report": sight.report_of(each.place)}
-            for each in sight.topology.coordinators
+            {"name": each.name, "place": each.place, "report": cluster.report_of(each.place)}
+            for each in cluster.topology.coordinators
         ],
-        "alarms": [each.sentence for each in alarms(sight)],
+        "alarms": [each.sentence for each in alarms(cluster)],
         "alarm_details": [
             {
                 "code": each.kind,
@@ -225,10 +225,10 @@ def document(sight: ClusterStatus, open_windows: Sequence[Window] = ()) -> bytes
                 "message": each.sentence,
                 "runbook": each.runbook_path,
             }
-            for each in alarms(sight)
+            for each in alarms(cluster)
         ],
-        "health": health(sight, open_windows),
-        "pause": sight.pause,
+        "health": health(cluster, open_windows),
+        "pause": cluster.pause,
         "open_windows": [{"id": each.id, "end_ms": each.end_ms} for each in open_windows],
     }
     return msgspec.json.format(msgspec.json.encode(result), indent=2)

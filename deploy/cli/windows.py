@@ -12,7 +12,7 @@ from msgspec.structs import asdict, replace
 from deploy.cli import params
 from deploy.cli.actions import confirm, dry_run_option, record_action, yes_option
 from deploy.cli.json_output import json_option, print_result
-from deploy.cli.options import leaders_control, told, topology_option
+from deploy.cli.options import cli_errors, connect_to_leader, topology_option
 from deploy.clusters import ClusterError
 from deploy.operations import service_windows
 from deploy.topology import Topology
@@ -32,7 +32,7 @@ def window() -> None:
 @json_option
 def list_(topology: Topology, as_json: bool) -> None:
     """List scheduled, active and past windows."""
-    with told(), leaders_control(topology, "list windows") as control:
+    with cli_errors(), connect_to_leader(topology, "list windows") as control:
         reply = control.windows()
     _print_windows(decode_windows(reply.windows), reply.now_ms, as_json)
 
@@ -86,7 +86,7 @@ def _submit(
     yes: bool = False,
     as_json: bool = False,
 ) -> None:
-    with told(), leaders_control(topology, "change windows") as control:
+    with cli_errors(), connect_to_leader(topology, "change windows") as control:
         reply = control.windows()
         before = decode_windows(reply.windows)
         after = Windows(before.revision + 1, change(before, reply.now_ms))

@@ -1,4 +1,4 @@
-"""What all nodes and etcd say of a cluster at one moment."""
+"""Collects a snapshot of a cluster's status from its nodes and etcd."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ from deploy.clusters import etcd_health
 from deploy.clusters.node_client import NodeStatus, StatusPoll, leader_of
 from deploy.topology import Endpoint, Topology
 
-_Answer = TypeVar("_Answer")
+_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, slots=True)
 class EtcdRecords:
-    """`revision` is the configuration's. Records that cannot be read are left out."""
+    """A cluster's readable records in etcd. `revision` is that of the configuration."""
 
     configuration: Configuration | None
     revision: int
@@ -43,15 +43,15 @@ class EtcdRecords:
     pause: PauseRecord | None = None
 
 
-def with_etcd(topology: Topology, question: Callable[[Registry], Awaitable[_Answer]]) -> _Answer:
-    """The answer of etcd to `question`, over a connection of its own. Raises what it raises."""
+def with_etcd(topology: Topology, request: Callable[[Registry], Awaitable[_Result]]) -> _Result:
+    """Runs `request` on a temporary etcd connection and returns its result."""
 
-    async def asked() -> _Answer:
+    async def asked() -> _Result:
         registry = Etcd(
             topology.etcd_endpoints, topology.timings.etcd_deadline_ms, topology.credentials()
         )
         try:
-            return await question(registry)
+            return await request(registry)
         finally:
             await registry.close()
 
@@ -59,12 +59,12 @@ def with_etcd(topology: Topology, question: Callable[[Registry], Awaitable[_Answ
 
 
 def read(topology: Topology) -> EtcdRecords:
-    """What is there now. Raises `RegistryError` where etcd is away."""
+    """Reads the cluster's records. Raises `RegistryError` if etcd is unavailable."""
     return with_etcd(topology, lambda registry: read_records(registry, topology.cluster))
 
 
 async def read_records(registry: Registry, cluster: str) -> EtcdRecords:
-    """What is there now, over a connection that there is. Raises `RegistryError`."""
+    """Like `read`, over an existing connection. Raises `RegistryError`."""
     keys = Keys(cluster)
     outcome = await registry.transact(
         (), (Get(keys.configuration), Get(keys.leader), Get(keys.pause))
@@ -88,7 +88,7 @@ async def read_records(registry: Registry, cluster: str) -> EtcdRecords:
 def record_event(
     topology: Topology, by: str, site: str, kind: str, why: str, epoch: int = 0, index: int = 0
 ) -> None:
-    """An event for `kessai events`. Raises `RegistryError`."""
+    """Writes an event for `kessai events`. Raises `RegistryError`."""
     event = EventRecord(time.time_ns() // 1_000_000, by, site, kind, epoch, index, why)
     with_etcd(topology, lambda registry: record(registry, topology.cluster, event))
 
@@ -97,13 +97,13 @@ Statuses = Mapping[str, NodeStatus | None]
 
 
 def strip_disk_ids(text: str) -> str:
-    """`text` with the nodes' names alone where it names replicas, node/disk: for people."""
+    """Shortens each `node/disk` in `text` to the node name."""
     return re.sub(r"/[0-9a-f]{32}\b", "", text)
 
 
 @dataclass(frozen=True, slots=True)
 class SiteStatus:
-    """One site: its role (active, standby, or empty where nobody knows), and who counts there."""
+    """A site's role (active, standby, or empty if unknown) and its in-sync replicas."""
 
     name: str
     role: str
@@ -113,7 +113,9 @@ class SiteStatus:
 
 @dataclass(frozen=True, slots=True)
 class ClusterStatus:
-    """`statuses` and `etcd` (healthy or not) by name. `records` is None where etcd did not answer,
+    """A snapshot of the nodes, etcd and coordinators of a cluster.
+
+    `statuses` and `etcd` (healthy or not) by name. `records` is None where etcd did not answer,
     and `etcd_problem` says why; `at_ms` is the wall clock. `etcd_alarms` has the alarm
     (such as NOSPACE) of each member that is running but rejects writes."""
 
@@ -135,7 +137,7 @@ class ClusterStatus:
 
     @property
     def leader(self) -> NodeStatus | None:
-        """Who leads and serves."""
+        """The serving leader, if any."""
         return leader_of(self.statuses)
 
     @property
@@ -145,7 +147,7 @@ class ClusterStatus:
 
     @property
     def active_site(self) -> str:
-        """By the leader, or else by etcd; empty where neither says."""
+        """According to the leader, or else etcd; empty if unknown."""
         if self.leader is not None:
             return self.leader.active_site
         configuration = self.records.configuration if self.records else None
@@ -153,8 +155,7 @@ class ClusterStatus:
 
     @property
     def mode(self) -> str:
-        """How settlements are replicated: in sync, degraded, batches, one site; empty where nobody
-        knows."""
+        """The replication mode: in sync, degraded, batches or one site; empty if unknown."""
         if len(self.topology.sites) == 1:
             return "one site"
         if self.leader is not None and self.leader.mode:
@@ -167,7 +168,7 @@ class ClusterStatus:
         return "batches" if any(self.batch_every_ms(site.name) for site in standby) else "degraded"
 
     def batch_every_ms(self, site: str) -> int:
-        """How often `site` is sent what was settled, as the standby that it is; 0: in real time."""
+        """The batch interval if `site` is an asynchronous standby, else 0."""
         is_standby = self.active_site not in ("", site)
         return self.topology.site(site).batch_every_ms if is_standby else 0
 
@@ -194,7 +195,7 @@ class ClusterStatus:
         return next((report for report in reports if report.place == place), None)
 
     def given_up(self) -> frozenset[str]:
-        """The disks, as node/disk, that a promotion with loss left behind."""
+        """The disks, as node/disk, that a forced failover discarded."""
         configuration = self.records.configuration if self.records else None
         if configuration is not None:
             return frozenset(map(str, configuration.given_up))
@@ -207,7 +208,7 @@ class ClusterStatus:
 
 
 def fetch_status(topology: Topology, timeout_s: float = 1.0) -> ClusterStatus:
-    """Ask nodes, etcd members and etcd's records at the same time; nobody's silence is an error."""
+    """Queries nodes and etcd concurrently. Unreachable processes are reported, not raised."""
     problem = ""
     found: EtcdRecords | None = None
     tls = topology.credentials()
@@ -228,6 +229,6 @@ def fetch_status(topology: Topology, timeout_s: float = 1.0) -> ClusterStatus:
 
 
 def poll_nodes(endpoints: Mapping[str, Endpoint], timeout_s: float) -> dict[str, NodeStatus | None]:
-    """The status of each node (by name), asked at the same moment; None for the silent ones."""
+    """Queries all nodes concurrently. An unreachable node maps to None."""
     with closing(StatusPoll(endpoints)) as poll:
         return poll.ask(timeout_s)

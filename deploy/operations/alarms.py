@@ -78,9 +78,9 @@ class Alarm:
         return f"docs/operations/{self.type.runbook}.md"
 
 
-def faults(sight: ClusterStatus) -> list[Alarm]:
+def faults(cluster: ClusterStatus) -> list[Alarm]:
     """The alarms, without those that a cluster can have while every process is up and in sync."""
-    return [alarm for alarm in alarms(sight) if alarm.kind not in _ADVISORY]
+    return [alarm for alarm in alarms(cluster) if alarm.kind not in _ADVISORY]
 
 
 def tolerates_node_loss(leader: NodeStatus) -> bool:
@@ -89,34 +89,34 @@ def tolerates_node_loss(leader: NodeStatus) -> bool:
     return copies >= leader.copies_min
 
 
-def alarms(sight: ClusterStatus) -> list[Alarm]:
+def alarms(cluster: ClusterStatus) -> list[Alarm]:
     """Empty for a healthy cluster."""
     return [
-        *_availability(sight),
-        *_etcd_alarms(sight),
-        *_overload(sight),
-        *_services(sight),
-        *_standby_down(sight),
-        *_standby(sight),
-        *_proposals(sight),
-        *_nodes(sight),
-        *_redundancy(sight),
-        *_etcd_members(sight),
-        *_coordinators(sight),
-        *_certificates(sight),
-        *_pause(sight),
+        *_availability(cluster),
+        *_etcd_alarms(cluster),
+        *_overload(cluster),
+        *_services(cluster),
+        *_standby_down(cluster),
+        *_standby(cluster),
+        *_proposals(cluster),
+        *_nodes(cluster),
+        *_redundancy(cluster),
+        *_etcd_members(cluster),
+        *_coordinators(cluster),
+        *_certificates(cluster),
+        *_pause(cluster),
     ]
 
 
-def fresh(sight: ClusterStatus) -> list[ReportRecord]:
+def fresh(cluster: ClusterStatus) -> list[ReportRecord]:
     """The coordinators' recent reports."""
-    reports = sight.records.reports if sight.records else ()
-    return [report for report in reports if sight.at_ms - report.at_ms <= QUIET_ALARM_MS]
+    reports = cluster.records.reports if cluster.records else ()
+    return [report for report in reports if cluster.at_ms - report.at_ms <= QUIET_ALARM_MS]
 
 
-def _availability(sight: ClusterStatus) -> Iterator[Alarm]:
-    statuses = sight.statuses
-    if sight.leader is None:
+def _availability(cluster: ClusterStatus) -> Iterator[Alarm]:
+    statuses = cluster.statuses
+    if cluster.leader is None:
         reasons = sorted({each.reason for each in statuses.values() if each and each.reason})
         if not any(statuses.values()):
             reasons = ["no node is reachable; `kessai up` starts stopped nodes"]
@@ -128,72 +128,75 @@ def _availability(sight: ClusterStatus) -> Iterator[Alarm]:
         yield Alarm("cluster-mismatch", f"nodes of different clusters: {text}")
 
 
-def _overload(sight: ClusterStatus) -> Iterator[Alarm]:
-    for name, status in sight.statuses.items():
+def _overload(cluster: ClusterStatus) -> Iterator[Alarm]:
+    for name, status in cluster.statuses.items():
         if status is not None and status.overloaded:
             yield Alarm("overloaded", f"{name} is overloaded and is shedding load", name)
 
 
-def _services(sight: ClusterStatus) -> Iterator[Alarm]:
-    if sight.leader is not None:
-        offered = sight.topology.site(sight.leader.site).services
+def _services(cluster: ClusterStatus) -> Iterator[Alarm]:
+    if cluster.leader is not None:
+        offered = cluster.topology.site(cluster.leader.site).services
         refused = [each.name for each in Service if offered and each.name not in offered]
         if refused:
             yield Alarm(
                 "services-limited",
-                f"site {sight.leader.site} is active and offers {', '.join(offered)} only; "
+                f"site {cluster.leader.site} is active and offers {', '.join(offered)} only; "
                 f"refused: {', '.join(refused)}",
-                sight.leader.site,
+                cluster.leader.site,
             )
 
 
-def _pause(sight: ClusterStatus) -> Iterator[Alarm]:
-    if pause := sight.pause:
+def _pause(cluster: ClusterStatus) -> Iterator[Alarm]:
+    if pause := cluster.pause:
         text = f"automatic site failover was paused by {pause.by} at {local(pause.at_ms)}"
         yield Alarm(
             "failover-paused", f"{text}: {pause.reason}" if pause.reason else text, pause.by
         )
 
 
-def _standby_down(sight: ClusterStatus) -> Iterator[Alarm]:
+def _standby_down(cluster: ClusterStatus) -> Iterator[Alarm]:
     """If only the link between the sites has failed, a coordinator still reaches the standby."""
-    if sight.leader is None or sight.mode != "degraded":
+    if cluster.leader is None or cluster.mode != "degraded":
         return
-    reachable = {name for name, status in sight.statuses.items() if status} | {
-        node.node for each in fresh(sight) for node in each.nodes if node.reach is not Reach.SILENT
+    reachable = {name for name, status in cluster.statuses.items() if status} | {
+        node.node
+        for each in fresh(cluster)
+        for node in each.nodes
+        if node.reach is not Reach.SILENT
     }
-    for site in sight.sites():
+    for site in cluster.sites():
         if site.role == "standby" and reachable.isdisjoint(site.nodes):
             text = "neither this host nor any coordinator reaches its nodes"
             yield Alarm("standby-down", f"standby site {site.name} is down: {text}", site.name)
 
 
-def _standby(sight: ClusterStatus) -> Iterator[Alarm]:
-    if sight.mode != "degraded":
+def _standby(cluster: ClusterStatus) -> Iterator[Alarm]:
+    if cluster.mode != "degraded":
         return
-    for site in sight.sites():
+    for site in cluster.sites():
         if site.role == "standby":
-            because = strip_disk_ids(sight.leader.last_set_change) if sight.leader else ""
+            because = strip_disk_ids(cluster.leader.last_set_change) if cluster.leader else ""
             yield Alarm(
                 "standby-out-of-sync",
                 f"degraded: standby site {site.name} is not in sync, new payments are stored only "
-                f"in site {sight.active_site}" + (f" ({because})" if because else ""),
+                f"in site {cluster.active_site}" + (f" ({because})" if because else ""),
                 site.name,
             )
 
 
-def _proposals(sight: ClusterStatus) -> Iterator[Alarm]:
-    for proposal in sorted({report.proposal for report in fresh(sight)} - {""}):
+def _proposals(cluster: ClusterStatus) -> Iterator[Alarm]:
+    for proposal in sorted({report.proposal for report in fresh(cluster)} - {""}):
         yield Alarm("failover-proposed", f"proposed: {proposal}")
 
 
-def _nodes(sight: ClusterStatus) -> Iterator[Alarm]:
+def _nodes(cluster: ClusterStatus) -> Iterator[Alarm]:
     """One alarm for each node that is down or out of sync, then those that lag."""
-    leader, given_up = sight.leader, sight.given_up()
+    leader, given_up = cluster.leader, cluster.given_up()
     silent_s = {peer.node: peer.silent_ms / 1000 for peer in leader.peers} if leader else {}
-    counted = {replica.partition("/")[0] for site in sight.sites() for replica in site.in_sync}
-    for name, each in sight.statuses.items():
-        by_design = sight.batch_every_ms(sight.topology.site_of(name)) > 0
+    counted = {replica.partition("/")[0] for site in cluster.sites() for replica in site.in_sync}
+    for name, each in cluster.statuses.items():
+        by_design = cluster.batch_every_ms(cluster.topology.site_of(name)) > 0
         out = leader is not None and name not in counted and not by_design
         if each is None:
             since = (
@@ -214,7 +217,7 @@ def _nodes(sight: ClusterStatus) -> Iterator[Alarm]:
         elif out and leader is not None:
             yield Alarm("not-in-sync", f"{name} is not in sync{_catch_up(each, leader)}", name)
     for peer in leader.peers if leader else ():
-        answers = sight.statuses.get(peer.node) is not None  # else its lag is not known
+        answers = cluster.statuses.get(peer.node) is not None  # else its lag is not known
         if answers and peer.lag >= LAG_ALARM and peer.feed != "in batches":
             yield Alarm("not-in-sync", f"{peer.node} is {peer.lag} entries behind", peer.node)
 
@@ -227,9 +230,9 @@ def _catch_up(status: NodeStatus, leader: NodeStatus) -> str:
     return f" ({feed})" if feed else ""
 
 
-def _redundancy(sight: ClusterStatus) -> Iterator[Alarm]:
+def _redundancy(cluster: ClusterStatus) -> Iterator[Alarm]:
     """Warns if one more failure would stop payments or disable site failover."""
-    leader = sight.leader
+    leader = cluster.leader
     if leader is None:
         return
     active, standby, copies_min = (
@@ -258,49 +261,49 @@ def _redundancy(sight: ClusterStatus) -> Iterator[Alarm]:
         )
 
 
-def _etcd_alarms(sight: ClusterStatus) -> Iterator[Alarm]:
-    for alarm in sorted(set(sight.etcd_alarms.values())):
+def _etcd_alarms(cluster: ClusterStatus) -> Iterator[Alarm]:
+    for alarm in sorted(set(cluster.etcd_alarms.values())):
         kind = "etcd-full" if alarm == etcd_health.NOSPACE else "etcd-faulty"
         yield Alarm(kind, etcd_health.describe_alarm(alarm))
 
 
-def _etcd_members(sight: ClusterStatus) -> Iterator[Alarm]:
-    if sight.records is None and not sight.etcd_alarms:
-        if sight.etcd_problem:
+def _etcd_members(cluster: ClusterStatus) -> Iterator[Alarm]:
+    if cluster.records is None and not cluster.etcd_alarms:
+        if cluster.etcd_problem:
             text = "etcd is unreachable, so failover is impossible now"
-            yield Alarm("etcd-unavailable", f"{text}: {sight.etcd_problem}")
+            yield Alarm("etcd-unavailable", f"{text}: {cluster.etcd_problem}")
         return
-    down = [name for name, ok in sight.etcd.items() if not ok and name not in sight.etcd_alarms]
+    down = [name for name, ok in cluster.etcd.items() if not ok and name not in cluster.etcd_alarms]
     if down:
         names = ", ".join(down)
         text = f"etcd member{'s' * (len(down) > 1)} down: {names}"
-        spare = len(sight.etcd) - len(down) - majority(len(sight.etcd))
+        spare = len(cluster.etcd) - len(down) - majority(len(cluster.etcd))
         if spare < 0:
             text += "; without a quorum, failover is impossible now"
-        elif spare == 0 and not sight.etcd_alarms:
+        elif spare == 0 and not cluster.etcd_alarms:
             text += "; another failure loses quorum and disables failover"
         yield Alarm("etcd-member-down", text, names)
 
 
-def _coordinators(sight: ClusterStatus) -> Iterator[Alarm]:
-    if sight.records is None or sight.etcd_alarms:  # they report through etcd
+def _coordinators(cluster: ClusterStatus) -> Iterator[Alarm]:
+    if cluster.records is None or cluster.etcd_alarms:  # they report through etcd
         return
-    for coordinator in sight.topology.coordinators:
-        report = sight.report_of(coordinator.place)
+    for coordinator in cluster.topology.coordinators:
+        report = cluster.report_of(coordinator.place)
         where = f"coordinator {coordinator.name} at {coordinator.place}"
         if report is None:
             yield Alarm(
                 "coordinator-down", f"{where} has not reported: is it running?", coordinator.name
             )
-        elif sight.at_ms - report.at_ms > QUIET_ALARM_MS:
-            silent_s = (sight.at_ms - report.at_ms) / 1000
+        elif cluster.at_ms - report.at_ms > QUIET_ALARM_MS:
+            silent_s = (cluster.at_ms - report.at_ms) / 1000
             text = f"{where} has not reported for {silent_s:.0f} s"
             yield Alarm("coordinator-down", text, coordinator.name)
 
 
-def _certificates(sight: ClusterStatus) -> Iterator[Alarm]:
-    soon_ms = sight.at_ms + EXPIRY_WARNING.total_seconds() * 1000
-    nodes = [each for each in sight.statuses.values() if each]
+def _certificates(cluster: ClusterStatus) -> Iterator[Alarm]:
+    soon_ms = cluster.at_ms + EXPIRY_WARNING.total_seconds() * 1000
+    nodes = [each for each in cluster.statuses.values() if each]
     for what, expiries in (
         ("the TLS certificate of", {each.node: each.certificate_expires_ms for each in nodes}),
         ("a CA certificate trusted by", {each.node: each.ca_expires_ms for each in nodes}),
@@ -310,7 +313,7 @@ def _certificates(sight: ClusterStatus) -> Iterator[Alarm]:
             yield Alarm(
                 "certificate-expiring", f"{what} {names} expires on {first:%Y-%m-%d} (UTC)", names
             )
-    if (leader := sight.leader) and leader.expiring_clients:
+    if (leader := cluster.leader) and leader.expiring_clients:
         yield Alarm(
             "certificate-expiring",
             f"client certificates with under {EXPIRY_WARNING.days} days left: "

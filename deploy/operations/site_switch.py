@@ -1,4 +1,4 @@
-"""A switch of the active site that loses nothing: through the leader, or past one that is gone.
+"""Site switchover without data loss, with or without a leader.
 
 With a leader it is planned (H2): the leader drains, so no request fails. Without one the guarded
 transaction is sent to etcd directly (E5), and the standby's replicas take over.
@@ -22,18 +22,18 @@ from deploy.clusters.node_client import Control, ControlError, NodeStatus, leade
 from deploy.topology import Topology
 
 WAIT_S: Final = 20.0
-"""How long a new leader may take to serve before that is called a failure."""
+"""Timeout for a leader to start serving in the new site."""
 
-_LOOK_EVERY_S: Final = 0.05
+_POLL_INTERVAL_S: Final = 0.05
 LEADER_GRACE_S: Final = 2.0
 """After so long without a leader the switch goes to etcd directly: a handover is shorter."""
 
-_CALLED_OFF_S: Final = 0.5  # by then a switch that was begun shows in the leader's status
+_ABORT_GRACE_S: Final = 0.5  # by then a switch that was begun shows in the leader's status
 
 
 @dataclass(frozen=True, slots=True)
 class SwitchoverResult:
-    """The switch is done: `leader` serves in `to_site`; `direct`: no leader was there to ask."""
+    """A completed switchover. `direct`: it was written to etcd because there was no leader."""
 
     from_site: str
     to_site: str
@@ -51,16 +51,16 @@ def switch(
     say: Callable[[str], None] = lambda line: None,
     wait_s: float = WAIT_S,
 ) -> SwitchoverResult:
-    """Make `to` the active site and wait until somebody serves there.
+    """Make `to` the active site and wait until a leader serves there.
 
-    Raises `SwitchRefused` with the reason, `ControlError`, and `RegistryError` where etcd is away.
+    Raises `SwitchRefused` with the reason, `ControlError` or `RegistryError`.
     """
     check_site(topology, to)
     began = time.monotonic()
     before = _leader(topology)
     if before is None:
         return _direct(topology, to, by, say, began, wait_s)
-    with suppress(RegistryError):  # a switch does not fail for want of that line
+    with suppress(RegistryError):  # the event is best effort
         why = f"asked {before.node} to switch to site {to}"
         about = before.epoch, before.commit_index
         record_event(topology, by, before.site, "switch-asked", why, *about)
@@ -101,7 +101,7 @@ def check_site(topology: Topology, to: str) -> None:
 def await_leader_in(
     topology: Topology, site: str, wait_s: float, before: NodeStatus | None
 ) -> NodeStatus:
-    """Wait until somebody serves in `site`, active by then.
+    """Wait until a leader serves in `site`, active by then.
 
     Raises `SwitchRefused` if the leader of `before` goes on instead, or nobody serves in time.
     """
@@ -116,19 +116,19 @@ def await_leader_in(
             and now is not None
             and (now.node, now.epoch) == (before.node, before.epoch)
             and not now.manoeuvre
-            and waited_s > _CALLED_OFF_S
+            and waited_s > _ABORT_GRACE_S
         ):
             raise SwitchRefused(
-                f"the switch was called off, {now.node} goes on in site {now.active_site}: "
+                f"the switchover was aborted, {now.node} still leads in site {now.active_site}: "
                 f"{now.reason or 'it took too long'}"
             )
         if waited_s > wait_s:
-            where = f"{now.node} still leads in site {now.site}" if now else "nobody leads"
+            where = f"{now.node} still leads in site {now.site}" if now else "there is no leader"
             raise SwitchRefused(
-                f"the switch to site {site} has begun, but after {wait_s:.0f} s nobody serves "
+                f"the switch to site {site} has begun, but after {wait_s:.0f} s no node serves "
                 f"there; {where}: see `kessai status` and `kessai events`"
             )
-        time.sleep(_LOOK_EVERY_S)
+        time.sleep(_POLL_INTERVAL_S)
 
 
 def _direct(
@@ -139,7 +139,7 @@ def _direct(
     began: float,
     wait_s: float,
 ) -> SwitchoverResult:
-    say("no leader answers: the switch goes to etcd directly")
+    say("no leader is reachable: writing the switchover to etcd directly")
     why = f"{by} asked for it, and no leader answered"
     try:
         made = with_etcd(
@@ -150,8 +150,8 @@ def _direct(
         )
     except SwitchRefused as problem:
         raise SwitchRefused(
-            f"{problem.reason} (no leader answers: if that cannot be mended, --allow-data-loss "
-            f"shows what would be given up)"
+            f"{problem.reason} (no leader is reachable; as a last resort, --allow-data-loss "
+            f"shows what would be lost)"
         ) from problem
     say(f"site {to} is active since revision {made.revision}; waiting for its leader")
     after = await_leader_in(topology, to, wait_s, None)
@@ -160,13 +160,13 @@ def _direct(
 
 
 def _leader(topology: Topology) -> NodeStatus | None:
-    """Who leads; a moment without anybody may be a handover, which is not worth a hard switch."""
+    """The leader. Retries briefly, because there is none during a handover."""
     began = time.monotonic()
     while True:
         leader = leader_of(_statuses(topology))
         if leader is not None or time.monotonic() - began > LEADER_GRACE_S:
             return leader
-        time.sleep(_LOOK_EVERY_S)
+        time.sleep(_POLL_INTERVAL_S)
 
 
 def _statuses(topology: Topology) -> dict[str, NodeStatus | None]:

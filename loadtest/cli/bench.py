@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from deploy.cli.deprecated import removed_option
 from deploy.cli.json_output import json_option
-from deploy.cli.options import TopologyFile, told
+from deploy.cli.options import TopologyFile, cli_errors
 from deploy.cli.params import Duration, Integer, Number
 from deploy.topology import PLAIN
 from loadtest.bench import clusters, output
@@ -139,7 +139,7 @@ def bench(
     overload = OverloadPlan(
         overload_seconds, node_cpu=node_cpu, connections=connections, peak_s=seconds
     )
-    with told():
+    with cli_errors():
         targets = [clusters.echo_target()] if cases else []
         targets += _cluster_targets(topologies, baseline, settled, plain)
         schedule = Schedule(rounds, seconds, warm_up, isolate)

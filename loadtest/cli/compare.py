@@ -15,13 +15,13 @@ from typing import Final
 import click
 
 from deploy.cli.json_output import json_option, print_json, progress_printer
-from deploy.cli.screenshot import photograph
+from deploy.cli.screenshot import save_screenshot
 from deploy.local.open import Kind, choose, enter
 from deploy.state import PROJECT, STATE
 from deploy.topology import find as find_topology
 from loadtest.before_after import NotPlayed, Plan, Played, Real, chosen
-from loadtest.cli.console import keep_open, open_beside, watch_option
-from loadtest.cli.drill import Playing
+from loadtest.cli.console import keep_open, start_live_page, watch_option
+from loadtest.cli.drill import DrillCommand
 from loadtest.cli.drill_options import PagePath, rate_option, repeat_option, seed_option
 from loadtest.cli.output import show_markdown
 from loadtest.client.request import JST
@@ -146,7 +146,7 @@ PAGE: Final = PROJECT / "docs" / "comparison.md"
 PICTURE: Final = PROJECT / "docs" / "before-and-after.png"
 
 
-@click.command(cls=Playing)
+@click.command(cls=DrillCommand)
 @click.option("--quick", is_flag=True, help="Run eight representative drills (about 15 minutes).")
 @click.option(
     "--drill", "names", multiple=True, metavar="NAME", help="Run only this drill; repeatable."
@@ -207,7 +207,7 @@ def compare(
     for each in plan.drills:
         choose(each.name, each.needs, Kind.NETNS)
     if watch:
-        open_beside()
+        start_live_page()
     enter(Kind.NETNS, frozenset().union(*(each.needs for each in plan.drills)), say)
     _take_lock()
     for words in lacking:
@@ -257,7 +257,7 @@ def _take_lock() -> None:
 def _publish(comparison: Comparison, made: Path, today: datetime.date) -> None:
     """Updates this checkout's docs with the results and a screenshot."""
     try:
-        photograph(made.resolve().as_uri(), PICTURE)
+        save_screenshot(made.resolve().as_uri(), PICTURE)
         RESULT.update(README, [sentence(comparison)])
         TABLE.update(PAGE, lines(comparison, today))
     except (OSError, ValueError) as problem:

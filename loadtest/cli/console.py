@@ -71,7 +71,7 @@ watch_option = click.option(
 )
 
 
-def open_beside() -> None:
+def start_live_page() -> None:
     """Serves the drill page from a child process that exits with this one. Call it before entering
     a network namespace; later calls, also in child processes, do nothing."""
     if _PORT_VARIABLE in os.environ:

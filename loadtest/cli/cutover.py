@@ -16,7 +16,7 @@ from deploy.cli.terminal import plain_console
 from deploy.operations.cutover import Step
 from deploy.state import STATE
 from deploy.topology import Topology, find
-from loadtest.cli.drill import EXIT, Playing, of_played, play_alone
+from loadtest.cli.drill import EXIT, DrillCommand, run_and_print, runs_as_json
 from loadtest.cli.drill_options import rate_option, seed_option
 from loadtest.client.batch import send_batch
 from loadtest.client.directory import directory
@@ -41,7 +41,7 @@ def _test_payments(topology: Topology, at_ms: int) -> Sequence[str]:
 cutover = cutover_group(_test_payments)
 
 
-@cutover.command(cls=Playing)
+@cutover.command(cls=DrillCommand)
 @click.option("--to", default="renewed-3node", show_default=True, help="The new system's topology.")
 @rate_option
 @seed_option
@@ -52,12 +52,12 @@ def rehearse(to: str, rate: float | None, seed: int, as_json: bool) -> None:
     `kessai report latest` writes the report. Exit status as for `kessai drill run`.
     """
     drill, console = find_drill("cutover", to), plain_console(stderr=as_json)
-    played = play_alone(drill, console, rate=rate, seed=seed)
+    played = run_and_print(drill, console, rate=rate, seed=seed)
     if played.verdict.ruling is Ruling.PASS:
         steps = [each for each in record.read_events(played.folder) if isinstance(each, Stepped)]
         longest = {each.step: each.took_ms for each in sorted(steps, key=lambda each: each.took_ms)}
         done = Rehearsed(find(to).cluster, longest[BACK] + longest[Step.VERIFY])
         REHEARSED.write_bytes(msgspec.json.encode(done))
     if as_json:
-        click.echo(of_played(drill, [played], played.verdict.ruling))
+        click.echo(runs_as_json(drill, [played], played.verdict.ruling))
     sys.exit(EXIT[played.verdict.ruling])

@@ -21,7 +21,7 @@ from deploy.cli import params
 from deploy.cli.errors import Interrupted
 from deploy.cli.json_output import json_option, print_json
 from deploy.cli.language import tr
-from deploy.cli.options import told
+from deploy.cli.options import cli_errors
 from deploy.cli.terminal import plain_console
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK
@@ -29,11 +29,11 @@ from deploy.local.open import Kind, choose, enter
 from deploy.state import STATE
 from deploy.topology import TopologyError
 from deploy.topology import find as find_topology
-from loadtest.cli.console import keep_open, open_beside, watch_option
+from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.deprecated import planted_drills
 from loadtest.cli.drill_batch import run_batch
 from loadtest.cli.drill_options import PagePath, rate_option, repeat_option, seed_option
-from loadtest.cli.output import show, show_repeats
+from loadtest.cli.output import print_summary, show
 from loadtest.cli.params import OutputFile
 from loadtest.drills import record, targets
 from loadtest.drills.drill import FOLDER, STEPS, Drill, DrillError, catalogue, find, path_of
@@ -47,7 +47,7 @@ from loadtest.reports.build import build
 from loadtest.reports.compare import compare
 
 
-def of_played(drill: Drill, played: Sequence[Played], ruling: Ruling) -> str:
+def runs_as_json(drill: Drill, played: Sequence[Played], ruling: Ruling) -> str:
     """The JSON document of a drill's runs. `ruling` is the worst of them."""
     figures = [each.verdict.figures for each in played if each.verdict.figures]
     document = {
@@ -77,7 +77,7 @@ def _spread(values: Sequence[float]) -> dict[str, float] | None:
 
 
 @contextmanager
-def telling(console: Console) -> Iterator[Teller]:
+def progress_display(console: Console) -> Iterator[Teller]:
     """Prints a drill's events, and a live status line if `console` is a terminal."""
     doing = ""
 
@@ -116,7 +116,7 @@ class NotRunError(click.UsageError):
     exit_code = 3
 
 
-class Playing(click.Command):
+class DrillCommand(click.Command):
     """A command whose exit status is a verdict. Errors exit with 3, since 2 is inconclusive."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -134,7 +134,7 @@ class Playing(click.Command):
 @contextmanager
 def _as_not_run() -> Iterator[None]:
     try:
-        with told():
+        with cli_errors():
             yield
     except click.ClickException as problem:
         at = problem.ctx if isinstance(problem, click.UsageError) else None
@@ -143,7 +143,7 @@ def _as_not_run() -> Iterator[None]:
         raise NotRunError(str(problem)) from problem
 
 
-@click.command(cls=Playing)
+@click.command(cls=DrillCommand)
 @rate_option
 @seed_option
 @json_option
@@ -157,13 +157,13 @@ def demo(rate: float | None, seed: int, as_json: bool) -> None:
     drill = find("demo")
     console = plain_console(stderr=as_json)
     console.print(f"{_title(drill)}\n{drill.about}\n", soft_wrap=True)
-    played = play_alone(drill, console, rate=rate, seed=seed, root=STATE / "runs" / "demo")
+    played = run_and_print(drill, console, rate=rate, seed=seed, root=STATE / "runs" / "demo")
     if as_json:
-        click.echo(of_played(drill, [played], played.verdict.ruling))
+        click.echo(runs_as_json(drill, [played], played.verdict.ruling))
     sys.exit(EXIT[played.verdict.ruling])
 
 
-@click.command(cls=Playing)
+@click.command(cls=DrillCommand)
 @click.option(
     "--peak",
     type=params.Number(min=0, min_open=True),
@@ -192,11 +192,11 @@ def capacity(peak: float, topology: str, seed: int, out: Path, as_json: bool) ->
     console = plain_console(stderr=as_json)
     # Not an exact rate: a system that cannot carry the peak is measured, and fails.
     planned = _at_rate(find("capacity", topology), peak)
-    played = play_alone(planned, console, rate=None, seed=seed)
+    played = run_and_print(planned, console, rate=None, seed=seed)
     page.write(compare([build(record.read(played.folder), ())]), out)
     click.echo(f"Open the report: {out}", err=as_json)
     if as_json:
-        click.echo(of_played(planned, [played], played.verdict.ruling))
+        click.echo(runs_as_json(planned, [played], played.verdict.ruling))
     sys.exit(EXIT[played.verdict.ruling])
 
 
@@ -307,7 +307,7 @@ def _key(field: msgspec.structs.FieldInfo) -> str:
     return f"{field.name} = {msgspec.json.encode(field.default).decode()}"
 
 
-@drill.command(cls=Playing)
+@drill.command(cls=DrillCommand)
 @click.argument("drills", nargs=-1, metavar="NAME...")
 @click.option("--all", "run_all", is_flag=True, help="Run every built-in drill.")
 @click.option("--junit", type=OutputFile(), help="Write the results as JUnit XML.")
@@ -356,7 +356,7 @@ def run(
         values = {"repeat": repeat, "rate": rate, "seed": seed, "topology": topology, "on": on}
         options = [f"--{key}={value}" for key, value in values.items() if value is not None]
         if watch:
-            open_beside()
+            start_live_page()
         status = run_batch(names, options, junit, as_json=as_json)
         if watch:
             keep_open()
@@ -367,23 +367,23 @@ def run(
         wanted = msgspec.structs.replace(wanted, on=Kind(on))
     kind = choose(wanted.name, wanted.needs, wanted.on)
     if watch:
-        open_beside()
+        start_live_page()
     enter(kind, wanted.needs, console.print)
     played: list[Played] = []
     for number in range(repeat):
         console.print(f"{_title(wanted)}{_of(number, repeat)}")
-        played.append(play_alone(wanted, console, rate=rate, seed=seed + number))
+        played.append(run_and_print(wanted, console, rate=rate, seed=seed + number))
     if repeat > 1:
-        show_repeats(console, played)
+        print_summary(console, played)
     ruling = worst([each.verdict.ruling for each in played])
     if as_json:
-        click.echo(of_played(wanted, played, ruling))
+        click.echo(runs_as_json(wanted, played, ruling))
     if watch:
         keep_open()
     sys.exit(EXIT[ruling])
 
 
-def play_alone(
+def run_and_print(
     drill: Drill, console: Console, *, rate: float | None, seed: int, root: Path = _ROOT
 ) -> Played:
     """Runs a drill on a temporary cluster under `root`, and prints its verdict."""
@@ -392,7 +392,7 @@ def play_alone(
     wanted = Wanted(
         seed, STATE / "evidence", shlex.join(["kessai", *sys.argv[1:]]), exact=rate is not None
     )
-    with telling(console) as teller:
+    with progress_display(console) as teller:
         played = play(drill, drill.changed(find_topology(drill.topology)), root, wanted, teller)
     show(console, played)
     return played

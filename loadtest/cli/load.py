@@ -21,7 +21,7 @@ from click.core import ParameterSource
 from deploy.cli.deprecated import removed_option
 from deploy.cli.errors import CannotRunError, Interrupted
 from deploy.cli.json_output import json_option, progress_printer
-from deploy.cli.options import knock, told, topology_option
+from deploy.cli.options import cli_errors, require_reachable, topology_option
 from deploy.cli.params import INTEGER, Duration, Integer, Number
 from deploy.state import STATE
 from deploy.topology import Topology
@@ -136,7 +136,7 @@ def load(
     )
     options = [f"--{name}={path}" for name, path in (("html", html), ("csv", csv)) if path]
     say = progress_printer(as_json)
-    with _status_2(), told():
+    with _status_2(), cli_errors():
         nodes = _reachable_nodes(topology)
         if web:
             options += [f"--max-p99-ms={limits['max_p99_ms'] or 0}"]
@@ -189,7 +189,7 @@ def _with_rates(profile: Profile, rate: float | None, peak: float | None) -> Pro
 
 
 def _reachable_nodes(topology: Topology) -> Directory:
-    knock(topology)
+    require_reachable(topology)
     nodes = directory(topology)
     if problem := certificate_problem(os.environ.get("KESSAI_TLS", nodes.tls), nodes.endpoints):
         raise click.ClickException(problem)

@@ -61,7 +61,7 @@ def show(console: Console, played: Played) -> None:
     if verdict.rows:
         console.print(table)
     for finding in verdict.findings:
-        show_finding(console, finding)
+        print_finding(console, finding)
         for note in finding.notes:
             console.print(f"           {note}", style="dim", soft_wrap=True)
         for problem in finding.problems[:_SHOWN]:
@@ -89,7 +89,7 @@ def show(console: Console, played: Played) -> None:
         console.print("For an HTML report, run: kessai report latest")
 
 
-def show_finding(console: Console, finding: Finding) -> None:
+def print_finding(console: Console, finding: Finding) -> None:
     """Prints a checker's result on one line."""
     console.print(
         Text(f"{finding.verdict:8}", _VERDICT_COLOURS[finding.verdict]),
@@ -99,7 +99,7 @@ def show_finding(console: Console, finding: Finding) -> None:
     )
 
 
-def show_repeats(console: Console, played: Sequence[Played]) -> None:
+def print_summary(console: Console, played: Sequence[Played]) -> None:
     """Prints the pass count and the spread of downtime and latency."""
     figures = [each.verdict.figures for each in played if each.verdict.figures]
     passed = sum(each.verdict.ruling is Ruling.PASS for each in played)

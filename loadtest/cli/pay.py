@@ -22,7 +22,7 @@ from deploy.cli import params
 from deploy.cli.errors import Interrupted
 from deploy.cli.json_output import json_option
 from deploy.cli.language import tr
-from deploy.cli.options import knock, topology_option
+from deploy.cli.options import require_reachable, topology_option
 from deploy.inputs import values
 from deploy.state import STATE
 from deploy.topology import Topology
@@ -212,7 +212,7 @@ def pay(
             memo=memo,
         )
     _exit_if_invalid(field_problems(request), as_json)
-    knock(topology)
+    require_reachable(topology)
     with _journal(terminal) as journal:
         if stan and not date:
             request = _with_original_date(journal, request, day)
@@ -258,7 +258,7 @@ def reverse(topology: Topology, key: str, as_json: bool) -> None:
         payments = [each for each in payments if not field_problems(replace(each, memo=""))]
         if not payments:
             raise click.ClickException(f"this terminal has never asked for a payment {key}")
-        knock(topology)
+        require_reachable(topology)
         for payment in payments:
             intent = journal.begin_reversal(payment)
             heard, _ = _send(topology, journal, intent, _REVERSAL_DEADLINE_S)
@@ -289,7 +289,7 @@ def inquire(topology: Topology, key: str, merchant: str, as_json: bool) -> None:
     Exit status 0: found, 1: not in the ledger, 2: refused or not sent, 3: no response.
     """
     _exit_if_invalid(check_inquiry(key, merchant), as_json)
-    knock(topology)
+    require_reachable(topology)
     with _journal("inquiries") as journal:
         intent = journal.begin(Request(merchant, "", 0, call=Call.INQUIRE, target=key))
     heard, call = _send(topology, journal, intent, _DEADLINE_S)

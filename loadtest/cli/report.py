@@ -18,7 +18,7 @@ from deploy.cli.language import tr
 from deploy.cli.terminal import plain_console
 from deploy.state import STATE
 from loadtest.cli.drill_options import PagePath
-from loadtest.cli.output import show_finding
+from loadtest.cli.output import print_finding
 from loadtest.drills import record
 from loadtest.drills.verify import Verified
 from loadtest.drills.verify import verify as verify_evidence
@@ -105,7 +105,7 @@ def _folder(name: str) -> Path:
 
 def _show(console: Console, verified: Verified) -> None:
     for finding in verified.findings:
-        show_finding(console, finding)
+        print_finding(console, finding)
     said = [f"note: {note}" for note in verified.notes]
     said += [f"{how}: {name}" for name, how in verified.altered.items()]
     said += [

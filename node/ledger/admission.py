@@ -386,7 +386,7 @@ def _refusals(site: str, offered: set[Service]) -> dict[int, Refusal]:
         said[service] = Refusal(
             RefusalKind.SERVICE_NOT_OFFERED,
             "",
-            f"{words.name} is not offered while site {site} settles (offered: {names}): "
+            f"site {site} does not offer {words.name} (offered: {names}): "
             f"{words.fallback}. {words.name_ja}は現在お取り扱いできません。{words.fallback_ja}。",
             facts=(
                 ("service", service.name),

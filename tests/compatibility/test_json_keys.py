@@ -6,7 +6,7 @@ from coordinator.records import EventRecord
 from deploy.cli import view
 from loadtest.bench.output import as_json
 from loadtest.bench.rounds import Results
-from loadtest.cli.drill import of_played
+from loadtest.cli.drill import runs_as_json
 from loadtest.drills import record
 from loadtest.drills.runner import Played
 from tests.compatibility.command_line import kessai
@@ -43,7 +43,7 @@ def current_output(folder):
         "audit": audit,
         "bench": json.dumps(as_json(Results([comparison(64, {"echo": [9], "cluster": [7]})]))),
         "drill list": kessai("drill", "list", "--json").stdout,
-        "drill run": of_played(evidence.drill, [run], run.verdict.ruling),
+        "drill run": runs_as_json(evidence.drill, [run], run.verdict.ruling),
         "events": EventRecord(1000, "a1", "a", "evicted", 5, 40, "timeout").to_json(),
         "report": (folder / "report.json").read_bytes(),
         "sim": kessai("sim", "--seeds", 1, "--jobs", 1, "--json").stdout,

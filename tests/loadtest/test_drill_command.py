@@ -22,7 +22,7 @@ from kessai import main
 from loadtest.checkers import ask_all
 from loadtest.cli import drill as command
 from loadtest.cli import drill_batch
-from loadtest.cli.drill import telling
+from loadtest.cli.drill import progress_display
 from loadtest.cli.output import show_markdown
 from loadtest.drills.drill import STEPS, catalogue, load
 from loadtest.drills.faults import FAULTS
@@ -173,7 +173,7 @@ def test_a_wrong_command_line_is_not_taken_for_a_verdict(
 def test_only_a_terminal_has_a_line_that_is_redrawn(terminal: bool) -> None:
     written = io.StringIO()
     console = Console(file=written, force_terminal=terminal, width=120, color_system=None)
-    with telling(console) as teller:
+    with progress_display(console) as teller:
         teller.say("-- kill a1 (leader)")
         teller.doing(Doing("hold for_s 4", 3, 9))
         teller.progress(SECOND)

@@ -95,7 +95,7 @@ class FakeLeader:
 @pytest.fixture
 def leader(monkeypatch):
     fake = FakeLeader()
-    monkeypatch.setattr(cli, "leaders_control", lambda *_: nullcontext(fake))
+    monkeypatch.setattr(cli, "connect_to_leader", lambda *_: nullcontext(fake))
     monkeypatch.setattr(cli, "record_action", lambda *_: None)
     return fake
 

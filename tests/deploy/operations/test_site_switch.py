@@ -64,7 +64,7 @@ def test_a_planned_switch_goes_through_the_leader(etcd: EtcdCluster, dies: bool)
             "a set change is on its way",
             "a1 rejected the switchover: a set change is on its way",
         ),
-        (True, "called off: b1 did not catch up", "called off, a1 goes on in site a: called off"),
+        (True, "called off: b1 did not catch up", "aborted, a1 still leads in site a: called off"),
     ],
 )
 def test_what_the_leader_refuses_or_calls_off_is_told(
@@ -96,7 +96,7 @@ def test_without_a_leader_it_goes_to_etcd(etcd: EtcdCluster) -> None:
         moved = site_switch.switch(two.topology, "b", by=BY, say=say)
         assert moved.direct
         assert (moved.from_site, moved.leader, moved.epoch) == ("a", "b3", 11)
-        assert two.said[0] == "no leader answers: the switch goes to etcd directly"
+        assert two.said[0] == "no leader is reachable: writing the switchover to etcd directly"
         assert two.active_site() == "b"
         assert [event.kind for event in two.events()] == ["site-switch"]
 
@@ -111,6 +111,6 @@ def test_without_a_leader_and_without_a_standby_in_sync(etcd: EtcdCluster) -> No
 def test_nobody_comes_to_lead(etcd: EtcdCluster) -> None:
     with (
         two_sites(etcd, following, silent=A_SITE) as two,
-        pytest.raises(SwitchRefused, match="after 1 s nobody serves there; nobody leads"),
+        pytest.raises(SwitchRefused, match="after 1 s no node serves there; there is no leader"),
     ):
         site_switch.switch(two.topology, "b", by=BY, wait_s=1.0)
