@@ -169,7 +169,7 @@ def test_a_system_with_fewer_servers_is_compared(tmp_path: Path) -> None:
         ["bash", "-c", printed], cwd=tmp_path, capture_output=True, text=True, check=False
     )
     assert done.returncode == 1, done.stdout + done.stderr  # the smaller system fails a drill
-    worse = done.stdout.split("What got worse")[1]
+    worse = done.stdout.split("Regressions")[1]
     assert "(site-lost-while-replacing): verdict Pass → Fail" in worse
     (page,) = tmp_path.glob("comparison-*.html")
-    assert "What got worse" in page.read_text()
+    assert "Regressions" in page.read_text()

@@ -1,4 +1,4 @@
-"""What docs/extending.md prints works as printed, in a copy of the project with its own cluster."""
+"""Runs the examples of docs/extending.md, current and as released, in a copy of the project."""
 
 from __future__ import annotations
 
@@ -17,7 +17,13 @@ import pytest
 from tests.deploy.small import on_free_ports
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGE = (ROOT / "docs" / "extending.md").read_text()
+PAGES = {
+    path.parent.name: path.read_text()
+    for path in (
+        ROOT / "docs/extending.md",
+        ROOT / "tests/compatibility/releases/a6be0eb/extending.md.txt",
+    )
+}
 
 IN_VIRTUAL_TIME = """
 import sys
@@ -30,18 +36,23 @@ print(verdict.ruling, *map(sentence, log.events), sep="\\n")
 """
 
 
-def printed(heading: str, kind: str) -> str:
+def printed(page: str, heading: str, kind: str) -> str:
     """The first block of code of this kind below a heading."""
-    section = PAGE.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    section = PAGES[page].split(f"\n## {heading}\n")[1].split("\n## ")[0]
     found = re.search(rf"^```{kind}\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
     assert found, f"{heading} shows no {kind}"
     return found[1]
 
 
+def versions(heading: str, kind: str) -> list[str]:
+    """One page for each distinct version of an example, so that identical ones run once."""
+    return list({printed(page, heading, kind): page for page in PAGES}.values())
+
+
 class Project:
     """A copy that has the new service, and a small cluster that is up."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, page: str) -> None:
         self.root = root
         self.gateway = root / ".kessai/clusters/one-site/certificates/gateway"
         ignored = shutil.ignore_patterns("__pycache__")
@@ -49,7 +60,7 @@ class Project:
             shutil.copytree(ROOT / name, root / name, ignore=ignored)
         for name in ("kessai.py", "pyproject.toml"):
             shutil.copy(ROOT / name, root)
-        (root / "service.diff").write_text(printed("A service", "diff"))
+        (root / "service.diff").write_text(printed(page, "A service", "diff"))
         subprocess.run(["git", "apply", "service.diff"], cwd=root, check=True)
         self.run("proto/build_hook.py")
         text = on_free_ports(ROOT / "deploy/topologies/one-site-3node.toml")
@@ -86,9 +97,11 @@ class Project:
         return rows
 
 
-@pytest.fixture(scope="module")
-def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
-    made = Project(tmp_path_factory.mktemp("extended"))
+@pytest.fixture(scope="module", params=versions("A service", "diff"))
+def project(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Project]:
+    made = Project(tmp_path_factory.mktemp("extended"), request.param)
     try:
         made.run("kessai.py", "up", "--topology", "small.toml")
         yield made
@@ -101,8 +114,9 @@ def test_locust_runs_by_itself_against_a_cluster(project: Project) -> None:
     assert len({name.split()[0] for name in names}) > 2, "every service takes part"
 
 
-def test_a_scenario_is_a_short_file(project: Project) -> None:
-    (project.root / "credit.py").write_text(printed("A load scenario", "python"))
+@pytest.mark.parametrize("page", versions("A load scenario", "python"))
+def test_a_scenario_is_a_short_file(project: Project, page: str) -> None:
+    (project.root / "credit.py").write_text(printed(page, "A load scenario", "python"))
     names = {row["name"] for row in project.locust("credit.py")}
     assert "CREDIT SALE" in names
     assert names <= {"CREDIT SALE", "CREDIT REFUND"}
@@ -115,22 +129,25 @@ def test_a_new_service_is_paid_with(project: Project) -> None:
     assert "QR code コード決済" in slip
 
 
-def test_a_new_drill_is_played_and_a_new_checker_judges_it(project: Project) -> None:
-    (project.root / "mine.toml").write_text(printed("A drill", "toml"))
-    checker = project.root / "loadtest" / "checkers" / "reference_numbers.py"
-    checker.write_text(printed("A checker", "python"))
+@pytest.mark.parametrize("page", versions("A drill", "toml"))
+def test_a_new_drill_runs_with_a_new_checker(project: Project, page: str) -> None:
+    (project.root / "mine.toml").write_text(printed(page, "A drill", "toml"))
+    for each in PAGES:
+        checker = project.root / "loadtest" / "checkers" / f"reference_numbers_{each}.py"
+        checker.write_text(printed(each, "A checker", "python"))
     # A busy machine may leave the drill without a steady state: what was settled is judged anyway.
     done = project.run("kessai.py", "drill", "run", "mine.toml", "--json", status=2)
     (played,) = json.loads(done.stdout)["runs"]
     assert "kill" in done.stderr
     found = {each["checker"]: each["verdict"] for each in played["findings"]}
-    assert found["reference_numbers"] == "pass"
+    assert {found[f"reference_numbers_{each}"] for each in PAGES} == {"pass"}
 
 
-def test_a_new_fault_is_done_and_healed(project: Project) -> None:
+@pytest.mark.parametrize("page", PAGES)
+def test_a_new_fault_is_injected_and_healed(project: Project, page: str) -> None:
     fault = project.root / "loadtest" / "drills" / "faults" / "flapping.py"
-    fault.write_text(printed("A fault", "python"))
-    (project.root / "flapping.toml").write_text(printed("A fault", "toml"))
+    fault.write_text(printed(page, "A fault", "python"))
+    (project.root / "flapping.toml").write_text(printed(page, "A fault", "toml"))
     ruling, *happened = project.run("-c", IN_VIRTUAL_TIME, "flapping.toml").stdout.splitlines()
     assert ruling == "pass"
     assert any(words.startswith("flapping a") for words in happened)

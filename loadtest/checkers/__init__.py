@@ -82,7 +82,7 @@ def ask(checker: Checker, evidence: Evidence) -> Finding:
         return Finding(name, question, Verdict.UNKNOWN, 0, (words,))
     verdict = Verdict.FAIL if doubts.problems else Verdict.PASS
     if verdict is Verdict.PASS and not doubts.looked_at:
-        nothing = ("there was nothing to look at",)
+        nothing = ("there was no data to check",)
         return Finding(name, question, Verdict.UNKNOWN, 0, nothing)
     notes = doubts.notes
     if verdict is Verdict.PASS and evidence.missing:

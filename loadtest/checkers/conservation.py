@@ -20,8 +20,8 @@ QUESTION: Final = (
     "日計・未締め合計・元取引・残高は、記録の合計と一致するか",
 )
 HOW: Final = (
-    "All sums are made again from the single records, by rules of the checker's own, and compared "
-    "with what each ledger holds; no balance may ever have been negative.",
+    "All sums are recomputed from the individual records, independently of the node's code, and "
+    "compared with each ledger. No balance may ever have been negative.",
     "個々の記録から検証側独自の規則で合計を作り直し、各元帳の値と照合します。残高が一度も負になら"
     "ないことも確かめます。",
 )
@@ -91,7 +91,7 @@ def _totals(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
     for record in ledger.records:
         moved = _moves(record, by_key)
         if (moved is None) != (record.close_number == 0):
-            yield f"{record.key} moved {'nothing' if moved is None else 'value'}, but counts so"
+            yield f"{record.key} moved {'nothing' if moved is None else 'value'}, unlike its close"
         if moved is not None:
             place = (_booked_at(record), record.service, record.close_number)
             sums[place] = _plus(sums[place], moved)
@@ -134,7 +134,7 @@ def _originals(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
     for key in sorted(refunded.keys() | captured.keys() | undone | reversals):
         original = by_key.get(key)
         if original is None:
-            yield f"{key} was acted upon and is not in the ledger"
+            yield f"{key} is referenced but is not in the ledger"
             continue
         taken = captured[key] if original.type == Type.AUTHORISE else original.amount_minor
         if refunded[key] > taken or (refunded[key] and key in undone):
@@ -158,7 +158,7 @@ def _strangers(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
         if record.outcome != APPROVED or original is None or record.type == Type.EARN:
             continue
         if record.merchant != original.merchant and record.original_key not in unknown:
-            yield f"{record.key} of {record.merchant} is of {original.key} of {original.merchant}"
+            yield f"{record.key} of {record.merchant} acts on {original.key} of {original.merchant}"
         if record.type == Type.ADVICE:
             unknown.discard(record.original_key)
             if record.card_write == CardWrite.UNKNOWN:
@@ -205,7 +205,7 @@ def _holders(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
     for (key, kind), made in sums.items():
         agreed = by_key[key].card_amount_minor
         if made > agreed:
-            yield f"{key}: {Type(kind).name} makes {made} in the holder's currency, of {agreed}"
+            yield f"{key}: {Type(kind).name} totals {made} in the card currency, above {agreed}"
 
 
 def _accounts(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
@@ -222,8 +222,8 @@ def _accounts(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
             yield f"{record.key} left {running[account]} on {record.card_token}"
         if record.balance_minor is not None and record.balance_minor != running[account]:
             yield (
-                f"{record.key} was told a balance of {record.balance_minor} on "
-                f"{record.card_token}; the records make it {running[account]}"
+                f"{record.key} reported a balance of {record.balance_minor} on "
+                f"{record.card_token}; the records add up to {running[account]}"
             )
     held = {
         (row.service, row.card_token): row.amount_minor
@@ -233,7 +233,7 @@ def _accounts(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
     for account in sorted(running.keys() | held.keys()):
         if running.get(account, 0) != held.get(account, 0):
             yield (
-                f"account {account[1]}: the records make {running.get(account, 0)}, "
+                f"account {account[1]}: the records add up to {running.get(account, 0)}, "
                 f"the ledger holds {held.get(account, 0)}"
             )
 
@@ -264,7 +264,7 @@ def _coupons(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
             continue
         if record.type == Type.REDEEM:
             if users.get(record.card_token):
-                yield f"coupon {record.card_token} was redeemed twice, at last by {record.key}"
+                yield f"coupon {record.card_token} was redeemed twice, again by {record.key}"
             users[record.card_token] = record.key
         else:
             users[record.card_token] = ""

@@ -55,9 +55,9 @@ def check(evidence: Evidence) -> Doubts:
     problems += _audits([audit for audit in evidence.audits if audit.node not in names])
     if apart and not problems:
         raise NotEnough(f"nothing in common to compare: {', '.join(apart)}")
-    notes = [f"{each.name}: its disk was given up, so it is not compared" for each in given_up]
+    notes = [f"{each.name}: discarded by a forced failover, not compared" for each in given_up]
     notes += [
-        f"{each.name} does not count; it stands at index {each.meta.index}"
+        f"{each.name} is not in sync; it is at index {each.meta.index}"
         for each in ledgers
         if not each.in_sync
     ]
@@ -67,12 +67,12 @@ def check(evidence: Evidence) -> Doubts:
 def _chain(ledger: Ledger) -> list[str]:
     expected = range(ledger.meta.prune_index + 1, ledger.meta.index + 1)
     if [entry.index for entry in ledger.entries] != list(expected):
-        return [f"{ledger.name}: its log is not whole from {expected.start} to {expected.stop - 1}"]
+        return [f"{ledger.name}: its log has gaps from {expected.start} to {expected.stop - 1}"]
     if ledger.entries and ledger.entries[-1].hash != ledger.meta.chain_hash:
         return [f"{ledger.name}: its chain hash at {ledger.meta.index} is not that of the entry"]
     epochs = [entry.epoch for entry in ledger.entries]
     if epochs != sorted(epochs):
-        return [f"{ledger.name}: epochs go back in its log"]
+        return [f"{ledger.name}: epochs decrease in its log"]
     return []
 
 

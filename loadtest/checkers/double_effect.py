@@ -20,13 +20,13 @@ from loadtest.client.request import Type
 from loadtest.evidence.ledger import APPROVED, CHARGES, Command, Evidence, Ledger, Record
 
 QUESTION: Final = (
-    "Did every key take effect at most once, and only if a terminal asked?",
+    "Was every transaction applied at most once, and only if a terminal sent it?",
     "どの取引キーも、端末の依頼に対して高々 1 回だけ計上されたか",
 )
 HOW: Final = (
-    "One record a key, made by the first log entry that holds it; one record a reference number; "
-    "one undoing an original; no effect that no terminal wrote down beforehand; "
-    "no charge for a refused request.",
+    "Each idempotency key has one record, created by its first log entry. Reference numbers are "
+    "unique, no payment is undone twice, every record matches a request in a terminal's history, "
+    "and no refused request is charged.",
     "取引キーごとに記録は 1 件で、最初のログから作られたこと、照会番号の重複や二重取消、端末の記録"
     "にない計上、エラー応答した取引の計上がないことを確かめます。",
 )
@@ -47,7 +47,7 @@ def check(evidence: Evidence) -> Doubts:
         found = [*_twice(ledger), *_against_log(ledger)]
         for record in ledger.records:
             if record.terminal in terminals and record.key not in intended:
-                found.append(f"{record.key} is settled, but no terminal wrote it down")
+                found.append(f"{record.key} is settled, but no terminal sent it")
             if record.key in refused and record.outcome == APPROVED and record.state in CHARGES:
                 found.append(f"{record.key} was refused at the terminal, but is charged")
         problems += [f"{ledger.name}: {words}" for words in found]
@@ -80,7 +80,7 @@ def _unseen(evidence: Evidence) -> tuple[str, ...]:
     if not gone:
         return ()
     records = sum(0 < record.index <= gone for record in ledgers[0].records)
-    return (f"entries 1 to {gone} are pruned everywhere: {records} records judged without them",)
+    return (f"entries 1 to {gone} are pruned everywhere: {records} records checked without them",)
 
 
 def _twice(ledger: Ledger) -> Iterator[str]:
@@ -88,7 +88,7 @@ def _twice(ledger: Ledger) -> Iterator[str]:
     keys = Counter(record.key for record in ledger.records)
     yield from (f"{key} has {count} records" for key, count in keys.items() if count > 1)
     references = Counter(record.rrn for record in records)
-    yield from (f"reference {rrn} stands {n} times" for rrn, n in references.items() if n > 1)
+    yield from (f"reference {rrn} occurs {n} times" for rrn, n in references.items() if n > 1)
     done = Counter(
         (record.type, record.original_key)
         for record in records
@@ -117,7 +117,7 @@ def _against_log(ledger: Ledger) -> Iterator[str]:
         elif record.index != index:
             yield f"{key} is recorded at {record.index}, but first logged at {index}"
         elif (record.fingerprint, record.type) != (command.fingerprint, command.type):
-            yield f"{key} is recorded with another content than was logged at {index}"
+            yield f"{key} is recorded with different content than was logged at {index}"
     for key, record in by_key.items():
         if record.index > ledger.meta.prune_index and key not in first and record.type:
             yield f"{key} has a record at {record.index}, but was never logged"

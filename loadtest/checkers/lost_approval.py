@@ -24,12 +24,12 @@ from loadtest.evidence.ledger import (
 )
 
 QUESTION: Final = (
-    "Is every answer that a terminal heard in every in-sync ledger?",
+    "Is every acknowledged transaction on every in-sync replica?",
     "端末が受け取った応答は、同期中のすべての元帳にあるか",
 )
 HOW: Final = (
-    "Every answer is looked up under its key in each replica's ledger: at the index that the "
-    "terminal was told, with the outcome it was told and the content it asked for.",
+    "Each acknowledged transaction is looked up by idempotency key in each replica's ledger. Its "
+    "log index and outcome must match the response, and its content the request.",
     "受け取った応答ごとに、全レプリカの元帳を取引キーで引き、通知された位置・結果・依頼内容と一致"
     "することを確かめます。",
 )
@@ -50,9 +50,9 @@ def check(evidence: Evidence) -> Doubts:
     problems: dict[str, str] = {}
     for line in told:
         if line.reply is None or line.ask not in asked:
-            problems[f"{line.key}: an answer is on record without its content or intent"] = line.key
+            problems[f"{line.key}: the history lacks the request or the response body"] = line.key
         elif line.reply.key != line.key:
-            problems[f"{line.key}: the answer heard was that of {line.reply.key}"] = line.key
+            problems[f"{line.key}: received the response for {line.reply.key}"] = line.key
     ended_ms = max((line.heard_ms for line in evidence.history.heard), default=0.0)
     for ledger in evidence.counting():
         records = {record.key: record for record in ledger.records}
@@ -71,18 +71,18 @@ def check(evidence: Evidence) -> Doubts:
 
 def _doubts(record: Record | None, line: ResultRecord, reply: Reply, request: Request) -> list[str]:
     if record is None:
-        return [f"{line.result} at {reply.index} is not there"]
+        return [f"{line.result} at {reply.index} is missing"]
     return [*_against_answer(record, line, reply), *_against_request(record, request)]
 
 
 def _against_answer(record: Record, line: ResultRecord, reply: Reply) -> list[str]:
     found = []
     if record.outcome != _OUTCOMES[line.result]:
-        found.append(f"heard {line.result}, the ledger holds outcome {record.outcome}")
+        found.append(f"acknowledged {line.result}, the ledger holds outcome {record.outcome}")
     if record.index != reply.index:
-        found.append(f"heard index {reply.index}, the ledger holds {record.index}")
+        found.append(f"acknowledged index {reply.index}, the ledger holds {record.index}")
     if record.rrn != reply.rrn:
-        found.append(f"heard reference {reply.rrn}, the ledger holds {record.rrn}")
+        found.append(f"acknowledged reference {reply.rrn}, the ledger holds {record.rrn}")
     return found
 
 
@@ -101,7 +101,7 @@ def _against_request(record: Record, request: Request) -> list[str]:
     if record.outcome == APPROVED and request.amount_minor and moved:
         pairs.append(("amount_minor", request.amount_minor, record.amount_minor))
     return [
-        f"{name} asked {asked!r}, the ledger holds {held!r}"
+        f"{name} was sent as {asked!r}, the ledger holds {held!r}"
         for name, asked, held in pairs
         if asked != held
     ]

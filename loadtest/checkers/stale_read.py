@@ -15,12 +15,12 @@ from loadtest.client.request import Call, Request
 from loadtest.evidence.ledger import Evidence
 
 QUESTION: Final = (
-    "Was anything denied that a terminal had been told of before?",
+    "Did every read find the transactions acknowledged before it?",
     "端末に通知済みの取引が、後の照会で「存在しない」と回答されなかったか",
 )
 HOW: Final = (
-    "Each inquiry that found nothing, and each refusal for want of an original, is compared with "
-    "what terminals had heard before the question was first sent.",
+    "Each inquiry that found nothing, and each refusal for a missing original, is compared with "
+    "the transactions acknowledged before that request was first sent.",
     "「該当なし」の照会応答と「原取引なし」の拒否を、その送信より前に端末が受けた応答と照合します"
     "。",
 )
@@ -44,8 +44,8 @@ def check(evidence: Evidence) -> Doubts:
         if key in heard_at and heard_at[key] < line.sent_ms:
             denied.add(key)
             problems.append(
-                f"{key} was heard at {heard_at[key]:.0f} ms, and denied by {line.endpoint} to a "
-                f"question sent at {line.sent_ms:.0f} ms"
+                f"{key} was acknowledged at {heard_at[key]:.0f} ms, but not found by "
+                f"{line.endpoint} for a request sent at {line.sent_ms:.0f} ms"
             )
     return Doubts(looked_at, tuple(problems), len(denied))
 

@@ -13,11 +13,11 @@ from loadtest.client.history import SETTLED, Reply
 from loadtest.evidence.ledger import Evidence, Record
 
 QUESTION: Final = (
-    "Did every key always get its first answer again, word for word?",
+    "Did every retry get the same response as the original request?",
     "同じ取引キーには、常に最初と同一の応答が返されたか",
 )
 HOW: Final = (
-    "All answers heard under one key, before and after a change of leader and from any node, are "
+    "All responses for one idempotency key, from any node and across failovers, are "
     "compared with each other and with the ledgers, field by field.",
     "同じ取引キーに対する全応答を、リーダー交代の前後やノードを問わず、互いに、また元帳とも、項目"
     "ごとに照合します。",
@@ -72,7 +72,7 @@ def _between(key: str, first: Reply, other: Reply) -> list[str]:
 
 def _against(key: str, reply: Reply, record: Record) -> list[str]:
     return [
-        f"{key}: {word} was heard as {getattr(reply, word)!r}, "
+        f"{key}: {word} was received as {getattr(reply, word)!r}, "
         f"the ledger holds {getattr(record, word)!r}"
         for word in _HELD
         if getattr(reply, word) != getattr(record, word)

@@ -98,9 +98,9 @@ def take_ledgers(folder: Path, cluster: Cluster, log: EventLog) -> None:
     )
     for name, each in statuses.items():
         if each is None:
-            log.note(f"no ledger of {name}", "it does not answer")
+            log.note(f"no ledger of {name}", "it is unreachable")
         elif each.replica not in counted:
-            log.note(f"{name} does not count", _why(each, leader))
+            log.note(f"{name} is not in sync", _why(each, leader))
     target = folder / bundle.REPLICAS
     target.write_bytes(msgspec.json.format(msgspec.json.encode(replicas), indent=2))
 
@@ -118,7 +118,7 @@ def audit_all(endpoints: Mapping[str, Endpoint], log: EventLog) -> ClusterAudit:
 
 def _why(status: NodeStatus, leader: NodeStatus) -> str:
     if status.replica in leader.given_up:
-        return "given up by a promotion with loss"
+        return "discarded by a forced failover"
     behind = leader.applied_index - status.applied_index
     return f"catching up, {behind} entries behind" + (f"; {status.reason}" if status.reason else "")
 
@@ -126,7 +126,7 @@ def _why(status: NodeStatus, leader: NodeStatus) -> str:
 def _at_rest(cluster: Cluster) -> tuple[Mapping[str, NodeStatus | None], NodeStatus]:
     """All nodes' statuses and the leader's, when all that count stand at one applied index."""
     until_ms = cluster.now_ms() + _STILL_S * 1000
-    words = "nobody answers"
+    words = "no node responds"
     while cluster.now_ms() < until_ms:
         statuses = cluster.statuses()
         leader = leader_of(statuses)
@@ -137,8 +137,8 @@ def _at_rest(cluster: Cluster) -> tuple[Mapping[str, NodeStatus | None], NodeSta
             indexes = {each.applied_index for each in there}
             if len(there) == len(leader.counted) and indexes == {leader.last_index}:
                 return statuses, leader
-            words += f"; {len(there)} of {len(leader.counted)} that count answer"
+            words += f"; {len(there)} of {len(leader.counted)} in-sync replicas respond"
         else:
-            words += "; nobody leads"
+            words += "; no leader"
         cluster.sleep(0.1)
-    raise DrillFailed(f"the replicas did not come to rest at one index: {words}")
+    raise DrillFailed(f"the replicas did not converge on one index: {words}")

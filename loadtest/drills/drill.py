@@ -344,7 +344,7 @@ def _absent(step: Step | Fault, topology: Topology) -> str:
             return found[0] if all(found) else ""
         case Frozen(place=site) | Await(active=site):
             known = not site or site in sites
-            return "" if known else f"no site is called {site!r}; there are: {', '.join(sites)}"
+            return "" if known else f"unknown site {site!r}; available: {', '.join(sites)}"
         case Fault():
             found = [missing(step.targets, topology, site) for site in sites]
             return (
@@ -370,7 +370,7 @@ def path_of(name: str) -> Path:
         return Path(name)
     known = [each.stem for each in _files()]
     meant = did_you_mean(name, known)
-    raise DrillError(f"no drill is called {name!r}{meant}; there are: {', '.join(known)}")
+    raise DrillError(f"unknown drill {name!r}{meant}; available: {', '.join(known)}")
 
 
 def catalogue() -> tuple[Drill, ...]:

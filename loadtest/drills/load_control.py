@@ -208,8 +208,8 @@ class LoadControl:
     def await_steady(self, within_s: float) -> None:
         """Wait for a steady state. Raises `NotReached` if none comes."""
         if not self._steady_within(within_s):
-            rate = f"{self._rate:.0f} payments a second"
-            raise NotReached(f"terminals were not served {rate} within {within_s:.0f} s")
+            rate = f"{self._rate:.0f} requests/s"
+            raise NotReached(f"throughput did not reach {rate} within {within_s:.0f} s")
         self._log.add(Steady(self._rate))
 
     def _steady_within(

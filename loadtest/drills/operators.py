@@ -30,7 +30,7 @@ BY: Final = "on-duty@drill"
 """Who typed it, in the cluster's own events."""
 
 
-SEEN: Final = "on duty"
+SEEN: Final = "operator"
 """What the people on duty saw, or decided."""
 
 _LOOK_EVERY_S: Final = 0.5
@@ -44,10 +44,10 @@ _COUNTED_S: Final = 15.0
 class Way(enum.StrEnum):
     """How settling can come back where it has stopped; the value is what goes on record."""
 
-    ONE_SITE = "there is no other site: only a repair helps"
-    BY_ITSELF = "the standby takes over by itself, or nobody can help it"
-    REPAIR = "the standby is not for failures of the network: only the repair helps"
-    PEOPLE = "a person has to let the standby take over"
+    ONE_SITE = "there is no standby site, so waiting for the repair"
+    BY_ITSELF = "failover is automatic, so no operator action is taken"
+    REPAIR = "the standby does not cover network failures, so waiting for the repair"
+    PEOPLE = "a manual failover is required"
 
 
 def way_back(topology: Topology, done: Sequence[Fault]) -> Way:
@@ -82,7 +82,7 @@ class Duty:
         began_ms = self._cluster.now_ms()
         if not self._goes_on(began_ms + within_s * 1000):
             way = way_back(self._topology, done)
-            self._note(f"settling has stopped; {way}")
+            self._note(f"payments have stopped; {way}")
             if way is Way.PEOPLE:
                 self._let_take_over(began_ms + self._topology.operators.decide_s * 1000)
         self._give_new_disks()
@@ -107,7 +107,7 @@ class Duty:
 
     def _let_take_over(self, decided_ms: float) -> None:
         if self._goes_on(decided_ms):
-            self._note("settling came back before anybody had decided")
+            self._note("payments resumed before the manual failover")
             return
         to = self._standby()
         try:
@@ -138,8 +138,8 @@ class Duty:
         promotion = Promotion(self._topology, to, BY, confirmed, self._keep, say=lambda line: None)
         lost = promotion.run().lost
         leader = site_switch.await_leader_in(self._topology, to, site_switch.WAIT_S, None)
-        lacks = lost.words() if lost else "what nobody there could list"
-        return f"{leader.node} leads in site {to}, without {lacks}"
+        lacks = lost.words() if lost else "unknown, because the old site is unreachable"
+        return f"{leader.node} promoted in site {to}; data loss: {lacks}"
 
     def is_off(self, site: str) -> bool:
         """Does none of its settlement nodes run any more?"""
@@ -168,7 +168,7 @@ class Duty:
             self._cluster.replace_disk(name)
             self._cluster.start([name])
             if not self._cluster.wait(partial(self._counts, name), _COUNTED_S, _LOOK_EVERY_S):
-                self._note(f"{name} does not count yet after {_COUNTED_S:.0f} s; going on")
+                self._note(f"{name} is not in sync after {_COUNTED_S:.0f} s; continuing")
 
     def _counts(self, name: str) -> bool:
         leader = self._lookout.leader()

@@ -58,7 +58,7 @@ def at_most(within_s: float) -> Iterator[None]:
     """Raises `OutOfTime` in the block, wherever it is by then. In the main thread only."""
 
     def interrupt(number: int, frame: FrameType | None) -> None:
-        raise OutOfTime(f"it was not over after {within_s:.0f} s, the longest that it may last")
+        raise OutOfTime(f"the drill timed out after {within_s:.0f} s (longest_s)")
 
     before = signal.signal(signal.SIGALRM, interrupt)
     try:
@@ -236,7 +236,7 @@ class Run:
             tempo=((0.0, self._load.first / drill.load.rate),),
         )
         self._teller.say(
-            f"load: {plan.rate:.0f} a second from {plan.terminals} terminals, seed {plan.seed}"
+            f"load: {plan.rate:.0f} requests/s from {plan.terminals} terminals, seed {plan.seed}"
         )
 
         with Generator(plan, self.folder, self._progress, self._on_host) as generator:
@@ -284,7 +284,7 @@ class Run:
     def _gather(self, cluster: Cluster) -> None:
         asked = resolve(self.folder, self._cluster.topology, self._wanted.seed)
         if asked:
-            self._log.note("asked again after the load", f"{asked} unheard results")
+            self._log.note("retried after the load", f"{asked} requests with an unknown outcome")
         try:
             take_ledgers(self.folder, cluster, self._log)
         except DrillFailed as problem:

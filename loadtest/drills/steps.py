@@ -1,7 +1,7 @@
-"""The steps of a drill that are no faults: what is waited for, and what must be so.
+"""Drill steps other than faults: waits, assertions and load changes.
 
-A step is one class. Its tag is what a drill's file says after `do`, its fields are the other keys
-there, and its docstring is what `kessai drill steps` prints. It is played by calling it.
+Each step is a callable class. Its tag is the value of `do` in a drill file, its fields are the
+other keys, and its docstring is printed by `kessai drill steps`.
 """
 
 from __future__ import annotations
@@ -48,8 +48,10 @@ _SHORTEST_MS: Final = 50.0
 
 @dataclass(frozen=True, slots=True)
 class Stage:
-    """What steps are played with. `survey` asks for one payment of each service, and takes so many
-    seconds at most."""
+    """The cluster, load and helpers that steps act on.
+
+    `survey` sends one payment per service, with a timeout in seconds.
+    """
 
     cluster: Cluster
     lookout: Lookout
@@ -62,20 +64,23 @@ class Stage:
 
 
 class Step(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=True):
-    """One step. It raises `PromiseBroken` where the cluster does not do what it demands, and
-    `DrillFailed` where it cannot be played."""
+    """Base class of drill steps.
+
+    Calling one raises `PromiseBroken` if the cluster fails its check, and `DrillFailed` if the step
+    cannot run.
+    """
 
     needs: ClassVar[frozenset[Ability]] = frozenset()
-    """What the cluster must be able to do."""
+    """Capabilities required of the cluster."""
 
     def __call__(self, stage: Stage) -> None:
         raise NotImplementedError
 
 
 class Steady(Step, frozen=True, tag="steady"):
-    """Wait until terminals are served at the full rate, then so long again.
+    """Wait until throughput reaches the target rate, then keep running for `for_s`.
 
-    `required` false: a machine too slow for the rate is told of, and the drill goes on.
+    With `required` false, a timeout is logged and the drill continues.
     """
 
     for_s: float
@@ -88,7 +93,7 @@ class Steady(Step, frozen=True, tag="steady"):
 
 
 class Hold(Step, frozen=True, tag="hold"):
-    """Let so much time pass."""
+    """Wait for `for_s` seconds while the load continues."""
 
     for_s: float
 
@@ -97,8 +102,7 @@ class Hold(Step, frozen=True, tag="hold"):
 
 
 class Heal(Step, frozen=True, tag="heal"):
-    """Undo everything that was done and not undone yet, or only the `latest` of it, or only what
-    was done to `target`."""
+    """Undo all active faults, only the `latest` one, or only those on `target`."""
 
     latest: bool = False
     target: str = ""
@@ -108,10 +112,10 @@ class Heal(Step, frozen=True, tag="heal"):
 
 
 class Operators(Step, frozen=True, tag="operators"):
-    """The people on duty do what the runbooks ask of them now, if anything: they promote a standby
-    that does not take over by itself, or give returned nodes new disks.
+    """Follow the runbooks as an on-call operator would.
 
-    Where settling goes on by itself `within_s`, they do nothing at all.
+    If payments do not resume in `within_s` and failover is manual, promote the standby. Then
+    reinitialise any node whose data was discarded by a forced failover.
     """
 
     within_s: float = 6.0
@@ -121,11 +125,10 @@ class Operators(Step, frozen=True, tag="operators"):
 
 
 class Whole(Step, frozen=True, tag="whole"):
-    """Wait until all nodes are in sync, there and close, but for those that a fault holds down,
-    which must not count any more. Whichever site is active by now.
+    """Wait until all healthy nodes are in sync and all faulty ones have left the in-sync set.
 
-    `required` false: where that does not come, the drill goes on, and the record says so.
-    `all_nodes`: nodes with an active fault must be in sync too.
+    Either site may be active. With `required` false, a timeout is logged and the drill continues.
+    With `all_nodes`, nodes with an active fault must be in sync too.
     """
 
     within_s: float = 60.0
@@ -140,15 +143,18 @@ class Whole(Step, frozen=True, tag="whole"):
             leader = stage.lookout.await_leader(
                 self.within_s, lambda leader: lacking(leader, topology, down)
             )
-            stage.log.note("whole", in_words(leader))
+            stage.log.note("replicas in sync", in_words(leader))
 
         _if_required(self.required, stage, wait)
 
 
 class Await(Step, frozen=True, tag="await"):
-    """Wait until the leader reports all of the given values. `mode`: "in sync", "degraded",
-    "batches" or "one site". `active`: the active site. `in_sync`, `standby_in_sync`: the exact
-    size of the active and the standby site's in-sync set, with all members caught up."""
+    """Wait until the leader reports all of the given values.
+
+    `mode`: "in sync", "degraded", "batches" or "one site". `active`: the active site. `in_sync`,
+    `standby_in_sync`: the exact size of the active and the standby site's in-sync set, with all
+    members caught up.
+    """
 
     mode: str = ""
     active: str = ""
@@ -168,13 +174,13 @@ class Await(Step, frozen=True, tag="await"):
                     return f"{size} caught-up replicas in the {site} site's in-sync set"
             return "" if self.mode in ("", leader.mode) else f"the mode {self.mode!r}"
 
-        stage.log.note("as awaited", in_words(stage.lookout.await_leader(self.within_s, lacks)))
+        stage.log.note("state reached", in_words(stage.lookout.await_leader(self.within_s, lacks)))
 
 
 class Services(Step, frozen=True, tag="services"):
-    """A terminal asks for one payment of each of the seven services: all must be approved.
+    """Send one payment for each of the seven services, and require all to be approved.
 
-    `required` false: how many are goes on record, and is judged by the drill's thresholds.
+    With `required` false, the number approved is only checked against `thresholds.services`.
     """
 
     within_s: float = 10.0
@@ -188,7 +194,7 @@ class Services(Step, frozen=True, tag="services"):
 
 
 class Rate(Step, frozen=True, tag="rate"):
-    """From now on so many times the drill's own rate of payments."""
+    """Set the load to `times` the drill's base rate."""
 
     times: float
 
@@ -197,15 +203,17 @@ class Rate(Step, frozen=True, tag="rate"):
 
 
 class RollOver(Step, frozen=True, tag="roll-over"):
-    """The business date ends now: each terminal closes its day (日計) and begins the next."""
+    """End the business date: each terminal sends its end-of-day close (日計)."""
 
     def __call__(self, stage: Stage) -> None:
         stage.log.add(DateEnded(stage.load.roll_over()))
 
 
 class Carries(Step, frozen=True, tag="carries"):
-    """Find out how many payments a second are served in time as things are now. It must be the
-    drill's own rate, the planned peak, at least."""
+    """Measure the cluster's current capacity, which must reach the drill's rate (the planned peak).
+
+    `state` labels the result.
+    """
 
     state: str
     state_ja: str = ""
@@ -218,9 +226,10 @@ class Carries(Step, frozen=True, tag="carries"):
 
 
 class Cutover(Step, frozen=True, tag="cutover"):
-    """Take the steps of a cutover up to this one, as `kessai cutover next` does, or go "back".
+    """Advance a cutover to the step `to`, like `kessai cutover next`, or roll it "back".
 
-    For a drill that `begins_as` the old system. `refused`: it must be, for such a reason.
+    The drill must set `begins_as`. With `refused`, the step must fail with an error containing that
+    text.
     """
 
     to: str
@@ -231,7 +240,7 @@ class Cutover(Step, frozen=True, tag="cutover"):
 
     def __call__(self, stage: Stage) -> None:
         if stage.rehearsal is None:
-            raise DrillFailed("the drill does not say what it `begins_as`")
+            raise DrillFailed("a cutover step requires `begins_as`")
         number = len(stage.nemesis.done)
         stage.log.add(Injected(number, "cutover", (self.to,), lasts=False))
         try:
@@ -240,14 +249,16 @@ class Cutover(Step, frozen=True, tag="cutover"):
             if self.refused and self.refused in str(problem):
                 stage.log.note(f"{self.to} is refused", str(problem))
                 return
-            raise PromiseBroken(f"the cutover does not go on: {problem}") from problem
+            raise PromiseBroken(f"the cutover failed: {problem}") from problem
         if self.refused:
             raise PromiseBroken(f"{self.to} was not refused")
 
 
 class Busy(Step, frozen=True, tag="busy"):
-    """For so long something else takes the machine's processor away again and again: every program
-    of the cluster stands still for 50 ms to `longest_ms`, and then has as long to work."""
+    """Simulate CPU starvation by repeatedly pausing all of the cluster's processes for `for_s`.
+
+    Each pause lasts from 50 ms to `longest_ms`, and is followed by an equal time running.
+    """
 
     for_s: float
     longest_ms: float = 2000.0
@@ -255,13 +266,13 @@ class Busy(Step, frozen=True, tag="busy"):
     needs = frozenset({Ability.PAUSE})
 
     def __call__(self, stage: Stage) -> None:
-        number, target = len(stage.nemesis.done), "every program"
+        number, target = len(stage.nemesis.done), "all processes"
         stage.log.add(Injected(number, "busy", (target,)))
         until_ms = stage.cluster.now_ms() + self.for_s * 1000
         draw = random.Random(0)
         paused: bool | None = False
         while stage.cluster.now_ms() < until_ms:
-            # As many short times as long ones, as busy machines have them.
+            # Log-uniform, like the pauses of a busy machine.
             for_ms = _SHORTEST_MS * (self.longest_ms / _SHORTEST_MS) ** draw.random()
             running = stage.cluster.running()
             try:
@@ -276,7 +287,7 @@ class Busy(Step, frozen=True, tag="busy"):
 
 
 class Stalled(Step, frozen=True, tag="stalled"):
-    """Settling must stop (too few copies), and a node must say why in its status."""
+    """Require that payments stop (too few replicas) and that a node's status gives the reason."""
 
     within_s: float = 10.0
 
@@ -287,13 +298,13 @@ class Stalled(Step, frozen=True, tag="stalled"):
             reasons = stage.lookout.reasons()
             if stage.load.stands_still and reasons:
                 words = "; ".join(f"{node}: {reason}" for node, reason in reasons.items())
-                stage.log.note("settling has stopped", words)
+                stage.log.note("payments have stopped", words)
                 return
-        raise NotReached(f"settling did not stop with a reason within {self.within_s:.0f} s")
+        raise NotReached(f"no outage with a reported reason within {self.within_s:.0f} s")
 
 
 class Alarm(Step, frozen=True, tag="alarm"):
-    """`kessai status` must raise an alarm with these words in it."""
+    """Require that `kessai status` raises an alarm containing the given text."""
 
     contains: str
     within_s: float = 10.0
@@ -308,12 +319,12 @@ class Alarm(Step, frozen=True, tag="alarm"):
         found = stage.cluster.wait(look, self.within_s, LOOK_EVERY_S)
         if not found:
             there = "; ".join(raised) or "none"
-            raise PromiseBroken(f"no alarm says {self.contains!r}; there are: {there}")
+            raise PromiseBroken(f"no alarm contains {self.contains!r}; active alarms: {there}")
         stage.log.note("alarm", found[0])
 
 
 class Refused(Step, frozen=True, tag="refused"):
-    """A planned switch to the standby site, asked for now, must be refused for such a reason."""
+    """Request a switchover to the standby site, and require a refusal containing the given text."""
 
     contains: str
 
@@ -322,18 +333,20 @@ class Refused(Step, frozen=True, tag="refused"):
         to = site.removeprefix(SITE)
         answer = stage.cluster.switch_site(leader, to)
         if answer.started:
-            raise PromiseBroken(f"{leader} began a switch to {to}, which had to be refused")
+            raise PromiseBroken(f"{leader} started a switchover to {to} instead of refusing it")
         if self.contains not in answer.reason:
             raise PromiseBroken(
-                f"a switch to {to} was refused, but for another reason: {answer.reason!r} "
-                f"does not say {self.contains!r}"
+                f"a switchover to {to} was refused, but for another reason: {answer.reason!r} "
+                f"does not contain {self.contains!r}"
             )
-        stage.log.note(f"a switch to {to} is refused", answer.reason)
+        stage.log.note(f"a switchover to {to} is refused", answer.reason)
 
 
 class Frozen(Step, frozen=True, tag="frozen"):
-    """No node of this site may commit anything for so long: it is cut off. Each must say so, and
-    has `within_s` to answer: silence is no proof."""
+    """Require that no node of the isolated site `place` commits anything for `for_s`.
+
+    The drill is inconclusive if a node does not report its commit index in `within_s`.
+    """
 
     place: str
     for_s: float = 2.0
@@ -353,16 +366,16 @@ class Frozen(Step, frozen=True, tag="frozen"):
         silent = [node for node in nodes if node not in at_start or node not in at_end]
         if silent:
             raise DrillFailed(
-                f"{', '.join(silent)} did not answer: whether {self.place} settles is not known"
+                f"{', '.join(silent)} did not respond: cannot tell whether {self.place} commits"
             )
         seen = ", ".join(f"{node} at {at_start[node]}" for node in nodes)
-        stage.log.note(f"{self.place} settles nothing", seen)
+        stage.log.note(f"site {self.place} commits nothing", seen)
 
 
 class Pruned(Step, frozen=True, tag="pruned"):
-    """Wait until the leader no longer has the log that the node which is away would need next.
+    """Wait until the leader has pruned the log entries that the killed node needs next.
 
-    A log is pruned in strides of about a thousand entries, so this needs its time.
+    The log is pruned about a thousand entries at a time, so this can be slow.
     """
 
     within_s: float = 120.0
@@ -382,7 +395,7 @@ class Pruned(Step, frozen=True, tag="pruned"):
 
 
 class SnapshotTaken(Step, frozen=True, tag="snapshot-taken"):
-    """The node that came back last must install a snapshot: the log alone cannot bring it back."""
+    """Require that the most recently healed node catches up by installing a snapshot."""
 
     within_s: float = 30.0
 
@@ -398,25 +411,25 @@ class SnapshotTaken(Step, frozen=True, tag="snapshot-taken"):
 
 
 def installed(log: bytes) -> int:
-    """The index of the snapshot that a node's log says it installs; 0: none.
+    """The index of the latest snapshot installation in a node's log, or 0.
 
-    Its status would not do: a small snapshot is in before anybody can look.
+    Polling the status would miss a small snapshot.
     """
     return max((int(each.facts.get("installing", 0)) for each in journal(log)), default=0)
 
 
 def _if_required(required: bool, stage: Stage, wait: Callable[[], None]) -> None:
-    """What is not required and does not come is told of, and the drill goes on."""
+    """Call `wait`; unless it is `required`, log a timeout instead of raising it."""
     try:
         wait()
     except NotReached as problem:
         if required:
             raise
-        stage.log.note("going on without", str(problem))
+        stage.log.note("continuing after a timeout", str(problem))
 
 
 def in_file_words(step: msgspec.Struct) -> str:
-    """What is done, as in the drill's file, without what it leaves as it is."""
+    """Describe a step with the keys of a drill file, omitting defaults."""
     told: dict[str, Any] = msgspec.to_builtins(step)
     usual = {each.name: each.default for each in msgspec.structs.fields(step)}
     said = [

@@ -57,7 +57,7 @@ def offered(requests: Sequence[Request], history: Path, ask: Ask, within_s: floa
     `DrillFailed` where nobody asked."""
     ask(requests, history, within_s)
     if not history.exists():
-        raise DrillFailed(f"nobody asked for the services within {within_s:.0f} s")
+        raise DrillFailed(f"the service probes were not sent within {within_s:.0f} s")
     return surveyed(requests, history_file.read([history]).heard)
 
 
@@ -102,6 +102,6 @@ def _approved(last: ResultRecord | None) -> bool:
 
 def _heard(last: ResultRecord | None) -> str:
     if last is None:
-        return "nothing was heard"
+        return "no response"
     reason = last.reply.reason if last.reply is not None else last.detail
     return f"{last.result}" + (f" ({reason})" if reason else "")

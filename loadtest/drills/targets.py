@@ -1,11 +1,18 @@
-"""Whom a drill means: from a part, such as "leader", to the names of whoever plays it now.
+"""Resolves a fault's target, such as "leader", to the names that currently have that role.
 
-The parts: leader; follower (in the active site) and standby-node, which prefer one that this drill
-has not touched yet; etcd-leader, etcd-member (one that does not lead, where that is known) and
-all-etcd; coordinator; active-site, standby-site and site:NAME for everything at a place: its nodes,
-its etcd member, its coordinator; between-sites and terminals-link (of the active site); switch-1,
-switch-2 and all-switches of the active site, the same of the standby after "standby-"; everything.
-Links and switches have names of their own, too: terminals-link:SITE and switch:SITE/NUMBER.
+Nodes: leader, follower (in the active site) and standby-node. The last two prefer a node that the
+drill has not targeted yet.
+
+Other processes: etcd-leader, etcd-member (not the leader, if that is known), all-etcd and
+coordinator.
+
+Sites, with their nodes, etcd member and coordinator: active-site, standby-site, site:NAME and
+everything.
+
+Links: between-sites, terminals-link (of the active site) and terminals-link:SITE.
+
+Network switches: switch-1, switch-2 and all-switches in the active site, the same with the prefix
+"standby-", and switch:SITE/NUMBER.
 """
 
 from __future__ import annotations
@@ -139,9 +146,9 @@ def _find(part: str, now: Moment) -> tuple[str, ...]:
     etcd = [member.name for member in topology.etcd]
     match part:
         case "leader":
-            return (_known(now.leader, "who leads"),)
+            return (_known(now.leader, "the leader"),)
         case "follower":
-            leader = _known(now.leader, "who leads, so nobody follows")
+            leader = _known(now.leader, "the leader, and therefore its followers")
             active = topology.site(_known(now.active, "which site is active"))
             return _one(part, [n.name for n in active.nodes if n.name != leader], now)
         case "standby-node":
@@ -165,8 +172,8 @@ def _find(part: str, now: Moment) -> tuple[str, ...]:
             return tuple(SITE + place for place in topology.places())
     known = (*_PARTS, *_names(topology))
     near = difflib.get_close_matches(part, known, n=1)
-    meant = f"did you mean {near[0]!r}?" if near else f"there are: {', '.join(known)}"
-    raise NoTarget(f"no part is called {part!r}; {meant}")
+    meant = f"did you mean {near[0]!r}?" if near else f"available: {', '.join(known)}"
+    raise NoTarget(f"unknown target {part!r}; {meant}")
 
 
 def _names(topology: Topology) -> tuple[str, ...]:
@@ -210,5 +217,5 @@ def _one(part: str, names: Iterable[str], now: Moment) -> tuple[str, ...]:
 
 def _known(name: str, what: str) -> str:
     if not name:
-        raise NoTarget(f"nobody says {what}")
+        raise NoTarget(f"cannot determine {what}")
     return name

@@ -40,6 +40,20 @@ from loadtest.evidence.ruling import Ruling as Ruling
 _REASON_WIDTH: Final = 70
 _NOBODY: Final = "nobody"
 _ON_THE_WAY_MS: Final = 200.0  # payments due so long before a fault may be under way
+_LABELS: Final = {
+    "time terminals could not settle": "downtime (RTO)",
+    "approvals lost": "lost payments (RPO)",
+    "double effects": "duplicate charges",
+    "results unknown at the deadline": "timeouts",
+    "results unknown at the end": "unknown outcomes at the end",
+    "payments not served": "requests without a response",
+    "answered": "responses",
+    "p50 / p99 from the intended start": "latency p50 / p99",
+    "longest wait while disturbed": "max latency during faults",
+    "from the repair to the next settlement": "recovery time after repair",
+    "services still offered": "services available",
+    "carries": "capacity",
+}
 
 
 def worst(rulings: Iterable[Ruling]) -> Ruling:
@@ -50,13 +64,23 @@ def worst(rulings: Iterable[Ruling]) -> Ruling:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One line of the verdict's table. `good` None: told, not judged."""
+    """One metric in a verdict's table, with its threshold (`limit`) and whether that was met.
+
+    `what` identifies the row in JSON and in sealed evidence, so it must not be reworded; display
+    `label` instead. `good` is None if there is no threshold.
+    """
 
     what: str
     what_ja: str
     value: str
     limit: str = ""
     good: bool | None = None
+
+    @property
+    def label(self) -> str:
+        """The row's English name for display."""
+        metric, comma, state = self.what.partition(", ")
+        return _LABELS.get(metric, metric) + comma + state
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +129,7 @@ def course_of(events: Sequence[AnyEvent]) -> Course:
     stopped = [event for event in events if isinstance(event, Stopped)]
     broken = [event.why for event in events if isinstance(event, Broken)]
     broken += [
-        f"{event.replica} was counted while {event.lag} entries behind"
+        f"{event.replica} joined the in-sync set while {event.lag} entries behind"
         for event in events
         if isinstance(event, Admitted) and event.lag > LAG_MAX
     ]
@@ -336,12 +360,12 @@ def _of_overloads(thresholds: Thresholds, overloads: Sequence[OverloadResult]) -
 def _of_the_machine(course: Course) -> Iterator[Row]:
     """What it bore."""
     if course.fit:
-        yield Row("load", "負荷", sentence(course.fit))
+        yield Row("load", "負荷", sentence(course.fit).removeprefix("load: "))
     for each in course.carried:
         yield Row(
             f"carries, {each.state}",
             f"処理能力、{each.state_ja}",
-            f"{each.rate:,.0f} a second, {each.rate / each.peak:.1f} x the peak",
+            f"{each.rate:,.0f} requests/s, {each.rate / each.peak:.1f} x the peak",
             f">= {each.peak:,.0f}",
             each.rate >= each.peak,
         )

@@ -11,6 +11,7 @@ the folder and its manifest anew: note the manifest's own hash down elsewhere fo
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -87,13 +88,29 @@ def verify(folder: Path) -> Verified:
 
 
 def _without_commentary(verdict: DrillVerdict) -> DrillVerdict:
-    """Drop the checkers' notes and the rows without a threshold, whose wording has changed."""
+    """Reduce a format 1 verdict to what does not depend on that release's wording.
+
+    Rows without a threshold, questions and notes are dropped. Of each problem, the words with a
+    digit remain: its keys, nodes, indexes and amounts.
+    """
     return replace(
         verdict,
         figures=verdict.figures and replace(verdict.figures, slow=0),  # not always stored
-        rows=tuple(row for row in verdict.rows if row.good is not None),
-        findings=tuple(replace(each, notes=()) for each in verdict.findings),
+        rows=tuple(
+            replace(row, value=row.value.replace(" a second, ", " requests/s, "))
+            for row in verdict.rows
+            if row.good is not None
+        ),
+        findings=tuple(
+            replace(each, question="", notes=(), problems=tuple(map(_facts, each.problems)))
+            for each in verdict.findings
+        ),
     )
+
+
+def _facts(problem: str) -> str:
+    words = re.findall(r"[\w.-]+", problem)
+    return " ".join(word for word in words if any(map(str.isdigit, word)))
 
 
 def _differences(sealed: DrillVerdict, again: DrillVerdict) -> Iterator[Difference]:
@@ -121,11 +138,11 @@ def _by_checker(findings: Iterable[Finding]) -> dict[str, Finding]:
 def _words(told: object) -> str:
     match told:
         case None:
-            return "is not there"
+            return "missing"
         case Finding():
             return "; ".join((f"{told.verdict}, {told.looked_at:,} compared", *told.problems[:1]))
         case Row():
-            return f"{told.value} (limit {told.limit})" if told.limit else told.value
+            return f"{told.value} (threshold {told.limit})" if told.limit else told.value
     return str(told)
 
 

@@ -72,7 +72,7 @@ class Lookout:
     def await_leader(self, within_s: float, lacks: Callable[[NodeStatus], str]) -> NodeStatus:
         """Wait for a leader that lacks nothing. Raises `NotReached` with what it lacks."""
         until_ms = self._cluster.now_ms() + within_s * 1000
-        missing, seen = "a leader", "nobody leads"
+        missing, seen = "a leader", "no leader"
         while self._cluster.now_ms() < until_ms:
             leader = self.leader()
             if leader is not None:
@@ -116,7 +116,7 @@ def lacking(leader: NodeStatus, topology: Topology, down: Collection[str] = ()) 
     if counted & set(down):
         found.append(f"{', '.join(sorted(counted & set(down)))} taken out of the in-sync sets")
     if not found and not together(leader):
-        found.append("all that count connected and close")
+        found.append("all in-sync replicas connected and caught up")
     return "; ".join(found)
 
 
@@ -137,7 +137,7 @@ def in_words(leader: NodeStatus) -> str:
     names = ", ".join(replica.partition("/")[0] for replica in leader.in_sync)
     standby = ", ".join(replica.partition("/")[0] for replica in leader.standby_in_sync)
     return (
-        f"{leader.node} leads, {leader.active_site} is active; in sync: {names or 'nobody'}"
+        f"{leader.node} leads, {leader.active_site} is active; in sync: {names or 'none'}"
         + (f"; standby: {standby}" if standby else "")
         + (f"; {leader.mode}" if leader.mode else "")
     )

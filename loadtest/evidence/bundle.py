@@ -114,7 +114,7 @@ def to_ledger(lines: Iterable[bytes | str], in_sync: Iterable[str], where: str) 
     if not rows or not isinstance(rows[0], Meta) or rows[0].format != _LEDGER_FORMAT:
         raise EvidenceError(f"{where}: does not begin with a meta line of format {_LEDGER_FORMAT}")
     if not isinstance(rows[-1], End) or rows[-1].lines != len(rows) - 1:
-        raise EvidenceError(f"{where}: was cut short")
+        raise EvidenceError(f"{where}: is truncated")
     meta = rows[0]
     return Ledger(
         meta=meta,

@@ -180,13 +180,15 @@ def sentence(event: AnyEvent) -> str:
         case Noted(what, detail):
             return f"{what}: {detail}" if detail else what
         case Fitted(asked, played, served) if played < asked:
-            return f"load: {played:.0f} a second, not {asked:.0f}: this machine serves {served:.0f}"
+            return (
+                f"load: {played:.0f} requests/s, reduced from {asked:.0f} (capacity {served:.0f})"
+            )
         case Fitted(played=rate):
-            return f"load: {rate:.0f} a second"
+            return f"load: {rate:.0f} requests/s"
         case Led(leader, epoch):
-            return f"{leader} leads, epoch {epoch}" if leader else f"nobody leads, epoch {epoch}"
+            return f"{leader} leads, epoch {epoch}" if leader else f"no leader, epoch {epoch}"
         case Steady(rate):
-            return f"steady at {rate:.0f} payments a second"
+            return f"steady at {rate:.0f} requests/s"
         case Injected(fault=fault, targets=targets, part=part):
             names = ", ".join(targets)
             return f"{fault} {names}" + (f" ({part})" if part not in ("", names) else "")
@@ -196,27 +198,27 @@ def sentence(event: AnyEvent) -> str:
         case Healed(target=target):
             return f"{target} is healed"
         case RateChanged(rate):
-            return f"load: {rate:.0f} a second from now on"
+            return f"load changed to {rate:.0f} requests/s"
         case DateEnded(following):
             return f"the business date ends, {following} begins"
         case Admitted(replica, lag):
-            return f"{replica} counts as in sync, {lag} entries behind"
+            return f"{replica} joined the in-sync set, {lag} entries behind"
         case Typed(command):
-            return f"operator types: {command}"
+            return f"operator command: {command}"
         case Overloaded(result):
             return f"overload: {result}"
         case Carried(state, _, rate):
-            return f"carries {rate:.0f} a second: {state}"
+            return f"capacity: {rate:.0f} requests/s ({state})"
         case Stepped(step, took_ms, said):
             return f"cutover, {step}: {said.splitlines()[0]} ({took_ms / 1000:.1f} s)"
         case Surveyed(offered, refused):
-            words = f"{len(offered)} of {len(offered) + len(refused)} services offered"
+            words = f"{len(offered)} of {len(offered) + len(refused)} services available"
             names = ", ".join(each.split(": ")[0] for each in refused)
             return f"{words}; not approved: {names}" if refused else words
         case Broken(why):
-            return f"not as it must be: {why}"
+            return f"check failed: {why}"
         case Stopped(why):
-            return f"cannot go on: {why}"
+            return f"aborted: {why}"
 
 
 class EventLog:

@@ -111,7 +111,7 @@ class Generator:
         """Raises `GeneratorFailed` if it has ended although nobody stopped it."""
         code = self._process.poll()
         if code is not None:
-            raise GeneratorFailed(f"locust ended early with {code}:\n{self._last_words()}")
+            raise GeneratorFailed(f"locust exited early with status {code}:\n{self._last_words()}")
 
     def change_rate(self, times: float) -> None:
         """From now on so many times the plan's rate of slots."""
@@ -144,10 +144,10 @@ class Generator:
             code = self._process.wait(timeout=self._day_s + self._evening_s)
         except subprocess.TimeoutExpired as problem:
             self.kill()
-            raise GeneratorFailed(f"locust did not end:\n{self._last_words()}") from problem
+            raise GeneratorFailed(f"locust did not exit:\n{self._last_words()}") from problem
         self._reader.join(timeout=5)
         if code != 0:
-            raise GeneratorFailed(f"locust ended with {code}:\n{self._last_words()}")
+            raise GeneratorFailed(f"locust exited with status {code}:\n{self._last_words()}")
 
     def kill(self) -> None:
         """End it now, if it still runs."""

@@ -96,7 +96,7 @@ class Profile:
 
 
 _PROFILES: Final = (
-    Profile("steady", "one rate all the time", 400, 30, 100),
+    Profile("steady", "a constant rate", 400, 30, 100),
     Profile("burst", "3.75 times the load in the middle third", 1500, 60, 400, (0.27, 1, 0.27)),
     Profile(
         "day",

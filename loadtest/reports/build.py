@@ -224,17 +224,17 @@ def _sentence(verdict: DrillVerdict, outcome: Outcome) -> Words:
     """The verdict in one line."""
     ruling, course = verdict.ruling, verdict.course
     if ruling is Ruling.INCONCLUSIVE:
-        why = course.unplayed or "a question has no answer"
+        why = course.unplayed or "a checker reached no result"
         return Words(f"There is no verdict: {why}.", f"判定できません：{why}")
     if ruling is Ruling.FAIL:
         bad = [row for row in verdict.rows if row.good is False]
-        en = [f"{row.what}: {row.value} (limit {row.limit})" for row in bad]
+        en = [f"{row.label}: {row.value} (threshold {row.limit})" for row in bad]
         ja = [f"{row.what_ja} {row.value}（基準 {row.limit}）" for row in bad]
         broken = [course.broken] if course.broken else []
         breached = [each.checker for each in verdict.findings if each.verdict is Verdict.FAIL]
         broken += [f"{checker} ✗" for checker in breached]
         return Words(
-            f"Not as it must be. {'; '.join([*broken, *en])}.",
+            f"Failed: {'; '.join([*broken, *en])}.",
             f"基準を満たしません。{'、'.join([*broken, *ja])}。",
         )
     if course.carried:
@@ -242,13 +242,13 @@ def _sentence(verdict: DrillVerdict, outcome: Outcome) -> Words:
         ja = [f"{each.rate:,.0f} 件（{each.state_ja}）" for each in course.carried]
         peak = f"{course.carried[0].peak:,.0f}"
         return Words(
-            f"It carries {', '.join(en)} payments a second; the planned peak is {peak}.",
+            f"Capacity in requests/s: {', '.join(en)}. The planned peak is {peak}.",
             f"毎秒の処理能力は{'、'.join(ja)}。計画ピークは {peak} 件です。",
         )
     gap = f"{(outcome.gap_ms or 0.0) / 1000.0:.2f}"
     return Words(
-        f"Terminals could not settle for {gap} s at the longest. No approval was lost, nothing "
-        "took effect twice, every result is known.",
+        f"The longest downtime was {gap} s, with no lost payments, duplicate charges "
+        "or unknown outcomes.",
         f"決済できなかった時間は最長 {gap} 秒。"
         "承認の消失、二重計上、結果不明はいずれもありません。",
     )

@@ -181,16 +181,22 @@ def _worse(line: Line) -> Words | None:
             found.append((name, same(count(old)), same(count(new))))
     if not found:
         return None
-    en = ", ".join(f"{word(name).en.lower()} {old.en} → {new.en}" for name, old, new in found)
+    en = ", ".join(f"{_in_sentence(name)} {old.en} → {new.en}" for name, old, new in found)
     ja = "、".join(f"{word(name).ja} {old.ja} → {new.ja}" for name, old, new in found)
     return Words(f"{line.title.en} ({line.name}): {en}", f"{line.title.ja} ({line.name})：{ja}")
+
+
+def _in_sentence(name: str) -> str:
+    """An English heading with a lower-case initial, keeping acronyms such as RTO."""
+    heading = word(name).en
+    return heading[0].lower() + heading[1:]
 
 
 def _verdict(before: Sequence[Cell], after: Sequence[Cell]) -> Words:
     """Both columns in one line. A drill that a topology has no equipment for is not counted."""
     new, old = _told(after), _told(before)
     return Words(
-        f"After the renewal {new.en}; before: {old.en}.", f"更改後は{new.ja}。更改前は{old.ja}。"
+        f"After the upgrade: {new.en}. Before: {old.en}.", f"更改後は{new.ja}。更改前は{old.ja}。"
     )
 
 
@@ -205,12 +211,12 @@ def _told(column: Sequence[Cell]) -> Words:
     unclear = len(meant) - sum(None not in (cell.lost, cell.doubled) for cell in judged)
     en, ja = f"{passed} of {len(meant)} drills passed", f" {len(meant)} 件中 {passed} 件合格"
     if lost or doubled:
-        en += f", {lost:,} settlements lost, {doubled:,} doubled"
+        en += f", {lost:,} lost payments, {doubled:,} duplicate charges"
         ja += f"、消失 {lost:,} 件、二重計上 {doubled:,} 件"
     elif meant and not unclear:
-        en, ja = en + ", nothing lost", ja + "、消失・二重計上なし"
+        en, ja = en + ", no lost payments", ja + "、消失・二重計上なし"
     if unclear:
-        en += f" ({unclear} without an answer)"
+        en += f" ({unclear} inconclusive)"
         ja += f"（{unclear} 件は判定不能）"
     return Words(en, ja)
 

@@ -54,8 +54,8 @@ _SHOWN: Final = 12
 _OLD: Final = "legacy-2node"
 _STEPS: Final[dict[str, Pair]] = {
     "steady": ("Steady load", "定常負荷"),
-    "hold": ("Watch", "観察"),
-    "operators": ("People on duty", "運用者の対応"),
+    "hold": ("Wait", "観察"),
+    "operators": ("Operator response", "運用者の対応"),
     "services": ("All seven services", "全 7 サービス"),
     "heal": ("Repair", "復旧"),
     "whole": ("All in sync", "全ノード同期"),
@@ -249,10 +249,8 @@ def _system(each: Recording, to_s: float, now_s: float | None) -> dict[str, Any]
         "topology": each.drill.topology,
         "tone": "bad" if stopped or failed or gap_ms > limit_ms else "good" if fault else "",
         "gap": f"{gap_s:.1f}" if fault else "–",
-        "state": ("and nobody can pay", "決済停止中")
-        if stopped
-        else ("without settlement", "決済停止"),
-        "more": (f"{count} payments wait", f"待機中の取引 {count} 件") if live else ("", ""),
+        "state": ("downtime, ongoing", "決済停止中") if stopped else ("downtime", "決済停止"),
+        "more": (f"{count} payments waiting", f"待機中の取引 {count} 件") if live else ("", ""),
         "sites": [
             (site.name, [(n.name, "silent" if n.name in each.silent() else "") for n in site.nodes])
             for site in each.topology.sites
@@ -267,7 +265,7 @@ def _system(each: Recording, to_s: float, now_s: float | None) -> dict[str, Any]
         "tape": ("live", "実施中")
         if live
         else (f"recorded {_clock(each)}", f"{_clock(each)} の記録"),
-        "said": (f"longest time without settlement {gap_s:.1f} s", f"決済停止 {gap_s:.1f} 秒"),
+        "said": (f"downtime {gap_s:.1f} s", f"決済停止 {gap_s:.1f} 秒"),
     }
 
 
@@ -308,13 +306,13 @@ def _rows(found: Sequence[Recording]) -> Iterator[tuple[Pair, str, list[tuple[st
     ]
     rows = {what: row for each in judged for what, row in each.items()}
     for what, row in rows.items():
-        yield (what, row.what_ja), row.limit, [_answer(each.get(what)) for each in judged]
+        yield (row.label, row.what_ja), row.limit, [_answer(each.get(what)) for each in judged]
     if rows:
         rulings = [each.verdict.ruling if each.verdict else None for each in found]
         yield _pair(word("verdict")), "", [_ruling(each) for each in rulings]
 
 
-_LATER: Final[tuple[str, Pair]] = ("quiet", ("at the end", "終了後"))
+_LATER: Final[tuple[str, Pair]] = ("quiet", ("pending", "終了後"))
 
 
 def _answer(row: Row | None) -> tuple[str, Pair]:
@@ -355,7 +353,7 @@ class Stopping:
         """Only for this page's own button."""
         asked_by = request.headers.get("origin", "").partition("://")[2]
         if asked_by != request.headers.get("host"):
-            return Response("not from another page", status_code=403)
+            return Response("cross-origin request refused", status_code=403)
         name = request.query_params.get("folder", "")
         playing = record.who_plays(self._kept / Path(name).name)
         if playing is not None and name not in self._told:

@@ -452,7 +452,7 @@ def test_a_replica_that_is_catching_up_is_told_of_and_not_judged(folder: Path) -
     says(folder, "a3")
     findings = judged(bundle.read(folder))
     assert {found.verdict for found in findings.values()} == {Verdict.PASS}
-    assert findings["divergence"].notes == ("a3 does not count; it stands at index 100",)
+    assert findings["divergence"].notes == ("a3 is not in sync; it is at index 100",)
 
 
 def test_one_that_is_catching_up_may_be_behind_but_not_contradict(folder: Path) -> None:
@@ -470,7 +470,7 @@ def test_a_disk_that_was_given_up_may_hold_what_nobody_else_does(folder: Path) -
     says(folder, "a3", given_up=["a3/disk-a3"])
     findings = judged(bundle.read(folder))
     assert {found.verdict for found in findings.values()} == {Verdict.PASS}
-    assert findings["divergence"].notes == ("a3: its disk was given up, so it is not compared",)
+    assert findings["divergence"].notes == ("a3: discarded by a forced failover, not compared",)
 
 
 def test_a_replica_that_counts_and_is_not_there_makes_every_pass_unknown(folder: Path) -> None:
@@ -518,7 +518,7 @@ def test_a_cut_or_foreign_ledger_is_not_read(folder: Path) -> None:
     path = folder / "ledger-a1.ndjson"
     whole = path.read_text()
     path.write_text(whole.rsplit("\n", 2)[0] + "\n")
-    with pytest.raises(bundle.EvidenceError, match="cut short"):
+    with pytest.raises(bundle.EvidenceError, match="truncated"):
         bundle.read(folder)
     path.write_text(whole.replace('"format":1', '"format":2'))
     with pytest.raises(bundle.EvidenceError, match="format 1"):

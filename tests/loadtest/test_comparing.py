@@ -123,8 +123,8 @@ def test_the_systems_stand_beside_each_other(told: DrillReport) -> None:
     comparison = found.comparison()
     assert comparison.renewal is not None
     assert comparison.renewal.sentence.en == (
-        "After the renewal 2 of 2 drills passed, nothing lost; before: 1 of 2 drills passed, "
-        "117 settlements lost, 0 doubled."
+        "After the upgrade: 2 of 2 drills passed, no lost payments. Before: 1 of 2 drills passed, "
+        "117 lost payments, 0 duplicate charges."
     )
     assert exit_status(comparison) == ALL_GOOD  # what the old system fails is a finding
     assert comparison.renewal.command in shown(found)
@@ -139,7 +139,7 @@ def test_where_equipment_is_missing_nothing_is_started_and_that_is_no_failure(
 ) -> None:
     found, order = played(told, Plan((CRASH, SECOND), OLD, NEW))
     assert order == ["crash", "crash", "switch-2"]
-    assert "| before | no such equipment: site a has no switch 2: it has 1" in shown(found)
+    assert "| before | not applicable: site a has no switch 2: it has 1" in shown(found)
     assert exit_status(found.comparison()) == ALL_GOOD
     found, _ = played(told, Plan((SECOND,), NEW, OLD))
     assert exit_status(found.comparison()) == NOT_KNOWN  # nothing was judged of the new system
@@ -185,10 +185,9 @@ def test_what_got_worse_is_named(told: DrillReport) -> None:
         loss_before={"gap_ms": 1_820.0, "services": 7},
         loss_after={"ruling": Ruling.FAIL, "gap_ms": 22_110.0, "services": 0},
     )
-    said = shown(found).split("What got worse")[1]
+    said = shown(found).split("Regressions")[1]
     assert (
-        "(loss): verdict Pass → Fail, time without settlement 1.82 s → 22.11 s, "
-        "services still offered 7 → 0"
+        "(loss): verdict Pass → Fail, downtime (RTO) 1.82 s → 22.11 s, services available 7 → 0"
     ) in said
     assert "(crash)" not in said
     renewal = found.comparison().renewal
@@ -204,7 +203,7 @@ def test_page_and_json_hold_both_columns(told: DrillReport, tmp_path: Path) -> N
     assert document["columns"] == [OLD, NEW]
     assert [len(line["cells"]) for line in document["lines"]] == [2, 2]
     assert document["renewal"]["command"].startswith("kessai compare --drill crash")
-    assert "Before and after the renewal" in out.read_text(encoding="utf-8")
+    assert "Before and after the upgrade" in out.read_text(encoding="utf-8")
 
 
 def test_an_interruption_leaves_what_was_played(told: DrillReport) -> None:
@@ -221,7 +220,7 @@ def test_an_interruption_leaves_what_was_played(told: DrillReport) -> None:
     ("options", "words"),
     [
         (["--before", "x", "--after", "x"], "the same topology"),
-        (["--drill", "no-such-drill"], "no drill is called 'no-such-drill'"),
+        (["--drill", "no-such-drill"], "unknown drill 'no-such-drill'"),
         (["--drill", "demo"], "not to be compared: demo"),
         (["--before", "no-such-topology"], "no-such-topology"),
         (

@@ -121,9 +121,9 @@ def kill(target: str) -> str:
         (GOOD.replace("steps", "method") + "limits.failed = 0", "did you mean 'thresholds'"),
         (GOOD + 'topology = "moon"\n', "moon"),
         (kill("leeder"), "kill leeder: .*'leeder'; did you mean 'leader'"),
-        (kill("moon"), "no part is called 'moon'; there are: leader, follower"),
+        (kill("moon"), "unknown target 'moon'; available: leader, follower"),
         (kill('leader", also = ["folower"], x = "').replace(', x = ""', ""), "mean 'follower'"),
-        (also('{ do = "await", active = "c" }'), "no site is called 'c'.* a, b"),
+        (also('{ do = "await", active = "c" }'), "unknown site 'c'.* a, b"),
     ],
 )
 def test_a_drill_that_cannot_be_played_is_refused_with_its_file(
@@ -152,7 +152,7 @@ def test_a_users_own_file_is_found_and_an_unknown_name_lists_what_there_is(mine:
     mine.write_text(kill("b1"))
     found = find(str(mine))
     assert (found.name, found.topology) == ("mine", "renewed-3node")
-    with pytest.raises(DrillError, match=r"no part is called 'b1'.*in one-site-3node"):
+    with pytest.raises(DrillError, match=r"unknown target 'b1'.*in one-site-3node"):
         find(str(mine), "one-site-3node")
     with pytest.raises(DrillError, match=r"leader-crash.*two-crashes"):
         find("tea-break")

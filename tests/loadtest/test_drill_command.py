@@ -155,9 +155,9 @@ def test_what_was_not_played_is_no_verdict(
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (("tea-break",), "no drill is called 'tea-break'"),
+        (("tea-break",), "unknown drill 'tea-break'"),
         (("leader-crash", "--topology", "moon"), "moon"),
-        (("leader-crash", "tea-break"), "no drill is called"),
+        (("leader-crash", "tea-break"), "unknown drill"),
         (("leader-crash", "--rate", "0"), "--rate"),
     ],
 )

@@ -88,7 +88,7 @@ def test_the_drill_passes_and_says_what_it_did(played: tuple[Played, list[str]])
     assert figures is not None
     assert figures.unserved == figures.unknown_at_end == 0
     for words in (
-        *("-- kill", "second", " a second from now on", "-- 7 of 7 services offered"),
+        *("-- kill", "second", "load changed to ", "-- 7 of 7 services available"),
         "-- whole: ",
     ):
         assert any(words in each for each in told), words

@@ -71,7 +71,7 @@ def test_where_terminals_meet_nobody_nothing_is_offered(tmp_path: Path) -> None:
 def test_where_nobody_asked_there_is_no_survey_and_else_what_was_written_down_counts(
     tmp_path: Path,
 ) -> None:
-    with pytest.raises(DrillFailed, match="nobody asked"):
+    with pytest.raises(DrillFailed, match="probes were not sent"):
         offered(SEVEN, tmp_path / HISTORY, lambda *given: None, 1.0)
 
     def ask_halfway(requests: Sequence[Request], history: Path, within_s: float) -> None:
@@ -84,5 +84,5 @@ def test_where_nobody_asked_there_is_no_survey_and_else_what_was_written_down_co
 
     found = offered(SEVEN, tmp_path / HISTORY, ask_halfway, 0.1)
     assert found.offered == ("CREDIT",)
-    assert found.refused[0] == "UNIONPAY SALE: nothing was heard"
+    assert found.refused[0] == "UNIONPAY SALE: no response"
     assert fewest(tmp_path) == 1

@@ -45,8 +45,8 @@ class Machine(FakeCluster):
     ("most", "greatest", "played", "words"),
     [
         (2000, 1.0, 300, "300 a second"),
-        (200, 1.0, 45, "45 a second, not 300: this machine serves 134"),
-        (1000, 4.0, 152, "152 a second, not 300: this machine serves 606"),  # for its burst
+        (200, 1.0, 45, "45 requests/s, reduced from 300 (capacity 134)"),
+        (1000, 4.0, 152, "152 requests/s, reduced from 300 (capacity 606)"),  # for its burst
     ],
 )
 def test_a_machine_plays_what_it_serves_in_good_time_with_something_to_spare(

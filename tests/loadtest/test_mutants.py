@@ -132,7 +132,7 @@ def test_real_nodes_that_answer_before_their_quorum_are_convicted(tmp_path: Path
     court = Court(tmp_path / "cluster", tmp_path / "evidence", 1, teller, topology())
     row = trials.hold(Trial(mutant, mutant.drill), court)
     assert row.just, (row, told)
-    assert "is not there" in row.words
+    assert "is missing" in row.words
 
 
 # --- the command ----------------------------------------------------------------------------------

@@ -75,11 +75,11 @@ def test_one_that_stands_and_was_left_alone_is_preferred() -> None:
     ("part", "moment", "words"),
     [
         ("leeder", TWO, "did you mean 'leader'"),
-        ("site:moon", TWO, "no part is called 'site:moon'"),
+        ("site:moon", TWO, "unknown target 'site:moon'"),
         ("switch:a/3", TWO, "site a has no switch 3: it has 2"),
         ("switch-2", OLD, "site a has no switch 2: it has 1"),
         ("standby-site", ONE, "no standby site"),
-        ("between-sites", ONE, "no part"),
+        ("between-sites", ONE, "unknown target"),
         ("coordinator", ONE, "the cluster has no coordinator"),
     ],
 )

@@ -102,13 +102,13 @@ def test_a_person_lets_the_standby_take_over_with_one_command() -> None:
 
 
 def test_for_equipment_of_the_network_people_wait_for_the_repair() -> None:
-    assert act(None, done=NETWORK) == ([], [f"{SEEN}: settling has stopped; {Way.REPAIR}"])
+    assert act(None, done=NETWORK) == ([], [f"{SEEN}: payments have stopped; {Way.REPAIR}"])
 
 
 def test_what_comes_back_before_the_decision_needs_no_person() -> None:
     notes = act(*[None] * 9, *settled(1, 2, 3, 4), decide_s=60.0)[1]
     assert TAKEOVER not in notes
-    assert notes[-1] == f"{SEEN}: settling came back before anybody had decided"
+    assert notes[-1] == f"{SEEN}: payments resumed before the manual failover"
 
 
 def test_a_node_that_was_given_up_gets_a_new_disk() -> None:
@@ -116,7 +116,7 @@ def test_a_node_that_was_given_up_gets_a_new_disk() -> None:
     done, notes = act(*looks)
     assert done == ["stop a1", "replace-disk a1", "start a1"]
     assert "operator types: kessai new-disk a1" in notes
-    assert notes[-1].startswith(f"{SEEN}: a1 does not count yet after")
+    assert notes[-1].startswith(f"{SEEN}: a1 is not in sync after")
 
 
 @pytest.mark.parametrize(

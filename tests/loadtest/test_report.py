@@ -69,7 +69,7 @@ def test_a_fault_lasts_until_each_target_is_healed() -> None:
     )
     assert [deed(span.kind, span.who).en for span in found[3:]] == [
         "a1 paused",
-        "load: 600 a second",
+        "load: 600 requests/s",
         "business date 20261124 begins",
     ]
 

@@ -123,7 +123,7 @@ def test_steps_are_played_in_order_and_everything_is_healed_at_the_end(play: Pla
     ]
     assert (course.unplayed, course.broken) == ("", "")
     assert (course.leader_before, course.epoch_after) == ("a1", 7)
-    assert {"load: 300 a second from now on", "the business date ends, 20270101 begins"} <= set(
+    assert {"load changed to 300 requests/s", "the business date ends, 20270101 begins"} <= set(
         play.said
     )
 
@@ -176,7 +176,7 @@ def test_a_step_that_hangs_is_given_up_in_time_and_no_alarm_is_left(
     before = signal.getsignal(signal.SIGALRM)
     monkeypatch.setattr(play, "hold", lambda for_s: time.sleep(600))
     course = play.play(Kill("leader"), Hold(1), within_s=0.05)
-    assert "the longest that it may last" in course.unplayed
+    assert "the drill timed out" in course.unplayed
     assert play.cluster.done == ["kill a1", "start a1"]
     with pytest.raises(OutOfTime), at_most(0.01):
         time.sleep(600)
@@ -218,8 +218,12 @@ def changed_standby(**keys: Any) -> Topology:
         (WHOLE, {}, ""),
         (leader(peer("a2"), peer("b1")), {}, "b2 in sync"),
         (leader(peer("b1")), {}, "a2 in sync; b2 in sync"),
-        (leader(peer("a2"), peer("b1"), peer("b2", lag=900)), {}, "all that count .* close"),
-        (leader(peer("a2", connected=False), peer("b1"), peer("b2")), {}, "all that count"),
+        (
+            leader(peer("a2"), peer("b1"), peer("b2", lag=900)),
+            {},
+            "all in-sync replicas .* caught up",
+        ),
+        (leader(peer("a2", connected=False), peer("b1"), peer("b2")), {}, "all in-sync replicas"),
         (BATCHED, {}, "b1, b2 in sync"),
         (BATCHED, {"batch_every_ms": 5000}, ""),
         (replace(BATCHED, peers=BATCHED.peers[:2]), {"batch_every_ms": 5000}, "b2 connected"),
@@ -265,7 +269,7 @@ def test_what_is_awaited_is_all_of_it(step: Step, seen: NodeStatus | None, missi
 def test_a_whole_that_does_not_come_is_only_told_where_it_is_not_required() -> None:
     play = Play(WITHOUT_B2)
     Whole(required=False)(play.stage)
-    assert play.said[-1].startswith("going on without: ")
+    assert play.said[-1].startswith("continuing after a timeout: ")
     play.stage.nemesis.inject(Kill("b2"))
     Whole()(play.stage)
     assert play.said[-1].startswith("whole: ")
@@ -278,8 +282,8 @@ def test_a_whole_that_does_not_come_is_only_told_where_it_is_not_required() -> N
         ([{"a2": 6}, {"a1": 7, "a2": 6}], None, ""),  # a busy machine may not answer at first
         ([{"a1": 7, "a2": 6}, {"a1": 7, "a2": 7}], PromiseBroken, "a2 was cut off, .* 6 to 7"),
         ([{"a1": 7, "a2": 6}, {"a1": 8}], PromiseBroken, "a1 was cut off, .* from 7 to 8"),
-        ([{}], DrillFailed, "a1, a2 did not answer"),
-        ([{"a1": 7, "a2": 6}, {"a2": 6}], DrillFailed, "a1 did not answer"),
+        ([{}], DrillFailed, "a1, a2 did not respond"),
+        ([{"a1": 7, "a2": 6}, {"a2": 6}], DrillFailed, "a1 did not respond"),
     ],
 )
 def test_a_site_settles_nothing_by_the_word_of_each_of_its_nodes(

@@ -1,4 +1,4 @@
-"""What a drill may do to a cluster: each subclass of `Fault` in a module here is found."""
+"""Faults that drills can inject. Subclasses of `Fault` in this package are found automatically."""
 
 from __future__ import annotations
 
@@ -15,34 +15,33 @@ from loadtest.drills.targets import TargetKind, kind_of
 
 
 class Fault(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=True):
-    """Something done to a cluster. `target`: a part such as "leader", or a name
-    (loadtest/drills/targets.py).
+    """Base class of the faults that a drill injects into a cluster.
 
-    What is wrong with the network as long as it lasts follows from `impairments`; anything else is
-    done by `inject` and undone by `heal`, which get the names behind the target.
+    `target` is a role such as "leader", or a name (see loadtest/drills/targets.py). Network faults
+    override `impairments`; others override `inject` and `heal`. All three receive resolved names.
     """
 
     target: str
 
     needs: ClassVar[frozenset[Ability]] = frozenset()
-    """What the cluster must be able to do."""
+    """Capabilities required of the cluster."""
 
     target_kinds: ClassVar[tuple[TargetKind, ...]] = tuple(TargetKind)
     """The targets it supports. A drill that names another kind is rejected on loading."""
 
     words: ClassVar[tuple[str, str]]
-    """What a report calls it, in English and Japanese; {} is whom it is done to."""
+    """The label in reports, in English and Japanese; {} stands for the target."""
 
     lasts: ClassVar[bool] = True
-    """Is it there until it is healed?"""
+    """Whether the fault stays active until it is healed."""
 
     @property
     def targets(self) -> tuple[str, ...]:
-        """All that it is done to, at one moment."""
+        """All targets, which are hit simultaneously."""
         return (self.target,)
 
     def missing(self, topology: Topology) -> str:
-        """What it takes beside its targets that this topology does not have; empty: nothing."""
+        """Describe required equipment, other than targets, that the topology lacks; else empty."""
         return ""
 
     def unsupported(self, topology: Topology) -> str:
@@ -68,14 +67,13 @@ class Fault(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=T
         return False if seen == {False} else None
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
-        """Do it. Raises `ClusterError`."""
+        """Apply the fault. Raises `ClusterError`."""
 
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
-        """Undo it for these, which may be some of those that it was done to. Raises
-        `ClusterError`."""
+        """Undo the fault on some or all of its targets. Raises `ClusterError`."""
 
     def impairments(self, topology: Topology, names: Sequence[str]) -> Iterable[Impairment]:
-        """What is wrong with the network."""
+        """The network impairments in force while the fault is active."""
         return ()
 
 
@@ -85,4 +83,4 @@ for _module in pkgutil.iter_modules(__path__):
 FAULTS: Final[Mapping[str, type[Fault]]] = {
     str(kind.__struct_config__.tag): kind for kind in Fault.__subclasses__()
 }
-"""Every fault by the name that a drill's file has for it."""
+"""Every fault class, by its name in drill files."""

@@ -1,4 +1,4 @@
-"""What may be done to the machines that nodes run on: their disks and clocks."""
+"""Disk and clock faults."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from node.storage.faults import DiskFault
 
 
 class SlowDisk(Fault, frozen=True, tag="slow-disk"):
-    """Every sync of a node's disk takes `delay_ms` longer."""
+    """Delay every fsync of a node by `delay_ms`."""
 
     delay_ms: int
 
@@ -24,14 +24,14 @@ class SlowDisk(Fault, frozen=True, tag="slow-disk"):
             cluster.set_disk(name, DiskFault(slow_sync_ms=self.delay_ms))
 
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
-        _mend(cluster, names)
+        _clear_disk_faults(cluster, names)
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
         return cluster.disk_fault_hit(name)
 
 
 class FullDisk(Fault, frozen=True, tag="full-disk"):
-    """No room is left on a node's disk: every write is refused (ENOSPC)."""
+    """Fail every write of a node with ENOSPC (disk full)."""
 
     needs = frozenset({Ability.DISK_FAULTS})
     target_kinds = (TargetKind.NODE,)
@@ -42,14 +42,14 @@ class FullDisk(Fault, frozen=True, tag="full-disk"):
             cluster.set_disk(name, DiskFault(full=True))
 
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
-        _mend(cluster, names)
+        _clear_disk_faults(cluster, names)
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
         return cluster.disk_fault_hit(name)
 
 
 class FailingDisk(Fault, frozen=True, tag="failing-disk"):
-    """A node's disk fails every write and sync (EIO)."""
+    """Fail every write and fsync of a node with EIO."""
 
     needs = frozenset({Ability.DISK_FAULTS, Ability.NEW_DISK})
     target_kinds = (TargetKind.NODE,)
@@ -60,19 +60,18 @@ class FailingDisk(Fault, frozen=True, tag="failing-disk"):
             cluster.set_disk(name, DiskFault(io_error=True))
 
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
-        """A node whose disk failed vouches for nothing until it is started anew. Its disk is
-        replaced, as the runbook has it: it comes back as another replica."""
+        """Replace the disk and restart the halted node, which rejoins as a new replica."""
         cluster.stop(names)
         for name in names:
             cluster.replace_disk(name)
-        _mend(cluster, names)
+        _clear_disk_faults(cluster, names)
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
         return cluster.disk_fault_hit(name)
 
 
 class WrongClock(Fault, frozen=True, tag="wrong-clock"):
-    """A node's wall clock jumps by `offset_s` (its monotonic clock does not)."""
+    """Shift a node's wall clock by `offset_s`. Its monotonic clock is not affected."""
 
     offset_s: int
 
@@ -92,8 +91,8 @@ class WrongClock(Fault, frozen=True, tag="wrong-clock"):
         return self.offset_s != 0 and cluster.clock_is_offset(name, self.offset_s)
 
 
-def _mend(cluster: Cluster, names: Sequence[str]) -> None:
-    """The disks are well, and whoever ended meanwhile is started."""
+def _clear_disk_faults(cluster: Cluster, names: Sequence[str]) -> None:
+    """Clear the disk faults and restart any node that exited."""
     for name in names:
         cluster.set_disk(name, None)
     cluster.start(names)

@@ -1,4 +1,4 @@
-"""What may be done to network equipment: links, switches, ports."""
+"""Network faults on links, switches and ports."""
 
 from __future__ import annotations
 
@@ -14,14 +14,15 @@ from loadtest.drills.faults import Fault
 from loadtest.drills.targets import BETWEEN_SITES, PROCESSES, TERMINALS_LINK, TargetKind
 
 Way = Literal["both", "to", "from"]
-"""Which packets vanish, seen from whoever suffers: those it sends there ("to"), those that come
-from there ("from"), or all."""
+"""Which packets are dropped, seen from the target: outbound ("to"), inbound ("from") or both."""
 
 
 class Cut(Fault, frozen=True, tag="cut"):
-    """A link swallows everything, without a word. `target`: between-sites, or terminals-link (of
-    the active site). `way`: seen from that site; between the sites, from the one that is active at
-    the start."""
+    """Silently drop all packets on a link.
+
+    `target`: between-sites, or terminals-link (of the active site). `way`: outbound ("to"), inbound
+    ("from") or "both", seen from that site; for between-sites, from the initially active one.
+    """
 
     way: Way = "both"
 
@@ -35,7 +36,7 @@ class Cut(Fault, frozen=True, tag="cut"):
 
 
 class Isolate(Fault, frozen=True, tag="isolate"):
-    """A site is cut from everything but itself: the other site, the witness, the terminals."""
+    """Partition a site from the other site, the witness and the terminals."""
 
     needs = frozenset({Ability.CUT})
     target_kinds = PROCESSES
@@ -50,8 +51,10 @@ class Isolate(Fault, frozen=True, tag="isolate"):
 
 
 class CutOff(Fault, frozen=True, tag="cut-off"):
-    """A node's host is cut from some of those it speaks to: the hosts of the other nodes, those of
-    the etcd members, or that of the terminals. Without a word, whichever way packets take."""
+    """Partition a node's host from the other nodes, from etcd or from the terminals.
+
+    Packets are dropped silently on every path. `way`: outbound ("to"), inbound ("from") or "both".
+    """
 
     others: Literal["peers", "etcd", "terminals"]
     way: Way = "both"
@@ -73,7 +76,7 @@ class CutOff(Fault, frozen=True, tag="cut-off"):
 
 
 class SwitchDown(Fault, frozen=True, tag="switch-down"):
-    """A network switch loses its power; so do all its links.
+    """Power off a network switch, taking all its links down.
 
     `target`: switch-1, switch-2 or all-switches (of the active site), standby-switch-1 and so on,
     or switch:SITE/NUMBER.
@@ -88,7 +91,7 @@ class SwitchDown(Fault, frozen=True, tag="switch-down"):
 
 
 class PortDown(Fault, frozen=True, tag="port-down"):
-    """The link between a node's host and its site's switch of number `switch` is down."""
+    """Take down the link between a node's host and network switch number `switch`."""
 
     switch: Annotated[int, Meta(ge=1)] = 1
 
@@ -107,7 +110,7 @@ class PortDown(Fault, frozen=True, tag="port-down"):
 
 
 class Lossy(Fault, frozen=True, tag="lossy"):
-    """A `share` (0 to 1) of all packets over a link vanishes, each way. `target`: as for `Cut`."""
+    """Drop a `share` (0 to 1) of a link's packets in each direction. `target`: as for `cut`."""
 
     share: Annotated[float, Meta(gt=0, le=1)]
 
@@ -122,8 +125,10 @@ class Lossy(Fault, frozen=True, tag="lossy"):
 
 
 class LossySwitch(Fault, frozen=True, tag="lossy-switch"):
-    """A `share` (0 to 1) of all packets vanishes at a switch; everything looks up and well.
-    `target`: as for `SwitchDown`."""
+    """Drop a `share` (0 to 1) of the packets at a network switch while its links stay up.
+
+    `target`: as for `switch-down`.
+    """
 
     share: Annotated[float, Meta(gt=0, le=1)]
 
@@ -136,7 +141,7 @@ class LossySwitch(Fault, frozen=True, tag="lossy-switch"):
 
 
 class Slow(Fault, frozen=True, tag="slow"):
-    """Packets take so much longer over a link, each way. `target`: as for `Cut`."""
+    """Add `delay_ms` of latency to a link in each direction. `target`: as for `cut`."""
 
     delay_ms: Annotated[float, Meta(gt=0)]
 
@@ -151,7 +156,7 @@ class Slow(Fault, frozen=True, tag="slow"):
 
 
 def _ends(topology: Topology, links: Iterable[str]) -> Iterator[tuple[str, str]]:
-    """What is at both ends of these links, a site first."""
+    """The two ends of each link; the first is always a site."""
     for link in links:
         if link == BETWEEN_SITES:
             own = topology.active_site

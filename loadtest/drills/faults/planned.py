@@ -1,4 +1,4 @@
-"""What operators ask of a cluster under load: planned changes, which heal by themselves."""
+"""Planned operations under load. They are injected like faults but need no healing."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _LOOK_EVERY_S: Final = 0.25
 
 
 class HandOver(Fault, frozen=True, tag="handover"):
-    """Ask the leader (the target) to pass the lead on."""
+    """Ask the leader (the target) to transfer leadership to a follower."""
 
     target_kinds = (TargetKind.NODE,)
     words = ("{} hands over", "{} からリーダー交代")
@@ -41,17 +41,17 @@ class HandOver(Fault, frozen=True, tag="handover"):
 
 
 class Switch(Fault, frozen=True, tag="switch"):
-    """Ask the leader to switch to the site that is the target, as planned."""
+    """Run a planned switchover to the target site."""
 
     target_kinds = (TargetKind.SITE,)
-    words = ("switch to {}", "{} へ切替")
+    words = ("switchover to {}", "{} へ切替")
     lasts = False
 
     def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
-        """A switch that takes too long is called off, and one that meets another planned move is
-        refused: then it is asked for again, as an operator would."""
+        """Retry as an operator would: a switchover can time out or collide with another
+        operation."""
         (to,) = (name.removeprefix(SITE) for name in names)
-        reason = "nobody leads"
+        reason = "no leader"
         switched = partial(self.took_effect, cluster, SITE + to)
         if switched():
             raise ClusterError(f"site {to} is already active, so there is nothing to switch")

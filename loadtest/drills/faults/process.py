@@ -1,4 +1,4 @@
-"""What may be done to programs: nodes, etcd members, coordinators, or all that is at a place."""
+"""Process faults on nodes, etcd members, coordinators or entire sites."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from loadtest.drills.targets import PROCESSES, TargetKind, within
 
 
 class Kill(Fault, frozen=True, tag="kill"):
-    """SIGKILL: the process is gone, its connections are reset.
+    """Crash a process with SIGKILL, which resets its connections.
 
-    `also`: more targets, killed at the same moment.
+    `also`: more targets to kill simultaneously.
     """
 
     also: tuple[str, ...] = ()
@@ -37,7 +37,7 @@ class Kill(Fault, frozen=True, tag="kill"):
 
 
 class Pause(Fault, frozen=True, tag="pause"):
-    """SIGSTOP: the process is there, holds its connections, and says nothing."""
+    """Freeze a process with SIGSTOP: its connections stay open but it does not respond."""
 
     needs = frozenset({Ability.PAUSE})
     target_kinds = PROCESSES
@@ -55,7 +55,7 @@ class Pause(Fault, frozen=True, tag="pause"):
 
 
 class Stop(Fault, frozen=True, tag="stop"):
-    """SIGTERM, as for maintenance: the process takes its leave."""
+    """Shut a process down gracefully with SIGTERM, as for maintenance."""
 
     target_kinds = PROCESSES
     words = ("{} stopped", "{} 停止")
@@ -73,7 +73,7 @@ class Stop(Fault, frozen=True, tag="stop"):
 
 
 class LoseDisk(Fault, frozen=True, tag="lose-disk"):
-    """SIGKILL to a node, and its data is gone: it returns with an empty disk."""
+    """Kill a node and remove its data, so that it restarts with an empty disk."""
 
     needs = frozenset({Ability.KILL, Ability.NEW_DISK})
     target_kinds = (TargetKind.NODE,)
