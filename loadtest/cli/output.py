@@ -56,7 +56,7 @@ def show(console: Console, played: Played) -> None:
         mark = (
             Text() if row.good is None else Text("ok", "green") if row.good else Text("FAIL", "red")
         )
-        table.add_row(tr(row.what, row.what_ja), row.value, row.limit, mark)
+        table.add_row(tr(row.label, row.what_ja), row.value, row.limit, mark)
     console.print()
     if verdict.rows:
         console.print(table)
@@ -69,7 +69,7 @@ def show(console: Console, played: Played) -> None:
         if len(finding.problems) > _SHOWN:
             console.print(f"           and {len(finding.problems) - _SHOWN} more")
     bad = [
-        f"{row.what}: {row.value} (threshold {row.limit})"
+        f"{row.label}: {row.value} (threshold {row.limit})"
         for row in verdict.rows
         if row.good is False
     ]

@@ -170,6 +170,8 @@ def _find(part: str, now: Moment) -> tuple[str, ...]:
             return (TERMINALS_LINK + _known(now.active, "which site is active"),)
         case "everything":
             return tuple(SITE + place for place in topology.places())
+    if part == BETWEEN_SITES:
+        raise NoTarget("the cluster has only one site")
     known = (*_PARTS, *_names(topology))
     near = difflib.get_close_matches(part, known, n=1)
     meant = f"did you mean {near[0]!r}?" if near else f"available: {', '.join(known)}"

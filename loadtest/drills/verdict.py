@@ -79,8 +79,13 @@ class Row:
     @property
     def label(self) -> str:
         """The row's English name for display."""
-        metric, comma, state = self.what.partition(", ")
-        return _LABELS.get(metric, metric) + comma + state
+        return row_label(self.what)
+
+
+def row_label(what: str) -> str:
+    """The English display name for a row's identifier."""
+    metric, comma, state = what.partition(", ")
+    return _LABELS.get(metric, metric) + comma + state
 
 
 @dataclass(frozen=True, slots=True)

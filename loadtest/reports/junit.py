@@ -7,6 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 from xml.etree.ElementTree import Element, SubElement, indent, tostring
 
+from loadtest.drills.verdict import row_label
+
 Document = Mapping[str, Any]
 
 _ILLEGAL_IN_XML: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
@@ -31,7 +33,7 @@ def junit_xml(drills: Sequence[Document]) -> str:
                 tag = "failure" if run["ruling"] == "fail" else "error"
                 problem = SubElement(case, tag, type=run["ruling"], message=reasons[0])
                 problem.text = "\n".join(reasons)
-            metrics = [f"{row['what']}: {row['value']}" for row in run["rows"]]
+            metrics = [f"{row_label(row['what'])}: {row['value']}" for row in run["rows"]]
             output = SubElement(case, "system-out")
             output.text = "\n".join([*metrics, f"evidence: {run['evidence']}"])
     for element in (root, *root):
@@ -46,7 +48,7 @@ def _reasons(run: Document) -> Iterator[str]:
     yield from filter(None, (run["broken"], run["unplayed"]))
     for row in run["rows"]:
         if row["good"] is False:
-            yield f"{row['what']}: {row['value']} (threshold {row['limit']})"
+            yield f"{row_label(row['what'])}: {row['value']} (threshold {row['limit']})"
     for finding in run["findings"]:
         if finding["verdict"] != "pass":
             yield f"{finding['checker']}: {next(iter(finding['problems']), finding['verdict'])}"

@@ -58,6 +58,15 @@ def test_old_evidence_that_was_edited_and_resealed_is_not_confirmed(file, old, n
     assert not verified.holds
 
 
+def test_an_old_finding_is_compared_by_its_facts_and_not_its_wording(tmp_path):
+    path = unpack(FIRST, "evidence-site-loss", tmp_path) / "verdict.json"
+    sealed = path.read_bytes()
+    assert b" is not there" in sealed  # now "is missing"; the archive verifies above
+    path.write_bytes(sealed.replace(b" is not there", b"0 is not there", 1))
+    bundle.seal(tmp_path, bundle.read_manifest(tmp_path))
+    assert [each.what for each in verify(tmp_path).differences] == ["lost_approval"]
+
+
 def test_slow_requests_are_counted_as_in_the_first_release(tmp_path):
     evidence = record.read(unpack(FIRST, "evidence-site-loss", tmp_path))
     assert measure(evidence.history).slow == evidence.verdict.figures.slow > 0

@@ -44,7 +44,7 @@ class Machine(FakeCluster):
 @pytest.mark.parametrize(
     ("most", "greatest", "played", "words"),
     [
-        (2000, 1.0, 300, "300 a second"),
+        (2000, 1.0, 300, "300 requests/s"),
         (200, 1.0, 45, "45 requests/s, reduced from 300 (capacity 134)"),
         (1000, 4.0, 152, "152 requests/s, reduced from 300 (capacity 606)"),  # for its burst
     ],

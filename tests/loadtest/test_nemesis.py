@@ -79,7 +79,7 @@ def test_one_that_stands_and_was_left_alone_is_preferred() -> None:
         ("switch:a/3", TWO, "site a has no switch 3: it has 2"),
         ("switch-2", OLD, "site a has no switch 2: it has 1"),
         ("standby-site", ONE, "no standby site"),
-        ("between-sites", ONE, "unknown target"),
+        ("between-sites", ONE, "only one site"),
         ("coordinator", ONE, "the cluster has no coordinator"),
     ],
 )
@@ -245,6 +245,6 @@ def test_equipment_that_is_not_there_is_told_apart_from_nobody_at_this_moment(
         with pytest.raises(NoTarget):
             stage.inject(fault)
     stage.cluster.looks = [None]
-    with pytest.raises(DrillFailed, match="nobody says who leads"):
+    with pytest.raises(DrillFailed, match="cannot determine the leader"):
         stage.inject(Kill("leader"))
     assert stage.heal_whatever_happened() == []

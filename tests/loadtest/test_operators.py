@@ -59,7 +59,7 @@ def act(
     return cluster.done, [sentence(event) for event in log.events]
 
 
-TAKEOVER = "operator types: kessai site switch --to b --allow-data-loss"
+TAKEOVER = "operator command: kessai site switch --to b --allow-data-loss"
 
 
 def settled(*counts: int) -> list[NodeStatus]:
@@ -115,7 +115,7 @@ def test_a_node_that_was_given_up_gets_a_new_disk() -> None:
     looks = [leader(settled=n, given_up=("a1/da1",), in_sync=()) for n in (1, 2, 3)]
     done, notes = act(*looks)
     assert done == ["stop a1", "replace-disk a1", "start a1"]
-    assert "operator types: kessai new-disk a1" in notes
+    assert "operator command: kessai new-disk a1" in notes
     assert notes[-1].startswith(f"{SEEN}: a1 is not in sync after")
 
 

@@ -215,7 +215,7 @@ def test_slips_and_failures_are_told(tmp_path: Path) -> None:
     seal(folder)
     told = build(record.read(folder), ["history-0.ndjson"])
     assert told.ruling is Ruling.FAIL
-    assert "results unknown at the deadline: 3" in told.sentence.en
+    assert "timeouts: 3" in told.sentence.en
     assert "期限内に結果不明 3" in told.sentence.ja
     assert told.figures is not None
     assert told.figures.failed == 3
@@ -258,7 +258,7 @@ def test_a_page_that_is_live_has_the_rows_of_the_verdict(tmp_path: Path) -> None
     assert (system["gap"], system["tone"], told["playing"]) == ("1.2", "good", "")
     assert {state for _, state in told["steps"]} == {"done"}
     rows = {what[0]: (limit, *answers) for what, limit, answers in told["rows"]}
-    assert rows["approvals lost"] == ("0", ("good", ("0", "0")))
+    assert rows["lost payments (RPO)"] == ("0", ("good", ("0", "0")))
     assert rows["Verdict"] == ("", ("good", ("Pass", "合格")))
 
 

@@ -254,7 +254,7 @@ WITHOUT_B2 = leader(peer("a2"), peer("b1"))
         (Await(mode="in sync", active="a"), WHOLE, ""),
         (Await(mode="degraded"), WHOLE, "for the mode 'degraded'"),
         (Await(active="b"), WHOLE, "for site b to be active"),
-        (Await(), None, "for a leader; last seen: nobody leads"),
+        (Await(), None, "for a leader; last seen: no leader"),
     ],
 )
 def test_what_is_awaited_is_all_of_it(step: Step, seen: NodeStatus | None, missing: str) -> None:
@@ -272,7 +272,7 @@ def test_a_whole_that_does_not_come_is_only_told_where_it_is_not_required() -> N
     assert play.said[-1].startswith("continuing after a timeout: ")
     play.stage.nemesis.inject(Kill("b2"))
     Whole()(play.stage)
-    assert play.said[-1].startswith("whole: ")
+    assert play.said[-1].startswith("replicas in sync: ")
 
 
 @pytest.mark.parametrize(
@@ -303,7 +303,7 @@ def test_a_site_settles_nothing_by_the_word_of_each_of_its_nodes(
     monkeypatch.setattr(play.cluster, "statuses", statuses)
     if problem is None:
         Frozen("a")(play.stage)
-        assert play.said == ["a settles nothing: a1 at 7, a2 at 6"]
+        assert play.said == ["site a commits nothing: a1 at 7, a2 at 6"]
         return
     with pytest.raises(DrillFailed, match=words) as caught:
         Frozen("a")(play.stage)
