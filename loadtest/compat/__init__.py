@@ -1,4 +1,4 @@
-"""Adapters for the files, options, JSON keys and Python names of the first release (2f9998f).
+"""Aliases for the Python names of earlier releases.
 
-docs/upgrading.md lists them, and tests/compatibility checks them against that release's files.
+docs/upgrading.md lists them, and tests/compatibility checks them against those releases.
 """

@@ -27,9 +27,9 @@ from deploy.topology import FOLDER as TOPOLOGIES
 from deploy.topology import Topology, TopologyError, fit_defaults, rules
 from deploy.topology import find as find_topology
 from loadtest.client.services import OFFERED
-from loadtest.compat.drill_files import migrate
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.load_control import HEADROOM, LEAST
+from loadtest.drills.old_drill_files import migrate
 from loadtest.drills.operators import BACK
 from loadtest.drills.overload import Overload  # noqa: F401 (registers the step)
 from loadtest.drills.steps import (

@@ -21,8 +21,8 @@ from loadtest.checkers import ask_all
 from loadtest.client import history_file
 from loadtest.client.history import History
 from loadtest.client.history_file import HistoryError
-from loadtest.compat import evidence as old_layout
 from loadtest.drills import drill as drills
+from loadtest.drills import old_evidence as old_layout
 from loadtest.drills import survey, verdict
 from loadtest.drills.drill import Drill, Thresholds
 from loadtest.drills.verdict import Course, DrillVerdict, course_of

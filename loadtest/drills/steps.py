@@ -17,9 +17,9 @@ from deploy.clusters import ClusterError
 from deploy.clusters.interface import SITE, Ability, Cluster
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms import alarms
-from loadtest.compat.drill_files import alarm_contains
 from loadtest.drills.load_control import LoadControl
 from loadtest.drills.nemesis import Nemesis
+from loadtest.drills.old_drill_files import alarm_contains
 from loadtest.drills.operators import Duty, Rehearsal
 from loadtest.drills.watch import (
     LOOK_EVERY_S,

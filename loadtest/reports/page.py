@@ -12,10 +12,10 @@ from markupsafe import Markup, escape
 
 from deploy.state import PROJECT
 from loadtest.checkers import Finding, checkers
-from loadtest.compat.report_keys import add_old_keys
 from loadtest.drills.verdict import Ruling, worst
 from loadtest.reports import charts, compare
 from loadtest.reports.model import Comparison, DrillReport
+from loadtest.reports.old_keys import add_old_keys
 from loadtest.reports.words import Words, deed, filled, same, word
 
 FORMAT: Final = 1

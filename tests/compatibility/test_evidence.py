@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from loadtest.compat.evidence import read_events
 from loadtest.drills import record
+from loadtest.drills.old_evidence import read_events
 from loadtest.drills.verify import verify
 from loadtest.evidence import bundle
 from loadtest.evidence.events import DateEnded, Healed, Injected, Noted, RateChanged

@@ -22,7 +22,7 @@ from deploy.clusters.node_client import NodeStatus, PeerStatus, leader_of
 from deploy.operations.alarms import alarms as raised_by
 from deploy.operations.rolling_restart import restart_order
 from deploy.topology import DEFAULT, FOLDER, Topology, load
-from loadtest.compat.drill_files import alarm_contains
+from loadtest.drills.old_drill_files import alarm_contains
 from node.ledger.windows import Window
 from tests.compatibility.command_line import kessai
 from tests.coordinator.monitor.test_failover_policy import report as what_is_seen_from
