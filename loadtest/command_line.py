@@ -163,17 +163,17 @@ SECTIONS: Final = {
     ("Payments", "決済"): (
         Entry(
             "pay",
-            "loadtest.cli.pay",
+            "deploy.cli.pay",
             "Send one payment and print its receipt.",
             "決済を 1 件行い、伝票を表示します。",
         ),
         Entry(
             "inquire",
-            "loadtest.cli.pay",
+            "deploy.cli.pay",
             "Look up a transaction by its key.",
             "取引キーで取引を照会します。",
         ),
-        Entry("reverse", "loadtest.cli.pay", "Reverse a payment.", "決済を障害取消します。"),
+        Entry("reverse", "deploy.cli.pay", "Reverse a payment.", "決済を障害取消します。"),
     ),
     ("Failure drills", "障害訓練"): (
         Entry(

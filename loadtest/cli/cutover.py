@@ -13,13 +13,13 @@ import msgspec
 from deploy.cli.cutover import REHEARSED, Rehearsed, cutover_group
 from deploy.cli.json_output import json_option
 from deploy.cli.terminal import plain_console
+from deploy.clusters.directory import directory
 from deploy.operations.cutover import Step
 from deploy.state import STATE
 from deploy.topology import Topology, find
 from loadtest.cli.drill import EXIT, DrillCommand, run_and_print, runs_as_json
 from loadtest.cli.drill_options import rate_option, seed_option
 from loadtest.client.batch import send_batch
-from loadtest.client.directory import directory
 from loadtest.client.request import JST, date_of
 from loadtest.drills import record
 from loadtest.drills.drill import find as find_drill

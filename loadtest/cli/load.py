@@ -23,13 +23,13 @@ from deploy.cli.errors import CannotRunError, Interrupted
 from deploy.cli.json_output import json_option, progress_printer
 from deploy.cli.options import cli_errors, require_reachable, topology_option
 from deploy.cli.params import INTEGER, Duration, Integer, Number
+from deploy.clusters.directory import directory
 from deploy.state import STATE
 from deploy.topology import Topology
 from kessai_client.endpoints import Directory
 from loadtest.cli.output import progress_line
 from loadtest.cli.params import ChoiceWithRemoved, OutputFile
 from loadtest.client import history_file
-from loadtest.client.directory import directory
 from loadtest.client.request import JST, date_of
 from loadtest.drills.verdict import Ruling, worst
 from loadtest.evidence.metrics import Figures, NothingMeasured, measure

@@ -1,3 +1,3 @@
-"""What the test tools add to `kessai_client`: histories, traffic profiles and receipts."""
+"""What the test tools add to `kessai_client`: histories and traffic profiles."""
 
 import loadtest.compat.modules.routing  # noqa: F401 - adds released method names to Directory

@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from deploy.clusters.directory import directory
 from deploy.clusters.interface import Cluster
 from deploy.clusters.node_client import Control, ControlError, NodeStatus, leader_of
 from deploy.operations.audit import ClusterAudit
@@ -19,7 +20,6 @@ from kessai_client.retry import RetryPolicy
 from kessai_client.transport import monotonic_ms
 from loadtest.client import history_file
 from loadtest.client.batch import run_calls
-from loadtest.client.directory import directory
 from loadtest.client.history import Line, Result, ResultRecord
 from loadtest.client.history_file import Recorder
 from loadtest.drills.watch import DrillFailed

@@ -15,10 +15,10 @@ from typing import Any, Final
 import msgspec
 
 from deploy.clusters import ClusterError
+from deploy.clusters.directory import directory
 from deploy.clusters.interface import TERMINALS, Cluster
 from deploy.local.open import choose, opened
 from deploy.topology import Topology, find
-from loadtest.client.directory import directory
 from loadtest.client.request import JST, date_of
 from loadtest.drills import record
 from loadtest.drills.collect import resolve, take_ledgers

@@ -16,12 +16,12 @@ from typing import Final
 
 import grpc
 
+from deploy.cli.receipt import money
 from kessai_client.call import CallContext, RecordedCall
 from kessai_client.endpoints import EndpointSelector
 from kessai_client.retry import RetryPolicy, Send, WaitUntil
 from kessai_client.wire import METHODS, AttemptResult, decode, decode_status, encode
 from loadtest.client.history import Line, Result, ResultRecord, Unsent
-from loadtest.client.receipt import money
 from loadtest.client.request import TYPE_NAMES, Request
 from loadtest.load.schedule import arrivals
 from loadtest.load.traffic import Action, Till

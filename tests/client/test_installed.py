@@ -10,12 +10,12 @@ import venv
 
 import pytest
 
+from deploy.clusters.directory import directory
 from deploy.clusters.node_client import Control
 from deploy.local.processes import ProcessCluster
 from deploy.topology import find
 from kessai_client.discovery import discover
 from kessai_client.transport import ChannelPool
-from loadtest.client.directory import directory
 from tests.deploy.small import leading, on_free_ports
 from tests.test_wheel import LEFT_OUT, PROJECT
 

@@ -22,8 +22,8 @@ def centre() -> Iterator[FakeCentre]:
 
 @pytest.fixture
 def shop(centre: FakeCentre, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shop:
-    for command in ("load", "pay"):
-        monkeypatch.setattr(f"loadtest.cli.{command}.STATE", tmp_path)
+    for module in ("loadtest.cli.load", "deploy.cli.pay"):
+        monkeypatch.setattr(f"{module}.STATE", tmp_path)
     return Shop(centre, tmp_path)
 
 

@@ -11,6 +11,7 @@ import grpc
 import pytest
 from msgspec.structs import replace
 
+from deploy.clusters.directory import directory
 from deploy.local.network.layout import Layout
 from kessai_client.call import CallContext, RecordedCall
 from kessai_client.endpoints import EndpointSelector
@@ -18,7 +19,6 @@ from kessai_client.retry import AttemptFailed, Begin, Event, Refused, RetryPolic
 from kessai_client.transport import ChannelPool, run_call
 from kessai_client.wire import decode_status, encode
 from loadtest.client import history_file
-from loadtest.client.directory import directory
 from loadtest.client.history import Intent, Line, Result, ResultRecord
 from loadtest.client.request import Call, Request, Type
 from loadtest.client.services import Service

@@ -14,10 +14,10 @@ from pathlib import Path
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
+from deploy.clusters.directory import directory
 from deploy.local.processes import ProcessCluster
 from deploy.web.server import server_of
 from loadtest.cli.console import application
-from loadtest.client.directory import directory
 from loadtest.client.request import JST, date_of
 from loadtest.load.generator import Generator
 from loadtest.load.plan import LoadPlan

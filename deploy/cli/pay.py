@@ -23,6 +23,8 @@ from deploy.cli.errors import Interrupted
 from deploy.cli.json_output import json_option
 from deploy.cli.language import tr
 from deploy.cli.options import require_reachable, topology_option
+from deploy.cli.receipt import money, receipt
+from deploy.clusters.directory import directory
 from deploy.inputs import values
 from deploy.state import STATE
 from deploy.topology import Topology
@@ -30,14 +32,8 @@ from kessai_client import wire
 from kessai_client.call import CallContext, RecordedCall
 from kessai_client.exceptions import JournalError
 from kessai_client.journal import TerminalJournal
-from kessai_client.retry import RetryPolicy
-from kessai_client.transport import ChannelPool, monotonic_ms, run_call
-from kessai_client.validation import field_problems
-from kessai_wire import settlement_pb2 as pb
-from loadtest.client.directory import directory
-from loadtest.client.history import SETTLED, Intent, Result, ResultRecord
-from loadtest.client.receipt import money, receipt
-from loadtest.client.request import (
+from kessai_client.records import SETTLED, Intent, Result, ResultRecord
+from kessai_client.request import (
     JST,
     REVERSIBLE,
     STAN_MAX,
@@ -49,8 +45,12 @@ from loadtest.client.request import (
     Type,
     date_of,
 )
-from loadtest.client.services import Service
+from kessai_client.retry import RetryPolicy
+from kessai_client.transport import ChannelPool, monotonic_ms, run_call
+from kessai_client.validation import field_problems
+from kessai_wire import settlement_pb2 as pb
 from node.api import errors
+from node.ledger.commands import Service
 from node.ledger.tables import terminal_of
 from node.ledger.validation import FieldProblem, check_inquiry, check_key
 
@@ -62,6 +62,7 @@ _EXIT: Final = {
     Result.REFUSED: 2,
     Result.UNKNOWN: 3,
 }
+_ALL_SERVICES: Final = 0
 _DEADLINE_S: Final = 10.0
 _REVERSAL_DEADLINE_S: Final = 24 * 3600.0
 _PAYMENT_ONLY: Final = frozenset(
@@ -86,6 +87,10 @@ class _ServiceChoice(click.Choice[Any]):
 
 def _names(kind: type[Service | Type | CardWrite]) -> list[str]:
     return [each.name.lower().replace("_", "-") for each in kind if each]
+
+
+def _service_name(number: int) -> str:
+    return "ALL" if number == _ALL_SERVICES else Service(number).name
 
 
 def _parse_dcc(text: str) -> Dcc | None:
@@ -194,7 +199,7 @@ def pay(
     request = Request(merchant, terminal, date_of(day), stan or 0)
     if close:
         _reject_payment_options()
-        request = replace(request, call=Call.CLOSE, service=int(service or Service.ALL))
+        request = replace(request, call=Call.CLOSE, service=int(service or _ALL_SERVICES))
     else:
         if amount is None:
             amount = 0 if kind in ("balance", "advice") else 1000
@@ -413,7 +418,7 @@ def _retry_advice(request: Request) -> str:
 
 def _total_lines(answer: wire.Response | None) -> list[str]:
     return [
-        f"{Service(total.service).name}  count {total.count}  "
+        f"{_service_name(total.service)}  count {total.count}  "
         f"captured {money(total.captured_minor, 'JPY')}  "
         f"voided {money(total.voided_minor, 'JPY')}  "
         f"refunded {money(total.refunded_minor, 'JPY')}"
@@ -454,7 +459,7 @@ def _print_json(heard: ResultRecord, answer: wire.Response | None = None) -> Non
     if isinstance(answer, pb.CloseReply):
         document["totals"] = [
             {name: getattr(total, name) for name in Total.__struct_fields__}
-            | {"service_name": Service(total.service).name}
+            | {"service_name": _service_name(total.service)}
             for total in answer.totals
         ]
     elif isinstance(answer, pb.InquireReply):

@@ -10,10 +10,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from deploy.cli import pay
 from kessai_client.exceptions import JournalError
 from kessai_client.journal import TerminalJournal
 from kessai_wire import settlement_pb2 as pb
-from loadtest.cli import pay
 from loadtest.client import history_file
 from loadtest.client.request import JST, Request, Type
 from tests.loadtest.fake_centre import FakeCentre, Shop

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from loadtest.client.history import Result, ResultRecord
-from loadtest.client.request import TYPE_NAMES, Call, Request, Type
-from loadtest.client.services import Service
+from kessai_client.records import Result, ResultRecord
+from kessai_client.request import TYPE_NAMES, Call, Request, Type
+from node.ledger.commands import Service
+from node.ledger.services import WORDINGS
 
 _HEADLINES = {
     Result.OK: ("APPROVED", "承認"),
@@ -91,13 +92,13 @@ def money(amount_minor: int, currency: str) -> str:
 
 
 def _request_lines(request: Request, tr: Translate) -> list[str]:
-    service = Service(request.service).facts
+    service = WORDINGS[Service(request.service)] if request.service else None
     if request.call is Call.CLOSE:
         act, act_ja = "daily close", "日計"
     else:
         act, act_ja = TYPE_NAMES.get(request.type, (request.call.value, "照会"))
     lines = [
-        tr(service.name, service.name_ja),
+        tr(service.name, service.name_ja) if service else tr("all services", "全サービス"),
         tr(act, act_ja)
         + (f"  {money(request.amount_minor, request.currency)}" if request.amount_minor else ""),
     ]
