@@ -28,7 +28,10 @@ Name = Annotated[
 
 
 class FileStop(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What a window stops. `from` is a time of day; the default is the start of the window."""
+    """One `stop` entry of a window file: the operations and services to suspend.
+
+    `from` is a time of day; the default is the start of the window.
+    """
 
     what: tuple[Act, ...]
     services: tuple[schema.ServiceName, ...] = ()
@@ -37,7 +40,7 @@ class FileStop(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class FileWindow(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One `[[window]]` table."""
+    """One service window as written in a window file's `[[window]]` table."""
 
     id: Name
     start: datetime
@@ -117,8 +120,10 @@ def _epoch_ms(moment: datetime) -> int:
 def order(
     control: Control, change: Callable[[Windows, int], tuple[Window, ...]]
 ) -> control_pb2.WindowsReply:
-    """Have the leader put into force what `change` makes of the windows there are, at its time.
-    Raises `ClusterError` with its reason."""
+    """Replace the windows with `change(current windows, the leader's time in ms)`.
+
+    Raises `ClusterError` if the leader rejects the change.
+    """
     reply = control.windows()
     now = decode_windows(reply.windows)
     wanted = Windows(now.revision + 1, change(now, reply.now_ms))
@@ -129,7 +134,7 @@ def order(
 
 
 def local(at_ms: int, form: str = "%Y-%m-%d %H:%M JST") -> str:
-    """A time for people, in Japan."""
+    """Format a Unix time in ms as Japan Standard Time."""
     return datetime.fromtimestamp(at_ms / 1000, JST).strftime(form)
 
 
@@ -141,7 +146,7 @@ _ACTS: Final = {
 
 
 def notice(window: Window) -> str:
-    """What shops are told of a window (お知らせ), in Japanese and English."""
+    """The merchant notice (お知らせ) for a window, in Japanese and English."""
     japanese, english = ["【サービス利用制限のお知らせ】"], ["Services will be restricted"]
     for stop in window.stops:
         hours = f"{local(stop.start_ms)} – {local(window.end_ms)}"
@@ -161,7 +166,7 @@ def notice(window: Window) -> str:
 
 
 def postponed(window: Window) -> Window:
-    """The same on its reserve date. Raises `ClusterError` if it has none."""
+    """The window moved to its reserve date. Raises `ClusterError` if it has none."""
     if not window.reserve_ms:
         raise ClusterError(f"{window.id} has no reserve date")
     later_ms = window.reserve_ms - window.start_ms
