@@ -283,7 +283,9 @@ def _timeline(
         for each in reigns_in(journal, done, dossier.topology)
     ]
     modes = [placed(span) for span in modes_in(journal, dossier.topology)]
+    fit = dossier.verdict.course.fit
     return Timeline(
+        calibrated_s=within(fit.at_ms if fit else None) or 0.0,
         length_s=length_s,
         meant=_rate(dossier),
         seconds=by_second(dossier.history, figures),

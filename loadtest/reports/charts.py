@@ -109,6 +109,9 @@ def lanes_of(timeline: Timeline) -> Iterator[Lane]:
             for each in timeline.reigns
         ),
     )
+    if timeline.calibrated_s:
+        ramp = Bar(0.0, timeline.calibrated_s, "reign", word("calibration"))
+        yield Lane(word("lane_load"), (ramp,))
     if timeline.modes:
         stood = (
             Bar(each.from_s, each.until_s, each.kind, word(each.kind)) for each in timeline.modes

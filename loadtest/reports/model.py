@@ -58,7 +58,7 @@ class Timeline:
 
     `faults`: what was done to the cluster, until it was undone; `from_s` equal to `until_s` where
     nothing is to be undone. `modes`: how the two sites stood. `meant`: slots a second. `events`:
-    the runner's own record, in its words.
+    the runner's own record, in its words. The load was calibrated until `calibrated_s`.
     """
 
     length_s: float
@@ -68,6 +68,7 @@ class Timeline:
     reigns: tuple[Reign, ...]
     modes: tuple[Span, ...]
     events: tuple[tuple[float, str], ...]
+    calibrated_s: float = 0.0
 
 
 class Stage(enum.StrEnum):

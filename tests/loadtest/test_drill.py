@@ -143,7 +143,7 @@ def test_around_a_method_the_usual_steps_are_played(mine: Path) -> None:
         ["steady", "cut", "operators", "hold", "services", "heal", "operators", "whole", "steady"]
     )
     assert drill.load.rate == 150.0
-    assert (drill.title, drill.title_ja, drill.titles) == ("t", "t", "t")
+    assert (drill.title, drill.title_ja) == ("t", "t")
 
 
 def test_a_users_own_file_is_found_and_an_unknown_name_lists_what_there_is(mine: Path) -> None:
@@ -158,7 +158,7 @@ def test_a_users_own_file_is_found_and_an_unknown_name_lists_what_there_is(mine:
         find("tea-break")
     with pytest.raises(DrillError, match="did you mean 'leader-crash'"):
         find("leader-crush")
-    assert find("leader-crash").titles == "The leader is killed / リーダーの停止"
+    assert find("leader-crash").title_ja == "リーダーの停止"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "cp932", "utf-16"])

@@ -27,9 +27,11 @@ from loadtest.evidence.events import (
 from loadtest.reports import build as course
 from loadtest.reports import live
 from loadtest.reports.build import build, recoveries
+from loadtest.reports.charts import lanes_of
 from loadtest.reports.compare import compare
 from loadtest.reports.model import DrillReport, Ending, Reign, Span, Stage
 from loadtest.reports.words import TABLE, Words, deed
+from tests.compatibility.releases import unpack
 from tests.loadtest.test_verdict import figures
 from tests.loadtest.told_drill import BACK_MS, DRILL, KILLED_MS, add_unheard, play, seal
 
@@ -274,3 +276,9 @@ def test_repeats_stand_together_and_topologies_beside_each_other(told: DrillRepo
     assert [len(cell.reports) for cell in both.lines[0].cells] == [0, 1]
     assert both.reports == (told,)
     assert DRILL.title == line.title.en
+
+
+def test_the_calibration_ramp_is_labelled(tmp_path):
+    timeline = build(record.read(unpack("a6be0eb", "evidence", tmp_path / "e"))).timeline
+    bars = {bar.words.en: bar for lane in lanes_of(timeline) for bar in lane.bars}
+    assert 0 < bars["calibration"].until_s < timeline.faults[0].from_s

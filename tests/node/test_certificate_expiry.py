@@ -35,7 +35,7 @@ class Leader:
         sight = ClusterStatus(
             ONE_SITE, {"a1": node_status(self.status())}, at_ms=int(time.time() * 1000)
         )
-        return [each.sentence for each in alarms(sight) if each.kind == "certificate"]
+        return [each.sentence for each in alarms(sight) if each.kind == "certificate-expiring"]
 
     def issue_and_call(self, role, name, days):
         with pytest.MonkeyPatch.context() as patch:

@@ -53,7 +53,8 @@ def test_the_renewals_two_nights(tmp_path: Path) -> None:
     with pytest.raises(ClusterError, match="renewal-2 has no reserve date"):
         postponed(later)
     assert line(first, first.start_ms) == (
-        "renewal-1: holds, 2017-05-29 03:00 to 2017-05-29 04:40, stops PAY CLOSE INTERIM of E_MONEY"
+        "renewal-1: active, 2017-05-29 03:00 JST to 2017-05-29 04:40 JST, "
+        "stops PAY CLOSE INTERIM of E_MONEY"
     )
 
 
@@ -81,7 +82,7 @@ def standing(night: Window, before: Step, **changed: object) -> Cutover:
 def test_the_way_back_has_its_time(night: Window) -> None:
     """It must begin by 04:10: 04:30 less twice ten minutes."""
     switch, verify = standing(night, Step.SWITCH), standing(night, Step.VERIFY)
-    assert local(switch.back_by_ms) == "2017-06-12 04:10"
+    assert local(switch.back_by_ms) == "2017-06-12 04:10 JST"
     assert "it begins at 2017-06-12 00:00" in switch.refusal(night.start_ms - 1)
     for each in (switch, verify):
         assert each.refusal(switch.back_by_ms - 1) == ""
@@ -100,7 +101,8 @@ def test_it_is_rehearsed_first_and_tried_for_two_weeks_last(night: Window) -> No
 def test_the_notice_says_what_shops_do_in_both_languages(tmp_path: Path) -> None:
     words = notice(read(written(tmp_path, EXAMPLE), 1).windows[0])
     assert (
-        "2017-05-29 03:00 – 2017-05-29 04:40  電子マネー: 決済・日計・中間計は停止します。" in words
+        "2017-05-29 03:00 JST – 2017-05-29 04:40 JST  電子マネー: 決済・日計・中間計は停止します。"
+        in words
     )
     assert "electronic money: take cash." in words
     assert "予備日: 2017-06-10 03:00" in words
@@ -166,9 +168,9 @@ def test_two_people_replace_the_old_servers(night: Window) -> None:
 def test_back_ends_the_window_and_the_reserve_date_stands(night: Window) -> None:
     paper = [standing(night, Step.VERIFY)]
     desk = Desk(paper, "mori", night.end_ms - 19 * MINUTE)
-    assert desk.back() == "site a settles; rescheduled for 2017-06-26 00:00"
-    assert [local(each.end_ms) for each in desk.ordered] == ["2017-06-12 04:11"]
-    assert local(paper[-1].window.start_ms) == "2017-06-26 00:00"
+    assert desk.back() == "site a settles; rescheduled for 2017-06-26 00:00 JST"
+    assert [local(each.end_ms) for each in desk.ordered] == ["2017-06-12 04:11 JST"]
+    assert local(paper[-1].window.start_ms) == "2017-06-26 00:00 JST"
     assert paper[-1].next is Step.COMPARE
 
 

@@ -51,9 +51,9 @@ def test_a_planned_switch_goes_through_the_leader(etcd: EtcdCluster, dies: bool)
         (event,) = two.events()
         assert (event.source, event.kind, event.epoch) == (BY, "switch-asked", 5)
         if dies:
-            assert two.said[0].startswith("a1 did not say whether it switches: ")
+            assert two.said[0].startswith("a1 did not confirm the switchover: ")
         else:
-            assert two.said == ["a1 drains, b2 is to lead in site b"]
+            assert two.said == ["a1 is draining; b2 will lead in site b"]
 
 
 @pytest.mark.parametrize(

@@ -78,13 +78,13 @@ def test_days_are_summed_and_a_violation_comes_with_the_way_to_see_it_again(
     good = sim("--from", "1", "--seeds", "9", "--jobs", "1")
     assert good.exit_code == 0
     assert "ok 45\n" in good.output
-    assert "9 days, and nothing was violated" in good.output
+    assert "9 runs, and nothing was violated" in good.output
     bad = sim("--from", "1", "--seeds", "12", "--jobs", "1")
     assert bad.exit_code == 1
     words = "VIOLATION of agreement, seed 10, at 1.234 s: a2 applies another entry 17"
     assert words in bad.output
     assert "kessai sim --seed 10 --shrink" in bad.output
-    assert "1 of 12 days violated" in bad.output
+    assert "1 of 12 runs violated" in bad.output
 
 
 def test_one_day_is_told_and_made_small(monkeypatch: pytest.MonkeyPatch) -> None:
