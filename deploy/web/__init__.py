@@ -1,1 +1,1 @@
-"""Pages that people look at: what is drawn on them, the console, and how they are served."""
+"""The web console: cluster polling, view models, templates and the HTTP server."""

@@ -14,7 +14,7 @@ from starlette.routing import Route
 from deploy.topology import Topology
 from deploy.web import server
 from deploy.web.console import page as console_page
-from deploy.web.observer import Observer
+from deploy.web.observer import ClusterPoller
 from deploy.web.server import Page
 
 _PARTS: Final = (
@@ -44,7 +44,7 @@ def build_app(
 
     `reload` returns the current topology, which a cutover changes.
     """
-    tabs = [_cluster_tab(Observer(topology, reload))] if topology else []
+    tabs = [_cluster_tab(ClusterPoller(topology, reload))] if topology else []
     tabs += extra_tabs
 
     async def run_tasks() -> None:
@@ -62,9 +62,12 @@ def build_app(
     )
 
 
-def _cluster_tab(observer: Observer) -> Tab:
+def _cluster_tab(observer: ClusterPoller) -> Tab:
     page = Page(
-        "/", "console.html", _PARTS, lambda: {"s": console_page(observer.seen, observer.course)}
+        "/",
+        "console.html",
+        _PARTS,
+        lambda: {"s": console_page(observer.snapshot, observer.history)},
     )
     return Tab(page, "Console", "運用状況", refresh_s=1.0, tasks=[observer.run])
 
@@ -72,7 +75,7 @@ def _cluster_tab(observer: Observer) -> Tab:
 async def _refresh(tab: Tab) -> None:
     while True:
         try:
-            await tab.page.renew()
+            await tab.page.refresh()
         except Exception:  # the browser marks this page as stale; other tabs keep updating
             traceback.print_exc()
         await asyncio.sleep(tab.refresh_s)

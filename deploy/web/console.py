@@ -1,4 +1,4 @@
-"""What the console says: the answer, the centre, what to do, and what the next loss would cost."""
+"""Builds the view model of the console's status page."""
 
 from __future__ import annotations
 
@@ -10,60 +10,70 @@ from coordinator.records import Reach
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.operations.alarms import Alarm, alarms, fresh
 from deploy.operations.service_windows import local
-from deploy.web.course import Course, Pair, Pause
-from deploy.web.observer import Seen
-from deploy.web.reserve import NONE, Counts, loses_a_site, next_losses, takes_over
+from deploy.web.charts import Outage, Pair, TrafficHistory
+from deploy.web.observer import ConsoleSnapshot
+from deploy.web.redundancy import (
+    NONE,
+    ReplicaCounts,
+    can_elect_leader,
+    next_failures,
+    tolerates_site_loss,
+)
 from node.ledger.windows import Act
 
-_SHOWN: Final = 8
-_NO_ANSWER: Final = ("no answer", "応答なし")
+_MAX_EVENTS: Final = 8
+_UNREACHABLE: Final = ("unreachable", "応答なし")
 _SLOW_S: Final = 0.1
 
 
-def page(seen: Seen, course: Course) -> dict[str, Any]:
-    """For templates/console.html."""
-    sight, now_ms = seen.sight, seen.sight.at_ms
-    pause = course.pause(now_ms, settles=sight.leader is not None)
+def page(snapshot: ConsoleSnapshot, history: TrafficHistory) -> dict[str, Any]:
+    """The context for templates/console.html."""
+    cluster, now_ms = snapshot.cluster, snapshot.cluster.at_ms
+    outage = history.longest_outage(now_ms, serving=cluster.leader is not None)
     return {
         "now": local(now_ms, "%H:%M:%S"),
-        "answer": _answer(seen),
-        "figures": _figures(sight, course, pause),
-        "sites": [_site(sight, site.name) for site in sight.topology.sites],
-        "link": _link(sight),
-        "third": _third(sight),
-        "alarms": sorted(map(_alarm, alarms(sight)), key=lambda each: each["level"] != "bad"),
-        "next": list(next_losses(sight)),
-        "course": course.plots(now_ms, pause),
-        "events": [_event(each) for each in reversed(seen.events[-_SHOWN:])],
-        "planned": list(_planned(seen)),
+        "answer": _banner(snapshot),
+        "figures": _figures(cluster, history, outage),
+        "sites": [_site(cluster, site.name) for site in cluster.topology.sites],
+        "link": _link(cluster),
+        "third": _witness(cluster),
+        "alarms": sorted(map(_alarm, alarms(cluster)), key=lambda each: each["level"] != "bad"),
+        "next": list(next_failures(cluster)),
+        "course": history.plots(now_ms, outage),
+        "events": [_event(each) for each in reversed(snapshot.events[-_MAX_EVENTS:])],
+        "planned": list(_planned(snapshot)),
     }
 
 
-# --- the answer ----------------------------------------------------------------------------------
+# --- banner --------------------------------------------------------------------------------------
 
 
-def _answer(seen: Seen) -> dict[str, Any]:
-    sight, counts = seen.sight, Counts(seen.sight)
-    leader = sight.leader
+def _banner(snapshot: ConsoleSnapshot) -> dict[str, Any]:
+    cluster, counts = snapshot.cluster, ReplicaCounts(snapshot.cluster)
+    leader = cluster.leader
     if leader is None:
-        return _nobody(sight, counts)
-    whole = loses_a_site(sight, counts)
-    node = counts.settles(active=1) and takes_over(sight)
+        return _no_leader_banner(cluster, counts)
+    whole = tolerates_site_loss(cluster, counts)
+    node = counts.survives(active=1) and can_elect_leader(cluster)
     site = leader.active_site
-    left, more = ("nothing", "なし"), ("the next loss stops payments", "次の故障で決済停止")
+    left, more = ("nothing", "なし"), ("any failure stops payments", "次の故障で決済停止")
     if whole:
         left = ("a whole site", "サイト 1 つ全部")
-        more = ("payments go on, none is lost", "決済は継続し、データも失われません")
+        more = ("with no lost payments", "決済は継続し、データも失われません")
     elif node:
         left = ("one node", "ノード 1 台")
         more = (f"not site {site}", f"サイト {site} を失うと決済停止")
-    served = [each for each in seen.events if each.kind == "serving" and each.epoch == leader.epoch]
+    served = [
+        each for each in snapshot.events if each.kind == "serving" and each.epoch == leader.epoch
+    ]
     since = f" {local(served[-1].at_ms, '%m-%d %H:%M')}" if served else ""
     where = (f"in site {site} only", f"サイト {site} のみ")
     reserve = (
-        ("full reserve", "余力は十分です") if whole else ("little reserve", "余力はわずかです")
+        ("fully redundant", "余力は十分です")
+        if whole
+        else ("reduced redundancy", "余力はわずかです")
     )
-    until_ms = _restricted(seen)
+    until_ms = _restricted_until_ms(snapshot)
     if until_ms:
         clock = local(until_ms, "%H:%M JST")
         reserve = (f"restricted until {clock}", f"利用制限中（{clock} まで）")
@@ -76,7 +86,7 @@ def _answer(seen: Seen) -> dict[str, Any]:
                 _FROM,
                 (f"Site {site}", f"サイト {site}"),
                 (
-                    f"{leader.node} leads{' since' * bool(since)}{since}",
+                    f"leader {leader.node}{' since' * bool(since)}{since}",
                     f"リーダー {leader.node}{since}{'から' * bool(since)}",
                 ),
             ),
@@ -90,13 +100,13 @@ def _answer(seen: Seen) -> dict[str, Any]:
     }
 
 
-def _restricted(seen: Seen) -> int:
-    """Until when a service window refuses payments; 0: none does."""
-    now_ms = seen.sight.at_ms
+def _restricted_until_ms(snapshot: ConsoleSnapshot) -> int:
+    """End time of the service window that is blocking payments, or 0."""
+    now_ms = snapshot.cluster.at_ms
     return max(
         (
             window.end_ms
-            for window in seen.windows
+            for window in snapshot.windows
             for stop in window.stops
             if window.is_open(now_ms) and stop.start_ms <= now_ms and Act.PAY in stop.acts
         ),
@@ -104,14 +114,14 @@ def _restricted(seen: Seen) -> int:
     )
 
 
-def _nobody(sight: ClusterStatus, counts: Counts) -> dict[str, Any]:
-    """No leader answers: nobody settles, or we cannot see who does."""
-    if not sight.at_ms:
+def _no_leader_banner(cluster: ClusterStatus, counts: ReplicaCounts) -> dict[str, Any]:
+    """The banner when no leader responds: the cluster is down, or unreachable from here."""
+    if not cluster.at_ms:
         facts = [(each, ("…", "…"), NONE) for each in (_FROM, _COPIES, _LEFT)]
-        return {"level": "stale", "word": ("Looking", "確認中"), "reserve": NONE, "facts": facts}
+        return {"level": "stale", "word": ("Loading", "確認中"), "reserve": NONE, "facts": facts}
     serving = [
         (node.node, report.place)
-        for report in fresh(sight)
+        for report in fresh(cluster)
         for node in report.nodes
         if node.reach is Reach.SERVES
     ]
@@ -119,69 +129,74 @@ def _nobody(sight: ClusterStatus, counts: Counts) -> dict[str, Any]:
         node, place = serving[0]
         return {
             "level": "amber",
-            "word": ("Not seen", "確認不可"),
-            "reserve": ("shops may well be paying", "決済は継続中の可能性"),
+            "word": ("Unknown", "確認不可"),
+            "reserve": ("may still be serving", "決済は継続中の可能性"),
             "facts": [
-                (_FROM, (node, node), (f"as {place} sees it", f"{place} からの確認")),
+                (_FROM, (node, node), (f"reported from {place}", f"{place} からの確認")),
                 (_COPIES, ("?", "?"), NONE),
-                (_LEFT, ("?", "?"), ("this machine does not reach it", "この端末からは到達不可")),
+                (_LEFT, ("?", "?"), ("unreachable from this machine", "この端末からは到達不可")),
             ],
         }
-    leads = [each for each in sight.statuses.values() if each and each.role == "leader"]
-    why = strip_disk_ids(leads[0].reason) if leads else "no node leads"
+    leads = [each for each in cluster.statuses.values() if each and each.role == "leader"]
+    why = strip_disk_ids(leads[0].reason) if leads else "no leader"
     return {
         "level": "bad",
-        "word": ("Stopped", "決済停止"),
-        "reserve": ("nobody can pay", "加盟店は決済できません"),
+        "word": ("Down", "決済停止"),
+        "reserve": ("payments unavailable", "加盟店は決済できません"),
         "facts": [
-            (_FROM, ("nowhere", "なし"), (why, why)),
-            (_COPIES, (f"{counts.least} are needed", f"必要数 {counts.least}"), NONE),
-            (_LEFT, ("nothing", "なし"), ("what was approved is kept", "承認済みの決済は保持")),
+            (_FROM, ("none", "なし"), (why, why)),
+            (_COPIES, (f"{counts.least} required", f"必要数 {counts.least}"), NONE),
+            (_LEFT, ("nothing", "なし"), ("approved payments are kept", "承認済みの決済は保持")),
         ],
     }
 
 
-_FROM: Final = ("from", "決済拠点")
-_COPIES: Final = ("each approval is kept on", "承認 1 件の保存先")
-_LEFT: Final = ("can still lose", "失っても継続できる範囲")
+_FROM: Final = ("serving from", "決済拠点")
+_COPIES: Final = ("each payment stored on", "承認 1 件の保存先")
+_LEFT: Final = ("tolerates the loss of", "失っても継続できる範囲")
 
 
 def _figures(
-    sight: ClusterStatus, course: Course, pause: Pause | None
+    cluster: ClusterStatus, history: TrafficHistory, outage: Outage | None
 ) -> list[tuple[Pair, str, str, str]]:
-    waited = course.waited(sight.at_ms)
-    long = pause is not None and pause.seconds > _SLOW_S
-    rate = course.rate(sight.at_ms)
+    latency = history.latency(cluster.at_ms)
+    long = outage is not None and outage.seconds > _SLOW_S
+    rate = history.rate(cluster.at_ms)
     return [
-        (("settled a second", "決済件数／秒"), f"{rate}", "/s", "" if sight.leader else "bad"),
+        (("throughput", "決済件数／秒"), f"{rate}", "/s", "" if cluster.leader else "bad"),
         (
-            ("longest pause, 5 min", "最長の途切れ（5 分間）"),
-            f"{pause.seconds:.2f}" if pause else "–",
+            ("max downtime, 5 min", "最長の途切れ（5 分間）"),
+            f"{outage.seconds:.2f}" if outage else "–",
             "s",
             "bad" if long else "",
         ),
-        (("p50, in the node", "p50（ノード内）"), f"{waited[0]:g}" if waited else "–", "ms", ""),
-        (("p99", "p99"), f"{waited[1]:g}" if waited else "–", "ms", ""),
+        (
+            ("server latency p50", "p50（ノード内）"),
+            f"{latency[0]:g}" if latency else "–",
+            "ms",
+            "",
+        ),
+        (("p99", "p99"), f"{latency[1]:g}" if latency else "–", "ms", ""),
     ]
 
 
-# --- the centre ----------------------------------------------------------------------------------
+# --- topology ------------------------------------------------------------------------------------
 
 
-def _site(sight: ClusterStatus, name: str) -> dict[str, Any]:
-    found = next(site for site in sight.sites() if site.name == name)
-    nodes = [_node(sight, node, found.in_sync) for node in found.nodes]
+def _site(cluster: ClusterStatus, name: str) -> dict[str, Any]:
+    found = next(site for site in cluster.sites() if site.name == name)
+    nodes = [_node(cluster, node, found.in_sync) for node in found.nodes]
     gone = all(state == "silent" for _, state, _, _ in nodes)
     if gone:
-        kind, role = "lost", _NO_ANSWER
+        kind, role = "lost", _UNREACHABLE
     elif found.role == "active":
-        settles = sight.leader is not None
+        settles = cluster.leader is not None
         kind = "settles" if settles else "behind"
-        role = ("settles", "稼働系・決済中") if settles else ("settles nothing", "決済停止中")
-    elif sight.batch_every_ms(name):
-        kind, role = "behind", ("standby, lags", "待機系・一括送信")
+        role = ("active", "稼働系・決済中") if settles else ("active, not serving", "決済停止中")
+    elif cluster.batch_every_ms(name):
+        kind, role = "behind", ("standby, asynchronous", "待機系・一括送信")
     elif found.in_sync:
-        kind, role = "standby", ("standby, holds the same", "待機系・常時同期")
+        kind, role = "standby", ("standby, in sync", "待機系・常時同期")
     else:
         kind, role = "behind", ("standby, not in sync", "待機系・同期外")
     return {
@@ -189,64 +204,66 @@ def _site(sight: ClusterStatus, name: str) -> dict[str, Any]:
         "kind": kind,
         "role": role,
         "nodes": nodes,
-        "helpers": _helpers(sight, {name}),
+        "helpers": _control_plane(cluster, {name}),
     }
 
 
-def _node(sight: ClusterStatus, name: str, in_sync: tuple[str, ...]) -> tuple[str, str, Pair, Pair]:
-    status, leader = sight.statuses.get(name), sight.leader
+def _node(
+    cluster: ClusterStatus, name: str, in_sync: tuple[str, ...]
+) -> tuple[str, str, Pair, Pair]:
+    status, leader = cluster.statuses.get(name), cluster.leader
     lag = next((peer.lag for peer in leader.peers if peer.node == name), 0) if leader else 0
     if status is None:
-        return name, "silent", _NO_ANSWER, NONE
+        return name, "silent", _UNREACHABLE, NONE
     epoch = (f"epoch {status.epoch}", f"エポック {status.epoch}")
     if status is leader:
-        return name, "leader", ("leads", "リーダー"), epoch
-    behind = (f"{lag:,} behind", f"遅延 {lag:,} 件")
+        return name, "leader", ("leader", "リーダー"), epoch
+    behind = (f"lag {lag:,}", f"遅延 {lag:,} 件")
     if status.replica in in_sync and leader is not None:
         return name, "synced", ("in sync", "同期済み"), behind
     if leader is None:
-        return name, "lagging", ("waits", "待機中"), epoch
+        return name, "lagging", ("waiting", "待機中"), epoch
     return name, "lagging", ("not in sync", "同期外"), behind
 
 
-def _helpers(sight: ClusterStatus, places: set[str]) -> list[tuple[Pair, str, str]]:
-    """etcd members and coordinators there: kind, name, "up" or "silent"."""
-    reports = {report.source for report in fresh(sight)}
+def _control_plane(cluster: ClusterStatus, places: set[str]) -> list[tuple[Pair, str, str]]:
+    """The etcd members and coordinators in `places`, as (kind, name, CSS class)."""
+    reports = {report.source for report in fresh(cluster)}
     found = [
         (
             ("etcd", "etcd"),
             each.name,
-            sight.etcd.get(each.name, True) or each.name in sight.etcd_alarms,
+            cluster.etcd.get(each.name, True) or each.name in cluster.etcd_alarms,
         )
-        for each in sight.topology.etcd
+        for each in cluster.topology.etcd
         if each.place in places
     ]
     found += [
-        (("watcher", "監視役"), each.name, each.name in reports or sight.records is None)
-        for each in sight.topology.coordinators
+        (("coordinator", "監視役"), each.name, each.name in reports or cluster.records is None)
+        for each in cluster.topology.coordinators
         if each.place in places
     ]
     return [(kind, name, "up" if up else "silent") for kind, name, up in found]
 
 
-def _link(sight: ClusterStatus) -> tuple[str, Pair] | None:
-    """How the sites are joined; None where there is one."""
-    if len(sight.topology.sites) < 2:
+def _link(cluster: ClusterStatus) -> tuple[str, Pair] | None:
+    """CSS class and label of the inter-site link; None with one site."""
+    if len(cluster.topology.sites) < 2:
         return None
     kinds = {
         "in sync": ("carries", ("in sync", "同期済み")),
-        "batches": ("ready", ("in batches", "一括送信")),
+        "batches": ("ready", ("asynchronous", "一括送信")),
     }
-    return kinds.get(sight.mode, ("cut", ("✕ not in sync", "✕ 同期外")))
+    return kinds.get(cluster.mode, ("cut", ("✕ not in sync", "✕ 同期外")))
 
 
-def _third(sight: ClusterStatus) -> list[tuple[Pair, str, str]]:
-    topology = sight.topology
+def _witness(cluster: ClusterStatus) -> list[tuple[Pair, str, str]]:
+    topology = cluster.topology
     places = {each.place for each in topology.etcd} | {each.place for each in topology.coordinators}
-    return _helpers(sight, places - {site.name for site in topology.sites})
+    return _control_plane(cluster, places - {site.name for site in topology.sites})
 
 
-# --- what to do ----------------------------------------------------------------------------------
+# --- alarms --------------------------------------------------------------------------------------
 
 _NEXT_STEPS: Final[dict[str, Pair]] = {
     "unavailable": ("Next: start the stopped nodes.", "次に停止中のノードを起動します。"),
@@ -277,7 +294,7 @@ _COMMANDS: Final = {
 
 
 def _alarm(alarm: Alarm) -> dict[str, Any]:
-    # Without the seconds: a sentence that changes is read aloud again and again.
+    # Drop the counter, or screen readers would announce the alarm on every update.
     sentence = re.sub(r" \(no heartbeat for \d+ s\)", "", strip_disk_ids(alarm.sentence))
     return {
         "level": "bad" if alarm.type.severity == "critical" else "amber",
@@ -326,11 +343,11 @@ def _event(event: Any) -> tuple[str, str, Pair, str]:
     )
 
 
-def _planned(seen: Seen) -> Iterator[tuple[str, Pair]]:
-    for window in seen.windows:
-        if window.end_ms > seen.sight.at_ms:
+def _planned(snapshot: ConsoleSnapshot) -> Iterator[tuple[str, Pair]]:
+    for window in snapshot.windows:
+        if window.end_ms > snapshot.cluster.at_ms:
             words = f"service window {window.id} until {local(window.end_ms)[11:]}"
             japanese = f"利用制限 {window.id}（{local(window.end_ms)[11:]} まで）"
-            if window.is_open(seen.sight.at_ms):
+            if window.is_open(snapshot.cluster.at_ms):
                 words, japanese = f"active now: {words}", f"実施中：{japanese}"
             yield local(window.start_ms), (words, japanese)

@@ -1,4 +1,4 @@
-"""Looks at a cluster once a second, for however many pages, and keeps what they show."""
+"""Polls a cluster once a second on behalf of all open console pages."""
 
 from __future__ import annotations
 
@@ -18,105 +18,115 @@ from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import ClusterStatus, read_records
 from deploy.clusters.node_client import Control, ControlError, NodeStatus, StatusPoll, leader_of
 from deploy.topology import Topology
-from deploy.web.course import Course
+from deploy.web.charts import TrafficHistory
 from kessai_wire.control_pb2 import CourseReply
 from node.ledger.windows import Window, decode_windows
 
-EVERY_S: Final = 1.0
-_ANEW: Final = 3600
-_RARELY: Final = 5
-"""Windows, and etcd's health, are looked at every so many times."""
+POLL_INTERVAL_S: Final = 1.0
+_RECONNECT_EVERY: Final = 3600
+_FULL_POLL_EVERY: Final = 5
+"""Service windows and etcd health are fetched once per this many polls."""
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
-    """All that the console shows, as of `sight.at_ms`."""
+class ConsoleSnapshot:
+    """The cluster status, events and service windows from one poll."""
 
-    sight: ClusterStatus
+    cluster: ClusterStatus
     events: tuple[EventRecord, ...] = ()
     windows: tuple[Window, ...] = ()
 
 
-class Observer:
-    """Looks at the cluster of `topology`, or what `now` says that it is made of by then. `seen` is
-    the last look, `course` what it was before."""
+class ClusterPoller:
+    """Polls a cluster and keeps its latest `snapshot` and its traffic `history`.
 
-    def __init__(self, topology: Topology, now: Callable[[], Topology] | None = None) -> None:
+    `reload` returns the current topology, which a cutover changes.
+    """
+
+    def __init__(self, topology: Topology, reload: Callable[[], Topology] | None = None) -> None:
         self._topology = topology
-        self._now = now or (lambda: topology)
+        self._reload = reload or (lambda: topology)
         self._missed = False
-        self.course = Course()
-        self.seen = Seen(ClusterStatus(topology, dict.fromkeys(topology.control_endpoints)))
-        self.looks = 0
+        self.history = TrafficHistory()
+        self.snapshot = ConsoleSnapshot(
+            ClusterStatus(topology, dict.fromkeys(topology.control_endpoints))
+        )
+        self.polls = 0
 
     async def run(self) -> None:
-        """Look until cancelled."""
+        """Polls until cancelled."""
         topology = self._topology
         registry = Etcd(
             topology.etcd_endpoints, topology.timings.etcd_deadline_ms, topology.credentials()
         )
         try:
             while True:
-                self._topology = self._now()
+                self._topology = self._reload()
                 with closing(StatusPoll(self._topology.control_endpoints)) as poll:
-                    # New connections now and then: certificates are renewed.
-                    until = self.looks + _ANEW
-                    while self._now() == self._topology and self.looks < until:
+                    # Reconnect periodically to pick up renewed certificates.
+                    until = self.polls + _RECONNECT_EVERY
+                    while self._reload() == self._topology and self.polls < until:
                         began = time.monotonic()
                         try:
-                            await self._look(registry, poll)
-                        except CertificateError:  # its folder is gone, and the cluster with it
-                            nobody = dict.fromkeys(self._topology.control_endpoints)
-                            gone = replace(self.seen.sight, statuses=nobody, records=None)
-                            self.seen = replace(self.seen, sight=gone)
-                        await asyncio.sleep(max(0.0, EVERY_S - (time.monotonic() - began)))
+                            await self._poll(registry, poll)
+                        except CertificateError:  # the cluster's directory was removed
+                            unreachable = dict.fromkeys(self._topology.control_endpoints)
+                            gone = replace(
+                                self.snapshot.cluster, statuses=unreachable, records=None
+                            )
+                            self.snapshot = replace(self.snapshot, cluster=gone)
+                        await asyncio.sleep(max(0.0, POLL_INTERVAL_S - (time.monotonic() - began)))
         finally:
             await registry.close()
 
-    async def _look(self, registry: Etcd, poll: StatusPoll) -> None:
-        rarely = self.looks % _RARELY == 0
+    async def _poll(self, registry: Etcd, poll: StatusPoll) -> None:
+        full_poll = self.polls % _FULL_POLL_EVERY == 0
         statuses, records = await asyncio.gather(
             asyncio.to_thread(poll.ask, 0.8), self._read(registry)
         )
         now_ms = time.time_ns() // 1_000_000
-        sight = replace(records.sight, topology=self._topology, statuses=statuses, at_ms=now_ms)
-        seen = replace(records, sight=sight)
-        if rarely:
-            seen = replace(seen, sight=seen.sight.with_etcd_health(await self._health()))
+        cluster = replace(records.cluster, topology=self._topology, statuses=statuses, at_ms=now_ms)
+        snapshot = replace(records, cluster=cluster)
+        if full_poll:
+            snapshot = replace(
+                snapshot, cluster=snapshot.cluster.with_etcd_health(await self._health())
+            )
         leader = leader_of(statuses)
-        if leader is None and not self._missed and self.seen.sight.leader is not None:
-            self._missed = True  # one answer may be late
+        if leader is None and not self._missed and self.snapshot.cluster.leader is not None:
+            self._missed = True  # tolerate one late response
             return
         self._missed = False
         if leader is not None:
             with suppress(ControlError):
-                course, windows = await asyncio.to_thread(self._ask_leader, leader)
-                self.course.hear(zip(course.index, course.stamp_ms, course.settled, strict=True))
-                self.course.look(now_ms, leader.node, tuple(course.waits))
-                seen = replace(seen, windows=windows)
-        self.seen = seen
-        self.looks += 1
+                course, windows = await asyncio.to_thread(self._query_leader, leader)
+                self.history.add_entries(
+                    zip(course.index, course.stamp_ms, course.settled, strict=True)
+                )
+                self.history.sample_latency(now_ms, leader.node, tuple(course.waits))
+                snapshot = replace(snapshot, windows=windows)
+        self.snapshot = snapshot
+        self.polls += 1
 
-    async def _read(self, registry: Etcd) -> Seen:
-        """What etcd holds; the rest as it was."""
+    async def _read(self, registry: Etcd) -> ConsoleSnapshot:
+        """The last snapshot, updated with the records and events in etcd."""
         name = self._topology.cluster
         try:
             records = await read_records(registry, name)
             found = tuple(await events(registry, name))
         except RegistryError as problem:
-            sight = replace(self.seen.sight, records=None, etcd_problem=str(problem))
-            return replace(self.seen, sight=sight)
-        sight = replace(self.seen.sight, records=records, etcd_problem="")
-        return replace(self.seen, sight=sight, events=found)
+            cluster = replace(self.snapshot.cluster, records=None, etcd_problem=str(problem))
+            return replace(self.snapshot, cluster=cluster)
+        cluster = replace(self.snapshot.cluster, records=records, etcd_problem="")
+        return replace(self.snapshot, cluster=cluster, events=found)
 
     async def _health(self) -> dict[str, etcd_health.Health]:
         members, tls = self._topology.etcd, self._topology.credentials()
         asked = (asyncio.to_thread(etcd_health.health, each.client, tls) for each in members)
         return dict(zip((each.name for each in members), await asyncio.gather(*asked), strict=True))
 
-    def _ask_leader(self, leader: NodeStatus) -> tuple[CourseReply, tuple[Window, ...]]:
+    def _query_leader(self, leader: NodeStatus) -> tuple[CourseReply, tuple[Window, ...]]:
         with Control(self._topology.control_endpoints[leader.node]) as control:
-            course = control.course(self.course.last_index)
-            if self.looks % _RARELY:
-                return course, self.seen.windows
+            course = control.course(self.history.last_index)
+            if self.polls % _FULL_POLL_EVERY:
+                return course, self.snapshot.windows
             return course, decode_windows(control.windows().windows).windows

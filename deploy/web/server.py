@@ -1,4 +1,4 @@
-"""Serves pages on loopback: each as a whole, and then what has changed in it as events."""
+"""Serves the console on loopback: full pages, then changed fragments as server-sent events."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from deploy.state import PROJECT
 
 HERE: Final = Path(__file__).parent
 HOST: Final = "127.0.0.1"
-_INSTALLED: Final = PROJECT / "deploy" / "runbooks"  # so pyproject.toml has it
+_INSTALLED: Final = PROJECT / "deploy" / "runbooks"  # where the wheel puts them
 RUNBOOKS: Final = _INSTALLED if _INSTALLED.exists() else PROJECT / "docs" / "operations"
 
 _YEAR_S: Final = 365 * 24 * 3600
@@ -36,35 +36,42 @@ _CHOICES: Final = {"lang": ("en", "ja"), "theme": ("auto", "light", "dark")}
 
 
 class Page:
-    """One page, at `path`. `tell` says what it shows now; parts are the template's blocks that the
-    page has an element for, with the same id."""
+    """A live web page, rendered from a template and updated through server-sent events.
+
+    `context` returns the template variables. `parts` names the blocks to update; each needs an
+    element with the same id.
+    """
 
     def __init__(
-        self, path: str, template: str, parts: Sequence[str], tell: Callable[[], Mapping[str, Any]]
+        self,
+        path: str,
+        template: str,
+        parts: Sequence[str],
+        context: Callable[[], Mapping[str, Any]],
     ) -> None:
         self.path = path
         self._template = environment().get_template(template)
         self._parts = parts
-        self._tell = tell
+        self._context = context
         self._shown: dict[str, str] = {}
-        self._news = asyncio.Condition()
-        self._number = 0
+        self._updated = asyncio.Condition()
+        self._version = 0
 
-    async def renew(self) -> None:
-        """Draw it again, once for all who look."""
-        told = self._template.new_context(dict(self._tell()))
+    async def refresh(self) -> None:
+        """Renders the blocks once and notifies all connected browsers."""
+        variables = self._template.new_context(dict(self._context()))
         blocks = self._template.blocks
-        self._shown = {name: "".join(blocks[name](told)) for name in self._parts}
-        async with self._news:
-            self._number += 1
-            self._news.notify_all()
+        self._shown = {name: "".join(blocks[name](variables)) for name in self._parts}
+        async with self._updated:
+            self._version += 1
+            self._updated.notify_all()
 
-    async def whole(self, request: Request, rooms: Sequence[tuple[str, str, str]]) -> Response:
-        """The page, in the language and colours that its reader has chosen."""
-        return answer(request, self._template, {**self._tell(), "rooms": rooms, "here": self.path})
+    async def full_page(self, request: Request, tabs: Sequence[tuple[str, str, str]]) -> Response:
+        """The full page, in the user's language and theme."""
+        return render(request, self._template, {**self._context(), "tabs": tabs, "here": self.path})
 
     async def live(self, request: Request) -> Response:
-        """What changes in it, from now on, as server-sent events."""
+        """Streams changed blocks as server-sent events."""
         return StreamingResponse(
             self._changes(request.app.state.server),
             media_type="text/event-stream",
@@ -72,20 +79,20 @@ class Page:
         )
 
     async def _changes(self, server: uvicorn.Server) -> AsyncIterator[str]:
-        """It is renewed again and again, so it sees soon that the server wants to stop."""
+        """Yields an event per refresh, and checks for shutdown between them."""
         sent: dict[str, str] = {}
-        number = 0
+        version = 0
         while not server.should_exit:
-            async with self._news:
-                await self._news.wait_for(lambda: self._number > number)  # noqa: B023
-                number, shown = self._number, self._shown
+            async with self._updated:
+                await self._updated.wait_for(lambda: self._version > version)  # noqa: B023
+                version, shown = self._version, self._shown
             new = {name: html for name, html in shown.items() if sent.get(name) != html}
             sent = shown
             yield f"data: {json.dumps(new, ensure_ascii=False)}\n\n"
 
 
 def environment() -> jinja2.Environment:
-    """For all templates of this folder; a part of a page has the same macros as the whole."""
+    """The Jinja environment. Macros are global so that separately rendered blocks can use them."""
     made = jinja2.Environment(
         loader=jinja2.FileSystemLoader(HERE / "templates"),
         autoescape=True,
@@ -98,18 +105,18 @@ def environment() -> jinja2.Environment:
     return made
 
 
-def answer(request: Request, template: jinja2.Template, told: Mapping[str, Any]) -> Response:
-    """A page; a language or colours chosen in its address are remembered."""
+def render(request: Request, template: jinja2.Template, variables: Mapping[str, Any]) -> Response:
+    """Renders a page, and saves a language or theme from the query string in a cookie."""
     chosen = {}
     for name, choices in _CHOICES.items():
-        usual = "en"
+        default = "en"
         if name == "theme":
-            usual = "auto"
+            default = "auto"
         elif request.headers.get("accept-language", "").startswith("ja"):
-            usual = "ja"
-        wish = request.query_params.get(name) or request.cookies.get(name, usual)
-        chosen[name] = wish if wish in choices else usual
-    made = HTMLResponse(template.render({**told, **chosen}))
+            default = "ja"
+        requested = request.query_params.get(name) or request.cookies.get(name, default)
+        chosen[name] = requested if requested in choices else default
+    made = HTMLResponse(template.render({**variables, **chosen}))
     for name in _CHOICES.keys() & request.query_params.keys():
         made.set_cookie(name, chosen[name], max_age=_YEAR_S, samesite="strict", httponly=True)
     return made
@@ -117,25 +124,28 @@ def answer(request: Request, template: jinja2.Template, told: Mapping[str, Any])
 
 def application(
     pages: Sequence[Page],
-    rooms: Sequence[tuple[str, str, str]],
+    tabs: Sequence[tuple[str, str, str]],
     work: Callable[[], Awaitable[None]],
     more: Sequence[BaseRoute] = (),
 ) -> Starlette:
-    """All pages; `rooms` are those in the head (path, name in both languages), and `work` goes on
-    beside them and renews them."""
+    """Builds the ASGI application.
+
+    `tabs` are the navigation links (path, English, Japanese). `work` runs in the background and
+    refreshes the pages.
+    """
 
     async def runbook(request: Request) -> Response:
         file = RUNBOOKS / f"{request.path_params['name'].removesuffix('.md')}.md"
         if file.parent != RUNBOOKS or not file.exists():
             return HTMLResponse("no such runbook", status_code=404)
         text = MarkdownIt("commonmark").enable("table").render(file.read_text(encoding="utf-8"))
-        told = {"title": file.stem, "text": Markup(text), "rooms": rooms, "here": ""}
-        return answer(request, environment().get_template("runbook.html"), told)
+        variables = {"title": file.stem, "text": Markup(text), "tabs": tabs, "here": ""}
+        return render(request, environment().get_template("runbook.html"), variables)
 
     @contextlib.asynccontextmanager
-    async def working(app: Starlette) -> AsyncIterator[None]:
+    async def lifespan(app: Starlette) -> AsyncIterator[None]:
         task = asyncio.ensure_future(work())
-        task.add_done_callback(_must_go_on)
+        task.add_done_callback(_exit_on_failure)
         try:
             yield
         finally:
@@ -145,8 +155,8 @@ def application(
 
     routes: list[BaseRoute] = []
     for page in pages:
-        whole = partial(page.whole, rooms=rooms)
-        routes += [Route(page.path, whole), Route(f"{page.path.rstrip('/')}/live", page.live)]
+        full_page = partial(page.full_page, tabs=tabs)
+        routes += [Route(page.path, full_page), Route(f"{page.path.rstrip('/')}/live", page.live)]
     return Starlette(
         routes=[
             *routes,
@@ -154,21 +164,21 @@ def application(
             Route("/runbooks/{name}", runbook),
             Mount("/static", StaticFiles(directory=HERE / "static")),
         ],
-        # Another site's name that leads here would let that site read the page.
+        # Prevents DNS rebinding.
         middleware=[Middleware(TrustedHostMiddleware, allowed_hosts=[HOST, "localhost"])],
-        lifespan=working,
+        lifespan=lifespan,
     )
 
 
-def _must_go_on(work: asyncio.Future[None]) -> None:
-    """Pages that nobody renews would look alive: better none."""
+def _exit_on_failure(work: asyncio.Future[None]) -> None:
+    """Shuts the server down if the refresh task fails, rather than serve stale pages."""
     if not work.cancelled() and (problem := work.exception()) is not None:
         traceback.print_exception(problem)
         signal.raise_signal(signal.SIGTERM)
 
 
 def server_of(app: Starlette, port: int) -> uvicorn.Server:
-    """What `run` serves it. On loopback only: whoever reaches it may look."""
+    """A server for `app`. It binds to loopback only, because the console has no authentication."""
     settings = uvicorn.Config(
         app, host=HOST, port=port, log_level="warning", timeout_graceful_shutdown=5
     )

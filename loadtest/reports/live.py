@@ -22,7 +22,7 @@ from starlette.responses import RedirectResponse, Response
 from deploy.clusters.cluster_status import strip_disk_ids
 from deploy.state import STATE
 from deploy.topology import Topology
-from deploy.web.course import Pair, steps, top_of
+from deploy.web.charts import Pair, steps, top_of
 from loadtest.client.history import SETTLED, Intent, Line, Result, ResultRecord
 from loadtest.drills import record
 from loadtest.drills.drill import Drill

@@ -1,44 +1,44 @@
 "use strict";
-// Puts news into the parts of the page that they name. A page that hears nothing says so.
+// Applies server-sent HTML fragments by element id, and marks the page stale when they stop.
 const live = document.querySelector("[data-live]");
-const QUIET_MS = 4000;
-let heard = Date.now();
-let held = false;
-let news = {};
+const STALE_AFTER_MS = 4000;
+let lastUpdateMs = Date.now();
+let paused = false;
+let pending = {};
 
 function show() {
-  for (const [id, html] of Object.entries(news)) {
+  for (const [id, html] of Object.entries(pending)) {
     const part = document.getElementById(id);
     if (part) part.innerHTML = html;
   }
-  news = {};
+  pending = {};
 }
 
 function connect() {
   const source = new EventSource(live.dataset.live);
   source.onmessage = (message) => {
-    heard = Date.now();
-    Object.assign(news, JSON.parse(message.data));
-    if (!held) show();
+    lastUpdateMs = Date.now();
+    Object.assign(pending, JSON.parse(message.data));
+    if (!paused) show();
   };
   source.onerror = () => {
-    source.close(); // a browser gives up for good where a proxy answers for us
+    source.close(); // browsers do not reconnect after an HTTP error from a proxy
     setTimeout(connect, 1000);
   };
 }
 
 connect();
 setInterval(() => {
-  const silent = Date.now() - heard;
-  live.classList.toggle("stale", silent > QUIET_MS);
+  const silent = Date.now() - lastUpdateMs;
+  live.classList.toggle("stale", silent > STALE_AFTER_MS);
   for (const each of document.querySelectorAll("[data-silent]")) each.textContent = Math.round(silent / 1000);
 }, 500);
 
 for (const button of document.querySelectorAll("[data-hold]")) {
   button.hidden = false;
   button.addEventListener("click", () => {
-    held = !held;
-    button.setAttribute("aria-pressed", String(held));
-    if (!held) show();
+    paused = !paused;
+    button.setAttribute("aria-pressed", String(paused));
+    if (!paused) show();
   });
 }

@@ -35,8 +35,8 @@ def test_the_console_goes_on_without_the_leader_and_says_when_it_hears_nothing(
             can_be_used_by_all(page)
             before = leading(cluster).node
             cluster.kill([before])
-            says(page, "alarms", f"{before} does not answer")
-            says(page, "answer", "leads")
+            says(page, "alarms", f"{before} is unreachable")
+            says(page, "answer", "leader")
             expect(page.locator("#map .leader")).not_to_contain_text(before, timeout=LONG_MS)
             # With the keyboard alone: the first key leads past the head, the language is a link.
             page.keyboard.press("Tab")
@@ -65,7 +65,7 @@ def test_a_lost_site_and_its_gap_are_seen_and_fifty_pages_cost_the_nodes_no_more
                 threading.Thread(target=_listen, args=(served.url,), daemon=True).start()
             expect(page.locator("#figures")).not_to_contain_text(" 0/s", timeout=LONG_MS)
             cluster.kill([f"site:{leading(cluster).site}"])
-            says(page, "map", "no answer")
+            says(page, "map", "unreachable")
             expect(page.locator("#course .gone")).to_be_visible(timeout=LONG_MS)
             says(page, "answer", "one node")
             # Once a second, as for a single page.
@@ -106,7 +106,7 @@ def test_a_drill_is_watched_and_stopped_by_its_button() -> None:
         page.goto(f"http://127.0.0.1:{PORT}/drill")
         says(page, "whole", "live")
         can_be_used_by_all(page)
-        page.get_by_role("button", name="Stop and heal").click()
+        page.get_by_role("button", name="Stop and recover").click()
         assert drill.wait() == 130, "interrupted, and healed"
     (folder,) = set((STATE / "evidence").glob("*")) - before
     assert not (folder / "playing.json").exists()

@@ -10,28 +10,28 @@ import pytest
 from coordinator.records import ReportRecord
 from deploy.clusters.cluster_status import ClusterStatus, EtcdRecords
 from deploy.topology import find
+from deploy.web.charts import SECONDS, TrafficHistory
 from deploy.web.console import page
-from deploy.web.course import SECONDS, Course
-from deploy.web.observer import Seen
+from deploy.web.observer import ConsoleSnapshot
 from tests.deploy.small import status
 
 NOW_MS = 1_800_000_000_000
 NODES = ("a1", "a2", "a3", "b1", "b2", "b3")
 
 
-def course(*busy: tuple[float, float], rate: int = 100) -> Course:
+def course(*busy: tuple[float, float], rate: int = 100) -> TrafficHistory:
     """Entries of two payments each between these times, in seconds before now."""
-    made = Course()
+    made = TrafficHistory()
     index = 0
     for from_s, to_s in busy:
         for number in range(int((from_s - to_s) * rate / 2)):
             index += 1
             stamp_ms = int(NOW_MS - from_s * 1000 + number * 2000 / rate)
-            made.hear([(index, stamp_ms, 2)])
+            made.add_entries([(index, stamp_ms, 2)])
     return made
 
 
-def waited(made: Course, at_s: float, requests: int) -> Course:
+def waited(made: TrafficHistory, at_s: float, requests: int) -> TrafficHistory:
     """After a pause those who waited are served at once."""
     made._entries.append((int(NOW_MS - at_s * 1000), requests))
     made._entries = type(made._entries)(sorted(made._entries))
@@ -39,28 +39,28 @@ def waited(made: Course, at_s: float, requests: int) -> Course:
 
 
 def test_a_pause_is_one_only_if_somebody_waited() -> None:
-    lost = waited(course((60, 30), (26, 0)), 26, 400).pause(NOW_MS, settles=True)
+    lost = waited(course((60, 30), (26, 0)), 26, 400).longest_outage(NOW_MS, serving=True)
     assert lost is not None
     assert round(lost.seconds) == 4
-    two_loads = course((60, 30), (26, 0)).pause(NOW_MS, settles=True)
+    two_loads = course((60, 30), (26, 0)).longest_outage(NOW_MS, serving=True)
     assert two_loads is None or two_loads.seconds < 0.1
-    quiet = course((60, 30)).pause(NOW_MS, settles=True)
+    quiet = course((60, 30)).longest_outage(NOW_MS, serving=True)
     assert quiet is None or quiet.seconds < 0.1
-    stopped = course((60, 30)).pause(NOW_MS, settles=False)
+    stopped = course((60, 30)).longest_outage(NOW_MS, serving=False)
     assert stopped is not None
     assert round(stopped.seconds) == 30
 
 
 def test_the_course_has_a_value_for_each_second_and_waits_from_counts() -> None:
     made = course((10, 0))
-    made.look(NOW_MS - 1000, "a1", [0] * 13)
-    made.look(NOW_MS, "a1", [0, 0, 90, 0, 0, 0, 10, 0, 0, 0, 0, 0, 0])
-    assert made.waited(NOW_MS) == (5.0, 100.0)
+    made.sample_latency(NOW_MS - 1000, "a1", [0] * 13)
+    made.sample_latency(NOW_MS, "a1", [0, 0, 90, 0, 0, 0, 10, 0, 0, 0, 0, 0, 0])
+    assert made.latency(NOW_MS) == (5.0, 100.0)
     assert made.rate(NOW_MS) in range(90, 110)
     assert made.plots(NOW_MS, None)["rate"].count("H") == SECONDS
 
 
-def seen(*away: str) -> Seen:
+def seen(*away: str) -> ConsoleSnapshot:
     """Site a settles; who is `away` neither answers nor counts."""
     in_sync = [f"{name}/d{name}" for name in NODES if name not in away]
     active, standby = (tuple(r for r in in_sync if r[0] == site) for site in "ab")
@@ -77,7 +77,9 @@ def seen(*away: str) -> Seen:
     )
     etcd = {name: name not in away for name in ("e1", "e2", "e3")}
     written = EtcdRecords(None, 0, None, (), reports)
-    return Seen(ClusterStatus(find("renewed-3node"), statuses, written, etcd, at_ms=NOW_MS))
+    return ConsoleSnapshot(
+        ClusterStatus(find("renewed-3node"), statuses, written, etcd, at_ms=NOW_MS)
+    )
 
 
 @pytest.mark.parametrize(
@@ -95,7 +97,7 @@ def seen(*away: str) -> Seen:
 def test_the_first_line_says_what_money_risks(
     away: tuple[str, ...], level: str, left: str, alarm: str
 ) -> None:
-    told = page(seen(*away), Course())
+    told = page(seen(*away), TrafficHistory())
     assert told["answer"]["level"] == level
     assert told["answer"]["facts"][2][1][0] == left
     assert [each["what"][1] for each in told["alarms"]][:1] == ([alarm] if alarm else [])

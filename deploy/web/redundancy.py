@@ -1,0 +1,133 @@
+"""Works out which further failures a cluster tolerates, and the expected downtime of each."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+from coordinator.configuration import majority
+from coordinator.monitor.settings import Mode
+from deploy.clusters.cluster_status import ClusterStatus
+from deploy.clusters.node_client import NodeStatus
+from deploy.operations.alarms import fresh
+from deploy.state import STATE
+from deploy.topology import Topology
+from deploy.web.charts import Pair
+
+Row = tuple[Pair, Pair, Pair, str]
+"""Failed component, downtime, note, and CSS class ("", amber or bad)."""
+
+NONE: Final = ("", "")
+_FAILOVER_QUORUM: Final = 2  # coordinators that must agree on a site failover
+
+
+class ReplicaCounts:
+    """The number of in-sync replicas per site, and the failures that they tolerate."""
+
+    def __init__(self, cluster: ClusterStatus) -> None:
+        sites = {site.role: len(site.in_sync) for site in cluster.sites()}
+        self.active, self.standby = sites.get("active", 0), sites.get("standby", 0)
+        configuration = cluster.records.configuration if cluster.records else None
+        known = configuration.copies_min if configuration else 1
+        self.least = cluster.leader.copies_min if cluster.leader else known
+
+    @property
+    def copies(self) -> int:
+        """The number of disks that store a payment before it is acknowledged."""
+        return majority(self.active) + majority(self.standby)
+
+    def survives(self, *, active: int = 0, standby: int = 0) -> bool:
+        """Whether the cluster can commit after losing this many replicas in each site."""
+        left, beside = self.active - active, self.standby - standby
+        return left > 0 and majority(left) + majority(beside) >= self.least
+
+    @property
+    def can_switch(self) -> bool:
+        """Whether the standby can take over alone without data loss."""
+        return self.standby > 0 and majority(self.standby) >= self.least
+
+
+def can_elect_leader(cluster: ClusterStatus, without: str = "") -> bool:
+    """Whether etcd has a quorum for leader election, excluding the failure domain `without`."""
+    left = [
+        each
+        for each in cluster.topology.etcd
+        if cluster.etcd.get(each.name) and each.place != without
+    ]
+    return cluster.records is not None and len(left) >= majority(len(cluster.topology.etcd))
+
+
+def tolerates_site_loss(cluster: ClusterStatus, counts: ReplicaCounts) -> bool:
+    """Whether the cluster recovers automatically from the loss of either site."""
+    active = cluster.active_site
+    coordinators = [report for report in fresh(cluster) if report.place != active]
+    return (
+        counts.can_switch
+        and counts.survives(standby=counts.standby)
+        and cluster.topology.switching.mode is Mode.AUTOMATIC
+        and len(coordinators) >= _FAILOVER_QUORUM
+        and all(can_elect_leader(cluster, site.name) for site in cluster.topology.sites)
+    )
+
+
+def next_failures(cluster: ClusterStatus) -> Iterator[Row]:
+    """One row per possible next failure; none while the cluster is down."""
+    counts, leader = ReplicaCounts(cluster), cluster.leader
+    if leader is None:
+        return
+    stops = ("until repaired", "復旧まで")
+    recovers = counts.survives(active=1) and can_elect_leader(cluster)
+    yield _row(cluster, ("the leader", "リーダー"), "leader-crash" if recovers else "", stops)
+    if min(site.switches for site in cluster.topology.sites) > 1:
+        yield _row(cluster, ("a network switch", "スイッチ 1 台"), "switch-down", stops)
+    if len(cluster.topology.sites) > 1:
+        link = ("the inter-site link", "サイト間回線")
+        if counts.standby:
+            yield _row(
+                cluster,
+                link,
+                "intersite-cut" if counts.survives(standby=counts.standby) else "",
+                stops,
+            )
+        yield _whole_site(cluster, leader, counts)
+    left = sum(cluster.etcd.values()) - 1 >= majority(len(cluster.topology.etcd))
+    more = NONE if left else ("leader election becomes impossible", "以後リーダー交代不可")
+    yield ("an etcd member", "etcd 1 台"), ("0 s", "0 秒"), more, "" if left else "amber"
+
+
+def _row(cluster: ClusterStatus, what: Pair, drill: str, stops: Pair) -> Row:
+    """A row with the downtime measured by `drill`, or with `stops` if `drill` is empty."""
+    if not drill:
+        return what, stops, NONE, "bad"
+    gap_ms = measured_downtime_ms(drill, cluster.topology)
+    if gap_ms is None:
+        return what, ("not measured", "未訓練"), (f"kessai drill run {drill}",) * 2, ""
+    return what, (f"{gap_ms / 1000:.1f} s", f"{gap_ms / 1000:.1f} 秒"), NONE, ""
+
+
+def _whole_site(cluster: ClusterStatus, leader: NodeStatus, counts: ReplicaCounts) -> Row:
+    site = leader.active_site
+    what = (f"all of site {site}", f"サイト {site} 全体")
+    if counts.can_switch:
+        if tolerates_site_loss(cluster, counts):
+            return _row(cluster, what, "site-loss", NONE)
+        return what, ("until manual failover", "運用者の切替まで"), NONE, "amber"
+    lacks = max((peer.lag for peer in leader.peers if peer.site != site), default=0)
+    lost = (f"{lacks:,} entries may be lost", f"{lacks:,} 件を失うおそれ") if lacks else NONE
+    return what, ("until forced failover", "運用者の判断まで"), lost, "bad"
+
+
+def measured_downtime_ms(drill: str, topology: Topology) -> float | None:
+    """The downtime in the latest conclusive local run of `drill` on this topology, if any."""
+    wanted = [[node.name for node in site.nodes] for site in topology.sites]
+    for folder in sorted((STATE / "evidence").glob(f"*-{drill}"), reverse=True):
+        with suppress(OSError, ValueError, KeyError, TypeError):
+            sites = json.loads((folder / "topology.json").read_bytes())["sites"]
+            sealed = json.loads((folder / "verdict.json").read_bytes())
+            named = json.loads((folder / "drill.json").read_bytes())["name"]
+            nodes = [[node["name"] for node in site["nodes"]] for site in sites]
+            if (named, nodes) == (drill, wanted) and sealed["ruling"] != "inconclusive":
+                return float(sealed["figures"]["longest_gap_ms"])
+    return None
