@@ -13,6 +13,10 @@ from node.settings import Limits
 DEADLINE_SHARE: Final = 0.25
 """The part of its deadline that a call may spend in the queue during a burst."""
 
+MIN_WAIT_S: Final = 0.02
+"""A shorter wait is not overload, whatever the deadline. Otherwise one caller with a tiny deadline
+would start shedding for all callers, and raise the alarm on an idle node."""
+
 COOLDOWN_S: Final = 1.0
 """Shedding ends after this long without a rejected call."""
 
@@ -22,6 +26,7 @@ ALARM_AFTER_S: Final = 1.0
 SHEDS_PER_TURN: Final = 64
 """Bounds one `take`, so that rejecting a long queue does not delay heartbeats."""
 
+_TINY_S: Final = MIN_WAIT_S / DEADLINE_SHARE
 _HEALTH_CHECK: Final = b"/grpc.health.v1.Health/Check"
 _INQUIRE: Final = b"/kessai.settlement.v1.Settlement/Inquire"
 
@@ -57,7 +62,7 @@ class AdmissionQueue(Generic[Call]):
 
     def push(self, call: Call, now: float, remaining_s: float) -> None:
         """Queue a call whose deadline is `remaining_s` away."""
-        affordable_s = remaining_s * DEADLINE_SHARE
+        affordable_s = remaining_s * DEADLINE_SHARE if remaining_s > _TINY_S else MIN_WAIT_S
         if self.delay_s(now) > affordable_s:
             self._note_shedding(now)  # callers with long deadlines must not starve this one
         self._calls.append((now, affordable_s, call))

@@ -31,6 +31,10 @@ MAX_ACCEPTS_PER_GROUP: Final = 8 * GROUP_SIZE
 """Accepting comes before starting, so that the backlog forms in the admission queue and not inside
 gRPC. After this many calls a group starts anyway, however fast they arrive."""
 
+MAX_QUIET_TURNS: Final = 8
+"""A group also starts when this many busy turns have not used up the accept slots once. The events
+then come from streams, which may never pause, and no backlog of calls is left to accept."""
+
 _SETTLE: Final = "/kessai.settlement.v1.Settlement/Settle"
 """Has a queue of its own inside gRPC, so that a flood of payments cannot delay probes there."""
 
@@ -67,6 +71,7 @@ class RpcServer(grpc.aio.Server):
         self._core.register_completion_queue(self._pump.queue)
         self._recheck: asyncio.TimerHandle | None = None
         self._accepted = 0  # since the last group started
+        self._turns = 0  # since then, with calls waiting
         self._started = False
         self._stopping = False
         self._stopped = asyncio.Event()
@@ -171,10 +176,15 @@ class RpcServer(grpc.aio.Server):
         """Start or shed the calls at the head of the queue. Returns whether there were any."""
         if not self._admission:
             return False
-        may_start = caught_up or self._accepted >= MAX_ACCEPTS_PER_GROUP
+        self._turns += 1
+        may_start = (
+            caught_up
+            or self._accepted >= MAX_ACCEPTS_PER_GROUP
+            or self._accepted < self._turns // MAX_QUIET_TURNS * ACCEPT_SLOTS
+        )
         admitted, shed = self._admission.take(GROUP_SIZE if may_start else 0, self._loop.time())
         if admitted:
-            self._accepted = 0
+            self._accepted = self._turns = 0
             self._throttle.served(len(admitted))
         for call in admitted:
             UnaryCall(self._loop, *call).start()

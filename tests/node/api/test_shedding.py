@@ -171,3 +171,12 @@ async def test_the_transport_refuses_a_flooding_connection_and_no_other(monkeypa
         async with asyncio.timeout(30):
             while await call.code() is grpc.StatusCode.UNAVAILABLE:
                 call = SettlementStub(flooding).Settle(sale())
+
+
+@pytest.mark.parametrize("remaining_s", [-0.001, 0.002])
+def test_a_caller_with_a_tiny_deadline_does_not_make_an_idle_node_overloaded(remaining_s):
+    queue = AdmissionQueue(Limits())
+    for now in (0, 0.6, 1.2):
+        queue.push("hasty", now, remaining_s)
+        queue.take(1, now + 0.001)
+    assert (queue.is_overloaded(1.3), queue.is_shedding(1.3), queue.shed) == (False, False, 0)

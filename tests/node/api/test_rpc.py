@@ -1,0 +1,247 @@
+"""The payment port's gRPC server. Contract tests also run against `grpc.aio`, as the reference."""
+
+import asyncio
+import gc
+import threading
+from contextlib import asynccontextmanager
+
+import grpc
+import pytest
+from grpc import StatusCode
+
+from coordinator.tls import dial
+from node.api.rpc.calls import STREAM_BUFFER, UnaryCall
+from node.api.server import build_server, listen
+from node.api.shedding import AdmissionQueue
+from node.settings import Limits
+
+SERVICE = "kessai.settlement.v1.Settlement"
+SETTLE, INQUIRE, STREAM = (f"/{SERVICE}/{name}" for name in ("Settle", "Inquire", "SettleStream"))
+MESSAGE_BYTES = 1000
+TRAILERS = (("reason-bin", b"\xff"),)
+
+unary_methods = pytest.mark.parametrize("method", [SETTLE, INQUIRE], ids=["registered", "generic"])
+
+
+@pytest.fixture(params=["kessai", "stock"])
+def admission(request):
+    return AdmissionQueue(Limits()) if request.param == "kessai" else None
+
+
+async def echo(request, context):
+    return request
+
+
+async def echo_stream(requests, context):
+    async for request in requests:
+        yield request
+
+
+class BlockedHandler:
+    def __init__(self):
+        self.started, self.released, self.ended = (asyncio.Event() for _ in range(3))
+
+    async def serve(self, request, context):
+        self.started.set()
+        try:
+            await self.released.wait()
+            return request
+        finally:
+            self.ended.set()
+
+
+@asynccontextmanager
+async def serving(admission, unary=echo, stream=echo_stream):
+    methods = dict.fromkeys(("Settle", "Inquire"), grpc.unary_unary_rpc_method_handler(unary))
+    methods["SettleStream"] = grpc.stream_stream_rpc_method_handler(stream)
+    handlers = [grpc.method_handlers_generic_handler(SERVICE, methods)]
+    server = build_server(
+        handlers, services=[], health=None, message_bytes=MESSAGE_BYTES, admission=admission
+    )
+    port = listen(server, "127.0.0.1:0")
+    await server.start()
+    try:
+        fixed_window = (("grpc.http2.bdp_probe", 0),)
+        async with asyncio.timeout(60), dial(f"127.0.0.1:{port}", None, fixed_window) as channel:
+            yield server, channel
+    finally:
+        await asyncio.wait_for(server.stop(0), 60)
+
+
+async def until(condition):
+    while not condition():  # noqa: ASYNC110 - there is no event for these conditions
+        await asyncio.sleep(0.005)
+
+
+@unary_methods
+@pytest.mark.parametrize("deadline_s", [None, 3600])
+async def test_a_handler_sees_the_deadline_and_metadata(admission, method, deadline_s):
+    seen = []
+
+    async def record(request, context):
+        seen.extend((context.time_remaining(), dict(context.invocation_metadata())["reason-bin"]))
+        return request
+
+    async with serving(admission, record) as (_, channel):
+        assert await channel.unary_unary(method)(b"", timeout=deadline_s, metadata=TRAILERS) == b""
+    assert seen == [pytest.approx(deadline_s, abs=120), b"\xff"]
+
+
+async def test_errors_reach_the_caller(admission):
+    async def fail(request, context):
+        if request == b"abort":
+            await context.abort(StatusCode.ABORTED, "取消 100%", TRAILERS)
+        raise ValueError("a bug")
+
+    async with serving(admission, fail) as (_, channel):
+        assert await channel.unary_unary("/no/Method")(b"").code() is StatusCode.UNIMPLEMENTED
+        assert await channel.unary_unary(SETTLE)(b"").code() is StatusCode.UNKNOWN
+        call = channel.unary_unary(SETTLE)(b"abort")
+        assert (await call.code(), await call.details()) == (StatusCode.ABORTED, "取消 100%")
+        assert tuple(await call.trailing_metadata()) == TRAILERS
+
+
+@unary_methods
+@pytest.mark.parametrize("compression", [None, grpc.Compression.Gzip])
+async def test_an_oversized_request_is_rejected(admission, method, compression):
+    async with serving(admission) as (_, channel):
+        send, largest = channel.unary_unary(method), bytes(MESSAGE_BYTES)
+        call = send(largest + b"x", compression=compression)
+        assert await call.code() is StatusCode.RESOURCE_EXHAUSTED
+        assert await send(largest, compression=compression) == largest
+
+
+async def test_an_oversized_message_does_not_look_like_the_end_of_a_stream(admission):
+    async with serving(admission) as (_, channel):
+        call = channel.stream_stream(STREAM)()
+        await call.write(b"first")
+        assert await call.read() == b"first"
+        await call.write(bytes(MESSAGE_BYTES + 1))
+        assert await call.code() is StatusCode.RESOURCE_EXHAUSTED
+
+
+@unary_methods
+async def test_a_unary_call_without_a_request_is_rejected(method):
+    async with serving(AdmissionQueue(Limits())) as (_, channel):
+        assert await channel.stream_unary(method)(iter(())).code() is StatusCode.UNIMPLEMENTED
+
+
+@pytest.mark.parametrize(("count", "size"), [(3, 1), (300, 1019), (5, 65_531), (5, 200_000)])
+@pytest.mark.parametrize("code", [StatusCode.OK, StatusCode.ABORTED])
+async def test_a_stream_flushes_each_burst_and_sends_its_status_last(admission, count, size, code):
+    burst = [bytes([number % 256]) * size for number in range(count)]
+
+    async def respond(requests, context):
+        for _ in range(2):
+            await context.read()
+            for message in burst:
+                await context.write(message)
+        if code is not StatusCode.OK:
+            await context.abort(code)
+
+    async with serving(admission, stream=respond) as (_, channel):
+        call = channel.stream_stream(STREAM)()
+        for _ in range(2):
+            await call.write(b"next")
+            assert [await call.read() for _ in burst] == burst
+        assert await call.code() is code
+
+
+async def test_a_stalled_reader_blocks_neither_other_calls_nor_the_shutdown():
+    written = []
+
+    async def flood(requests, context):
+        for number in range(10 * STREAM_BUFFER):
+            await context.write(bytes(100_000))
+            written.append(number)
+
+    async with serving(AdmissionQueue(Limits()), stream=flood) as (server, channel):
+        call = channel.stream_stream(STREAM)()
+        await until(lambda: len(written) >= STREAM_BUFFER)
+        assert await channel.unary_unary(SETTLE)(b"x") == b"x"
+        await server.stop(0)
+        with pytest.raises(grpc.aio.AioRpcError):
+            _ = [message async for message in call]
+    assert len(written) < 2 * STREAM_BUFFER
+
+
+@pytest.mark.parametrize("method", [SETTLE, STREAM])
+@pytest.mark.parametrize("cause", ["cancel", "disconnect", "stop"])
+async def test_a_handler_is_cancelled_with_its_call(admission, method, cause):
+    handler = BlockedHandler()
+    async with serving(admission, handler.serve, handler.serve) as (server, channel):
+        call = channel.unary_unary(method)(b"")
+        await handler.started.wait()
+        if cause == "cancel":
+            call.cancel()
+        else:
+            await (server.stop(0) if cause == "stop" else channel.close())
+        await handler.ended.wait()
+        assert await call.code() is (
+            StatusCode.UNAVAILABLE if cause == "stop" else StatusCode.CANCELLED
+        )
+
+
+async def test_a_call_may_finish_during_the_grace_period(admission):
+    handler = BlockedHandler()
+    async with serving(admission, handler.serve) as (server, channel):
+        call = channel.unary_unary(SETTLE)(b"x")
+        await handler.started.wait()
+        asyncio.get_running_loop().call_soon(handler.released.set)
+        await server.stop(3600)
+        assert await call == b"x"
+
+
+async def test_a_call_that_was_cancelled_in_the_queue_is_not_served():
+    queue, handler = AdmissionQueue(Limits(), lambda: True), BlockedHandler()
+    handler.released.set()
+    async with serving(queue, handler.serve) as (server, channel):
+        call = channel.unary_unary(SETTLE)(b"x")
+        await until(lambda: queue)
+        call.cancel()
+        await channel.unary_unary("/no/Method")(b"").code()  # arrives after the cancellation
+        queue.is_backlogged = lambda: False
+        await server.stop(3600)
+    assert not handler.started.is_set()
+
+
+async def test_no_call_task_or_thread_outlives_the_server():
+    def live_calls():
+        gc.collect()
+        return sum(issubclass(type(each), UnaryCall) for each in gc.get_objects())
+
+    calls_before, tasks, threads = live_calls(), asyncio.all_tasks(), set(threading.enumerate())
+    async with serving(AdmissionQueue(Limits(waiting_commands=4))) as (server, channel):
+        (pump,) = (t for t in set(threading.enumerate()) - threads if t.name == "grpc-completions")
+        await channel.channel_ready()
+        calls = [
+            channel.unary_unary(method)(b"x", timeout=number / 500)
+            for number in range(50)
+            for method in (SETTLE, INQUIRE, STREAM)
+        ]
+        await calls[len(calls) // 2].code()
+        await server.stop(0)
+        await until(lambda: not pump.is_alive() and asyncio.all_tasks() <= tasks)
+    assert live_calls() <= calls_before
+
+
+async def test_busy_streams_do_not_starve_unary_calls(monkeypatch):
+    # With one event per turn, a single stream keeps the completion queue from ever being empty.
+    monkeypatch.setattr("node.api.rpc.completions.EVENTS_PER_TURN", 1)
+    queue, written = AdmissionQueue(Limits()), []
+
+    async def flood(requests, context):
+        await until(lambda: queue)
+        queue.is_backlogged = lambda: len(written) < 2 * STREAM_BUFFER
+        for number in range(5000):  # these fit in the transport's write buffer
+            await context.write(b"")
+            written.append(number)
+
+    async def count(request, context):
+        return b"%d" % len(written)
+
+    queue.is_backlogged = lambda: True
+    async with serving(queue, count, flood) as (_, channel):
+        stream = channel.stream_stream(STREAM)()
+        assert int(await channel.unary_unary(SETTLE)(b"")) < 1000
+        stream.cancel()
