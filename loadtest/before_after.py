@@ -1,4 +1,4 @@
-"""Plays the same drills before and after a renewal: which ones, how often, at which rate."""
+"""Runs the same drills on two topologies, for `kessai compare`."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ QUICK: Final = (
 """The drills of a quick comparison: one of each kind of loss."""
 
 _TRIAL: Final = Drill(
-    title="What this machine serves",
+    title="Capacity measurement",
     title_ja="処理能力の確認",
     steps=(Steady(1.0),),
     name="capacity",
@@ -47,8 +47,11 @@ _TRIAL: Final = Drill(
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A whole comparison of two topologies, at `rate` payments a second. `files`: of drills that
-    are not in the catalogue, by name. `exact`: the user chose the rate, so it is never reduced."""
+    """The drills, topologies, seed and rate (requests/s) of a comparison.
+
+    `files`: the paths of drills outside the catalogue, by name. `exact`: the user chose the rate,
+    so it is never reduced.
+    """
 
     drills: tuple[Drill, ...]
     before: str
@@ -59,8 +62,8 @@ class Plan:
     files: Mapping[str, str] = field(default_factory=dict)
     exact: bool = False
 
-    def playings(self) -> list[tuple[Drill, int]]:
-        """Each drill with its seed: first on the old system, then on the new one, and again."""
+    def runs(self) -> list[tuple[Drill, int]]:
+        """Every run with its seed, alternating between the old and the new system."""
         lacking = self.lacking()
         return [
             (self.on(system, drill), self.seed + again)
@@ -71,13 +74,12 @@ class Plan:
         ]
 
     def on(self, system: str, drill: Drill) -> Drill:
-        """The drill as it is played there: in namespaces and under the same load, whichever it is,
-        so that neither is an excuse."""
+        """Adapt a drill to a system. Both systems get network namespaces and the same rate."""
         load = replace(drill.load, rate=self.rate)
         return replace(drill, on=Kind.NETNS, topology=system, load=load)
 
     def lacking(self) -> dict[tuple[str, str], str]:
-        """By drill and system, which equipment that one does not have for it."""
+        """The missing equipment, by drill and system."""
         return {
             (drill.name, system): absent
             for drill in self.drills
@@ -86,7 +88,7 @@ class Plan:
         }
 
     def command(self, drills: Sequence[str], seed: int, repeat: int) -> str:
-        """The command that plays this again; `drills` by name."""
+        """The command that reruns the named drills."""
         words = ["kessai", "compare"]
         if tuple(drills) == QUICK:
             words.append("--quick")
@@ -100,13 +102,12 @@ class Plan:
 
     @property
     def whole_command(self) -> str:
-        """The command that plays all of it again."""
+        """The command that reproduces the whole comparison."""
         return self.command([drill.name for drill in self.drills], self.seed, self.repeat)
 
 
 def comparable(drills: Sequence[Drill]) -> tuple[Drill, ...]:
-    """The drills that can be played on any topology: those that leave it to the people on duty what
-    is done for a cluster that does not come back by itself."""
+    """The drills with an `operators` step, which also work without automatic failover."""
     return tuple(each for each in drills if any(isinstance(step, Operators) for step in each.steps))
 
 
@@ -120,20 +121,20 @@ def chosen(drills: Sequence[Drill], names: Sequence[str], *, quick: bool) -> tup
     unknown = [name for name in wanted if name not in found]
     if unknown:
         raise DrillError(
-            f"not to be compared: {', '.join(unknown)}; there are: {', '.join(found) or 'none'}"
+            f"cannot be compared: {', '.join(unknown)}; available: {', '.join(found) or 'none'}"
         )
     return tuple(found[name] for name in wanted)
 
 
 class NotPlayed(Exception):
-    """One playing came to nothing that could be judged; the message says why."""
+    """A drill run produced no verdict; the message says why."""
 
 
 @dataclass(frozen=True, slots=True)
 class Real:
-    """Plays on real clusters below `root`, each in a network of its own; `say` hears how it goes.
+    """Runs a comparison's drills on real clusters below `root`, each in its own network.
 
-    What each leaves behind stays in the folder `evidence`.
+    Progress goes to `say`, and each run's evidence below `evidence`.
     """
 
     plan: Plan
@@ -142,31 +143,28 @@ class Real:
     say: Callable[[str], None]
 
     def __call__(self, drill: Drill, seed: int) -> DrillReport:
-        """Play it, and heal and stop everything whatever happens. Raises `NotPlayed`."""
-        with _as_not_played():
-            folder = self._play(drill, seed, fitted=True)
+        """Run one drill and build its report. Raises `NotPlayed`."""
+        with _as_not_run():
+            folder = self._run(drill, seed, fitted=True)
             return build(record.read(folder), bundle.altered(folder))
 
     def rate(self) -> float:
-        """At which rate this machine can play both systems: what it serves is tried on each.
-
-        Raises `NotPlayed`.
-        """
+        """Measure the rate that this machine sustains on both systems. Raises `NotPlayed`."""
         if self.plan.exact:
             return self.plan.rate
         rates = []
         for system in (self.plan.before, self.plan.after):
             self.say(f"Calibrating the load on a temporary {system} cluster (about 30 s)")
-            with _as_not_played():
-                folder = self._play(self.plan.on(system, _TRIAL), self.plan.seed, fitted=False)
+            with _as_not_run():
+                folder = self._run(self.plan.on(system, _TRIAL), self.plan.seed, fitted=False)
                 course = record.read_verdict(folder).course
             if course.fit is None:
                 raise NotPlayed(f"{system}: {course.unplayed}")
             rates.append(course.fit.played)
         return min(self.plan.rate, float(round(min(rates))))
 
-    def _play(self, drill: Drill, seed: int, *, fitted: bool) -> Path:
-        """The folder of its evidence."""
+    def _run(self, drill: Drill, seed: int, *, fitted: bool) -> Path:
+        """Run one drill and return its evidence directory."""
         wanted = Wanted(
             seed, self.evidence, self.plan.command([drill.name], seed, 1), fitted, self.plan.exact
         )
@@ -175,7 +173,7 @@ class Real:
 
 
 @contextmanager
-def _as_not_played() -> Iterator[None]:
+def _as_not_run() -> Iterator[None]:
     try:
         with cli_errors():
             yield
@@ -185,7 +183,7 @@ def _as_not_played() -> Iterator[None]:
 
 @dataclass(slots=True)
 class Played:
-    """What has been played so far. `unplayed`: drill and system, and why."""
+    """Runs a comparison plan, collecting the reports and the reasons for any missing ones."""
 
     plan: Plan
     reports: list[DrillReport] = field(default_factory=list)
@@ -193,11 +191,11 @@ class Played:
     interrupted: bool = False
 
     def play(self, player: Callable[[Drill, int], DrillReport], say: Callable[[str], None]) -> None:
-        """Play everything. An interruption ends it, and what was played until then stands."""
-        playings = self.plan.playings()
-        names = [f"{drill.name} on {drill.topology}" for drill, _ in playings]
+        """Run all drills. Ctrl-C stops early and keeps the results so far."""
+        runs = self.plan.runs()
+        names = [f"{drill.name} on {drill.topology}" for drill, _ in runs]
         say(f"Runs: {len(names)}, about a minute each")
-        for number, (drill, seed) in enumerate(playings):
+        for number, (drill, seed) in enumerate(runs):
             say(f"{number + 1} of {len(names)}: {names[number]}, seed {seed}")
             try:
                 report = player(drill, seed)
@@ -214,7 +212,7 @@ class Played:
                 say(f"{report.ruling}: downtime {gap}, evidence {report.folder}")
 
     def comparison(self) -> Comparison:
-        """Both systems beside each other, as far as they were played."""
+        """The comparison of the runs completed so far."""
         plan, lacking = self.plan, self.plan.lacking()
         nowhere = [
             (f"{drill.name} on {plan.after}", lacking[drill.name, plan.after])

@@ -23,8 +23,10 @@ _REFUND_EVERY: Final = 20
 
 
 class AuditTimes(msgspec.Struct):
-    """Wall-clock seconds, including the start of the audit process. The first routine audit of a
-    disk reads every row; `routine_s` has the later ones."""
+    """Audit durations for one ledger size, in seconds including process start-up.
+
+    The first routine audit of a disk reads every row; `routine_s` has the later ones.
+    """
 
     records: int
     disk_bytes: int

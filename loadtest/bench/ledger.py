@@ -1,6 +1,6 @@
-"""Disks with a large ledger, for `kessai bench --settled`.
+"""Pre-populates replicas with a large ledger, for `kessai bench --settled`.
 
-The ledger's own rules make the rows; only their way to the disk is a shorter one.
+The real ledger rules produce the rows, which are then written directly to the database.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _CACHE_KIB: Final = 262_144
 
 
 def log(payments: int) -> Iterator[Entry]:
-    """The log of so many card sales, from index 1 on; terminals take turns."""
+    """A log of card sales from index 1, spread evenly over the terminals."""
     chain = GENESIS_HASH
     for index, first in enumerate(range(0, payments, _BATCH), 1):
         sales = tuple(map(sale, range(first, min(first + _BATCH, payments))))
@@ -61,9 +61,9 @@ def sale(number: int) -> Command:
 
 
 def fill(disks: Sequence[Path], payments: int) -> None:
-    """Gives these disks, which no store has open, the ledger of `log(payments)`, at least one.
+    """Write the ledger of `log(payments)`, at least one, to disks that no store has open.
 
-    The log itself is pruned. Who each disk is, and what it has promised, stays.
+    The log is pruned. Each disk keeps its identity and promised epoch.
     """
     before = []
     for disk in disks:
@@ -109,7 +109,7 @@ def _settle(file: Path, payments: int) -> tuple[Entry, dict[str, Tally]]:
 
 
 class _Rows(MemoryStorage):
-    """Records are written at once and never read: every payment is a new one."""
+    """A ledger store for bulk loading: records are written straight out and never read."""
 
     def __init__(self, file: Path) -> None:
         super().__init__()

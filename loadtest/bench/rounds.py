@@ -41,7 +41,7 @@ UNARY_ECHO: Final = "unary echo"
 
 
 class Mode(StrEnum):
-    """How the client sends."""
+    """How the benchmark client sends: closed-loop unary calls, a stream, or at a fixed rate."""
 
     UNARY = "unary"
     STREAM = "stream"
@@ -80,7 +80,7 @@ Ready = Callable[[], Server]
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """Something to measure, which runs within the block of `start`."""
+    """A server or cluster to benchmark, which runs within the `start` context."""
 
     name: str
     start: Callable[[], AbstractContextManager[Ready]]
@@ -88,7 +88,7 @@ class Target:
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """One case, target and round. Rate, latency and CPU time by part refer to approvals."""
+    """Throughput, latency and CPU time of the approvals in one case, target and round."""
 
     rate: float
     p50_ms: float
@@ -121,7 +121,7 @@ class Comparison:
 
 @dataclass(frozen=True, slots=True)
 class Results:
-    """Everything measured. Idle CPU use and start-up time have one value per start."""
+    """All results of a benchmark. Idle CPU use and start-up time have one value per start."""
 
     comparisons: list[Comparison]
     overload: dict[str, list[OverloadResult]] = field(default_factory=dict)
@@ -131,7 +131,10 @@ class Results:
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """With `isolate`, only the measured target runs, at the cost of a restart in every round."""
+    """The number and duration of a benchmark's rounds.
+
+    With `isolate`, only the measured target runs, at the cost of a restart in every round.
+    """
 
     rounds: int
     seconds: float
@@ -141,7 +144,7 @@ class Schedule:
 
 
 class Benchmark:
-    """One run. Targets start when they are first needed, and have stopped when `run` returns."""
+    """Measures every case on every target, starting targets on demand and stopping them after."""
 
     def __init__(
         self,
@@ -163,7 +166,7 @@ class Benchmark:
             self._results.comparisons.append(Comparison(case, {name: [] for name in names}))
 
     def run(self) -> Results:
-        """Raises `BenchError`."""
+        """Run all rounds. Raises `BenchError`."""
         with ExitStack() as cleanup:
             for stack in self._stacks.values():
                 cleanup.push(stack)

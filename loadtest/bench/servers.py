@@ -30,7 +30,7 @@ REPLY: Final = pb.SettleReply(
     settled_at_ms=1_795_400_000_000,
     index=123_456,
 )
-"""As long as a settlement's own reply."""
+"""A reply of the same size as a real one."""
 
 Context = grpc.aio.ServicerContext[Any, Any]
 

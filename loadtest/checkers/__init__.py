@@ -1,10 +1,10 @@
-"""The checkers, one file each, and the verdict made of all their answers.
+"""Correctness checkers for a drill's evidence, one per module.
 
-Every module of this package is a checker. It has a `QUESTION` and `HOW` it is answered, both in
-English and Japanese, and `check(evidence)`, which returns its `Doubts`.
+Each module defines `QUESTION` and `HOW` (both in English and Japanese), and `check(evidence)`,
+which returns a `Doubts`.
 
-A checker that crashes or lacks evidence has found "unknown", and unknown is not a pass: a broken
-judge acquits nobody. Nor is there a pass while a replica that counts was not there to be asked.
+A checker that crashes or lacks evidence reports UNKNOWN, which is not a pass. No checker passes
+while the ledger of an in-sync replica is missing.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from loadtest.evidence.ledger import Evidence
 
 
 class Verdict(enum.StrEnum):
-    """FAIL is a proven breach; UNKNOWN is no answer. Only PASS is good."""
+    """A checker's conclusion: PASS, FAIL (a proven violation) or UNKNOWN."""
 
     PASS = "pass"
     FAIL = "fail"
@@ -28,10 +28,10 @@ class Verdict(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One answer. `looked_at` counts what was compared; a pass over nothing is worth nothing.
+    """One checker's verdict on a drill, with the violations it found.
 
-    `affected` counts the keys or rows that something is wrong with, however many replicas say so.
-    `notes`: what was not looked at, or not judged, and why.
+    `looked_at` counts the items compared. `affected` counts the distinct faulty keys or rows across
+    all replicas. `notes` explains what was not checked.
     """
 
     checker: str
@@ -45,7 +45,7 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class Doubts:
-    """What one checker's examination came to; fields as in `Finding`."""
+    """What a checker's `check` function returns. The fields are those of `Finding`."""
 
     looked_at: int
     problems: tuple[str, ...]
@@ -55,7 +55,7 @@ class Doubts:
 
 @dataclass(frozen=True, slots=True)
 class Checker:
-    """One module of this package; texts are in English and Japanese."""
+    """A correctness check with its name and its English and Japanese description."""
 
     name: str
     question: tuple[str, str]
@@ -64,7 +64,7 @@ class Checker:
 
 
 def checkers() -> dict[str, Checker]:
-    """All that there are, by name."""
+    """Discover all checkers, by name."""
     found = {}
     for each in pkgutil.iter_modules(__path__):
         module = importlib.import_module(f"{__name__}.{each.name}")
@@ -77,7 +77,7 @@ def ask(checker: Checker, evidence: Evidence) -> Finding:
     name, question = checker.name, checker.question[0]
     try:
         doubts = checker.check(evidence)
-    except Exception as problem:  # any crash of a judge is an answer: unknown
+    except Exception as problem:  # a crashed checker must not pass
         words = f"{type(problem).__name__}: {problem}"
         return Finding(name, question, Verdict.UNKNOWN, 0, (words,))
     verdict = Verdict.FAIL if doubts.problems else Verdict.PASS
@@ -86,7 +86,7 @@ def ask(checker: Checker, evidence: Evidence) -> Finding:
         return Finding(name, question, Verdict.UNKNOWN, 0, nothing)
     notes = doubts.notes
     if verdict is Verdict.PASS and evidence.missing:
-        # What the others hold says nothing about a replica that was not there to be asked.
+        # The other replicas prove nothing about one that was not exported.
         verdict = Verdict.UNKNOWN
         notes = (*notes, f"in sync, but not examined: {', '.join(evidence.missing)}")
     return Finding(

@@ -1,7 +1,7 @@
-"""Does everything add up: closes, open totals, originals, stored value?
+"""Checks that closes, open totals, originals and balances equal the sum of the records.
 
-All sums are made here again, from the single records alone and by this file's own reading of the
-rules: what each act adds to the totals of which terminal, and what it moves on which account.
+Every sum is recomputed from the individual records, with an independent implementation of the
+ledger's rules.
 """
 
 from __future__ import annotations
@@ -47,10 +47,10 @@ def check(evidence: Evidence) -> Doubts:
         found = [
             *_totals(ledger, by_key),
             *_originals(ledger, by_key),
-            *_strangers(ledger, by_key),
+            *_cross_merchant(ledger, by_key),
             *_merchants(ledger, by_key),
             *_receipts(ledger),
-            *_holders(ledger, by_key),
+            *_dcc_amounts(ledger, by_key),
             *_accounts(ledger, by_key),
             *_coupons(ledger, by_key),
         ]
@@ -80,13 +80,13 @@ def _moves(record: Record, by_key: dict[str, Record]) -> _Line | None:
 
 
 def _booked_at(record: Record) -> str:
-    """Whose books: the terminal's own, but an advice is booked where its original was."""
+    """The terminal whose totals include the record; for an advice, that of its original."""
     key = record.original_key if record.type == Type.ADVICE else record.key
     return key.partition(".")[0]
 
 
 def _totals(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
-    """Each act is in exactly one close or still open, and both hold nothing else."""
+    """Each transaction is in exactly one close or open total, and these contain nothing else."""
     sums: dict[tuple[str, int, int], _Line] = defaultdict(lambda: (0, 0, 0, 0))
     for record in ledger.records:
         moved = _moves(record, by_key)
@@ -150,8 +150,8 @@ def _originals(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
             )
 
 
-def _strangers(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
-    """A shop acts on another's payments only while their result is unknown (処理未了)."""
+def _cross_merchant(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
+    """A merchant may act on another's payment only while its outcome is unknown (処理未了)."""
     unknown: set[str] = set()
     for record in sorted(ledger.records, key=lambda record: record.rrn):
         original = by_key.get(record.original_key)
@@ -189,8 +189,8 @@ def _receipts(ledger: Ledger) -> Iterator[str]:
                 yield f"points for receipt {receipt} were awarded by {first} and by {record.key}"
 
 
-def _holders(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
-    """In the holder's currency, too, nothing is taken or given back beyond what was agreed to."""
+def _dcc_amounts(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
+    """DCC amounts in the card's currency never exceed the accepted offer."""
     sums: dict[tuple[str, int], int] = defaultdict(int)
     for record in ledger.records:
         original = by_key.get(record.original_key)
@@ -209,7 +209,7 @@ def _holders(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
 
 
 def _accounts(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
-    """Opening (0) and everything that moved make each balance, which was never negative."""
+    """Each balance equals the sum of its movements, and was never negative."""
     running: dict[tuple[int, str], int] = defaultdict(int)
     settled = sorted(
         (record for record in ledger.records if record.service in _STORED and record.type),

@@ -1,12 +1,11 @@
-"""Do all replicas hold the same log and the same ledger?
+"""Checks that all replicas hold the same log and the same ledger.
 
-Chain hashes must agree at every index that two exports share, and the chain within one export must
-have no gap. Ledgers taken at the same index must be equal row by row, and so must the replicas' own
-audits, which must have found nothing. The chain hash vouches for the pruned part of a log as well:
-two replicas with the same one at the same index hold the same log from the first entry on.
+Chain hashes must agree at every shared index, and no export may have a gap. Ledgers and audits
+taken at the same index must be equal, and no audit may report a problem. Equal chain hashes also
+cover the pruned part of a log.
 
-A replica that does not count (it is catching up) may be behind, but must not contradict. One whose
-disk was given up may: it is told of, and not judged.
+A replica that is catching up may lag but must not conflict. One discarded by a forced failover is
+noted and not compared.
 """
 
 from __future__ import annotations
@@ -77,7 +76,7 @@ def _chain(ledger: Ledger) -> list[str]:
 
 
 def _ends(one: Ledger, other: Ledger) -> list[str]:
-    """The chain hashes at the same index, of logs of which nothing else may be left in common."""
+    """Compare the final chain hashes, which works even if pruning left no entry in common."""
     if one.meta.chain_hash == other.meta.chain_hash:
         return []
     hashes = f"{one.meta.chain_hash[:16]} and {other.meta.chain_hash[:16]}"

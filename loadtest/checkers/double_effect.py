@@ -1,11 +1,11 @@
-"""Did anything take effect twice, or without having been asked?
+"""Checks for duplicate charges, and for transactions that no terminal sent.
 
-One key, one record, made by the first log entry that holds the key and with that entry's content;
-one reference number, one record; one void, capture or reversal an original; and no effect under a
-key that no terminal wrote down before it sent it. A request that was only ever refused must not
-be charged: its customer has paid by another method.
+Each idempotency key has one record, matching the first log entry with that key. Reference numbers
+are unique. An original has at most one void, capture or reversal. Every key is in a terminal's
+history. A request that was only ever refused must not be charged: its customer has paid by another
+method.
 
-Where the log was pruned the records alone are judged, which are never pruned; the answer says so.
+Where the log was pruned, only the records (which are never pruned) are checked, with a note.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ def _only_refused(history: History) -> set[str]:
 
 
 def _unseen(evidence: Evidence) -> tuple[str, ...]:
-    """Which entries nobody has any more: what they did is judged by the records alone."""
+    """A note on the log entries that every replica has pruned."""
     ledgers = evidence.counting()
     gone = min(ledger.meta.prune_index for ledger in ledgers)
     if not gone:

@@ -1,9 +1,8 @@
-"""Is every settlement that a terminal was told of in the ledger of every replica that counts?
+"""Checks that every acknowledged transaction is on every in-sync replica.
 
-Approvals, declines and closes alike: each must stand under its key, at the index the terminal was
-told, with the outcome it was told, and with the content that it had asked for. An authorisation
-must also hold as long as it was meant to. A promotion with loss is no excuse: what it gave up is
-lost to whoever was told of it, and is counted here.
+Each approval, decline and close must be stored under its key, with the acknowledged index and
+outcome and the requested content. An authorisation must not expire early. Transactions discarded by
+a forced failover count as lost.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ HOW: Final = (
     "することを確かめます。",
 )
 _LIFE_MS: Final = 7 * 24 * 3600 * 1000
-"""How long an authorisation holds."""
+"""How long an authorisation is valid."""
 
 _OUTCOMES: Final = {
     Result.OK: APPROVED,
@@ -60,7 +59,7 @@ def check(evidence: Evidence) -> Doubts:
             if line.reply is None or line.ask not in asked:
                 continue
             record = records.get(line.key)
-            found = _doubts(record, line, line.reply, asked[line.ask])
+            found = _mismatches(record, line, line.reply, asked[line.ask])
             held_ms = ended_ms - line.sent_ms
             if record is not None and record.state == EXPIRED and held_ms < _LIFE_MS:
                 found.append(f"expired within {held_ms / 1000:.0f} s")
@@ -69,7 +68,9 @@ def check(evidence: Evidence) -> Doubts:
     return Doubts(len(told), tuple(problems), len(set(problems.values())))
 
 
-def _doubts(record: Record | None, line: ResultRecord, reply: Reply, request: Request) -> list[str]:
+def _mismatches(
+    record: Record | None, line: ResultRecord, reply: Reply, request: Request
+) -> list[str]:
     if record is None:
         return [f"{line.result} at {reply.index} is missing"]
     return [*_against_answer(record, line, reply), *_against_request(record, request)]

@@ -1,8 +1,7 @@
-"""Was anybody told that something is not there which had been settled before it was asked for?
+"""Checks that no read missed a transaction acknowledged before the read was first sent.
 
-An inquiry that finds nothing, and a refusal for want of an original, are read from the ledger: a
-leader that was fenced without knowing it would deny what its successor has settled (R1). Only what
-a terminal had *heard* before the question was first sent can be held against the answer.
+An inquiry that finds nothing and a refusal for a missing original are both ledger reads. A leader
+that is unaware of being fenced would miss what its successor has committed (rule R1).
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ _NOT_FOUND: Final = "NOT_FOUND"
 
 
 def check(evidence: Evidence) -> Doubts:
-    """Problems name the key, who denied it, and both moments."""
+    """Problems name the key, the node and both times."""
     heard_at: dict[str, float] = {}
     for line in evidence.history.heard:
         if line.result in SETTLED:
@@ -51,7 +50,7 @@ def check(evidence: Evidence) -> Doubts:
 
 
 def _denied(line: ResultRecord, request: Request) -> str:
-    """The key that this answer says is not there, "" if it says no such thing."""
+    """The key that this response reports as not found; else empty."""
     if request.call is Call.INQUIRE:
         return request.target if line.result is Result.READ and line.reply is None else ""
     if line.result is Result.REFUSED and line.code == _NOT_FOUND:

@@ -1,7 +1,7 @@
-"""Does a key always get the same answer, word for word, however often and wherever it is asked?
+"""Checks that every response for an idempotency key is identical, on any node.
 
-All answers to one key are compared with each other and with what the ledger holds: repeats,
-inquiries, answers from before and after a change of leader. Only `replayed` may differ.
+Responses to retries and inquiries, including across failovers, are compared with each other and
+with the ledger. Only `replayed` may differ.
 """
 
 from __future__ import annotations

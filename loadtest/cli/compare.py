@@ -200,7 +200,7 @@ def compare(
     say = progress_printer(as_json)
     plan = _plan(quick, names, before, after, seed, repeat, rate)
     lacking = [f"{' on '.join(where)}: {absent}" for where, absent in plan.lacking().items()]
-    if not plan.playings():
+    if not plan.runs():
         raise click.ClickException(
             f"{'; '.join(lacking)}. Choose another drill, or add that to a copy of a topology"
         )

@@ -1,4 +1,4 @@
-"""After the load: hear what is still unknown, then take every replica's ledger at one index."""
+"""Collects evidence after the load: resolves unknown outcomes and exports the ledgers."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ _STILL_S: Final = 15.0
 
 
 def resolve(folder: Path, topology: Topology, seed: int) -> int:
-    """Ask again, with the same key, for everything that was never heard; how many there were.
+    """Retry every request whose outcome is unknown, and return how many there were.
 
-    What is heard goes to a history of its own, under the ask it belongs to.
+    The results go to a separate history, under their original request ids.
     """
     histories = sorted(folder.glob("history-*.ndjson"))
     intents = history_file.read(histories).unresolved()
@@ -45,7 +45,7 @@ def resolve(folder: Path, topology: Topology, seed: int) -> int:
     with Recorder(folder / "history-resolved.ndjson") as recorder:
 
         def record(line: Line) -> None:
-            # The intent is on record already; an ask that is still unheard has its line, too.
+            # The intent and its unknown result are already in the original history.
             if isinstance(line, ResultRecord) and line.result is not Result.UNKNOWN:
                 words = line.resolved or describe_resolution(line.result, line.reply)
                 recorder.write(msgspec.structs.replace(line, resolved=f"after the load, {words}"))
@@ -68,10 +68,10 @@ def resolve(folder: Path, topology: Topology, seed: int) -> int:
 
 
 def take_ledgers(folder: Path, cluster: Cluster, log: EventLog) -> None:
-    """Export every replica that answers, those that count at one index, and audit them all.
+    """Export every reachable replica, and audit the in-sync ones at a common index.
 
-    Replicas that do not count (they are catching up, or were given up) are taken as they stand.
-    Raises `DrillFailed` when those that count do not come to stand at one index.
+    Other replicas are exported as they are. Raises `DrillFailed` if the in-sync replicas do not
+    converge.
     """
     statuses, leader = _at_rest(cluster)
     counted = frozenset(leader.counted)
@@ -85,7 +85,7 @@ def take_ledgers(folder: Path, cluster: Cluster, log: EventLog) -> None:
             except ControlError as problem:
                 path.unlink()
                 log.note(f"no ledger of {name}", str(problem))
-    # An audit is at one index, where those that do not count need not come to stand.
+    # An audit needs a common index, which only in-sync replicas are sure to reach.
     endpoints = cluster.topology.control_endpoints
     audited = audit_all(
         {name: endpoints[name] for name, each in found.items() if each.replica in counted}, log
@@ -124,7 +124,7 @@ def _why(status: NodeStatus, leader: NodeStatus) -> str:
 
 
 def _at_rest(cluster: Cluster) -> tuple[Mapping[str, NodeStatus | None], NodeStatus]:
-    """All nodes' statuses and the leader's, when all that count stand at one applied index."""
+    """Wait for the in-sync replicas to converge; return all statuses and the leader's."""
     until_ms = cluster.now_ms() + _STILL_S * 1000
     words = "no node responds"
     while cluster.now_ms() < until_ms:

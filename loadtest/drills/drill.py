@@ -56,11 +56,10 @@ FOLDER: Final = Path(__file__).parent / "catalogue"
 STEPS: Final[Mapping[str, type[Step]]] = {
     str(kind.__struct_config__.tag): kind for kind in Step.__subclasses__()
 }
-"""Every step that is no fault, by the name that `do` has for it."""
+"""Every step other than a fault, by its name in drill files."""
 
 NETNS_RATE: Final = 150.0
-"""Payments a second where each host has a network namespace, with a connection over each switch:
-two cores carry half of what they do on loopback."""
+"""Default requests/s in network namespaces, where capacity is about half that on loopback."""
 
 _MODES: Final = ("in sync", "degraded", "batches", "one site")
 _NON_NEGATIVE: Final = ("for_s", "within_s", "delay_ms", "longest_ms", "in_sync", "standby_in_sync")
@@ -68,12 +67,15 @@ _EXAMPLE_STEP: Final = '{ do = "kill", target = "leader" }'
 
 
 class DrillError(ValueError):
-    """A drill that cannot be used; the message names the file and what is wrong."""
+    """An invalid or missing drill file; the message names the file and the problem."""
 
 
 class Load(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """`rate`: requests/s of all `terminals` together. Without `--rate` it is reduced until the
-    machine's measured capacity is `headroom` times the rate, but never below `min_rate`."""
+    """The `load` table of a drill file: total requests/s and number of terminals.
+
+    Without `--rate`, the rate is reduced until the machine's measured capacity is `headroom` times
+    the rate, but never below `min_rate`.
+    """
 
     rate: float = 300.0
     terminals: int = 100
@@ -110,15 +112,18 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Overrides(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What replaces the topology's own, by the names of its [limits] and [timings]."""
+    """A drill's overrides for the topology's [limits] and [timings]."""
 
     limits: dict[str, int | float] = {}
     timings: dict[str, int] = {}
 
 
 class Usual(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The usual steps around `method`. `steady_s`, `hold_s`: how long the first steady state, and
-    the fault, last. `whole` false: the drill is judged, too, if not all nodes come back."""
+    """The short form of a drill file: a `method` that is wrapped in the standard steps.
+
+    `steady_s` and `hold_s` are the durations of the first steady state and of the fault. With
+    `whole` false, not all nodes have to rejoin.
+    """
 
     method: list[Any]
     steady_s: Annotated[float, msgspec.Meta(ge=0)] = 4.0
@@ -126,7 +131,7 @@ class Usual(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     whole: bool = True
 
     def around(self, method: Sequence[Step | Fault]) -> tuple[Step | Fault, ...]:
-        """All steps."""
+        """Expand `method` to the full list of steps."""
         return (
             Steady(self.steady_s),
             *method,
@@ -141,12 +146,12 @@ class Usual(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Drill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One drill. `copies_min` and `overrides` replace the topology's, where given. In its file one
-    of `title` and `title_ja` is enough.
+    """A failure test: its topology, load, steps and thresholds.
 
-    `begins_as`: the topology of an old system, which a cutover then turns into the drill's own.
-    `on`: the kind of cluster that it is played on; without it, the first that can do all that the
-    steps need. `longest_s`: after so long the drill is given up, healed, and inconclusive.
+    `copies_min` and `overrides` replace the topology's settings. A file needs only one of `title`
+    and `title_ja`. `begins_as`: the old topology from which a cutover starts. `on`: the kind of
+    cluster, by default the first that supports all steps. `longest_s`: a timeout, after which the
+    drill is healed and inconclusive.
     """
 
     title: str
@@ -165,7 +170,7 @@ class Drill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def needs(self) -> frozenset[Ability]:
-        """What the cluster must be able to do."""
+        """Capabilities required of the cluster."""
         return frozenset().union(*(step.needs for step in self.steps))
 
     @property
@@ -175,11 +180,11 @@ class Drill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def greatest_load(self) -> float:
-        """The greatest multiple of its rate that it is played at."""
+        """The highest multiple of the base rate that any step sets."""
         return max((step.times for step in self.steps if isinstance(step, Rate)), default=1.0)
 
     def changed(self, topology: Topology) -> Topology:
-        """The topology with what this drill replaces in it."""
+        """The topology with this drill's overrides applied."""
         copies = topology.copies_min if self.copies_min is None else self.copies_min
         timings = msgspec.structs.replace(topology.timings, **self.overrides.timings)
         return msgspec.structs.replace(
@@ -327,14 +332,14 @@ def _check_against_topology(drill: Drill) -> None:
 
 
 def lacking(drill: Drill, topology: Topology) -> Iterator[tuple[Step | Fault, str]]:
-    """What the steps of a drill speak of and this topology does not have."""
+    """Yield each step that cannot run on this topology, with the reason."""
     for step in drill.steps:
         if absent := _absent(step, topology):
             yield step, absent
 
 
 def _absent(step: Step | Fault, topology: Topology) -> str:
-    """What this step speaks of and the topology does not have, whichever site is active."""
+    """Why the step cannot run on this topology, whichever site is active; else empty."""
     sites = [site.name for site in topology.sites]
     match step:
         case Rate(times=times) if times <= 0:
@@ -356,13 +361,12 @@ def _absent(step: Step | Fault, topology: Topology) -> str:
 
 
 def find(name: str, topology: str = "") -> Drill:
-    """A drill of the catalogue, or of a file, to be played on `topology` if not on its own. Raises
-    `DrillError` naming what there is."""
+    """Load a drill by name or path, optionally for another topology. Raises `DrillError`."""
     return load(path_of(name), topology)
 
 
 def path_of(name: str) -> Path:
-    """Where this drill is written. Raises `DrillError` naming what there is."""
+    """The file of a drill. Raises `DrillError` listing the available names."""
     path = FOLDER / f"{name}.toml"
     if os.path.exists(path):
         return path

@@ -1,4 +1,4 @@
-"""Steers a drill's load: finds out what this machine serves, and knows a steady state."""
+"""Controls a drill's load: measures capacity, sets the rate and detects a steady state."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, SLOW_MS
 from loadtest.load.plan import Progress
 
 STEADY_SHARE: Final = 0.8
-"""Two seconds in a row at this share of the full rate, few terminals waiting: a steady state."""
+"""A steady state is two consecutive seconds at this share of the rate, without a backlog."""
 
 LEAST: Final = 20.0
 """Default for the lowest rate, in requests/s, to which a drill's load may be reduced."""
@@ -28,11 +28,10 @@ _MIN_HEADROOM: Final = 2.0
 """At its minimum rate, a drill may use half of the measured capacity."""
 
 _FEW: Final = 120.0
-"""A machine that seems to serve less is tried again: at first connections were new."""
+"""A capacity below this is measured again, because cold connections may have lowered it."""
 
 HEADROOM: Final = 3.0
-"""A drill takes a third of what a slow machine serves: what is broken and mended takes the rest,
-and so do the customers that have waited meanwhile."""
+"""Default ratio of capacity to load. The reserve is for recovery and for the backlog."""
 
 _CLIMB_S: Final = 6.0
 _RISES_BY: Final = 1.1
@@ -44,25 +43,24 @@ _TO_SETTLE_S: Final = 10.0
 
 
 class Load(Protocol):
-    """What pays at the cluster: Locust's terminals, or simulated ones."""
+    """The controls of a load generator, whether Locust or simulated."""
 
     def check(self) -> None:
         """Raise `GeneratorFailed` if it has ended."""
 
     def change_rate(self, times: float) -> None:
-        """From now on so many times the rate it was begun with."""
+        """Set the rate to `times` the initial rate."""
 
     def roll_over(self) -> None:
-        """The business date ends."""
+        """End the business date."""
 
 
 class LoadControl:
-    """Steers `generator`, whose load on `cluster` is meant to be `rate` a second from `terminals`,
-    and listens to it. `business_date` is that of the terminals.
+    """Fits a generator's rate to the machine, and waits for steady states.
 
-    `greatest`: the drill's greatest multiple of its rate. `fitted`: the rate is known to suit this
-    machine. `first`: so many payments a second are due at the beginning. `exact`: never reduce
-    the rate. `min_rate`: never reduce it below this.
+    `rate`: the target in requests/s. `greatest`: the drill's highest multiple of it. `fitted`: skip
+    the capacity measurement. `exact`: never reduce the rate. `min_rate`: never reduce it below
+    this. The attribute `first` is the starting rate.
     """
 
     generator: Load
@@ -96,19 +94,19 @@ class LoadControl:
         self._recent: deque[Progress] = deque(maxlen=3)
 
     def hear(self, progress: Progress) -> None:
-        """One second of load; from the generator's thread."""
+        """Record one second of progress. Called on the generator's thread."""
         with self._lock:
             self._recent.append(progress)
 
     # Orders -------------------------------------------------------------------------------------
 
     def change_rate(self, times: float) -> float:
-        """From now on so many times the rate that is played: how many payments a second."""
-        self._meant(self._full * times)
+        """Set the rate to `times` the fitted rate, and return it in requests/s."""
+        self._set_rate(self._full * times)
         return self._rate
 
     def roll_over(self) -> int:
-        """The business date ends; returns the next one."""
+        """End the business date and return the next one."""
         self.business_date = following(self.business_date)
         self.generator.roll_over()
         return self.business_date
@@ -120,14 +118,14 @@ class LoadControl:
         """
         self._next_second()
         if not self._fitted:
-            self._meant(self.first)
+            self._set_rate(self.first)
             self._steady_within(_TO_BEGIN_S)  # opening connections takes a slow machine long
         if self._exact:
             self._reach_exactly()
             return
         served = played = self.asked
         if not self._fitted and self.asked > self._min_rate:
-            served = self._climb()
+            served = self._calibrate()
             if served < _MIN_HEADROOM * self._min_rate:
                 raise self._too_slow(f"its capacity is {served:.0f} requests/s")
             if served < STEADY_SHARE * self._spare * self.asked:
@@ -164,26 +162,26 @@ class LoadControl:
         last = self._next_second()
         return f"{last.rate:.0f} served and {last.refused} refused in the last second"
 
-    def _climb(self) -> float:
+    def _calibrate(self) -> float:
         """Measure capacity, ramping up to the drill's rate times its headroom at most."""
         top = self._spare * self.asked
         times = (top / self.first) ** (1 / _CLIMB_S)
-        served = self._most(self.first, times, top)
+        served = self._ramp_up(self.first, times, top)
         if served < min(_FEW, STEADY_SHARE * top):
-            served = max(served, self._most(self.first, times, top))
+            served = max(served, self._ramp_up(self.first, times, top))
         return served
 
     def most(self) -> float:
-        """How many payments a second are served in time."""
-        served = self._most(self._full, _RISES_BY, math.inf)
+        """Measure the highest throughput with acceptable latency."""
+        served = self._ramp_up(self._full, _RISES_BY, math.inf)
         self.change_rate(1.0)
         return served
 
-    def _most(self, rate: float, times: float, top: float) -> float:
-        """The same: `times` as many are due each second, until they are late or `top` served."""
+    def _ramp_up(self, rate: float, times: float, top: float) -> float:
+        """Multiply the rate by `times` each second until latency degrades or `top` is reached."""
         best, bad = 0.0, 0
         while bad < _BAD_SECONDS and best < STEADY_SHARE * top:
-            self._meant(rate)
+            self._set_rate(rate)
             second = self._next_second()
             in_time = second.p99_ms <= SLOW_MS and second.waiting < self._terminals / 2
             in_time = in_time and not _is_refusing(second)
@@ -192,14 +190,14 @@ class LoadControl:
             rate = min(top, rate * times)
         return best
 
-    def _meant(self, rate: float) -> None:
+    def _set_rate(self, rate: float) -> None:
         self._rate = rate
         self.generator.change_rate(rate / self.asked)
 
     # Waiting ------------------------------------------------------------------------------------
 
     def hold(self, for_s: float) -> None:
-        """Let time pass. Raises `GeneratorFailed` if the load ends meanwhile."""
+        """Sleep. Raises `GeneratorFailed` if the generator exits meanwhile."""
         until_ms = self._cluster.now_ms() + for_s * 1000
         while (left_ms := until_ms - self._cluster.now_ms()) > 0:
             self.generator.check()
@@ -215,7 +213,7 @@ class LoadControl:
     def _steady_within(
         self, within_s: float, is_steady: Callable[[Progress], bool] | None = None
     ) -> bool:
-        """Are two seconds in a row steady before this time is over?"""
+        """Whether two consecutive seconds are steady before the timeout."""
         with self._lock:
             self._recent.clear()
         until_ms = self._cluster.now_ms() + within_s * 1000
@@ -236,7 +234,7 @@ class LoadControl:
 
     def _is_steady(self, progress: Progress, share: float = STEADY_SHARE) -> bool:
         # With most terminals waiting the cluster is not keeping up, whatever it answers.
-        # Arrivals are drawn at random: of few there may be fewer by chance.
+        # Arrivals are Poisson, so allow one standard deviation below the rate.
         # A site with limited services refuses the others by design; the verdict counts those.
         limited = any(site.services for site in self._cluster.topology.sites)
         handled = progress.rate + (progress.refused if limited else 0)
@@ -245,7 +243,7 @@ class LoadControl:
 
     @property
     def stands_still(self) -> bool:
-        """Was nothing answered in the latest second?"""
+        """Whether throughput was zero in the latest second."""
         with self._lock:
             return bool(self._recent) and self._recent[-1].rate == 0
 

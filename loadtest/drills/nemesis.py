@@ -1,4 +1,4 @@
-"""Faults done to a cluster, and healed: always, in the reverse order, whatever happened."""
+"""Injects faults and heals them in reverse order, even after an error."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _CONFIRM_WITHIN_S: Final = 5.0
 
 @dataclass(frozen=True, slots=True)
 class _Lasting:
-    """A fault, its number, and those for whom it is not healed yet."""
+    """An active fault, with its number and the targets that are not healed yet."""
 
     number: int
     fault: Fault
@@ -28,17 +28,17 @@ class _Lasting:
 
 
 class Nemesis:
-    """Hurts the cluster of one drill. What is done goes into `log`, when it is.
+    """Injects, confirms and heals the faults of one drill, and logs each action.
 
-    `done`: the faults so far. `absent_index`: the last log index of the node that was killed last;
-    `returned`: the node that was healed last, and how long its log was then.
+    `done`: the faults injected so far. `absent_index`: the last log index of the node killed last.
+    `returned`: the node healed last, and the size of its log file at that time.
     """
 
     def __init__(self, cluster: Cluster, lookout: Lookout, log: EventLog) -> None:
         self._cluster = cluster
         self._lookout = lookout
         self._log = log
-        self._active = cluster.topology.active_site  # as the last leader said that was seen
+        self._active = cluster.topology.active_site  # as reported by the last leader seen
         self._touched: frozenset[str] = frozenset()
         self._lasting: list[_Lasting] = []
         self._unconfirmed: list[tuple[Fault, str]] = []
@@ -47,8 +47,10 @@ class Nemesis:
         self.returned = ("", 0)
 
     def inject(self, fault: Fault) -> None:
-        """Do it now. Raises `NoTarget` where the topology does not have what it takes, also when
-        all is well, and `DrillFailed`, `ClusterError`."""
+        """Apply a fault to its targets.
+
+        Raises `NoTarget` if the topology lacks them, and `DrillFailed` or `ClusterError`.
+        """
         topology = self._cluster.topology
         if absent := fault.unsupported(topology) or fault.missing(topology):
             raise NoTarget(absent)
@@ -64,7 +66,7 @@ class Nemesis:
             found = [each for each in self._lookout.statuses().values() if each]
             stood = [each.last_index for each in found if each.node in hit]
             self.absent_index = min(stood, default=self.absent_index)
-        if fault.lasts:  # before it is done: an interrupt in between must find it
+        if fault.lasts:  # register first, so that cleanup finds it after an interrupt
             self._lasting.append(_Lasting(number, fault, names))
         fault.inject(self._cluster, names)
         self._set_network(self._lasting)
@@ -108,8 +110,7 @@ class Nemesis:
         self._log.add(Observed(str(fault.__struct_config__.tag), name, took_effect))
 
     def heal(self, target: str = "", *, everything: bool = False) -> None:
-        """Heal the latest fault, or all of them, or whatever is wrong with `target` alone. Raises
-        `ClusterError` if that does not work."""
+        """Heal the latest fault, all faults, or those on `target`. Raises `ClusterError`."""
         if target:
             names = self.find([target])
             for lasting in reversed(self._lasting):
@@ -121,9 +122,9 @@ class Nemesis:
             self._heal(lasting, lasting.names)
 
     def heal_whatever_happened(self) -> None:
-        """At the end, also after a failure: try every healing, and go on when one fails.
+        """Heal every fault as cleanup, logging errors instead of raising them.
 
-        An interrupt leaves what is not healed yet to the next call.
+        After an interrupt, the next call heals the rest.
         """
         self._unconfirmed.clear()  # only left after an interrupt, which must not wait for them
         while self._lasting:
@@ -135,8 +136,7 @@ class Nemesis:
                 self._lasting.pop()
 
     def find(self, parts: Sequence[str]) -> tuple[str, ...]:
-        """The names behind these parts; whoever is not there for a moment is waited for. Raises
-        `NoTarget`, `DrillFailed`."""
+        """Resolve roles to names, waiting briefly if needed. Raises `NoTarget`, `DrillFailed`."""
         absent = targets.missing(parts, self._cluster.topology, self._active)
         if absent:
             raise NoTarget(absent)
@@ -150,12 +150,12 @@ class Nemesis:
             self._cluster.sleep(LOOK_EVERY_S)
 
     def down(self) -> frozenset[str]:
-        """Whatever a fault that is not healed holds down."""
+        """The names affected by an active fault."""
         topology = self._cluster.topology
         hit = (within(name, topology) for each in self._lasting for name in each.names)
         return frozenset().union(*hit)
 
-    # How ----------------------------------------------------------------------------------------
+    # Internals
 
     def _heal(self, lasting: _Lasting, names: tuple[str, ...]) -> None:
         self._confirm([(lasting.fault, name) for name in names])
@@ -171,7 +171,7 @@ class Nemesis:
             self._log.add(Healed(lasting.number, name))
 
     def _set_network(self, lasting: Iterable[_Lasting]) -> None:
-        """All that is wrong at this moment, so that faults which overlap end each for itself."""
+        """Apply the full set of impairments, so that overlapping faults heal independently."""
         topology = self._cluster.topology
         self._cluster.set_network(
             [wrong for each in lasting for wrong in each.fault.impairments(topology, each.names)]

@@ -1,4 +1,4 @@
-"""The people on duty in a drill: they do what the runbooks ask of them, by typing commands."""
+"""Scripted operators that follow the runbooks during a drill."""
 
 from __future__ import annotations
 
@@ -27,22 +27,22 @@ from loadtest.evidence.events import EventLog, Stepped, Typed
 from node.ledger.windows import Act, Stop, Window
 
 BY: Final = "on-duty@drill"
-"""Who typed it, in the cluster's own events."""
+"""The operator's name in the cluster's event log."""
 
 
 SEEN: Final = "operator"
-"""What the people on duty saw, or decided."""
+"""The prefix of the operator's notes in the drill log."""
 
 _LOOK_EVERY_S: Final = 0.5
 _GOES_ON: Final = 2
-"""So many looks in a row must find more settled than the one before: one could be what was left."""
+"""Consecutive polls that must show progress; one alone could be requests already in flight."""
 
 _COUNTED_S: Final = 15.0
-"""So long a node with a new disk may take until it counts, before the next one gets its own."""
+"""How long to wait for a reinitialised node to get in sync before starting on the next."""
 
 
 class Way(enum.StrEnum):
-    """How settling can come back where it has stopped; the value is what goes on record."""
+    """How service can be restored after an outage. The values are log messages."""
 
     ONE_SITE = "there is no standby site, so waiting for the repair"
     BY_ITSELF = "failover is automatic, so no operator action is taken"
@@ -51,7 +51,7 @@ class Way(enum.StrEnum):
 
 
 def way_back(topology: Topology, done: Sequence[Fault]) -> Way:
-    """What the people on duty can wait for, or do, after these faults."""
+    """Choose how this topology recovers from these faults."""
     if len(topology.sites) < 2:
         return Way.ONE_SITE
     if topology.coordinators and topology.switching.mode is Mode.AUTOMATIC:
@@ -63,8 +63,10 @@ def way_back(topology: Topology, done: Sequence[Fault]) -> Way:
 
 
 class Duty:
-    """The people on duty at `cluster`. They look through `lookout`; what they see and type goes
-    into `log`, and lists of what is given up into a folder below `keep`."""
+    """Acts as the on-call operator: fails over manually and reinitialises discarded nodes.
+
+    Its notes and commands go to `log`, and lists of discarded transactions below `keep`.
+    """
 
     def __init__(self, cluster: Cluster, lookout: Lookout, log: EventLog, keep: Path) -> None:
         self._cluster = cluster
@@ -75,22 +77,22 @@ class Duty:
         self._keep = keep / "given-up"
 
     def act(self, within_s: float, done: Sequence[Fault]) -> None:
-        """Do what has to be done now, `done` being the faults of this drill so far.
+        """Take any action that the runbooks require after the faults in `done`.
 
-        Raises `ClusterError`, `ProgramFailed` where a program does not do as it is told.
+        Raises `ClusterError`, or the cluster's own error if a process cannot be restarted.
         """
         began_ms = self._cluster.now_ms()
-        if not self._goes_on(began_ms + within_s * 1000):
+        if not self._makes_progress(began_ms + within_s * 1000):
             way = way_back(self._topology, done)
             self._note(f"payments have stopped; {way}")
             if way is Way.PEOPLE:
-                self._let_take_over(began_ms + self._topology.operators.decide_s * 1000)
+                self._fail_over(began_ms + self._topology.operators.decide_s * 1000)
         self._give_new_disks()
 
     # An outage ----------------------------------------------------------------------------------
 
-    def _goes_on(self, until_ms: float) -> bool:
-        """Does more and more get settled, as seen before `until_ms` at the latest?"""
+    def _makes_progress(self, until_ms: float) -> bool:
+        """Whether payments are seen to make progress by `until_ms`."""
         before: tuple[str, int, int] | None = None
         found = 0
         while True:
@@ -105,8 +107,8 @@ class Duty:
             before = now
             self._cluster.sleep(_LOOK_EVERY_S)
 
-    def _let_take_over(self, decided_ms: float) -> None:
-        if self._goes_on(decided_ms):
+    def _fail_over(self, decided_ms: float) -> None:
+        if self._makes_progress(decided_ms):
             self._note("payments resumed before the manual failover")
             return
         to = self._standby()
@@ -120,19 +122,19 @@ class Duty:
             self._note(f"the standby cannot take over: {problem}")
 
     def lacks_something(self, to: str) -> bool:
-        """Does it take over with loss only? Raises `RegistryError` where etcd does not say."""
+        """Whether promoting site `to` needs a forced failover. Reads etcd, which can fail."""
         configuration = cluster_status.read(self._topology).configuration
         return configuration is None or bool(switch_refusal(configuration, to))
 
     def switch(self, to: str) -> str:
-        """Without loss; returns what came of it."""
+        """Switch sites without data loss, and return a log message."""
         return f"{site_switch.switch(self._topology, to, by=BY).leader} leads in site {to}"
 
     def promote(self, to: str) -> str:
-        """The same with loss."""
+        """Force a failover, accepting data loss, and return a log message."""
 
         def confirmed(question: str, site: str) -> bool:
-            """Whoever is asked has waited, and decided; that the other site is off can be seen."""
+            """Confirm the promotion, but confirm that the old site is off only if it is."""
             return site == to or self.is_off(site)
 
         promotion = Promotion(self._topology, to, BY, confirmed, self._keep, say=lambda line: None)
@@ -142,12 +144,12 @@ class Duty:
         return f"{leader.node} promoted in site {to}; data loss: {lacks}"
 
     def is_off(self, site: str) -> bool:
-        """Does none of its settlement nodes run any more?"""
+        """Whether all of the site's nodes have stopped."""
         running = self._cluster.running()
         return not any(node.name in running for node in self._topology.site(site).nodes)
 
     def _standby(self) -> str:
-        """The site that does not settle, by whatever node still answers."""
+        """The standby site, according to the reachable node with the highest epoch."""
         said = [each for each in self._lookout.statuses().values() if each and each.active_site]
         newest = max(said, key=lambda each: each.epoch, default=None)
         active = newest.active_site if newest else self._topology.active_site
@@ -156,7 +158,7 @@ class Duty:
     # Afterwards ---------------------------------------------------------------------------------
 
     def _give_new_disks(self) -> None:
-        """To the nodes that are back with a disk that was given up, one after the other."""
+        """Reinitialise, one at a time, the returned nodes whose data was discarded."""
         leader = self._lookout.leader()
         if leader is None:
             return
@@ -167,10 +169,10 @@ class Duty:
             self._cluster.stop([name])
             self._cluster.replace_disk(name)
             self._cluster.start([name])
-            if not self._cluster.wait(partial(self._counts, name), _COUNTED_S, _LOOK_EVERY_S):
+            if not self._cluster.wait(partial(self._is_in_sync, name), _COUNTED_S, _LOOK_EVERY_S):
                 self._note(f"{name} is not in sync after {_COUNTED_S:.0f} s; continuing")
 
-    def _counts(self, name: str) -> bool:
+    def _is_in_sync(self, name: str) -> bool:
         leader = self._lookout.leader()
         return leader is not None and name in {each.partition("/")[0] for each in leader.counted}
 
@@ -182,7 +184,10 @@ _HOURS_MS: Final = 6 * 3600 * 1000
 
 
 class Rehearsal:
-    """From `old` to the system that `cluster` is made of now. `sell` as for `CutoverRunner`."""
+    """Runs a cutover from the topology `old` to the cluster's own during a drill.
+
+    `sell` sends the test payments, as for `CutoverRunner`.
+    """
 
     def __init__(
         self, cluster: Cluster, old: Topology, sell: Callable[[int], Sequence[str]], log: EventLog
@@ -195,7 +200,7 @@ class Rehearsal:
         cluster.become(old_system_within(self._new, old))
 
     def go(self, to: str) -> None:
-        """Take all steps up to this one, or go back. Raises `ClusterError`."""
+        """Run all steps up to `to`, or roll back. Raises `ClusterError`."""
         if not self._planned:
             self._operator(_ONE).plan(self._new, _window(), way_back_ms=1, trial_ms=0)
             self._planned = True
@@ -210,7 +215,7 @@ class Rehearsal:
         while step != Step(to):
             self._log.add(Typed("kessai cutover next"))
             if self._operator(_ONE).read().next is Step.COMPLETE:
-                with suppress(ClusterError):  # the other one has to
+                with suppress(ClusterError):  # completion needs a second operator
                     self._operator(_ONE).next()
                 taken = self._operator(_OTHER).next()
             else:
@@ -223,7 +228,7 @@ class Rehearsal:
 
 
 def _window() -> Window:
-    """One that holds now, and on its reserve date, too; terminals under load may pass."""
+    """A service window active now, also on its fallback date, that exempts the load's terminals."""
     now_ms = time.time_ns() // 1_000_000 - 60_000
     stops = (Stop(now_ms, tuple(Act)),)
     return Window("rehearsal", now_ms, now_ms + _HOURS_MS, stops, now_ms + 1, passes=("T",))

@@ -16,8 +16,9 @@ _TARGET: Final = "cluster"
 
 
 class Overload(Step, frozen=True, tag="overload"):
-    """Measure peak goodput, offer `times` that for `for_s` without waiting for responses, then drop
-    the load and time the recovery. The drill's terminals keep paying throughout.
+    """Offer `times` the measured peak goodput for `for_s`, then time the recovery.
+
+    The added callers do not wait for responses. The drill's terminals keep paying throughout.
 
     `retries`: per failed call, after about 100 ms. `node_cpu`: limit each node to this many cores,
     so that the generator can outrun it. `kill_leader_after_s`: kill the leader during the overload.

@@ -1,4 +1,4 @@
-"""All that one drill left in its evidence folder, read and typed. Ledgers stay on disk."""
+"""Writes, reads and evaluates a drill's evidence directory."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ DRILL: Final = "drill.json"
 EVENTS: Final = "events.ndjson"
 TOPOLOGY: Final = "topology.json"
 PLAYING: Final = "playing.json"
-"""Locked as long as it plays: who plays it, for whoever watches."""
+"""A status file that the runner keeps locked while the drill runs."""
 
 _T = TypeVar("_T")
 
 
 class Playing(msgspec.Struct, frozen=True):
-    """The process that plays a drill, and which step it is at."""
+    """The pid and current step of a running drill."""
 
     pid: int
     step: int = 0
@@ -51,9 +51,10 @@ class Playing(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Dossier:
-    """One drill's evidence. `journal` is in the order of time, on the clock of the histories.
+    """One drill's evidence in memory, except for the ledgers.
 
-    `seal`: the SHA-256 of the manifest, which is worth noting down elsewhere.
+    `journal`: the node and coordinator logs, merged on the histories' clock. `seal`: the manifest's
+    SHA-256.
     """
 
     folder: Path
@@ -94,7 +95,7 @@ def read_verdict(folder: Path) -> DrillVerdict:
 
 
 def read_topology(folder: Path) -> Topology:
-    """What it was played on. Raises `EvidenceError`."""
+    """The topology that the drill ran on. Raises `EvidenceError`."""
     path = folder / TOPOLOGY
     try:
         return decode_topology(path.read_bytes())
@@ -103,7 +104,7 @@ def read_topology(folder: Path) -> Topology:
 
 
 def read_drill(folder: Path) -> Drill:
-    """What was played. Raises `EvidenceError`."""
+    """The drill definition. Raises `EvidenceError`."""
     path = folder / DRILL
     try:
         return drills.from_plain(_decoded(path, dict[str, Any]))
@@ -112,7 +113,7 @@ def read_drill(folder: Path) -> Drill:
 
 
 def read_events(folder: Path) -> tuple[AnyEvent, ...]:
-    """What the runner did and saw, in its order. Raises `EvidenceError`."""
+    """The runner's events, in order. Raises `EvidenceError`."""
     path = folder / EVENTS
     try:
         if old_layout.is_first_release(folder):
@@ -141,7 +142,7 @@ def _journal(folder: Path, offset_ms: float) -> tuple[Entry, ...]:
 
 
 def keep_logs(folder: Path, cluster: Cluster) -> None:
-    """Copy what the nodes and coordinators wrote."""
+    """Copy the node and coordinator logs into the evidence."""
     topology = cluster.topology
     names = [each.name for each in topology.nodes]
     for name in [*names, *(each.name for each in topology.coordinators)]:
@@ -167,7 +168,7 @@ def judge(
 def judge_evidence(
     thresholds: Thresholds, course: Course, told: Evidence, evidence_format: int = bundle.FORMAT
 ) -> DrillVerdict:
-    """The same by evidence that was read, or never was in a folder. Raises `NothingMeasured`."""
+    """Compute the verdict from evidence in memory. Raises `NothingMeasured`."""
     definitions = format1 if evidence_format == 1 else metrics
     disturbed = course.disturbed
     if course.disturbed_from_ms is None and evidence_format > 1:
@@ -178,14 +179,13 @@ def judge_evidence(
 
 
 def begin(folder: Path, drill: Drill, topology: Topology) -> None:
-    """Write down what is played."""
+    """Write the drill definition and topology."""
     for name, content in ((DRILL, drill), (TOPOLOGY, topology)):
         (folder / name).write_bytes(msgspec.json.format(msgspec.json.encode(content), indent=2))
 
 
 class Marker:
-    """Says that this process plays what `folder` is the evidence of, until it is `remove`d, or this
-    process is gone."""
+    """A locked file that marks a drill as running until it is removed or the process exits."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / PLAYING
@@ -194,18 +194,18 @@ class Marker:
         self.at(0)
 
     def at(self, step: int) -> None:
-        """It is at this step."""
+        """Record the current step."""
         self._file.seek(0)
         self._file.write(msgspec.json.encode(Playing(os.getpid(), step)) + b"\n")
 
     def remove(self) -> None:
-        """It is over."""
+        """Delete the file and release the lock."""
         self._path.unlink(missing_ok=True)
         self._file.close()
 
 
 def who_plays(folder: Path) -> Playing | None:
-    """And which step; None if nobody does."""
+    """The status of the drill writing to `folder`; None if it is not running."""
     try:
         with (folder / PLAYING).open("rb") as file:
             try:
@@ -234,7 +234,7 @@ def seal(
 
 
 def versions() -> dict[str, str]:
-    """What the run ran on."""
+    """The Python, system and library versions for the manifest."""
     packages = ("grpcio", "locust", "gevent", "apsw", "protobuf")
     return {
         "python": sys.version.split()[0],

@@ -1,4 +1,4 @@
-"""One playing of one drill: the cluster, the load, the steps, the evidence, the verdict."""
+"""Runs one drill: starts the cluster and load, runs the steps, and seals the evidence."""
 
 from __future__ import annotations
 
@@ -50,12 +50,12 @@ _AGAIN_S: Final = 5.0  # a library may have swallowed the first one
 
 
 class OutOfTime(DrillFailed):
-    """The block lasted longer than it may."""
+    """The drill exceeded its time limit."""
 
 
 @contextmanager
 def at_most(within_s: float) -> Iterator[None]:
-    """Raises `OutOfTime` in the block, wherever it is by then. In the main thread only."""
+    """Interrupt the block with `OutOfTime` after a timeout. Main thread only."""
 
     def interrupt(number: int, frame: FrameType | None) -> None:
         raise OutOfTime(f"the drill timed out after {within_s:.0f} s (longest_s)")
@@ -74,7 +74,7 @@ def at_most(within_s: float) -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class Doing:
-    """What is played now: step `number` of `of`, in words; after the last one, healing."""
+    """The step that a drill is running: its description and position (`number` of `of`)."""
 
     words: str
     number: int
@@ -87,11 +87,10 @@ def play_steps(
     within_s: float,
     tell: Callable[[Doing], None],
 ) -> None:
-    """Fit the load to the machine, then play all steps, within so many seconds in all.
+    """Fit the load to the machine, run the steps under one overall timeout, and heal all faults.
 
-    What comes of it goes into the stage's log. What keeps a step from being played, or what the
-    cluster does not do although a step demands it, ends the drill early. `tell` hears what is done
-    now. Raises `GeneratorFailed` if the load ends.
+    Results go to the event log, and `tell` is called before each step. A step that fails or cannot
+    run ends the drill early. Raises `GeneratorFailed` if the load generator exits.
     """
     try:
         _run_steps(steps, stage, within_s, tell)
@@ -99,7 +98,7 @@ def play_steps(
     finally:
         tell(Doing("heal", len(steps) + 1, len(steps)))
         stage.nemesis.heal_whatever_happened()
-    _tell_who_leads(stage)
+    _log_leader(stage)
 
 
 def _run_steps(
@@ -108,7 +107,7 @@ def _run_steps(
     try:
         with at_most(within_s):
             stage.load.fit()
-            _tell_who_leads(stage)
+            _log_leader(stage)
             for number, step in enumerate(steps, start=1):
                 stage.load.generator.check()
                 tell(Doing(in_file_words(step), number, len(steps)))
@@ -126,18 +125,18 @@ def _run_steps(
         stage.log.add(Stopped(str(problem)))
 
 
-def _tell_who_leads(stage: Stage) -> None:
+def _log_leader(stage: Stage) -> None:
     leader = stage.cluster.wait(stage.lookout.leader, _LEADER_WITHIN_S, LOOK_EVERY_S)
     epoch = leader.epoch if leader else stage.lookout.epoch()
     stage.log.add(Led(leader.node if leader else "", epoch))
 
 
-_TO_HEAL_S: Final = 120.0  # the load goes on while a drill that was given up is healed
+_TO_HEAL_S: Final = 120.0  # the load continues while a timed-out drill is healed
 
 
 @dataclass(frozen=True, slots=True)
 class Teller:
-    """Where a run tells how it goes: a sentence, a second of load, the step that is played now."""
+    """Callbacks for a running drill's messages, per-second metrics and current step."""
 
     say: Callable[[str], None]
     progress: Callable[[Progress], None] = lambda progress: None
@@ -146,7 +145,7 @@ class Teller:
 
 @dataclass(frozen=True, slots=True)
 class Played:
-    """One drill played: its verdict, and where the evidence is."""
+    """A finished drill's verdict and evidence directory."""
 
     verdict: DrillVerdict
     folder: Path
@@ -154,11 +153,10 @@ class Played:
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """How to play it: with which seed, where its evidence goes, and the command that would repeat
-    it.
+    """Options for one drill run: seed, evidence location and the command that reproduces it.
 
-    `fitted`: the rate is known to suit this machine, so the load need not climb first.
-    `exact`: the user chose the rate, so the drill is inconclusive if it is not reached.
+    `fitted`: the rate is known to suit this machine, so capacity is not measured first. `exact`:
+    the user chose the rate, so the drill is inconclusive if it is not reached.
     """
 
     seed: int
@@ -169,7 +167,7 @@ class Wanted:
 
 
 class Run:
-    """One playing of one drill on a cluster that does not run yet."""
+    """Runs one drill on a cluster that has not been started yet."""
 
     def __init__(self, drill: Drill, cluster: Cluster, wanted: Wanted, teller: Teller) -> None:
         self._drill = drill
@@ -198,7 +196,7 @@ class Run:
             self._rehearsal = Rehearsal(cluster, old, self._sell, self._log)
 
     def play(self) -> Played:
-        """Play it to the end, or heal and clear up and raise what stopped it."""
+        """Run the drill. On an error, heal the faults and stop the cluster before re-raising."""
         self.folder.mkdir(parents=True)
         cluster = self._cluster
         record.begin(self.folder, self._drill, cluster.topology)
@@ -211,7 +209,7 @@ class Run:
             self._gather(cluster)
         except BaseException as problem:
             self._log.add(Stopped(f"{type(problem).__name__}: {problem}"))
-            nemesis.heal_whatever_happened()  # also after a second Ctrl-C, while it was healed
+            nemesis.heal_whatever_happened()  # in case a second Ctrl-C interrupted the healing
             raise
         finally:
             cluster.stop(grace_s=3.0)
@@ -272,7 +270,7 @@ class Run:
         return sold(next(self._rounds), date, self.folder, self._generator.ask)
 
     def _on_host(self, command: list[str]) -> list[str]:
-        """The command that runs it where the terminals stand."""
+        """Wrap a command to run on the terminals' host."""
         return self._cluster.command_on(TERMINALS, command)
 
     def _progress(self, progress: Progress) -> None:
@@ -308,9 +306,9 @@ class Run:
 def play(
     drill: Drill, topology: Topology, root: Path, wanted: Wanted, teller: Teller, **options: Any
 ) -> Played:
-    """Play a drill on an empty cluster of its own below `root`, of the kind that it takes.
+    """Run a drill on a new, empty cluster below `root`.
 
-    `options` as for `deploy.local.open.opened`. Raises `ClusterError`, and what `Run.play` does.
+    `options` are passed on when the cluster is opened. Raises `ClusterError`, `GeneratorFailed`.
     """
     kind = choose(drill.name, drill.needs, drill.on)
     drill = msgspec.structs.replace(drill, on=kind)

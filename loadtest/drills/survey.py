@@ -1,4 +1,4 @@
-"""One settlement of each of the seven services: what is still offered where the terminals stand?"""
+"""Probes service availability with one payment for each of the seven services."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from loadtest.drills.watch import DrillFailed
 from loadtest.evidence.events import Surveyed
 
 HISTORIES: Final = "history-services-*.ndjson"
-"""A history for each time that all services were asked for, in the evidence folder."""
+"""The evidence has one such history per round of probes."""
 
 _TO_SELL_S: Final = 10.0
 
 
 def one_of_each(round_: int, business_date: int) -> tuple[Request, ...]:
-    """A request of each service, each from a terminal of its own; all can be approved."""
+    """One approvable request per service, each from its own terminal."""
     return tuple(
         Request(
             "SHOP-SEVEN",
@@ -49,12 +49,11 @@ def taken_back(requests: Iterable[Request]) -> tuple[Request, ...]:
 
 
 Ask = Callable[[Sequence[Request], Path, float], None]
-"""Asks for these within so many seconds, and returns when the history at this path has it all."""
+"""Sends requests with a timeout in seconds, and returns once the given history has the results."""
 
 
 def offered(requests: Sequence[Request], history: Path, ask: Ask, within_s: float) -> Surveyed:
-    """Offered is what was approved in time; of the others it tells what was heard instead. Raises
-    `DrillFailed` where nobody asked."""
+    """Send the probes and report which were approved. Raises `DrillFailed` if none was sent."""
     ask(requests, history, within_s)
     if not history.exists():
         raise DrillFailed(f"the service probes were not sent within {within_s:.0f} s")
@@ -62,22 +61,22 @@ def offered(requests: Sequence[Request], history: Path, ask: Ask, within_s: floa
 
 
 def sold(round_: int, business_date: int, folder: Path, ask: Ask) -> Sequence[str]:
-    """Sell one of each, and take all of it back; what was refused."""
+    """Send and then reverse one payment per service; return the failures."""
     sales = one_of_each(round_, business_date)
     refused: list[str] = []
     for name, requests in (("services", sales), ("reversals", taken_back(sales))):
         history = folder / f"history-{name}-{round_}.ndjson"
         try:
             refused += offered(requests, history, ask, _TO_SELL_S).refused
-        except DrillFailed as problem:  # whatever was sold has to be taken back
+        except DrillFailed as problem:  # the reversals must still be sent
             refused.append(str(problem))
     return refused
 
 
 def fewest(folder: Path) -> int | None:
-    """The fewest services that were offered whenever all were asked for, by their histories alone.
+    """The minimum number of available services over all rounds; None if there were none.
 
-    None where they never were. Raises `OSError`, `HistoryError`.
+    Raises `OSError`, `HistoryError`.
     """
     counts = []
     for path in sorted(folder.glob(HISTORIES)):
@@ -87,7 +86,7 @@ def fewest(folder: Path) -> int | None:
 
 
 def surveyed(requests: Iterable[Request], told: Iterable[ResultRecord]) -> Surveyed:
-    """What was heard of each request."""
+    """Summarise the final result of each probe."""
     last = {line.key: line for line in told}
     heard = [(request, last.get(request.key)) for request in requests]
     return Surveyed(

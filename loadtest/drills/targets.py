@@ -55,7 +55,7 @@ _PARTS: Final = (
 
 
 class TargetKind(enum.StrEnum):
-    """What a target can be. The values are written for error messages."""
+    """The kinds of target that a fault can have. The values are written for error messages."""
 
     NODE = 'a node (such as "leader")'
     ETCD = 'an etcd member (such as "etcd-leader")'
@@ -70,13 +70,16 @@ PROCESSES: Final = (TargetKind.NODE, TargetKind.ETCD, TargetKind.COORDINATOR, Ta
 
 
 class NoTarget(LookupError):
-    """Nobody plays the part; the message says which."""
+    """A fault's target cannot be resolved in this cluster."""
 
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """Who plays what now. `active` is the site that settles, `down` whatever a fault that is not
-    healed took away, `touched` whom this drill has hurt so far. What is empty is not known."""
+    """A snapshot of the cluster's roles, used to resolve fault targets.
+
+    `active`: the active site. `down`: names with an active fault. `touched`: names targeted so far.
+    An empty string means unknown.
+    """
 
     topology: Topology
     leader: str = ""
@@ -87,7 +90,7 @@ class Moment:
 
 
 def find(parts: Iterable[str], moment: Moment) -> tuple[str, ...]:
-    """The names behind these parts; whoever plays one plays no other. Raises `NoTarget`."""
+    """Resolve roles to distinct names. Raises `NoTarget`."""
     found: dict[str, None] = {}
     for part in parts:
         for name in _find(part, moment):
@@ -97,8 +100,7 @@ def find(parts: Iterable[str], moment: Moment) -> tuple[str, ...]:
 
 
 def missing(parts: Iterable[str], topology: Topology, active: str) -> str:
-    """What these parts take that a topology does not have, also when all is well there and the site
-    `active` settles; empty where it has everything."""
+    """Why these targets do not exist in a healthy cluster with this active site; else empty."""
     try:
         find(parts, _healthy(topology, active))
     except NoTarget as problem:
@@ -129,7 +131,7 @@ def _healthy(topology: Topology, active: str) -> Moment:
 
 
 def within(name: str, topology: Topology) -> frozenset[str]:
-    """The name, and all that stands there where it is a place."""
+    """The name and, if it is a site, all of its processes."""
     place = name.removeprefix(SITE)
     return frozenset((name, *(topology.at(place) if place != name else ())))
 
@@ -179,7 +181,7 @@ def _find(part: str, now: Moment) -> tuple[str, ...]:
 
 
 def _names(topology: Topology) -> tuple[str, ...]:
-    """What a drill can mean by its own name, but for switches."""
+    """All literal target names except network switches."""
     places = topology.places()
     sites = [site.name for site in topology.sites]
     return (
@@ -209,7 +211,7 @@ def _standby(now: Moment) -> str:
 
 
 def _one(part: str, names: Iterable[str], now: Moment) -> tuple[str, ...]:
-    """The first that is not down, and was left alone if there is one."""
+    """The first name that is not down, preferring one not targeted before."""
     there = list(names)
     up = [name for name in there if name not in now.down]
     if not up:

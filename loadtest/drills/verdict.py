@@ -1,7 +1,7 @@
-"""The verdict of a drill: figures against thresholds, and what the checkers found.
+"""Computes a drill's verdict from its metrics, thresholds and checker findings.
 
-PASS: everything asked was answered, and well. FAIL: something is proven wrong. INCONCLUSIVE: the
-drill could not be played, or a checker has no answer.
+PASS: every check succeeded. FAIL: a violation or a missed threshold. INCONCLUSIVE: the drill could
+not run as written, or a checker reached no result.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from loadtest.evidence.ruling import Ruling as Ruling
 
 _REASON_WIDTH: Final = 70
 _NOBODY: Final = "nobody"
-_ON_THE_WAY_MS: Final = 200.0  # payments due so long before a fault may be under way
+_ON_THE_WAY_MS: Final = 200.0  # payments scheduled this long before a fault may be in flight
 _LABELS: Final = {
     "time terminals could not settle": "downtime (RTO)",
     "approvals lost": "lost payments (RPO)",
@@ -57,7 +57,7 @@ _LABELS: Final = {
 
 
 def worst(rulings: Iterable[Ruling]) -> Ruling:
-    """Of several: one that failed counts most, then one that could not be judged; PASS of none."""
+    """The worst result: FAIL, then INCONCLUSIVE, then PASS (also for no results)."""
     found = set(rulings)
     return next((each for each in (Ruling.FAIL, Ruling.INCONCLUSIVE) if each in found), Ruling.PASS)
 
@@ -90,11 +90,11 @@ def row_label(what: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Course:
-    """How the drill went. `unplayed`: why it could not be played out.
+    """What happened during a drill, summarised from its event log.
 
-    `broken`: what the cluster did not do although a step demands it. `disturbed`: from the first
-    fault to the last steady state; None where there was none, or it never ended. `healed_ms`: when
-    something was healed first. `services`: the fewest offered whenever they were asked for.
+    `unplayed`: why it could not be completed. `broken`: the step checks that failed.
+    `disturbed_from_ms`, `disturbed_to_ms`: the first fault and the last steady state, if any.
+    `healed_ms`: the first repair. `services`: the minimum number available at any probe.
     """
 
     leader_before: str = ""
@@ -117,7 +117,7 @@ class Course:
 
     @property
     def disturbed(self) -> tuple[float, float]:
-        """The same moments; what did not come is infinitely late."""
+        """The interval from the first fault to the last steady state; infinity if missing."""
         first_ms, last_ms = self.disturbed_from_ms, self.disturbed_to_ms
         return (
             math.inf if first_ms is None else first_ms,
@@ -126,7 +126,7 @@ class Course:
 
 
 def course_of(events: Sequence[AnyEvent]) -> Course:
-    """How a drill went, by its events; histories know the rest."""
+    """Summarise the events. Fields that need the histories keep their defaults."""
     faults = [event.at_ms for event in events if isinstance(event, Injected)]
     steady = [event.at_ms for event in events if isinstance(event, Steady)]
     healed = [event.at_ms for event in events if isinstance(event, Healed)]
@@ -165,8 +165,10 @@ def course_of(events: Sequence[AnyEvent]) -> Course:
 
 @dataclass(frozen=True, slots=True)
 class DrillVerdict:
-    """Everything that was judged and told, as `verdict.json` has it. Without `figures` no load was
-    measured."""
+    """A drill's result with its metrics and findings, as stored in `verdict.json`.
+
+    `figures` is None if no load was measured.
+    """
 
     ruling: Ruling
     rows: tuple[Row, ...]
@@ -190,7 +192,7 @@ def judge(
     if proven is Verdict.FAIL or (course.broken and not ineffective):
         ruling = Ruling.FAIL
     elif proven is Verdict.UNKNOWN or course.unplayed or figures is None:
-        ruling = Ruling.INCONCLUSIVE  # limits mean little where the fault was not the one meant
+        ruling = Ruling.INCONCLUSIVE  # thresholds mean little if the drill did not run as written
     elif any(row.good is False for row in rows):
         ruling = Ruling.FAIL
     else:
@@ -248,11 +250,11 @@ def _rows(
             f"{figures.unserved:,} of {figures.slots:,}",
             *_within(figures.unserved, thresholds.unserved),
         ),
-        *_of_the_machine(course),
-        *_of_overloads(thresholds, course.overloads),
+        *_capacity_rows(course),
+        *_overload_rows(thresholds, course.overloads),
         Row("answered", "応答件数", _answered(figures)),
-        *(_of_payments(thresholds, figures) if strict else ()),
-        *_of_faults(course.observed),
+        *(_payment_rows(thresholds, figures) if strict else ()),
+        *_fault_rows(course.observed),
         measured(
             Row(
                 "p50 / p99 from the intended start",
@@ -295,10 +297,10 @@ def _rows(
                 thresholds.resumed_ms,
             )
         )
-    return (*rows, *_of_people(thresholds, course))
+    return (*rows, *_service_rows(thresholds, course))
 
 
-def _of_payments(thresholds: Thresholds, figures: Figures) -> Iterator[Row]:
+def _payment_rows(thresholds: Thresholds, figures: Figures) -> Iterator[Row]:
     """Payments must be approved, and few requests refused other than for an expected reason."""
     approved = figures.payments_approved
     yield Row(
@@ -322,14 +324,14 @@ def _of_payments(thresholds: Thresholds, figures: Figures) -> Iterator[Row]:
     yield Row("refused", "エラー応答", value, f"<= {limit:g}%", percent <= limit)
 
 
-def _of_faults(observed: Sequence[Observed]) -> Iterator[Row]:
+def _fault_rows(observed: Sequence[Observed]) -> Iterator[Row]:
     if observed:
         others = [each for each in observed if not each.took_effect]
         count = f"{len(observed) - len(others)} of {len(observed)}"
         yield Row("faults confirmed", "障害の発生確認", "; ".join([count, *map(sentence, others)]))
 
 
-def _of_overloads(thresholds: Thresholds, overloads: Sequence[OverloadResult]) -> Iterator[Row]:
+def _overload_rows(thresholds: Thresholds, overloads: Sequence[OverloadResult]) -> Iterator[Row]:
     minimum = thresholds.goodput_percent
     if not overloads and {minimum, thresholds.recovery_ms, thresholds.leader_changes} != {None}:
         yield Row("overload", "過負荷", "no data", "an overload step", False)
@@ -362,8 +364,8 @@ def _of_overloads(thresholds: Thresholds, overloads: Sequence[OverloadResult]) -
         )
 
 
-def _of_the_machine(course: Course) -> Iterator[Row]:
-    """What it bore."""
+def _capacity_rows(course: Course) -> Iterator[Row]:
+    """Rows for the fitted load and the measured capacities."""
     if course.fit:
         yield Row("load", "負荷", sentence(course.fit).removeprefix("load: "))
     for each in course.carried:
@@ -376,8 +378,8 @@ def _of_the_machine(course: Course) -> Iterator[Row]:
         )
 
 
-def _of_people(thresholds: Thresholds, course: Course) -> list[Row]:
-    """What is still offered to customers, and what the people on duty had to do for it."""
+def _service_rows(thresholds: Thresholds, course: Course) -> list[Row]:
+    """Rows for service availability and operator commands."""
     rows = []
     if course.services is not None or thresholds.services is not None:
         known = "not asked" if course.services is None else f"{course.services} of {len(OFFERED)}"
@@ -400,7 +402,7 @@ def _bounded(what: str, what_ja: str, value_ms: float, limit_ms: float | None) -
 
 
 def _within(value: float, limit: float | None, unit: str = "") -> tuple[str, bool | None]:
-    """The limit in words, and is it held?"""
+    """The formatted threshold, and whether it is met."""
     if limit is None:
         return "", None
     return f"<= {limit:,.0f}{unit}" if limit else "0", value <= limit

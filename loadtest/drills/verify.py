@@ -1,11 +1,9 @@
-"""Judges a drill again from its evidence folder alone, and finds files that are not as sealed.
+"""Verifies sealed evidence: checks the file hashes and recomputes the verdict.
 
-Every checker is asked again, the figures are taken anew from the histories, and both are laid
-beside what was sealed. What only the runner could see (who led, when the cluster was disturbed) is
-taken from its record, which must not contradict itself.
+The checkers and metrics are rerun and compared with the sealed results. Facts that only the runner
+could observe, such as leaders and fault times, come from its event log.
 
-The hashes show what happened to a folder since it was sealed. They cannot show that somebody wrote
-the folder and its manifest anew: note the manifest's own hash down elsewhere for that.
+The manifest is not signed. To detect a rewritten one, store its hash elsewhere.
 """
 
 from __future__ import annotations
@@ -28,7 +26,7 @@ _TOLERANCE_MS: Final = 0.001
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """Something that comes out otherwise than it was sealed, in words."""
+    """A recomputed value that differs from the sealed one."""
 
     what: str
     sealed: str
@@ -37,10 +35,10 @@ class Difference:
 
 @dataclass(frozen=True, slots=True)
 class Verified:
-    """What came of judging again. `sealed` None: the sealed verdict cannot be read any more.
+    """The result of verifying an evidence directory.
 
-    `altered`: files that were changed, added, or are missing. `notes`: what could not be judged
-    again, and why.
+    `sealed` is None if the sealed verdict is unreadable. `altered`: changed, added and missing
+    files. `notes`: why something could not be recomputed.
     """
 
     folder: str
@@ -55,13 +53,13 @@ class Verified:
 
     @property
     def holds(self) -> bool:
-        """Is every file as it was sealed, and the verdict the same, for the same reasons?"""
+        """Whether all files are intact and all recomputed results match."""
         same = self.sealed is not None and self.sealed is self.now
         return same and not self.altered and not self.differences
 
 
 def verify(folder: Path) -> Verified:
-    """Judge again. Raises `EvidenceError` where the folder holds no evidence that can be read."""
+    """Verify a directory. Raises `EvidenceError` if it has no readable evidence."""
     manifest = bundle.read_manifest(folder)
     altered = bundle.altered(folder)
     found = Verified(

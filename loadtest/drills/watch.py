@@ -1,4 +1,4 @@
-"""Looks at the cluster of a drill, and waits until its leader says what is wanted."""
+"""Polls a drill's cluster, and waits for its leader to report a given state."""
 
 from __future__ import annotations
 
@@ -11,25 +11,25 @@ from deploy.topology import Topology
 from loadtest.evidence.events import LAG_MAX, Admitted, EventLog
 
 LOOK_EVERY_S: Final = 0.25
-"""How often the nodes are asked how they are: asking six costs the load something."""
+"""Status polling interval. Polling faster would take CPU from the load."""
 
 _STATUS_S: Final = 1.0
 
 
 class DrillFailed(RuntimeError):
-    """The drill could not be played as written; the message says which step and why."""
+    """The drill could not run as written; the message gives the step and the reason."""
 
 
 class PromiseBroken(DrillFailed):
-    """The cluster did not do what a step demands of it: the drill has failed, whatever follows."""
+    """The cluster failed a step's check, which fails the drill."""
 
 
 class NotReached(DrillFailed):
-    """What a step waits for did not come in time."""
+    """A step timed out waiting for a cluster state."""
 
 
 class Lookout:
-    """Looks at `cluster`. Whoever is newly counted as in sync goes into `log`."""
+    """Polls the status of a drill's nodes, and logs replicas that join the in-sync set."""
 
     def __init__(self, cluster: Cluster, log: EventLog) -> None:
         self._cluster = cluster
@@ -37,15 +37,15 @@ class Lookout:
         self._counted: frozenset[str] | None = None
 
     def statuses(self) -> dict[str, NodeStatus | None]:
-        """Each node's status, None for a silent one."""
+        """Each node's status; None if it is unreachable."""
         found = self._cluster.statuses(timeout_s=_STATUS_S)
         leader = leader_of(found)
         if leader is not None:
-            self._tell_admitted(leader)
+            self._log_admitted(leader)
         return found
 
-    def _tell_admitted(self, leader: NodeStatus) -> None:
-        """Who counts now and did not before, and how far it is behind."""
+    def _log_admitted(self, leader: NodeStatus) -> None:
+        """Log each new in-sync replica with its lag."""
         counted, before = frozenset(leader.counted), self._counted
         self._counted = counted
         if before is not None:
@@ -62,7 +62,7 @@ class Lookout:
         return max((each.epoch for each in self.statuses().values() if each), default=0)
 
     def reasons(self) -> dict[str, str]:
-        """Why nodes that answer do not serve, by node."""
+        """The reason that each reachable node gives for not serving."""
         return {
             each.node: each.reason
             for each in self.statuses().values()
@@ -70,7 +70,7 @@ class Lookout:
         }
 
     def await_leader(self, within_s: float, lacks: Callable[[NodeStatus], str]) -> NodeStatus:
-        """Wait for a leader that lacks nothing. Raises `NotReached` with what it lacks."""
+        """Wait until `lacks(leader)` is empty. Raises `NotReached` with its last value."""
         until_ms = self._cluster.now_ms() + within_s * 1000
         missing, seen = "a leader", "no leader"
         while self._cluster.now_ms() < until_ms:
@@ -83,7 +83,7 @@ class Lookout:
         raise NotReached(f"waited {within_s:.0f} s for {missing}; last seen: {seen}")
 
     def committed(self, nodes: Sequence[str], within_s: float) -> dict[str, int]:
-        """The commit index that each of these nodes says first; without those that stay silent."""
+        """The first commit index that each node reports, omitting unreachable nodes."""
         found: dict[str, int] = {}
 
         def all_said() -> bool:
@@ -97,11 +97,10 @@ class Lookout:
 
 
 def lacking(leader: NodeStatus, topology: Topology, down: Collection[str] = ()) -> str:
-    """What is not as it can be while these nodes are `down`, by this leader's word; "": nothing.
+    """What the cluster lacks to be fully replicated without the nodes in `down`; else empty.
 
-    All others of the active site are in sync; those of the other site, too, unless that is sent
-    what was settled once in a while only: then they are connected. Nobody who is down counts, and
-    whoever counts is close.
+    Every other node must be in sync and caught up, or just connected if it is an asynchronous
+    standby. No node in `down` may be in an in-sync set.
     """
     counted = {replica.partition("/")[0] for replica in leader.counted}
     connected = {peer.node for peer in leader.peers if peer.connected}
@@ -121,9 +120,9 @@ def lacking(leader: NodeStatus, topology: Topology, down: Collection[str] = ()) 
 
 
 def together(leader: NodeStatus) -> bool:
-    """Is every counted replica connected and at most a moment behind?
+    """Whether every in-sync replica is connected and caught up.
 
-    One that was restarted within the eviction time never left the set, but may still be away.
+    A node restarted within the eviction timeout never left the set, but may still be down.
     """
     return all(
         peer.connected and peer.lag <= LAG_MAX
@@ -133,7 +132,7 @@ def together(leader: NodeStatus) -> bool:
 
 
 def in_words(leader: NodeStatus) -> str:
-    """Who leads, who is in sync and how the sites stand, as a line for the record."""
+    """A log line with the leader, the in-sync sets and the replication mode."""
     names = ", ".join(replica.partition("/")[0] for replica in leader.in_sync)
     standby = ", ".join(replica.partition("/")[0] for replica in leader.standby_in_sync)
     return (

@@ -1,8 +1,8 @@
-"""The evidence folder: what a run leaves behind, so that anybody can judge it again.
+"""Reads and seals an evidence directory, from which a run's verdict can be recomputed.
 
 | file | what |
 |---|---|
-| `history-*.ndjson` | what terminals intended and heard (loadtest/client/history.py) |
+| `history-*.ndjson` | the terminals' requests and responses (loadtest/client/history.py) |
 | `ledger-NODE.ndjson` | one replica's log and ledger as of one index (node/storage/export.py) |
 | `replicas.json` | each replica's status and audit at the end, and which were in sync |
 | `events.ndjson` | what the runner did and saw, and when |
@@ -43,14 +43,14 @@ _LEDGER_FORMAT: Final = 1
 
 
 class EvidenceError(ValueError):
-    """Evidence that cannot be used; the message names the file and what is wrong with it."""
+    """Missing or corrupt evidence; the message names the file and the problem."""
 
 
 class Replicas(msgspec.Struct, frozen=True):
-    """All replicas at the end. `states`: what each node said of itself; None: it did not answer.
+    """The status and audit of every replica at the end of a run (`replicas.json`).
 
-    `counted`: all that counted, by the leader's word, as node/disk. `given_up`: those that a
-    promotion with loss gave up.
+    A state is None if the node was unreachable. `counted`: the leader's in-sync replicas, as
+    node/disk. `given_up`: those discarded by a forced failover.
     """
 
     states: dict[str, dict[str, Any] | None]
@@ -60,7 +60,7 @@ class Replicas(msgspec.Struct, frozen=True):
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """What was run, with what, and the hash of every file."""
+    """A run's command, seed and versions, and the SHA-256 of every evidence file."""
 
     name: str
     command: str
@@ -96,14 +96,13 @@ def _read_replicas(path: Path) -> Replicas:
 
 
 def read_ledger(path: Path, in_sync: Iterable[str]) -> Ledger:
-    """One exported ledger, which must be whole. Raises `EvidenceError`."""
+    """Read a complete ledger export. Raises `EvidenceError`."""
     with path.open("rb") as file:
         return to_ledger(file, in_sync, str(path))
 
 
 def to_ledger(lines: Iterable[bytes | str], in_sync: Iterable[str], where: str) -> Ledger:
-    """The ledger that an export's lines say, all of them. `where` they are from is for the words of
-    `EvidenceError`."""
+    """Parse a complete ledger export. Raises `EvidenceError`, naming `where` as the source."""
     decode = msgspec.json.Decoder(LedgerLine).decode
     rows: list[LedgerLine] = []
     for number, line in enumerate(lines, start=1):
@@ -149,8 +148,7 @@ def read_manifest(folder: Path) -> Manifest:
 
 
 def altered(folder: Path) -> dict[str, str]:
-    """Files that are missing, changed or added since `seal`, and which of these. Raises
-    `EvidenceError` without one."""
+    """Label each file that is changed, missing or added since `seal`. Raises `EvidenceError`."""
     sealed, now = read_manifest(folder).files, _digests(folder)
     found = {name: "changed" for name in sealed if now.get(name, sealed[name]) != sealed[name]}
     found |= dict.fromkeys(sealed.keys() - now.keys(), "missing")

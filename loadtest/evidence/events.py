@@ -1,6 +1,6 @@
-"""What happens in a drill, as data: done to the cluster, seen of it, typed by people, asked.
+"""A drill's event log: faults, observations and operator commands.
 
-Verdicts and reports are made of these. The sentence of an event is for people, and never read back.
+Verdicts and reports use the events' fields. Their text (`sentence`) is for display only.
 """
 
 from __future__ import annotations
@@ -18,25 +18,27 @@ from loadtest.evidence.overload import OverloadResult
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="event", omit_defaults=True):
-    """Something the runner did or saw. `at_ms` is on the clock that histories share."""
+    """Base class of drill log events. `at_ms` is on the same clock as the histories."""
 
     at_ms: float = 0.0
 
 
 ENDED: Final = "arrivals stop"
-"""Noted when no customer comes any more."""
+"""The note logged when the load stops."""
 
 
 class Noted(Event, frozen=True, tag="noted"):
-    """Of interest to people alone."""
+    """Event: an informational message that does not affect the verdict."""
 
     what: str
     detail: str = ""
 
 
 class Fitted(Event, frozen=True, tag="fitted"):
-    """The load suits the machine. Payments a second: `asked` for, `played`, and `served` in good
-    time while the load climbed."""
+    """Event: the load was fitted to the machine's capacity.
+
+    In requests/s, `asked` is the drill's rate, `played` the rate used and `served` the capacity.
+    """
 
     asked: float
     played: float
@@ -44,21 +46,24 @@ class Fitted(Event, frozen=True, tag="fitted"):
 
 
 class Led(Event, frozen=True, tag="led"):
-    """Who leads, looked at before the first step and after the last; "": nobody."""
+    """Event: the leader (empty if none) before the first step or after the last."""
 
     leader: str
     epoch: int
 
 
 class Steady(Event, frozen=True, tag="steady"):
-    """Terminals are served at the full rate, payments a second."""
+    """Event: throughput reached a steady state at `rate` requests/s."""
 
     rate: float
 
 
 class Injected(Event, frozen=True, tag="injected"):
-    """A fault begins. `id` is its number in this drill, `part` whom the drill's file names, and
-    `lasts` whether there is anything to heal."""
+    """Event: a fault was injected.
+
+    `id`: its number in the drill. `part`: the target as written in the drill file. `lasts`: whether
+    it needs healing.
+    """
 
     id: int
     fault: str
@@ -76,43 +81,43 @@ class Observed(Event, frozen=True, tag="observed"):
 
 
 class Healed(Event, frozen=True, tag="healed"):
-    """A fault is over for one of its targets."""
+    """Event: a fault was healed on one of its targets."""
 
     id: int
     target: str
 
 
 class RateChanged(Event, frozen=True, tag="rate-changed"):
-    """From now on so many payments a second are due."""
+    """Event: the load changed to `rate` requests/s."""
 
     rate: float
 
 
 class DateEnded(Event, frozen=True, tag="date-ended"):
-    """The business date is over, and `next` begins."""
+    """Event: the business date rolled over to `next`."""
 
     next: int
 
 
 LAG_MAX: Final = 50
-"""Entries that a replica which has caught up may be behind, with the load running."""
+"""Maximum lag, in log entries, of a replica that is caught up under load."""
 
 
 class Admitted(Event, frozen=True, tag="admitted"):
-    """A replica (node/disk) was newly counted in the in-sync sets, so many entries behind."""
+    """Event: a replica (node/disk) joined the in-sync set while `lag` entries behind."""
 
     replica: str
     lag: int
 
 
 class Typed(Event, frozen=True, tag="typed"):
-    """A person on duty typed a command."""
+    """Event: the scripted operator ran a command."""
 
     command: str
 
 
 class Carried(Event, frozen=True, tag="carried"):
-    """So many payments a second were served in time while this was so; `peak` are to be."""
+    """Event: capacity in `state` was measured at `rate` requests/s, against the required `peak`."""
 
     state: str
     state_ja: str
@@ -127,7 +132,7 @@ class Overloaded(Event, frozen=True, tag="overloaded"):
 
 
 class Stepped(Event, frozen=True, tag="stepped"):
-    """A step of a cutover was taken, or the way back."""
+    """Event: a cutover step or rollback completed."""
 
     step: str
     took_ms: int
@@ -135,20 +140,20 @@ class Stepped(Event, frozen=True, tag="stepped"):
 
 
 class Surveyed(Event, frozen=True, tag="surveyed"):
-    """One payment of each service was asked for: which were approved, and what the others heard."""
+    """Event: each service was probed with one payment; lists the successes and failures."""
 
     offered: tuple[str, ...]
     refused: tuple[str, ...]
 
 
 class Broken(Event, frozen=True, tag="broken"):
-    """The cluster did not do what a step demands."""
+    """Event: the cluster failed a step's check."""
 
     why: str
 
 
 class Stopped(Event, frozen=True, tag="stopped"):
-    """The drill could not be played out."""
+    """Event: the drill could not be completed."""
 
     why: str
 
@@ -175,7 +180,7 @@ AnyEvent = (
 
 
 def sentence(event: AnyEvent) -> str:
-    """The event for people."""
+    """Format an event as a log message."""
     match event:
         case Noted(what, detail):
             return f"{what}: {detail}" if detail else what
@@ -222,7 +227,7 @@ def sentence(event: AnyEvent) -> str:
 
 
 class EventLog:
-    """Stamps each event by `clock`, keeps it, writes it into `file`, and says its sentence."""
+    """Timestamps a drill's events, appends them to `file` and prints them through `say`."""
 
     def __init__(
         self,
@@ -236,7 +241,7 @@ class EventLog:
         self.events: list[AnyEvent] = []
 
     def add(self, event: AnyEvent) -> None:
-        """It happens now."""
+        """Record an event at the current time."""
         stamped = msgspec.structs.replace(event, at_ms=round(self._clock(), 3))
         self.events.append(stamped)
         if self._file is not None:
@@ -245,7 +250,7 @@ class EventLog:
         self._say(f"-- {sentence(stamped)}")
 
     def note(self, what: str, detail: str = "") -> None:
-        """Something of interest to people alone."""
+        """Record an informational message."""
         self.add(Noted(what, detail))
 
 
@@ -264,8 +269,10 @@ def read(file: Path) -> tuple[AnyEvent, ...]:
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """One line of a node's or a coordinator's log. `at_ms` is Unix time, by that host's clock;
-    `detail` is for people, `facts` for programs."""
+    """One structured line of a node's or coordinator's log.
+
+    `at_ms` is Unix time on that host. `detail` is free text and `facts` is machine-readable.
+    """
 
     at_ms: float
     event: str
@@ -276,12 +283,12 @@ class Entry(msgspec.Struct, frozen=True):
 
     @property
     def who(self) -> str:
-        """Whose line it is."""
+        """The process that wrote the line."""
         return self.node or self.coordinator
 
 
 def journal(log: bytes) -> Iterator[Entry]:
-    """The lines of a program's log that are its journal: there may be more, a traceback for one."""
+    """Parse a process log, skipping unstructured lines such as tracebacks."""
     decode = msgspec.json.Decoder(Entry).decode
     for line in _whole_lines(log):
         # After a crash in mid-write, the restarted process continues on the torn line.

@@ -1,7 +1,7 @@
-"""What the checkers look at: histories of terminals, exported ledgers, audits. Pure data.
+"""The checkers' input: terminal histories, exported ledgers and audits.
 
-Ledger lines are those of control.proto's Export (docs/operations). The types here are the checkers'
-own reading of them: nothing of the node's code is used to judge the node.
+The ledger lines are those of Export in control.proto. They have their own types here so that the
+checkers share no code with the node.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ CLOSE_TYPE: Final = 20
 
 
 class Command(msgspec.Struct, frozen=True):
-    """One command as it stands in an exported log entry."""
+    """One ledger command in an exported log entry."""
 
     key: str
     fingerprint: str
@@ -39,7 +39,7 @@ class Command(msgspec.Struct, frozen=True):
 
 
 class Entry(msgspec.Struct, frozen=True, tag="entry", tag_field="kind"):
-    """One place in the log; no time and no commands where an epoch starts."""
+    """An exported replication log entry. An epoch's first has no timestamp or commands."""
 
     index: int
     epoch: int
@@ -49,10 +49,11 @@ class Entry(msgspec.Struct, frozen=True, tag="entry", tag_field="kind"):
 
 
 class Record(msgspec.Struct, frozen=True, tag="record", tag_field="kind"):
-    """What the ledger keeps under one idempotency key. `type` 0: a tombstone.
+    """An exported ledger row: the transaction stored under one idempotency key.
 
-    `state`, `captured_minor`, `refunded_minor` are as of now; the rest is the first answer.
-    `card_*`: the holder's side of a DCC payment. Older exports lack what has a default.
+    `type` 0 is a tombstone. `state`, `captured_minor` and `refunded_minor` are current; the rest is
+    the original response. `card_*` is the cardholder's side of a DCC payment. Older exports lack
+    the fields with a default.
     """
 
     key: str
@@ -93,7 +94,7 @@ class Balance(msgspec.Struct, frozen=True, tag="balance", tag_field="kind"):
 
 
 class Total(msgspec.Struct, frozen=True, tag="total", tag_field="kind"):
-    """What is open at one terminal in one service; `close_number` is that of its next close."""
+    """A terminal's open totals for one service; `close_number` is that of its next close."""
 
     terminal: str
     service: int
@@ -105,7 +106,7 @@ class Total(msgspec.Struct, frozen=True, tag="total", tag_field="kind"):
 
 
 class Closing(msgspec.Struct, frozen=True, tag="closing", tag_field="kind"):
-    """What one close of one service at one terminal took."""
+    """The totals of one end-of-day close, for one terminal and service."""
 
     key: str
     terminal: str
@@ -119,7 +120,7 @@ class Closing(msgspec.Struct, frozen=True, tag="closing", tag_field="kind"):
 
 
 class Meta(msgspec.Struct, frozen=True, tag="meta", tag_field="kind"):
-    """First line of an export: whose ledger, at which index."""
+    """The header of a ledger export: its replica and log position."""
 
     format: int
     node: str
@@ -132,7 +133,7 @@ class Meta(msgspec.Struct, frozen=True, tag="meta", tag_field="kind"):
 
 
 class End(msgspec.Struct, frozen=True, tag="end", tag_field="kind"):
-    """Last line of an export: how many lines came before it."""
+    """The trailer of a ledger export, whose line count detects truncation."""
 
     lines: int
 
@@ -142,7 +143,7 @@ LedgerLine = Meta | Entry | Record | Balance | Total | Closing | End
 
 @dataclass(frozen=True, slots=True)
 class Ledger:
-    """One replica's export, whole. `in_sync`: it counted for quorums when it was taken."""
+    """One replica's complete export, and whether the replica was in sync."""
 
     meta: Meta
     entries: tuple[Entry, ...]
@@ -154,7 +155,7 @@ class Ledger:
 
     @property
     def name(self) -> str:
-        """The node's name, for people."""
+        """The node's name."""
         return self.meta.node
 
     @property
@@ -178,10 +179,10 @@ class Audit(msgspec.Struct, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """Everything in an evidence folder that judges need.
+    """The histories, ledgers and audits that the checkers examine.
 
-    `missing`: replicas that counted and whose ledger is not here. `given_up`: those that a
-    promotion with loss gave up; what they hold beside the others is known to be lost.
+    `missing`: in-sync replicas without an export. `given_up`: replicas discarded by a forced
+    failover, which may hold transactions that the others lack.
     """
 
     history: History
@@ -199,4 +200,4 @@ class Evidence:
 
 
 class NotEnough(ValueError):
-    """The evidence does not hold what a question needs: the answer is "unknown", never "yes"."""
+    """The evidence is insufficient for a checker, whose verdict is then UNKNOWN."""

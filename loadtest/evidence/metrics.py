@@ -18,7 +18,7 @@ from loadtest.client.history import SETTLED, History, Intent, Result, ResultReco
 from loadtest.client.request import Call, Request, Type
 
 SLOW_MS: Final = 1_000.0
-"""A customer at a till notices a longer wait than this."""
+"""Latency above which a customer notices the wait."""
 
 MAX_REFUSED_PERCENT: Final = 1.0
 """Default threshold for refused requests. It is above zero because a terminal that timed out may
@@ -30,7 +30,7 @@ _RESTRICTED: Final = "FAILED_PRECONDITION"
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """Median, least and greatest of some repeats."""
+    """The median, minimum and maximum of repeated measurements."""
 
     median: float
     least: float
@@ -273,7 +273,7 @@ def measure(
 
 
 def acknowledgements(history: History) -> list[float]:
-    """When each stored answer was heard, in order."""
+    """The sorted times at which transactions were acknowledged."""
     return sorted(line.heard_ms for line in history.heard if line.result in SETTLED)
 
 

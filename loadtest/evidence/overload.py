@@ -11,9 +11,12 @@ _MIN_OFFERED_SHARE: Final = 0.99
 
 @dataclass(frozen=True, slots=True)
 class OverloadResult:
-    """Rates are per second: `target` arrivals were due, `offered` were sent, and `calls` includes
+    """Goodput, load shedding and recovery time measured in an overload experiment.
+
+    Rates are per second: `target` arrivals were due, `offered` were sent, and `calls` includes
     their retries. `shed` and `timed_out` count calls. `leader_changes` counts new epochs.
-    `recovery_s` is None if the cluster did not recover."""
+    `recovery_s` is None if the cluster did not recover.
+    """
 
     peak: float
     target: float

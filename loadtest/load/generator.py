@@ -39,7 +39,7 @@ def environment(folder: Path) -> dict[str, str]:
 
 
 def web_page(endpoints: Sequence[str], port: int, arguments: Sequence[str]) -> list[str]:
-    """The command of Locust's own page, for the same terminals without a plan."""
+    """The command that starts Locust's web UI, without a load plan."""
     page = ("--web-host", "127.0.0.1", "--web-port", str(port))
     return [*_locust("locustfile.py"), "--host", ",".join(endpoints), *page, *arguments]
 
@@ -49,21 +49,21 @@ def _locust(file: str) -> list[str]:
 
 
 _SPARE_S: Final = 20.0
-"""How much longer than its day a run may take."""
+"""How long a run may exceed its planned duration."""
 
 _LOOK_EVERY_S: Final = 0.05
 
 
 class GeneratorFailed(RuntimeError):
-    """The load generator ended by itself or with an error; the message has its last words."""
+    """The load generator failed or exited early; the message has the end of its log."""
 
 
 class Generator:
-    """One run of load. `on_progress` is called about once a second, from a thread of its own.
+    """Runs Locust as a child process to execute a load plan.
 
-    It is told what to do over its standard input, whose end without "stop" ends it at once: so it
-    ends when this process is killed. `on_host` gives the command that runs it where the terminals
-    stand; `options` are more of Locust's own.
+    `on_progress` is called about once a second on a separate thread. Commands go to Locust's
+    standard input; it exits when that closes, so it cannot outlive this process. `on_host` wraps
+    the command to run on the terminals' host. `options` are extra Locust options.
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class Generator:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=errors,
-                start_new_session=True,  # Ctrl-C is for us; we stop it in good order
+                start_new_session=True,  # we handle Ctrl-C and stop it gracefully
             )
         self._reader = threading.Thread(target=self._read, name="progress", daemon=True)
         self._reader.start()
@@ -108,13 +108,13 @@ class Generator:
         self.kill()
 
     def check(self) -> None:
-        """Raises `GeneratorFailed` if it has ended although nobody stopped it."""
+        """Raise `GeneratorFailed` if Locust exited unexpectedly."""
         code = self._process.poll()
         if code is not None:
-            raise GeneratorFailed(f"locust exited early with status {code}:\n{self._last_words()}")
+            raise GeneratorFailed(f"locust exited early with status {code}:\n{self._log_tail()}")
 
     def change_rate(self, times: float) -> None:
-        """From now on so many times the plan's rate of slots."""
+        """Set the rate to a multiple of the plan's rate."""
         self._tell(ChangeRate(times))
 
     def roll_over(self) -> None:
@@ -122,8 +122,7 @@ class Generator:
         self._tell(RollOver())
 
     def ask(self, requests: Sequence[Request], history: Path, within_s: float) -> None:
-        """Have these asked for beside the load, and return when `history` has what was heard; that
-        takes little longer than `within_s`, or it does not come."""
+        """Send extra requests, and wait a little over `within_s` for `history` to be written."""
         self._tell(Ask(tuple(requests), str(history.resolve()), within_s))
         until_s = time.monotonic() + within_s + _SPARE_S
         while time.monotonic() < until_s:
@@ -133,24 +132,24 @@ class Generator:
             time.sleep(_LOOK_EVERY_S)
 
     def stop(self) -> None:
-        """Ask for the end of the day: no new slots, what is under way is drained."""
+        """Stop new arrivals and start draining the requests in flight."""
         self._tell(Stop())
         self._close()
         self._day_s = 0.0
 
     def wait(self) -> None:
-        """Wait for the drained end. Raises `GeneratorFailed` on a bad or late one."""
+        """Wait for Locust to exit. Raises `GeneratorFailed` on an error or timeout."""
         try:
             code = self._process.wait(timeout=self._day_s + self._evening_s)
         except subprocess.TimeoutExpired as problem:
             self.kill()
-            raise GeneratorFailed(f"locust did not exit:\n{self._last_words()}") from problem
+            raise GeneratorFailed(f"locust did not exit:\n{self._log_tail()}") from problem
         self._reader.join(timeout=5)
         if code != 0:
-            raise GeneratorFailed(f"locust exited with status {code}:\n{self._last_words()}")
+            raise GeneratorFailed(f"locust exited with status {code}:\n{self._log_tail()}")
 
     def kill(self) -> None:
-        """End it now, if it still runs."""
+        """Kill Locust if it is still running."""
         if self._process.poll() is None:
             self._process.kill()
             self._process.wait()
@@ -159,7 +158,7 @@ class Generator:
 
     def _close(self) -> None:
         assert self._process.stdin is not None
-        with contextlib.suppress(BrokenPipeError):  # it has ended: nobody needs telling
+        with contextlib.suppress(BrokenPipeError):  # it has already exited
             self._process.stdin.close()
 
     def _tell(self, order: Order) -> None:
@@ -180,5 +179,5 @@ class Generator:
                 continue  # something a library printed
             self._on_progress(progress)
 
-    def _last_words(self) -> str:
+    def _log_tail(self) -> str:
         return self._log.read_text(encoding="utf-8", errors="replace")[-2000:]

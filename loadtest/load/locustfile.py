@@ -1,8 +1,8 @@
-"""Terminals that pay, steered by Locust's own page and options, at any cluster.
+"""A locustfile of payment terminals, for use with Locust's own options and web UI.
 
     locust -f loadtest/load/locustfile.py --host 127.0.0.1:7101
 
-KESSAI_TLS names the folder of the certificate to speak with (docs/operations/certificates.md).
+KESSAI_TLS names the directory of the client certificate (docs/operations/certificates.md).
 
 A scenario of your own is a short file with a subclass of `Terminal`: see docs/extending.md.
 """
@@ -43,22 +43,22 @@ _DISCOVERY_TIMEOUT_MS: Final = 3_000.0
 _DISCOVERY_LOCK: Final = Semaphore()
 _DIRECTORIES: Final[dict[tuple[str, ...], Directory]] = {}
 _NUMBERS: Final = itertools.count()
-_ENDS_WITHIN_S: Final = 12.0  # a payment is known after ten seconds, or is told to be unknown
+_ENDS_WITHIN_S: Final = 12.0  # a payment completes or times out within 10 s
 
 
 class Terminal(User):
-    """A terminal whose customers come when they like, on average `--pace` seconds apart.
+    """Base Locust user: a payment terminal with random arrivals, `--pace` seconds apart.
 
-    Times count from when a customer came: one who waits behind another one is slow as well.
-    `till` writes requests that fit what this terminal did before.
+    Latency is measured from the arrival, so it includes queueing. `till` generates requests that
+    are consistent with the terminal's earlier ones.
     """
 
     abstract = True
     merchant = ""
-    """The shop; "": four terminals share one."""
+    """The merchant id. If empty, every four terminals share a generated one."""
 
     def on_start(self) -> None:
-        """Switch it on: a terminal that the cluster has never seen."""
+        """Create a terminal with a new id."""
         number = next(_NUMBERS)
         tag = "".join(random.choices(string.ascii_uppercase + string.digits, k=8))
         self.till = Till(
@@ -79,12 +79,15 @@ class Terminal(User):
         return max(0.0, self._came_ms - monotonic_ms()) / 1000.0
 
     def pay(self, service: Service, kind: Type = Type.SALE) -> ResultRecord:
-        """One payment, or what acts on an earlier one of this terminal, such as a refund."""
+        """Send a payment, or a follow-up to an earlier one, such as a refund."""
         return self.send(self.till.pay(service, kind))
 
     def send(self, request: Request) -> ResultRecord:
-        """Send it until it is answered; after ten seconds the result is UNKNOWN, and the terminal
-        goes on beside its next customers: it asks again, or reverses what was paid otherwise."""
+        """Send a request with retries.
+
+        After 10 s the result is UNKNOWN. Retries then continue in the background, or the payment is
+        reversed if the customer paid by another method.
+        """
         gevent.sleep(0)  # Locust kills idle users asynchronously; let that happen before sending
         call = RecordedCall(
             f"{request.terminal}/{request.stan}",
@@ -105,11 +108,11 @@ class Terminal(User):
 
 
 class Shop(Terminal):
-    """Every service, in the shares of an ordinary day."""
+    """The default Locust user: a terminal with a typical mix of all services."""
 
     @task
     def serve(self) -> None:
-        """The next customer."""
+        """Send the next request of the mix."""
         self.send(self.till.next().request)
 
 

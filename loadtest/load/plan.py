@@ -1,4 +1,4 @@
-"""What the load generator is told, and what it says while it runs: two kinds of JSON."""
+"""The JSON messages exchanged with the load generator: its plan, commands and progress."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from loadtest.client.request import Request
 
 
 class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One run of load. `rate` is that of all terminals together, in slots a second. `tempo`: from
-    so many seconds on, so many times that.
+    """The configuration of one load generator run.
 
-    `tag` makes this run's terminals other ones than those of earlier runs on the same ledger.
-    The run ends when its standard input says "stop" or closes, at the latest after `duration_s`;
-    then what is under way or late has `drain_s` to be heard.
+    `rate`: total requests/s. `tempo`: pairs of start time in seconds and rate multiplier. `tag`
+    keeps terminal ids distinct from earlier runs on the same ledger. The run ends on "stop", when
+    standard input closes, or after `duration_s`; outstanding requests then have `drain_s` to
+    finish.
     """
 
     run: str
@@ -34,10 +34,10 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """One second of load, one line. Latencies count from the intended start.
+    """The load generator's statistics for one second.
 
-    `rate` and latencies are of that second, `heard` counts all answers so far. `waiting` are under
-    way, the `unknown` among them after a slip.
+    Latencies run from the scheduled start. `heard` counts all responses so far. `waiting` requests
+    are in flight, and `unknown` of those have timed out.
     """
 
     at_s: float
@@ -56,21 +56,21 @@ def load_plan(path: Path) -> LoadPlan:
 
 
 class Stop(msgspec.Struct, frozen=True, tag_field="order", tag="stop"):
-    """The day is over: no new slots, what is under way is drained."""
+    """Generator command: stop new arrivals and drain the requests in flight."""
 
 
 class ChangeRate(msgspec.Struct, frozen=True, tag_field="order", tag="rate"):
-    """From now on so many times the plan's rate of slots."""
+    """Generator command: set the rate to a multiple of the plan's rate."""
 
     times: Annotated[float, msgspec.Meta(gt=0)]
 
 
 class RollOver(msgspec.Struct, frozen=True, tag_field="order", tag="roll-over"):
-    """The business date ends: every terminal closes its day and goes on with the next one."""
+    """Generator command: every terminal closes its business date and starts the next."""
 
 
 class Ask(msgspec.Struct, frozen=True, tag_field="order", tag="ask"):
-    """Ask for these beside the load: see `loadtest.client.batch.send_batch`."""
+    """Generator command: send extra requests, as `loadtest.client.batch.send_batch` does."""
 
     requests: tuple[Request, ...]
     history: str

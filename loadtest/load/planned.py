@@ -1,4 +1,4 @@
-"""What Locust runs for drills and `kessai load`: terminals that follow a plan.
+"""The locustfile for drills and `kessai load`: terminals that follow a plan.
 
 loadtest/load/generator.py starts it with `--plan PLAN.json`. Importing locust patches the standard
 library for gevent, so nothing but a locust process imports this.
@@ -29,18 +29,18 @@ _LINE: Final = 1 << 10
 
 
 class Terminal(User):
-    """One till. Its schedule is its own (open model): Locust's waits and rates stay out of it."""
+    """A Locust user that follows its own arrival schedule instead of Locust's wait times."""
 
     @task
     def day(self) -> None:
-        """From the opening of the doors to the end of the day."""
+        """Run this terminal until the load ends."""
         crowd: Crowd = self.environment.crowd
         crowd.work()
         raise StopUser
 
 
 class _Statistics:
-    """Counts what the summary counts: each scheduled request once, with its final outcome."""
+    """Adds each scheduled request to Locust's statistics once, with its final outcome."""
 
     def __init__(self, environment: Any) -> None:
         self._environment = environment
@@ -85,12 +85,12 @@ def _run(environment: Any, crowd: Crowd, statistics: _Statistics) -> None:
     environment.runner.stop()
     crowd.close()
     statistics.close(crowd.unsent)
-    environment.process_exit_code = 0  # what is a failure is decided by who reads the history
+    environment.process_exit_code = 0  # the verdict comes from the history
     environment.runner.quit()
 
 
 def _listen(crowd: Crowd) -> None:
-    """Orders on standard input, up to the last one; its end before that: our starter is dead."""
+    """Apply commands from standard input. EOF before "stop" means that the parent died."""
     received = b""
     while True:
         gevent.socket.wait_read(sys.stdin.fileno())

@@ -1,8 +1,7 @@
-"""When terminals mean to start: an open model.
+"""Arrival schedules and load profiles for an open workload model.
 
-Customers do not wait for the last one to be served before they arrive. So every slot has its
-intended start, drawn beforehand; latency counts from it, and a slot that could not be sent is
-counted, not forgotten.
+Arrivals do not depend on responses. Every request has a scheduled start, from which its latency is
+measured, and a request that could not be sent is still counted.
 """
 
 from __future__ import annotations
@@ -15,10 +14,10 @@ from typing import Final
 
 
 def arrivals(*, seed: int, terminal: int, terminals: int, rate: float) -> Iterator[float]:
-    """Intended starts of one terminal in milliseconds from the beginning, rising, without end.
+    """Yield one terminal's scheduled starts forever, in milliseconds from the start of the load.
 
-    `rate` is that of all `terminals` together, per second, of which each gets an equal share, drawn
-    at random (Poisson). The same arguments give the same times.
+    Arrivals are Poisson, with an equal share of the total `rate`. The same arguments give the same
+    times.
     """
     draw = random.Random(f"arrivals/{seed}/{terminal}")
     due = 0.0  # slots of all terminals
@@ -29,7 +28,7 @@ def arrivals(*, seed: int, terminal: int, terminals: int, rate: float) -> Iterat
 
 @dataclass(frozen=True, slots=True)
 class _Stretch:
-    """From `at_ms` on, where the schedule stood at `scheduled_ms`, it runs at `times` its speed."""
+    """A segment of a schedule that runs at `times` its speed, from `scheduled_ms` at `at_ms`."""
 
     at_ms: float
     scheduled_ms: float
@@ -37,15 +36,15 @@ class _Stretch:
 
 
 class Tempo:
-    """How fast a schedule runs, in milliseconds from the beginning; at first as drawn."""
+    """Maps scheduled times to elapsed times as the rate multiplier changes."""
 
     def __init__(self) -> None:
         self._stretches = [_Stretch(0.0, 0.0, 1.0)]
 
     def change(self, at_ms: float, times: float) -> None:
-        """From this moment on, so many times as fast as drawn.
+        """Set the multiplier from `at_ms` on.
 
-        Raises `ValueError` for a speed that is not above 0, or a moment before the latest change.
+        Raises `ValueError` if it is not positive, or precedes the latest change.
         """
         last = self._stretches[-1]
         if times <= 0 or at_ms < last.at_ms:
@@ -54,7 +53,7 @@ class Tempo:
         self._stretches.append(_Stretch(at_ms, there, times))
 
     def when(self, scheduled_ms: float) -> float:
-        """When this moment of the schedule comes, or came."""
+        """The elapsed time that corresponds to a scheduled time."""
         found = next(
             each for each in reversed(self._stretches) if each.scheduled_ms <= scheduled_ms
         )
@@ -73,8 +72,10 @@ in the morning, and a night that does not stop."""
 
 @dataclass(frozen=True, slots=True)
 class Profile:
-    """A rate over time. `shape`: shares of the highest `rate`, requests a second of all terminals
-    together, each for an equal part of the time."""
+    """A load profile: the request rate over time.
+
+    `rate` is the peak in requests/s. `shape` has its fractions for intervals of equal length.
+    """
 
     name: str
     about: str
@@ -85,12 +86,12 @@ class Profile:
 
     @property
     def requests(self) -> float:
-        """How many there will be."""
+        """The expected number of requests."""
         return self.rate * self.duration_s * fmean(self.shape)
 
     @property
     def tempo(self) -> tuple[tuple[float, float], ...]:
-        """From when on, in seconds, which share of the highest rate is due."""
+        """Pairs of start time in seconds and fraction of the peak rate."""
         part_s = self.duration_s / len(self.shape)
         return tuple((number * part_s, share) for number, share in enumerate(self.shape))
 

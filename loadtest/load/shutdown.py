@@ -23,9 +23,10 @@ _REPORT_TIMEOUT_S: Final = 5.0
 
 
 class OrderlyShutdown:
-    """Create one per process, in Locust's `init` event.
+    """Drains requests and flushes Locust's statistics before the process exits.
 
-    After a test, `unreported` holds the workers whose last statistics never arrived.
+    Create one per process, in Locust's `init` event. After a test, `unreported` holds the workers
+    whose last statistics never arrived.
     """
 
     def __init__(self, environment: Any) -> None:

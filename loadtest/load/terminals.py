@@ -1,8 +1,8 @@
-"""The terminals of one process under gevent: who starts when, what is late, and the end of the day.
+"""Runs the simulated terminals of one load generator process under gevent.
 
-Slots follow their schedule, not the answers: a terminal that is still waiting starts its next slot
-late, and its latency counts from when the slot was meant to start. When the day ends, no new slot
-comes; what is late or under way has `drain_s` to be heard, and what was never sent is counted.
+A terminal that is still waiting for a response starts its next request late, and latency counts
+from the scheduled start. When the load ends, late and in-flight requests have `drain_s` to finish,
+and those never sent are counted.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ Report = Callable[[Request, ResultRecord], None]
 
 
 class Unsettled(Exception):
-    """What Locust counts as a failure: a refusal, or a result not known in time."""
+    """A refusal or timeout, reported to Locust as a failure."""
 
 
 def count(environment: Any, request: Request, heard: ResultRecord) -> None:
@@ -68,19 +68,24 @@ def count_failure(environment: Any, call: str, name: str, reason: str) -> None:
 
 
 def open_lines(tls: str) -> ChannelPool:
-    """For terminals that are greenlets. To be called once, before the first channel of a process.
-    KESSAI_TLS names another folder of the certificate to speak with."""
+    """Create the gRPC channels for gevent. Call once, before any other channel is opened.
+
+    KESSAI_TLS overrides the directory of the client certificate.
+    """
     grpc_gevent.init_gevent()
     return ChannelPool(os.environ.get("KESSAI_TLS", tls))
 
 
 Begin = Callable[[RecordedCall, Callable[[RecordedCall], None]], object]
-"""Begins to carry an asking, and tells whenever something was heard: as `carry`, but at once."""
+"""Starts a call in the background, with a callback for each result."""
 
 
 def serve(asking: RecordedCall, till: Till, begin: Begin) -> ResultRecord:
-    """What the clerk hears, who may then go on. After a slip the asking goes on behind the clerk,
-    or its reversal where the customer has paid otherwise."""
+    """Send a request and return its first result, which may be a timeout.
+
+    After a timeout, retries continue in the background, or the payment is reversed if the customer
+    paid by another method.
+    """
     told: gevent.event.AsyncResult[ResultRecord] = gevent.event.AsyncResult()
 
     def reverse(request: Request | None) -> None:
@@ -100,7 +105,10 @@ def serve(asking: RecordedCall, till: Till, begin: Begin) -> ResultRecord:
 
 
 class Crowd:
-    """All terminals. `report` hears of every final answer and every slip."""
+    """Runs all terminals of a load plan and records their history.
+
+    `report` is called for every final result and every timeout.
+    """
 
     def __init__(
         self, plan: LoadPlan, recorder: Recorder, lines: ChannelPool, report: Report
@@ -126,10 +134,10 @@ class Crowd:
         self._second: list[ResultRecord] = []
         self._answered = 0
 
-    # --- the day ---------------------------------------------------------------------------------
+    # --- lifecycle -------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Open the doors: schedules count from now. A second call changes nothing."""
+        """Start the schedules. Further calls have no effect."""
         if self._begin.ready():
             return
         now_ms = monotonic_ms()
@@ -142,10 +150,10 @@ class Crowd:
         for_ms = 0.0 if self._stopping.is_set() else plan.duration_s * 1000.0
         self._stop_ms = now_ms + for_ms
         self._begin.set(now_ms)
-        self._watching = gevent.spawn(self._watch_ourselves)
+        self._watching = gevent.spawn(self._record_stalls)
 
     def obey(self, order: Order) -> None:
-        """Do what is told, and put it on record."""
+        """Apply a command and record it in the history."""
         match order:
             case Stop():
                 self.stop()
@@ -162,24 +170,24 @@ class Crowd:
         self._recorder.write(Mark(str(order), monotonic_ms()))
 
     def stop(self) -> None:
-        """No new slot is meant to start from now on."""
+        """Stop new arrivals."""
         if not self._stopping.is_set():
             self._stop_ms = min(self._stop_ms, monotonic_ms())
             self._stopping.set()
             self._wake()
 
     def _wake(self) -> None:
-        """Let every terminal that waits for its slot look again when that is."""
+        """Make sleeping terminals recompute their next start."""
         told, self._changed = self._changed, gevent.event.Event()
         told.set()
 
     def abandon(self) -> None:
-        """Stop, and do not wait for what is under way: nobody is there to hear of it."""
+        """Stop without draining, because the parent process is gone."""
         self._drain_s = 0.0
         self.stop()
 
     def wait_until_over(self) -> None:
-        """Return when the day has ended and everything is heard or given up."""
+        """Block until the load has ended and draining is complete or has timed out."""
         self._begin.get()
         gevent.spawn_later(self.plan.duration_s, self.stop)
         self._stopping.wait()
@@ -189,11 +197,11 @@ class Crowd:
             gevent.sleep(0.05)
 
     def close(self) -> None:
-        """Give up what is still open and close the history. The terminals must be still."""
+        """Abandon open calls and close the history. The terminals must have stopped."""
         for call in self._under_way():
             told = call.last
             call.give_up()
-            if call.last is not told:  # else its clerk was told "unknown" before
+            if call.last is not told:  # otherwise its timeout was already reported
                 self._heard(call)
         self.stop()
         if self._watching is not None:
@@ -201,8 +209,8 @@ class Crowd:
         self._recorder.write(Mark("drained", monotonic_ms()))
         self._recorder.close()
 
-    def _watch_ourselves(self) -> None:
-        """Put on record when this process stood still: on a busy machine that happens."""
+    def _record_stalls(self) -> None:
+        """Record this process's own stalls, which occur on a busy machine."""
         while not self._stopping.is_set():
             before_ms = monotonic_ms()
             gevent.sleep(_LOOK_EVERY_MS / 1000.0)
@@ -213,7 +221,7 @@ class Crowd:
     # --- one terminal ----------------------------------------------------------------------------
 
     def work(self) -> None:
-        """One terminal's day, in its own greenlet; returns when the day is over."""
+        """Run one terminal in the current greenlet until the load ends."""
         number = next(self._numbers)
         plan = self.plan
         till = Till(seed=plan.seed, number=number, tag=plan.tag, business_date=plan.business_date)
@@ -251,7 +259,7 @@ class Crowd:
             self._count_unsent(till.terminal, number, begin_ms, sent)
 
     def _wait_for(self, begin_ms: float, slot: float) -> bool:
-        """Sleep until the slot's start; False when the day ended before it."""
+        """Sleep until a scheduled start; False if the load ended first."""
         while (intended_ms := begin_ms + self._tempo.when(slot)) <= self._stop_ms:
             left_ms = intended_ms - monotonic_ms()
             if left_ms <= 0:
@@ -272,7 +280,7 @@ class Crowd:
         return self._begun
 
     def _heard(self, call: RecordedCall) -> None:
-        """A line of this asking went on record: the answer, or that the clerk was told."""
+        """Handle a call's recorded response or timeout."""
         assert call.last is not None
         if call.request.type != Type.REVERSAL or call.last.result is Result.REFUSED:
             self._second.append(call.last)
@@ -289,14 +297,14 @@ class Crowd:
             self._recorder.write(Unsent(terminal, unsent))
 
     def _slots(self, number: int) -> Iterator[float]:
-        """When this terminal means to start, in milliseconds from the beginning, as drawn."""
+        """A terminal's scheduled starts in milliseconds, before rate changes."""
         plan = self.plan
         return arrivals(seed=plan.seed, terminal=number, terminals=plan.terminals, rate=plan.rate)
 
-    # --- how it goes -----------------------------------------------------------------------------
+    # --- progress --------------------------------------------------------------------------------
 
     def progress(self) -> Progress:
-        """What happened in the second since the last call."""
+        """The statistics since the last call."""
         second, self._second = self._second, []
         heard = [line for line in second if line.result is not Result.REFUSED]
         under_way = self._under_way()

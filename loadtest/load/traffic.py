@@ -1,7 +1,7 @@
-"""What terminals ask all day, drawn from a seed: payments of every service, and what follows them.
+"""Generates seeded, realistic traffic: payments of every service and their follow-ups.
 
-A sale is refunded, an authorisation captured, a purse topped up before it is spent: by the ledger's
-rules nothing is refused, and declined only what is meant to be.
+Sequences are valid: a refund follows a sale, a capture an authorisation, and spending a top-up. The
+ledger therefore refuses nothing, and declines only what is meant to be declined.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from loadtest.client.services import DECLINE_ENDINGS, Service, brand
 
 
 class Desk:
-    """Writes one terminal's requests: who it is, the business date, its running number.
+    """Builds one terminal's requests, with its ids, business date and next STAN.
 
     The last four digits of cards are drawn from `random`.
     """
@@ -42,7 +42,7 @@ class Desk:
     def request(
         self, service: Service, kind: Type, amount: int, token: str, dcc: Dcc | None = None
     ) -> Request:
-        """A transaction of its own, in minor units of JPY."""
+        """An original transaction, in minor units of JPY."""
         return Request(
             self.merchant,
             self.terminal,
@@ -76,7 +76,7 @@ class Desk:
         )
 
     def inquiry(self, target: str) -> Request:
-        """What became of this key?"""
+        """An inquiry about the outcome of a key."""
         return Request(self.merchant, self.terminal, self._date, call=Call.INQUIRE, target=target)
 
     def interim(self) -> Request:
@@ -84,7 +84,7 @@ class Desk:
         return Request(self.merchant, self.terminal, self._date, call=Call.INTERIM)
 
     def close(self, expected: tuple[Total, ...] = ()) -> Request:
-        """日計: totals of all services, which then begin anew; `expected`: what the clerk typed."""
+        """日計: close and reset all services' totals. `expected` is the terminal's own total."""
         return Request(
             self.merchant,
             self.terminal,
@@ -122,7 +122,7 @@ _FOLLOWS: Final = {
     Type.REFUND: Type.SALE,
     Type.CANCEL: Type.REDEEM,
 }
-"""What acts on an earlier payment, and on which."""
+"""Each follow-up type, and the type of its original."""
 
 _ACTS: Final[dict[tuple[Service, Type] | Call, int]] = {
     **{(each, kind): share for each in Service for kind, share in each.facts.traffic.items()},
@@ -130,12 +130,12 @@ _ACTS: Final[dict[tuple[Service, Type] | Call, int]] = {
     Call.CLOSE: 5,
     Call.INQUIRE: 8,
 }
-"""How a day is made up, in parts of a thousand."""
+"""The traffic mix, in parts per thousand."""
 
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """One thing to do at a till. `again`: the key was asked before, the answer must be the same."""
+    """A terminal's next request. `again` marks a deliberate repeat of an earlier key."""
 
     request: Request
     again: bool = False
@@ -154,10 +154,10 @@ class _Payment:
 
 
 class Till(Desk):
-    """One terminal's day. `tag` sets a run apart from earlier ones on the same ledger.
+    """Generates one terminal's sequence of valid requests.
 
-    Terminal ids are "T", the tag and four digits, so a tag has up to 8 of A-Z a-z 0-9. Four
-    terminals stand in a shop, unless `merchant` says which one it is.
+    Terminal ids are "T", `tag` and four digits. The tag (up to 8 of A-Z a-z 0-9) separates runs on
+    the same ledger. Every four terminals share a merchant unless `merchant` is given.
     """
 
     def __init__(
@@ -178,7 +178,7 @@ class Till(Desk):
         self._repeated: Request | None = None
 
     def next(self) -> Action:
-        """The next thing to do at this terminal; there is always one."""
+        """The terminal's next request; the sequence never ends."""
         if self._next:
             return self._next.pop(0)
         if self._asked and self._random.random() < _REPEATED_SHARE:
@@ -191,18 +191,17 @@ class Till(Desk):
         return Action(request)
 
     def roll_over(self) -> None:
-        """The business date ends: next comes a close of all services, and then the new date.
+        """Queue a close of all services, followed by the next business date.
 
-        What the clerk was in the middle of comes first. STANs go on, and yesterday's sales can
-        still be refunded.
+        A sequence in progress finishes first. STANs continue, and earlier sales stay refundable.
         """
         self._next.append(Action(self.close()))
         self._date = following(self._date)
 
     def pay(self, service: Service, kind: Type = Type.SALE) -> Request:
-        """A payment of this service, or what fits to earlier ones of this terminal, by `kind`.
+        """A payment of this service, or a follow-up of type `kind`.
 
-        Where there is nothing yet to refund, capture or spend, it is what must come before.
+        If there is nothing to refund, capture or spend yet, it returns the prerequisite instead.
         """
         match kind:
             case Type.CAPTURE | Type.REVERSAL | Type.VOID | Type.REFUND | Type.CANCEL:
@@ -227,7 +226,7 @@ class Till(Desk):
         return self.close(wrong if self._random.random() < 0.33 else ())
 
     def _charge(self, service: Service, kind: Type) -> Request:
-        """A card or coupon that nobody has seen before."""
+        """A payment with a new card or coupon."""
         amount = _amount(self._random, service)
         declined = kind is not Type.REDEEM and self._random.random() < _DECLINED_SHARE
         token = _token(self._random, declined=declined)
@@ -246,7 +245,7 @@ class Till(Desk):
         ]
 
     def _follow_up(self, service: Service, kind: Type) -> Request:
-        """On one of the earlier payments that are whole, or of which a refund leaves something."""
+        """A follow-up to an earlier payment that has a remaining amount."""
         earlier = [
             each
             for each in self._payments
@@ -269,16 +268,17 @@ class Till(Desk):
     # --- after a fault slip ----------------------------------------------------------------------
 
     def after_slip(self, request: Request) -> Request | None:
-        """What the clerk has to say: every other customer has paid otherwise (別手段で支払済), so
-        this reversal must be answered; None: the card is still to be charged, or was long ago."""
+        """The reversal to send after a timeout, or None to keep retrying.
+
+        Half of the customers pay by another method (別手段で支払済), which requires the reversal.
+        """
         paid_otherwise = random.Random(request.key).random() < 0.5
         if request.type not in PAYS or request is self._repeated or not paid_otherwise:
             return None
         return self.take_back(request)
 
     def take_back(self, request: Request) -> Request | None:
-        """The reversal after which its key charges nothing; None for what is no payment. Nothing
-        refers to that any more."""
+        """Build a payment's reversal and exclude it from follow-ups; None for other requests."""
         if request.type not in REVERSIBLE:
             return None
         self._payments = [each for each in self._payments if each.request is not request]
@@ -339,12 +339,12 @@ def _amount(draw: Random, service: Service) -> int:
 
 
 def _token(draw: Random, *, declined: bool = False) -> str:
-    """A card nobody has seen before; `declined`: one that the centre will decline."""
+    """A new card token; with `declined`, one that the cluster will decline."""
     card = f"tok-{draw.getrandbits(40):010x}"
     return f"{card}-{draw.choice(DECLINE_ENDINGS)}" if declined else card
 
 
 def _offer(draw: Random, amount_minor: int) -> Dcc:
-    """The holder's side of a DCC sale of so many JPY."""
+    """The cardholder's side of a DCC sale for an amount in JPY."""
     currency, rate, minor_per_yen = draw.choice(_RATES)
     return Dcc(max(1, round(amount_minor * minor_per_yen)), currency, rate)

@@ -29,7 +29,7 @@ class LoadThresholds:
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One line of the verdict."""
+    """One threshold check in a load test's verdict."""
 
     ruling: Ruling
     text: str

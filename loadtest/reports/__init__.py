@@ -1,5 +1,5 @@
-"""The report of drills: what their evidence says, as one page that opens anywhere and as JSON.
+"""Drill reports, as a self-contained HTML page and as JSON.
 
-`build` makes the model of one drill from its record; `compare` puts drills beside each other;
-`page` and `charts` show the model. Nothing here judges: the verdict is the one that was sealed.
+`build` turns one drill's evidence into a report model, `compare` tabulates several, and `page` and
+`charts` render them. Reports show the sealed verdict and never recompute it.
 """

@@ -1,4 +1,4 @@
-"""The report of one drill, from its record. Pure."""
+"""Builds the report model of one drill from its evidence, without I/O."""
 
 from __future__ import annotations
 
@@ -42,17 +42,17 @@ from loadtest.reports.model import (
 from loadtest.reports.words import Words
 
 _AT_ONCE_MS: Final = 1_000.0
-"""A gap that begins so close to a healing is that healing's own making."""
+"""Downtime that starts this close to a repair was caused by it, not ended by it."""
 
 _HELPED_MS: Final = (-2_000.0, 5_000.0)
-"""So much after a healing ends what it ended. (It is on record once it is done.)"""
+"""Downtime that ends in this window around a repair's (late) timestamp was ended by it."""
 
 SILENCED: Final = frozenset({"kill", "stop", "lose-disk"})
-"""After these a node is gone."""
+"""Faults that terminate a node."""
 
 
 def faults(events: Iterable[AnyEvent]) -> tuple[Span, ...]:
-    """What was done, on the events' clock in milliseconds, each until it was healed."""
+    """Each fault's span from injection to healing, in milliseconds on the event clock."""
     found: list[Span] = []
     lasting: dict[tuple[int, str], int] = {}
     for event in events:
@@ -73,8 +73,7 @@ def faults(events: Iterable[AnyEvent]) -> tuple[Span, ...]:
 
 
 def gap_ended(figures: Figures, events: Sequence[AnyEvent]) -> Ending:
-    """What ended the longest time without an acknowledgement: a repair, or a command that people
-    typed, whichever came last; else the cluster itself."""
+    """What ended the longest downtime: the last repair or operator command, else the cluster."""
     from_ms = figures.longest_gap_at_ms
     until_ms = from_ms + figures.longest_gap_ms
     lasting = [each.at_ms for each in events if isinstance(each, Injected) and each.lasts]
@@ -94,7 +93,7 @@ def gap_ended(figures: Figures, events: Sequence[AnyEvent]) -> Ending:
 def reigns_in(
     journal: Sequence[Entry], done: Sequence[Span], topology: Topology
 ) -> tuple[Reign, ...]:
-    """Who served as leader, and until it said otherwise, was killed, or another one served."""
+    """Each leader's term, until it stepped down, was killed or was superseded."""
     starts = [
         (entry, epoch)
         for entry in journal
@@ -122,7 +121,7 @@ def reigns_in(
 
 
 def hit(target: str, topology: Topology) -> tuple[str, ...]:
-    """The target of a fault, and all that stands there where it is a place."""
+    """A fault's target and, if that is a site, all of its processes."""
     place = target.removeprefix(SITE)
     if place == target or place not in topology.places():
         return (target,)
@@ -130,7 +129,7 @@ def hit(target: str, topology: Topology) -> tuple[str, ...]:
 
 
 def modes_in(journal: Iterable[Entry], topology: Topology) -> tuple[Span, ...]:
-    """How the two sites stood, as the leaders told it; nothing where there is one site only."""
+    """The inter-site replication modes that the leaders logged; empty for a single site."""
     if len(topology.sites) < 2:
         return ()
     by_batches = any(
@@ -191,12 +190,12 @@ def _rate(dossier: Dossier) -> float:
 
 
 def _until(journal: Sequence[Entry], figures: Figures | None) -> tuple[Entry, ...]:
-    """Without the end of the run, in which leaders take their leave of a cluster that stops."""
+    """Drop the log entries written during cluster shutdown."""
     end_ms = figures.stopped_ms if figures else math.inf
     return tuple(entry for entry in journal if entry.at_ms <= end_ms)
 
 
-# --- what is told at the top ----------------------------------------------------------------------
+# Summary
 
 
 def _outcome(dossier: Dossier) -> Outcome:
@@ -254,7 +253,7 @@ def _sentence(verdict: DrillVerdict, outcome: Outcome) -> Words:
     )
 
 
-# --- what happened --------------------------------------------------------------------------------
+# Timeline
 
 
 def _seconds(at_ms: float, figures: Figures | None) -> float:
@@ -299,7 +298,7 @@ def _timeline(
 
 
 def by_second(history: History, figures: Figures) -> tuple[Second, ...]:
-    """Every whole second of load; what is left of the last one would only look like a fall."""
+    """Per-second metrics. The last partial second is omitted: it would look like a drop."""
     count = max(1, int((figures.stopped_ms - figures.began_ms) / 1000.0))
 
     def at(moment_ms: float) -> int:
@@ -330,20 +329,20 @@ def by_second(history: History, figures: Figures) -> tuple[Second, ...]:
     )
 
 
-# --- the stages by which the lead came back -------------------------------------------------------
+# Failover phases
 
 
 _UNSERVED: Final = "unserved"
-"""What coordinators see."""
+"""The event that a coordinator logs when it detects an outage."""
 _PLANNED: Final = ("switch", "handover")
 _CLOCK_MS: Final = 2.0
-"""By so much may a journal's stamp, cut to the millisecond, be early."""
+"""Tolerance for log timestamps, which are truncated to milliseconds."""
 
 
 def recoveries(
     done: Sequence[Span], journal: Sequence[Entry], history: History
 ) -> tuple[Recovery, ...]:
-    """One for each thing done after which another epoch was won, before the next was done."""
+    """One recovery for each fault that led to an election before the next fault."""
     found = []
     moments = sorted({span.from_s for span in done})
     for at_ms, until_ms in pairwise([*moments, math.inf]):
@@ -389,12 +388,12 @@ def _phases(at_ms: float, journal: Sequence[Entry], history: History) -> tuple[P
 
 
 def _planned(entry: Entry) -> bool:
-    """Does a leader begin a move of its own accord? (It also tells of those it declines.)"""
+    """Whether the entry starts a handover or switchover, as opposed to refusing one."""
     return entry.event in _PLANNED and "to" in entry.facts
 
 
 def _of_terminals(at_ms: float, from_ms: float, history: History) -> list[Phase]:
-    """The first answer under the new leader, and the last of those that were due before it."""
+    """The phases that terminals see: the first response, and the end of the backlog."""
     first_ms = next((heard for heard in acknowledgements(history) if heard >= from_ms), None)
     if first_ms is None:
         return []

@@ -1,4 +1,4 @@
-"""Where everything stands in the picture of a drill, which templates/timeline.svg draws."""
+"""Computes the layout of the timeline chart that templates/timeline.svg draws."""
 
 from __future__ import annotations
 
@@ -12,18 +12,21 @@ from loadtest.reports.model import Second, Span, Timeline
 from loadtest.reports.words import Words, deed, word
 
 LEFT: Final = 132.0
-"""Left of it stand the names of what is drawn. All in the picture's own units."""
+"""Left edge of the plot area, after the labels. All coordinates are in SVG units."""
 RIGHT: Final = 1024.0
 SETTLED: Final = (30.0, 180.0)
 LATENCY: Final = (216.0, 346.0)
-"""From top to bottom: the two charts."""
+"""Top and bottom edges of the throughput and latency plots."""
 LANES: Final = 368.0
 LANE: Final = 24.0
 
 
 @dataclass(frozen=True, slots=True)
 class Bar:
-    """From one second to another, None being the end; `kind` gives it its colour."""
+    """A labelled interval in a timeline lane.
+
+    `kind` selects its colour. If `until_s` is None, it extends to the end.
+    """
 
     from_s: float
     until_s: float | None
@@ -33,14 +36,14 @@ class Bar:
 
 @dataclass(frozen=True, slots=True)
 class Lane:
-    """Bars in the order of time."""
+    """One row of bars below the timeline plots, in time order."""
 
     name: Words
     bars: tuple[Bar, ...]
 
 
 class Chart:
-    """The scales of one drill's picture, and its lanes."""
+    """The scales and lanes of a drill's timeline chart."""
 
     def __init__(self, timeline: Timeline) -> None:
         seconds = timeline.seconds
@@ -58,25 +61,24 @@ class Chart:
         self.bottom = LANES + LANE * len(self.lanes)
 
     def x(self, at_s: float | None) -> float:
-        """Where a moment is; one outside is at the edge, and None at the end."""
+        """The x coordinate of a time, clamped to the plot; None is the right edge."""
         share = 1.0 if at_s is None else min(max(at_s / self._length_s, 0.0), 1.0)
         return round(LEFT + (RIGHT - LEFT) * share, 2)
 
-    def rate(self, a_second: float) -> float:
-        """How high so many settlements a second are."""
+    def rate(self, per_second: float) -> float:
+        """The y coordinate of a throughput."""
         top, bottom = SETTLED
-        return round(bottom - (bottom - top) * a_second / self.highest, 2)
+        return round(bottom - (bottom - top) * per_second / self.highest, 2)
 
     def wait(self, ms: float) -> float:
-        """The same of a wait, on a logarithmic scale: one of seconds and one of milliseconds are
-        both to be seen."""
+        """The y coordinate of a latency, on a logarithmic scale."""
         top, bottom = LATENCY
         least, most = self.decades[0], self.decades[-1]
         share = (math.log10(max(ms, 10.0**least)) - least) / (most - least)
         return round(bottom - (bottom - top) * share, 2)
 
     def line(self, seconds: tuple[Second, ...], name: str) -> str:
-        """The path of "p50_ms" or "p99_ms", with holes where nobody was answered."""
+        """The SVG path of "p50_ms" or "p99_ms", with gaps for seconds without data."""
         parts = []
         for there, run in groupby(seconds, lambda each: getattr(each, name) is not None):
             points = [f"{self.x(e.at_s + 0.5)} {self.wait(getattr(e, name))}" for e in run if there]
@@ -92,7 +94,7 @@ def round_step(rough: float) -> float:
 
 
 def lanes_of(timeline: Timeline) -> Iterator[Lane]:
-    """From top to bottom."""
+    """The leader, replication and fault lanes, from top to bottom."""
     epoch = word("epoch")
     yield Lane(
         word("lane_leader"),
@@ -125,7 +127,7 @@ def lanes_of(timeline: Timeline) -> Iterator[Lane]:
 
 
 def _apart(timeline: Timeline) -> list[list[Span]]:
-    """Spans in as few rows as keep their words apart."""
+    """Pack the faults into rows so that their labels do not overlap."""
     room = timeline.length_s / 7.0  # a label's width, in seconds
     rows: list[list[Span]] = []
     for span in sorted(timeline.faults, key=lambda each: each.from_s):

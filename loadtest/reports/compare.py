@@ -1,4 +1,4 @@
-"""Drills beside each other: their repeats, and two topologies, in figures and words. Pure."""
+"""Aggregates drill reports across repeated runs and topologies, without I/O."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ from loadtest.reports.model import (
 from loadtest.reports.words import Words, filled, same, word
 
 OUTAGE_MS: Final = 1_000.0
-"""What ended a shorter time without settlement is not worth a word."""
+"""Minimum downtime for which a report says what ended it."""
 
 _LONGER: Final = 2.0
 _LONGER_MS: Final = 300.0
-"""Two playings differ anyway: an outage is worse if it is so many times, and so much, longer."""
+"""Noise margin: downtime is a regression only if it grows by this factor and this amount."""
 
 
 def gap_ended(cell: Cell) -> Words | None:
-    """By what the longest time without settlement ended, where that was not the cluster itself."""
+    """What ended the downtime; None if it was brief or recovery was automatic."""
     if cell.gap_ms is None or cell.gap_ms.greatest < OUTAGE_MS or cell.gap_ended is Ending.ITSELF:
         return None
     return word(f"ended_{cell.gap_ended}")
 
 
 def verdict(cell: Cell) -> Words:
-    """Of repeats, how many passed, too."""
+    """A cell's verdict, with the number of passes if the drill was repeated."""
     ruling, passed, of = word(cell.ruling.value), cell.passed, len(cell.reports)
     if of == 1:
         return ruling
@@ -42,18 +42,18 @@ def verdict(cell: Cell) -> Words:
 
 
 def gap(cell: Cell) -> str:
-    """The longest time without settlement, and by what it ended, in English."""
+    """The downtime and what ended it, in English."""
     ended = gap_ended(cell)
     return seconds(cell.gap_ms) + (f", {ended.en}" if ended else "")
 
 
 def services(cell: Cell) -> str:
-    """How many of the seven were offered; a dash where nobody asked."""
+    """The number of available services; a dash if they were not probed."""
     return "–" if cell.services is None else filled("of_seven", cell.services).en
 
 
 def seconds(value: float | Spread | None) -> str:
-    """Milliseconds as seconds; a spread of repeats as least / median / greatest."""
+    """Format milliseconds as seconds, and a spread as min / median / max."""
     if value is None:
         return "–"
     if isinstance(value, Spread):
@@ -77,10 +77,10 @@ def compare(
     columns: Sequence[str] = (),
     lacking: Mapping[tuple[str, str], str] = {},
 ) -> Comparison:
-    """Lines and columns in the order in which they first come, unless `columns` says otherwise.
+    """Tabulate reports with one row per drill and one column per topology in `columns`.
 
-    Without `columns` all stand in one, whatever they were played on. `lacking`: by drill and
-    column, which equipment a topology does not have, so that the drill was not played there.
+    Without `columns`, all reports share one column. `lacking` maps (drill, topology) to the missing
+    equipment for which the drill was skipped.
     """
     columns = tuple(columns) or ("",)
     return Comparison(columns, tuple(_line(each, columns, lacking) for each in _by_name(reports)))
@@ -95,9 +95,9 @@ def before_after(
     lacking: Mapping[tuple[str, str], str] = {},
     unplayed: Sequence[tuple[str, str]] = (),
 ) -> Comparison:
-    """The comparison of a topology with the one that replaces it, with its verdict in one line.
+    """Compare a topology with its replacement, adding a summary and the regressions.
 
-    `decide_s`: how long people take, before the renewal, to let the standby take over.
+    `decide_s` is the assumed operator response time of the old system.
     """
     found = compare(reports, columns, lacking)
     before, after = ([line.cells[number] for line in found.lines] for number in (0, 1))
@@ -110,7 +110,7 @@ def before_after(
 
 
 def _same_timings(reports: Sequence[DrillReport]) -> bool:
-    """Was each drill played with the same timings everywhere?"""
+    """Whether each drill ran with the same timings on every topology."""
     return all(
         len({each.topology.timings for each in repeats}) < 2 for repeats in _by_name(reports)
     )
@@ -158,7 +158,7 @@ def _cell(reports: Sequence[DrillReport], absent: str) -> Cell:
 
 
 def _worse(line: Line) -> Words | None:
-    """Which figures of a drill are worse after than before; None where none is."""
+    """Describe a drill's regressions; None if there are none."""
     before, after = line.cells
     if not before.reports or not after.reports:
         return None
@@ -206,7 +206,7 @@ def _told(column: Sequence[Cell]) -> Words:
     counts = [(cell.lost, cell.doubled) for cell in meant]
     lost = sum(count for count, _ in counts if count is not None)
     doubled = sum(count for _, count in counts if count is not None)
-    # Whoever was not judged has lost nothing that is known of: that is no praise.
+    # An inconclusive run must not be reported as having lost nothing.
     judged = [cell for cell in meant if cell.ruling is not Ruling.INCONCLUSIVE]
     unclear = len(meant) - sum(None not in (cell.lost, cell.doubled) for cell in judged)
     en, ja = f"{passed} of {len(meant)} drills passed", f" {len(meant)} 件中 {passed} 件合格"
@@ -227,6 +227,6 @@ def _spread(values: Iterable[float | None]) -> Spread | None:
 
 
 def _worst(values: Sequence[int | None]) -> int | None:
-    """The most of any repeat; not known where it is not known of one."""
+    """The maximum over all runs; None if any value is unknown."""
     known = [value for value in values if value is not None]
     return max(known) if len(known) == len(values) else None

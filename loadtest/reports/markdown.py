@@ -10,7 +10,7 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class Markers:
-    """The lines of a document between which a command writes; invisible to its readers."""
+    """The pair of HTML comments that delimits a generated section of a Markdown document."""
 
     begin: str
     end: str
@@ -29,7 +29,7 @@ class Markers:
 
 
 def markdown(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """The heads, and one line a row."""
+    """The lines of a Markdown table."""
     return [_line(heads), "|" + "---|" * len(heads), *map(_line, rows)]
 
 

@@ -1,6 +1,6 @@
-"""What a report says, as plain data: nothing of how it looks, nothing of where it was read.
+"""The data model of reports, independent of rendering and storage.
 
-Times are in seconds since the load began; durations say their unit in their name.
+Times are in seconds since the load started. Durations have their unit in their name.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from loadtest.reports.words import Words
 
 @dataclass(frozen=True, slots=True)
 class Second:
-    """One second of load. `settled`: answers heard in it that the ledger must hold.
+    """Throughput, latency and errors during one second of load.
 
-    Latencies are of the slots meant to start in it, None where there was none or none was answered.
-    `refused` and `unknown` (timed out) count the requests scheduled in it.
+    `settled` counts the payments completed in it. Latencies (None without data), `refused` and
+    `unknown` (timed out) cover the requests scheduled in it.
     """
 
     at_s: int
@@ -34,7 +34,10 @@ class Second:
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """Something that lasted. `until_s` None: to the end. `kind` is a key of the words' table."""
+    """A time interval on the timeline, such as an active fault or a replication mode.
+
+    `kind` is a key of `words.TABLE`. If `until_s` is None, it lasts to the end.
+    """
 
     from_s: float
     until_s: float | None
@@ -44,7 +47,7 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Reign:
-    """A node led in this epoch, and served."""
+    """The interval in which one node served as leader of one epoch."""
 
     from_s: float
     until_s: float | None
@@ -54,11 +57,10 @@ class Reign:
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """The load from its beginning to the end of arrivals, `length_s` later.
+    """Per-second metrics, faults, leaders and events over the duration of the load.
 
-    `faults`: what was done to the cluster, until it was undone; `from_s` equal to `until_s` where
-    nothing is to be undone. `modes`: how the two sites stood. `meant`: slots a second. `events`:
-    the runner's own record, in its words. The load was calibrated until `calibrated_s`.
+    A fault that needs no healing has zero length. `modes`: the inter-site replication modes.
+    `meant`: the target rate in requests/s. `events`: the runner's log messages.
     """
 
     length_s: float
@@ -72,7 +74,7 @@ class Timeline:
 
 
 class Stage(enum.StrEnum):
-    """The stages of a recovery, in their order."""
+    """The stages of a failover, in order."""
 
     NOTICED = "noticed"
     DECIDED = "decided"
@@ -84,7 +86,7 @@ class Stage(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Phase:
-    """A stage reached `after_ms` after the fault. `source`: who said so, and in which words."""
+    """When a failover reached one stage, relative to the fault, and the log line that shows it."""
 
     stage: Stage
     after_ms: float
@@ -93,7 +95,7 @@ class Phase:
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """How the lead went to another epoch after something was done at `at_s`."""
+    """The phases of the failover that followed the fault at `at_s`."""
 
     at_s: float
     kind: str
@@ -102,7 +104,7 @@ class Recovery:
 
 
 class Ending(enum.StrEnum):
-    """What ended the longest time without settlement."""
+    """What ended a drill's longest downtime."""
 
     ITSELF = "itself"
     OPERATORS = "operators"
@@ -112,11 +114,11 @@ class Ending(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The figures that drills are compared by. None: not known.
+    """The headline metrics by which drills are compared; None means unknown.
 
-    `lost`: answers that terminals heard and some ledger that counts does not hold as told.
-    `services`: the fewest of the seven that were offered whenever all were asked for.
-    `operator_steps`: commands that people typed. `gap_ended`: by what the longest gap ended.
+    `gap_ms`: downtime. `lost`: acknowledged transactions missing or different on an in-sync
+    replica. `doubled`: duplicate charges. `services`: the minimum number available at any probe.
+    `operator_steps`: the number of operator commands.
     """
 
     gap_ms: float | None
@@ -131,10 +133,10 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True)
 class DrillReport:
-    """One drill. `timeline` and `figures` are None where no load was measured.
+    """Everything that a report shows about one drill run.
 
-    `system`: its topology's name. `on`: the kind of cluster. `seal`: the manifest's SHA-256.
-    `altered`: files that are not as they were when they were sealed.
+    `timeline` and `figures` are None if no load was measured. `system`: the topology's name. `on`:
+    the kind of cluster. `seal`: the manifest's SHA-256. `altered`: files that do not match it.
     """
 
     name: str
@@ -163,8 +165,10 @@ class DrillReport:
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """The repeats of one drill on one topology; none where it was not played there. `absent`: which
-    equipment for it that one does not have."""
+    """The aggregated runs of one drill on one topology.
+
+    If the drill was skipped, `absent` names the equipment that the topology lacks.
+    """
 
     reports: tuple[DrillReport, ...] = ()
     ruling: Ruling = Ruling.INCONCLUSIVE
@@ -181,7 +185,7 @@ class Cell:
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """One drill on every topology of a comparison."""
+    """One drill's results on every topology of a comparison."""
 
     name: str
     title: Words
@@ -190,10 +194,10 @@ class Line:
 
 @dataclass(frozen=True, slots=True)
 class Renewal:
-    """What makes a comparison one of before and after. `command` plays the whole of it again.
+    """The summary of a before-and-after comparison.
 
-    `worse`: what is worse after than before, a drill each. `notes`: how both were played.
-    `unplayed`: the drills that were meant and were not played, each with why.
+    `command` reproduces it. `worse`: the regressions, by drill. `notes`: the test conditions.
+    `unplayed`: the drills that could not run, with reasons.
     """
 
     sentence: Words
@@ -205,9 +209,9 @@ class Renewal:
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """Drills by topologies: one column for an overview, two for before and after.
+    """A table of drills by topology: one column for an overview, two for before and after.
 
-    `renewal` is None where the topologies merely stand beside each other.
+    Only a before-and-after comparison has a `renewal`.
     """
 
     columns: tuple[str, ...]

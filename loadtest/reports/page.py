@@ -1,4 +1,4 @@
-"""The report as one HTML file that needs nothing else, and as JSON."""
+"""Renders a report as a self-contained HTML file and as JSON."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ FORMAT: Final = 1
 _TEMPLATES: Final = Path(__file__).parent / "templates"
 _STYLES: Final = (PROJECT / "deploy/web/static/shared.css", _TEMPLATES / "style.css")
 _SHOWN: Final = 10
-"""So many problems of one checker stand in the page; verdict.json has them all."""
+"""Maximum problems shown per checker; verdict.json has them all."""
 
 
 def html(comparison: Comparison) -> str:
@@ -51,7 +51,7 @@ def document(comparison: Comparison) -> bytes:
 
 
 def write(comparison: Comparison, out: Path) -> None:
-    """The page at `out`, and the JSON of the same beside it. Raises `ValueError`."""
+    """Write the page to `out` and its JSON next to it. Raises `ValueError`."""
     if out.suffix.lower() == ".json":
         raise ValueError(f"{out}: the JSON report would overwrite the page")
     out.parent.mkdir(parents=True, exist_ok=True)
@@ -60,26 +60,26 @@ def write(comparison: Comparison, out: Path) -> None:
 
 
 def both(words: Words) -> Markup:
-    """The words in both languages, of which the page shows one."""
+    """Markup with both languages, of which the page shows one."""
     if words.en == words.ja:
         return escape(words.en)
     return Markup('<span lang="en">{}</span><span lang="ja">{}</span>').format(words.en, words.ja)
 
 
 def _of_last_column(comparison: Comparison) -> Counter[Ruling]:
-    """A system that was replaced may fail: that is a finding, and the other one is on trial."""
+    """Count only the new system's verdicts: the old one is expected to fail some drills."""
     column = [line.cells[-1] for line in comparison.lines]
     return Counter(cell.ruling for cell in column if cell.reports)
 
 
 def _systems(comparison: Comparison) -> list[DrillReport]:
-    """The first drill of each column, which tells what all of it was played on."""
+    """The first report of each column, from which its topology is shown."""
     found = {report.system: report for report in reversed(comparison.reports)}
     return [found[column] for column in comparison.columns if column in found]
 
 
 def _asked(finding: Finding) -> tuple[Words, Words]:
-    """What was asked, and how it was answered; a checker of another version may be gone."""
+    """A finding's question and method. Its checker may not exist in this release."""
     checker = checkers().get(finding.checker)
     if checker is None:
         return same(finding.question), same("")

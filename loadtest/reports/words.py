@@ -1,7 +1,4 @@
-"""What a report says of its own, in both languages (`words.toml`).
-
-Records are quoted as they are.
-"""
+"""The English and Japanese text of reports (`words.toml`). Log lines are not translated."""
 
 from __future__ import annotations
 
@@ -17,14 +14,14 @@ from loadtest.drills.targets import BETWEEN_SITES, TERMINALS_LINK
 
 @dataclass(frozen=True, slots=True)
 class Words:
-    """The same thing twice."""
+    """A text in English and Japanese."""
 
     en: str
     ja: str
 
 
 def same(text: str) -> Words:
-    """A name or a figure that reads alike in both."""
+    """A text that needs no translation, such as a name or number."""
     return Words(text, text)
 
 
@@ -36,13 +33,13 @@ TABLE: Final[dict[str, Words]] = {
 
 
 def filled(name: str, *values: object) -> Words:
-    """The words for `name` with these in their places."""
+    """The text for `name` with its placeholders filled in."""
     words = word(name)
     return Words(words.en.format(*values), words.ja.format(*values))
 
 
 def deed(kind: str, names: str) -> Words:
-    """What was done to whom; `names` as the runner writes them, with commas between."""
+    """The label of a fault on the comma-separated targets in `names`."""
     found = [_target(name) for name in names.split(", ")]
     en, ja = ", ".join(each.en for each in found), "、".join(each.ja for each in found)
     words = word(kind)
@@ -50,7 +47,7 @@ def deed(kind: str, names: str) -> Words:
 
 
 def _target(name: str) -> Words:
-    """A name, a place, the link between two, a switch of a site."""
+    """The label of a process, site, link or network switch."""
     if name == BETWEEN_SITES:
         return Words("the link between the sites", "サイト間回線")
     if name.startswith(TERMINALS_LINK):

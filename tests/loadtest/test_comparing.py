@@ -87,13 +87,13 @@ def test_only_drills_that_leave_it_to_the_people_on_duty_are_compared() -> None:
     assert chosen((CRASH, other, LOSS), (), quick=False) == (CRASH, LOSS)
     assert chosen((CRASH, LOSS), ("loss", "loss"), quick=True) == (LOSS,)
     assert tuple(each.name for each in chosen(catalogue(), (), quick=True)) == QUICK
-    with pytest.raises(DrillError, match="not to be compared: other; there are: crash, loss"):
+    with pytest.raises(DrillError, match="cannot be compared: other; there are: crash, loss"):
         chosen((CRASH, other, LOSS), ("other",), quick=False)
 
 
 def test_both_systems_get_the_same_seed_the_same_load_and_the_same_ground() -> None:
     plan = Plan((CRASH, LOSS), OLD, NEW, seed=5, repeat=2, rate=40.0)
-    found = plan.playings()
+    found = plan.runs()
     assert [(drill.name, drill.topology, seed) for drill, seed in found] == [
         (name, system, seed)
         for name in ("crash", "loss")
@@ -221,7 +221,7 @@ def test_an_interruption_leaves_what_was_played(told: DrillReport) -> None:
     [
         (["--before", "x", "--after", "x"], "the same topology"),
         (["--drill", "no-such-drill"], "unknown drill 'no-such-drill'"),
-        (["--drill", "demo"], "not to be compared: demo"),
+        (["--drill", "demo"], "cannot be compared: demo"),
         (["--before", "no-such-topology"], "no-such-topology"),
         (
             ["--drill", "coordinator-lost", "--after", "one-site-3node"],
