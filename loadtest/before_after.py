@@ -16,8 +16,8 @@ from deploy.cli.options import cli_errors
 from deploy.local.open import Kind
 from deploy.topology import find as find_topology
 from loadtest.drills import record
-from loadtest.drills.drill import Drill, DrillError, lacking
-from loadtest.drills.runner import Teller, Wanted, play
+from loadtest.drills.drill import Drill, DrillError, unsupported_steps
+from loadtest.drills.runner import ProgressReporter, RunOptions, run_drill
 from loadtest.drills.steps import Operators, Steady
 from loadtest.evidence import bundle
 from loadtest.load.generator import GeneratorFailed
@@ -46,7 +46,7 @@ _TRIAL: Final = Drill(
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class ComparisonPlan:
     """The drills, topologies, seed and rate (requests/s) of a comparison.
 
     `files`: the paths of drills outside the catalogue, by name. `exact`: the user chose the rate,
@@ -84,7 +84,7 @@ class Plan:
             (drill.name, system): absent
             for drill in self.drills
             for system in (self.before, self.after)
-            for _, absent in lacking(drill, find_topology(system))
+            for _, absent in unsupported_steps(drill, find_topology(system))
         }
 
     def command(self, drills: Sequence[str], seed: int, repeat: int) -> str:
@@ -126,30 +126,30 @@ def chosen(drills: Sequence[Drill], names: Sequence[str], *, quick: bool) -> tup
     return tuple(found[name] for name in wanted)
 
 
-class NotPlayed(Exception):
+class DrillNotRun(Exception):
     """A drill run produced no verdict; the message says why."""
 
 
 @dataclass(frozen=True, slots=True)
-class Real:
+class ClusterDrillRunner:
     """Runs a comparison's drills on real clusters below `root`, each in its own network.
 
     Progress goes to `say`, and each run's evidence below `evidence`.
     """
 
-    plan: Plan
+    plan: ComparisonPlan
     root: Path
     evidence: Path
     say: Callable[[str], None]
 
     def __call__(self, drill: Drill, seed: int) -> DrillReport:
-        """Run one drill and build its report. Raises `NotPlayed`."""
+        """Run one drill and build its report. Raises `DrillNotRun`."""
         with _as_not_run():
             folder = self._run(drill, seed, fitted=True)
             return build(record.read(folder), bundle.altered(folder))
 
     def rate(self) -> float:
-        """Measure the rate that this machine sustains on both systems. Raises `NotPlayed`."""
+        """Measure the rate that this machine sustains on both systems. Raises `DrillNotRun`."""
         if self.plan.exact:
             return self.plan.rate
         rates = []
@@ -159,17 +159,17 @@ class Real:
                 folder = self._run(self.plan.on(system, _TRIAL), self.plan.seed, fitted=False)
                 course = record.read_verdict(folder).course
             if course.fit is None:
-                raise NotPlayed(f"{system}: {course.unplayed}")
+                raise DrillNotRun(f"{system}: {course.unplayed}")
             rates.append(course.fit.played)
         return min(self.plan.rate, float(round(min(rates))))
 
     def _run(self, drill: Drill, seed: int, *, fitted: bool) -> Path:
         """Run one drill and return its evidence directory."""
-        wanted = Wanted(
+        wanted = RunOptions(
             seed, self.evidence, self.plan.command([drill.name], seed, 1), fitted, self.plan.exact
         )
         topology = drill.changed(find_topology(drill.topology))
-        return play(drill, topology, self.root, wanted, Teller(self.say)).folder
+        return run_drill(drill, topology, self.root, wanted, ProgressReporter(self.say)).folder
 
 
 @contextmanager
@@ -178,19 +178,19 @@ def _as_not_run() -> Iterator[None]:
         with cli_errors():
             yield
     except (click.ClickException, GeneratorFailed, OSError, ValueError) as problem:
-        raise NotPlayed(str(problem)) from problem
+        raise DrillNotRun(str(problem)) from problem
 
 
 @dataclass(slots=True)
-class Played:
+class ComparisonRun:
     """Runs a comparison plan, collecting the reports and the reasons for any missing ones."""
 
-    plan: Plan
+    plan: ComparisonPlan
     reports: list[DrillReport] = field(default_factory=list)
     unplayed: list[tuple[str, str]] = field(default_factory=list)
     interrupted: bool = False
 
-    def play(self, player: Callable[[Drill, int], DrillReport], say: Callable[[str], None]) -> None:
+    def run(self, runner: Callable[[Drill, int], DrillReport], say: Callable[[str], None]) -> None:
         """Run all drills. Ctrl-C stops early and keeps the results so far."""
         runs = self.plan.runs()
         names = [f"{drill.name} on {drill.topology}" for drill, _ in runs]
@@ -198,8 +198,8 @@ class Played:
         for number, (drill, seed) in enumerate(runs):
             say(f"{number + 1} of {len(names)}: {names[number]}, seed {seed}")
             try:
-                report = player(drill, seed)
-            except NotPlayed as problem:
+                report = runner(drill, seed)
+            except DrillNotRun as problem:
                 self.unplayed.append((names[number], str(problem)))
                 say(f"not run: {problem}")
             except KeyboardInterrupt:

@@ -19,7 +19,7 @@ from deploy.state import STATE
 from deploy.topology import Topology
 from loadtest.bench import ledger
 from loadtest.bench.rounds import ECHO, Ready, Server, Target
-from loadtest.drills.watch import Lookout, NotReached, lacking
+from loadtest.drills.watch import ClusterObserver, WaitTimeout, replication_gaps
 from loadtest.evidence.events import EventLog
 from loadtest.stress.closed_loop import BenchError
 from node.storage.recovery import DISK
@@ -113,10 +113,11 @@ def _folder() -> Iterator[Path]:
 
 def _ready(cluster: ProcessCluster) -> Server:
     try:
-        leader = Lookout(cluster, EventLog()).await_leader(
-            _READY_TIMEOUT_S, lambda leader: lacking(leader, cluster.topology) or _starting(cluster)
+        leader = ClusterObserver(cluster, EventLog()).await_leader(
+            _READY_TIMEOUT_S,
+            lambda leader: replication_gaps(leader, cluster.topology) or _starting(cluster),
         )
-    except NotReached as problem:
+    except WaitTimeout as problem:
         raise BenchError(str(problem)) from problem
     return Server(
         cluster.topology.terminal_endpoints[leader.node],

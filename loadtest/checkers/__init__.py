@@ -1,7 +1,7 @@
 """Correctness checkers for a drill's evidence, one per module.
 
 Each module defines `QUESTION` and `HOW` (both in English and Japanese), and `check(evidence)`,
-which returns a `Doubts`.
+which returns a `CheckResult`.
 
 A checker that crashes or lacks evidence reports UNKNOWN, which is not a pass. No checker passes
 while the ledger of an in-sync replica is missing.
@@ -44,7 +44,7 @@ class Finding:
 
 
 @dataclass(frozen=True, slots=True)
-class Doubts:
+class CheckResult:
     """What a checker's `check` function returns. The fields are those of `Finding`."""
 
     looked_at: int
@@ -60,7 +60,7 @@ class Checker:
     name: str
     question: tuple[str, str]
     how: tuple[str, str]
-    check: Callable[[Evidence], Doubts]
+    check: Callable[[Evidence], CheckResult]
 
 
 def checkers() -> dict[str, Checker]:
@@ -107,3 +107,7 @@ def compose(findings: Iterable[Finding]) -> Verdict:
     if Verdict.UNKNOWN in verdicts or not verdicts:
         return Verdict.UNKNOWN
     return Verdict.PASS
+
+
+# Names from earlier releases.
+Doubts = CheckResult

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
-from loadtest.checkers import Doubts
+from loadtest.checkers import CheckResult
 from loadtest.client.request import CardWrite, Type
 from loadtest.client.services import Service
 from loadtest.evidence.ledger import APPROVED, CHARGES, Closing, Evidence, Ledger, Record, Total
@@ -36,7 +36,7 @@ _Line = tuple[int, int, int, int]
 """Count, captured, voided, refunded."""
 
 
-def check(evidence: Evidence) -> Doubts:
+def check(evidence: Evidence) -> CheckResult:
     """Problems name the replica and the terminal, key or account."""
     problems: list[str] = []
     distinct: set[str] = set()
@@ -56,7 +56,7 @@ def check(evidence: Evidence) -> Doubts:
         ]
         problems += [f"{ledger.name}: {words}" for words in found]
         distinct.update(found)
-    return Doubts(looked_at, tuple(problems), len(distinct))
+    return CheckResult(looked_at, tuple(problems), len(distinct))
 
 
 def _moves(record: Record, by_key: dict[str, Record]) -> _Line | None:

@@ -14,8 +14,8 @@ import itertools
 from collections.abc import Sequence
 from typing import Final
 
-from loadtest.checkers import Doubts
-from loadtest.evidence.ledger import Audit, Evidence, Ledger, NotEnough
+from loadtest.checkers import CheckResult
+from loadtest.evidence.ledger import Audit, Evidence, InsufficientEvidence, Ledger
 
 QUESTION: Final = (
     "Do all replicas hold the same log and the same ledger?",
@@ -30,12 +30,12 @@ HOW: Final = (
 _SHOWN: Final = 5
 
 
-def check(evidence: Evidence) -> Doubts:
+def check(evidence: Evidence) -> CheckResult:
     """Problems name both replicas and the index or row. Needs two exports or more."""
     given_up = [each for each in evidence.ledgers if each.replica in evidence.given_up]
     ledgers = [each for each in evidence.ledgers if each not in given_up]
     if len(ledgers) < 2:
-        raise NotEnough(f"{len(ledgers)} ledger exported; two are needed to compare")
+        raise InsufficientEvidence(f"{len(ledgers)} ledger exported; two are needed to compare")
     problems: list[str] = []
     compared = 0
     apart: list[str] = []
@@ -53,14 +53,14 @@ def check(evidence: Evidence) -> Doubts:
     names = {each.name for each in given_up}
     problems += _audits([audit for audit in evidence.audits if audit.node not in names])
     if apart and not problems:
-        raise NotEnough(f"nothing in common to compare: {', '.join(apart)}")
+        raise InsufficientEvidence(f"nothing in common to compare: {', '.join(apart)}")
     notes = [f"{each.name}: discarded by a forced failover, not compared" for each in given_up]
     notes += [
         f"{each.name} is not in sync; it is at index {each.meta.index}"
         for each in ledgers
         if not each.in_sync
     ]
-    return Doubts(compared, tuple(problems), len(problems), tuple(notes))
+    return CheckResult(compared, tuple(problems), len(problems), tuple(notes))
 
 
 def _chain(ledger: Ledger) -> list[str]:

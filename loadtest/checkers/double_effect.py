@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from loadtest.checkers import Doubts
+from loadtest.checkers import CheckResult
 from loadtest.client.history import History, Result
 from loadtest.client.request import Type
 from loadtest.evidence.ledger import APPROVED, CHARGES, Command, Evidence, Ledger, Record
@@ -34,7 +34,7 @@ _ONCE: Final = frozenset({Type.CAPTURE, Type.VOID, Type.REVERSAL, Type.CANCEL})
 _TOMBSTONE: Final = 0
 
 
-def check(evidence: Evidence) -> Doubts:
+def check(evidence: Evidence) -> CheckResult:
     """Problems name the replica and the key."""
     intended = {intent.key for intent in evidence.history.intents if intent.key}
     terminals = {intent.request.terminal for intent in evidence.history.intents}
@@ -52,7 +52,7 @@ def check(evidence: Evidence) -> Doubts:
                 found.append(f"{record.key} was refused at the terminal, but is charged")
         problems += [f"{ledger.name}: {words}" for words in found]
         distinct.update(found)
-    return Doubts(looked_at, tuple(problems), len(distinct), _unseen(evidence))
+    return CheckResult(looked_at, tuple(problems), len(distinct), _unseen(evidence))
 
 
 def _only_refused(history: History) -> set[str]:

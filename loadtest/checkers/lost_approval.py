@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from loadtest.checkers import Doubts
+from loadtest.checkers import CheckResult
 from loadtest.client.history import SETTLED, Reply, Result, ResultRecord
 from loadtest.client.request import Call, Request, Type
 from loadtest.evidence.ledger import (
@@ -42,7 +42,7 @@ _OUTCOMES: Final = {
 }
 
 
-def check(evidence: Evidence) -> Doubts:
+def check(evidence: Evidence) -> CheckResult:
     """Problems name the key, the replica and what differs."""
     asked = {intent.ask: intent.request for intent in evidence.history.intents}
     told = [line for line in evidence.history.heard if line.result in SETTLED]
@@ -65,7 +65,7 @@ def check(evidence: Evidence) -> Doubts:
                 found.append(f"expired within {held_ms / 1000:.0f} s")
             for words in found:
                 problems[f"{line.key} on {ledger.name}: {words}"] = line.key
-    return Doubts(len(told), tuple(problems), len(set(problems.values())))
+    return CheckResult(len(told), tuple(problems), len(set(problems.values())))
 
 
 def _mismatches(

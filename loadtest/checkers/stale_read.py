@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from loadtest.checkers import Doubts
+from loadtest.checkers import CheckResult
 from loadtest.client.history import SETTLED, Result, ResultRecord
 from loadtest.client.request import Call, Request
 from loadtest.evidence.ledger import Evidence
@@ -26,7 +26,7 @@ HOW: Final = (
 _NOT_FOUND: Final = "NOT_FOUND"
 
 
-def check(evidence: Evidence) -> Doubts:
+def check(evidence: Evidence) -> CheckResult:
     """Problems name the key, the node and both times."""
     heard_at: dict[str, float] = {}
     for line in evidence.history.heard:
@@ -46,7 +46,7 @@ def check(evidence: Evidence) -> Doubts:
                 f"{key} was acknowledged at {heard_at[key]:.0f} ms, but not found by "
                 f"{line.endpoint} for a request sent at {line.sent_ms:.0f} ms"
             )
-    return Doubts(looked_at, tuple(problems), len(denied))
+    return CheckResult(looked_at, tuple(problems), len(denied))
 
 
 def _denied(line: ResultRecord, request: Request) -> str:

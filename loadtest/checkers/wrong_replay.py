@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from loadtest.checkers import Doubts
+from loadtest.checkers import CheckResult
 from loadtest.client.history import SETTLED, Reply
 from loadtest.evidence.ledger import Evidence, Record
 
@@ -36,7 +36,7 @@ _WORDS: Final = (
 _HELD: Final = ("outcome", "response_code", "rrn", "approval_code", "index", "settled_at_ms")
 
 
-def check(evidence: Evidence) -> Doubts:
+def check(evidence: Evidence) -> CheckResult:
     """Problems name the key, the field and both values."""
     answers: dict[str, list[Reply]] = {}
     as_new: dict[str, int] = {}
@@ -59,7 +59,7 @@ def check(evidence: Evidence) -> Doubts:
         problems += found
         affected += bool(found)
     looked_at = sum(len(replies) for replies in answers.values())
-    return Doubts(looked_at, tuple(problems), affected)
+    return CheckResult(looked_at, tuple(problems), affected)
 
 
 def _between(key: str, first: Reply, other: Reply) -> list[str]:

@@ -19,7 +19,13 @@ from deploy.cli.screenshot import save_screenshot
 from deploy.local.open import Kind, choose, enter
 from deploy.state import PROJECT, STATE
 from deploy.topology import find as find_topology
-from loadtest.before_after import NotPlayed, Plan, Played, Real, chosen
+from loadtest.before_after import (
+    ClusterDrillRunner,
+    ComparisonPlan,
+    ComparisonRun,
+    DrillNotRun,
+    chosen,
+)
 from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.drill import DrillCommand
 from loadtest.cli.drill_options import PagePath, rate_option, repeat_option, seed_option
@@ -30,7 +36,7 @@ from loadtest.drills.verdict import Ruling
 from loadtest.reports import page
 from loadtest.reports.compare import count, gap, services, verdict
 from loadtest.reports.markdown import Markers, escape_markdown, markdown
-from loadtest.reports.model import Cell, Comparison, Line
+from loadtest.reports.model import Comparison, ComparisonCell, ComparisonRow
 from loadtest.reports.words import filled, word
 
 ALL_GOOD, AFTER_FAILED, NOT_KNOWN = range(3)
@@ -120,13 +126,13 @@ def machine() -> str:
     return f"a machine with {cores} processor core{'s' * (cores != 1)} ({system})"
 
 
-def _rows(line: Line) -> Iterator[tuple[str, ...]]:
+def _rows(line: ComparisonRow) -> Iterator[tuple[str, ...]]:
     names = (escape_markdown(line.title.en), f"`{line.name}`")
     for name, side, cell in zip(names, ("before", "**after**"), line.cells, strict=True):
         yield name, side, *_cell(cell)
 
 
-def _cell(cell: Cell) -> tuple[str, ...]:
+def _cell(cell: ComparisonCell) -> tuple[str, ...]:
     if not cell.reports:
         said = filled("absent", cell.absent).en if cell.absent else word("not_played").en
         return escape_markdown(said), *[""] * 6
@@ -212,16 +218,16 @@ def compare(
     _take_lock()
     for words in lacking:
         say(f"not run, {words}")
-    real = Real(plan, STATE / "runs" / "compare", STATE / "evidence", say)
+    real = ClusterDrillRunner(plan, STATE / "runs" / "compare", STATE / "evidence", say)
     try:
         fitted = real.rate()
-    except NotPlayed as problem:
+    except DrillNotRun as problem:
         raise click.ClickException(str(problem)) from problem
     if fitted < plan.rate:
         say(f"Load reduced from {plan.rate:.0f} to {fitted:.0f} requests/s for both systems.")
     plan = replace(plan, rate=fitted)
-    played = Played(plan)
-    played.play(replace(real, plan=plan), say)
+    played = ComparisonRun(plan)
+    played.run(replace(real, plan=plan), say)
     comparison = played.comparison()
     if comparison.lines:
         now = datetime.datetime.now(JST)
@@ -273,7 +279,7 @@ def _plan(
     seed: int,
     repeat: int,
     rate: float | None,
-) -> Plan:
+) -> ComparisonPlan:
     if before == after:
         raise click.UsageError("--before and --after are the same topology")
     # A name may be a file, as for `kessai drill run`.
@@ -282,5 +288,5 @@ def _plan(
     drills = chosen(tuple(known.values()), tuple(asked), quick=quick)
     for name in (before, after):
         find_topology(name)
-    plan = Plan(drills, before, after, seed, repeat, files=asked)
+    plan = ComparisonPlan(drills, before, after, seed, repeat, files=asked)
     return plan if rate is None else replace(plan, rate=rate, exact=True)

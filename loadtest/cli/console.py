@@ -31,11 +31,11 @@ _DRILL_EVERY_S: Final = 0.5
 
 def drill_tab(until: int | None = None) -> Tab:
     """The live drill page. The server stops when the process with pid `until` exits."""
-    watch = live.Watch()
+    watch = live.RecordingFinder()
     page = Page(
         live.PATH, "drill.html", ("title", "stop", "whole"), lambda: live.page(watch.look())
     )
-    stop = Route(f"{live.PATH}/stop", live.Stopping().stop, methods=["POST"])
+    stop = Route(f"{live.PATH}/stop", live.StopHandler().stop, methods=["POST"])
     tasks = [] if until is None else [partial(_exit_after, until)]
     return Tab(page, "Drills", "訓練", _DRILL_EVERY_S, [stop], tasks)
 

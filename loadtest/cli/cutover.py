@@ -24,9 +24,9 @@ from loadtest.client.request import JST, date_of
 from loadtest.drills import record
 from loadtest.drills.drill import find as find_drill
 from loadtest.drills.operators import BACK
-from loadtest.drills.survey import sold
+from loadtest.drills.survey import sell_and_reverse
 from loadtest.drills.verdict import Ruling
-from loadtest.evidence.events import Stepped
+from loadtest.evidence.events import CutoverStepDone
 
 
 def _test_payments(topology: Topology, at_ms: int) -> Sequence[str]:
@@ -35,7 +35,9 @@ def _test_payments(topology: Topology, at_ms: int) -> Sequence[str]:
     date = date_of(datetime.datetime.fromtimestamp(at_ms / 1000, JST))
     folder = STATE / "cutover" / f"{datetime.datetime.now(JST):%Y%m%d-%H%M%S}"
     folder.mkdir(parents=True)
-    return sold(at_ms // 1000 % 10_000_000, date, folder, partial(send_batch, directory(topology)))
+    return sell_and_reverse(
+        at_ms // 1000 % 10_000_000, date, folder, partial(send_batch, directory(topology))
+    )
 
 
 cutover = cutover_group(_test_payments)
@@ -54,7 +56,9 @@ def rehearse(to: str, rate: float | None, seed: int, as_json: bool) -> None:
     drill, console = find_drill("cutover", to), plain_console(stderr=as_json)
     played = run_and_print(drill, console, rate=rate, seed=seed)
     if played.verdict.ruling is Ruling.PASS:
-        steps = [each for each in record.read_events(played.folder) if isinstance(each, Stepped)]
+        steps = [
+            each for each in record.read_events(played.folder) if isinstance(each, CutoverStepDone)
+        ]
         longest = {each.step: each.took_ms for each in sorted(steps, key=lambda each: each.took_ms)}
         done = Rehearsed(find(to).cluster, longest[BACK] + longest[Step.VERIFY])
         REHEARSED.write_bytes(msgspec.json.encode(done))

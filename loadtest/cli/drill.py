@@ -38,7 +38,7 @@ from loadtest.cli.params import OutputFile
 from loadtest.drills import record, targets
 from loadtest.drills.drill import FOLDER, STEPS, Drill, DrillError, catalogue, find, path_of
 from loadtest.drills.faults import FAULTS
-from loadtest.drills.runner import Doing, Played, Teller, Wanted, play
+from loadtest.drills.runner import CurrentStep, DrillResult, ProgressReporter, RunOptions, run_drill
 from loadtest.drills.verdict import Ruling, worst
 from loadtest.load.generator import GeneratorFailed
 from loadtest.load.plan import Progress
@@ -47,7 +47,7 @@ from loadtest.reports.build import build
 from loadtest.reports.compare import compare
 
 
-def runs_as_json(drill: Drill, played: Sequence[Played], ruling: Ruling) -> str:
+def runs_as_json(drill: Drill, played: Sequence[DrillResult], ruling: Ruling) -> str:
     """The JSON document of a drill's runs. `ruling` is the worst of them."""
     figures = [each.verdict.figures for each in played if each.verdict.figures]
     document = {
@@ -77,11 +77,11 @@ def _spread(values: Sequence[float]) -> dict[str, float] | None:
 
 
 @contextmanager
-def progress_display(console: Console) -> Iterator[Teller]:
+def progress_display(console: Console) -> Iterator[ProgressReporter]:
     """Prints a drill's events, and a live status line if `console` is a terminal."""
     doing = ""
 
-    def begin(step: Doing) -> None:
+    def begin(step: CurrentStep) -> None:
         nonlocal doing
         doing = f"{min(step.number, step.of)}/{step.of} {step.words}"
         status.update(Text(doing))
@@ -98,7 +98,7 @@ def progress_display(console: Console) -> Iterator[Teller]:
         console.print(Text(words), soft_wrap=True)
 
     with console.status("") as status:
-        yield Teller(say, update, begin)
+        yield ProgressReporter(say, update, begin)
 
 
 EXIT: Final = {Ruling.PASS: 0, Ruling.FAIL: 1, Ruling.INCONCLUSIVE: 2}
@@ -369,7 +369,7 @@ def run(
     if watch:
         start_live_page()
     enter(kind, wanted.needs, console.print)
-    played: list[Played] = []
+    played: list[DrillResult] = []
     for number in range(repeat):
         console.print(f"{_title(wanted)}{_of(number, repeat)}")
         played.append(run_and_print(wanted, console, rate=rate, seed=seed + number))
@@ -385,15 +385,17 @@ def run(
 
 def run_and_print(
     drill: Drill, console: Console, *, rate: float | None, seed: int, root: Path = _ROOT
-) -> Played:
+) -> DrillResult:
     """Runs a drill on a temporary cluster under `root`, and prints its verdict."""
     if rate is not None:
         drill = _at_rate(drill, rate)
-    wanted = Wanted(
+    wanted = RunOptions(
         seed, STATE / "evidence", shlex.join(["kessai", *sys.argv[1:]]), exact=rate is not None
     )
     with progress_display(console) as teller:
-        played = play(drill, drill.changed(find_topology(drill.topology)), root, wanted, teller)
+        played = run_drill(
+            drill, drill.changed(find_topology(drill.topology)), root, wanted, teller
+        )
     show(console, played)
     return played
 

@@ -15,7 +15,7 @@ from deploy.cli import params
 from deploy.cli.json_output import json_option, print_json, progress_printer
 from deploy.state import PROJECT, STATE
 from loadtest.cli.output import show_markdown
-from loadtest.drills.runner import Teller
+from loadtest.drills.runner import ProgressReporter
 from loadtest.mutants import catalogue, seeds, trials
 from loadtest.mutants.mutant import Mutant
 from loadtest.reports.markdown import Markers
@@ -95,7 +95,7 @@ def _run_drills(chosen: Sequence[Mutant], seed: int, *, write: bool, as_json: bo
         STATE / "runs" / "mutants",
         STATE / "mutants",
         seed,
-        Teller(say),
+        ProgressReporter(say),
     )
     held = list(trials.trials(chosen))
     rows = []

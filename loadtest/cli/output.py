@@ -12,7 +12,7 @@ from rich.text import Text
 from deploy.cli.language import tr
 from deploy.cli.terminal import plain_console
 from loadtest.checkers import Finding, Verdict
-from loadtest.drills.runner import Played
+from loadtest.drills.runner import DrillResult
 from loadtest.drills.verdict import Ruling
 from loadtest.evidence.metrics import Spread
 from loadtest.load.plan import Progress
@@ -44,7 +44,7 @@ def progress_line(progress: Progress) -> str:
     )
 
 
-def show(console: Console, played: Played) -> None:
+def show(console: Console, played: DrillResult) -> None:
     """Prints the verdict, its reasons and the evidence directory."""
     verdict, course = played.verdict, played.verdict.course
     table = Table(show_edge=False, pad_edge=False)
@@ -99,7 +99,7 @@ def print_finding(console: Console, finding: Finding) -> None:
     )
 
 
-def print_summary(console: Console, played: Sequence[Played]) -> None:
+def print_summary(console: Console, played: Sequence[DrillResult]) -> None:
     """Prints the pass count and the spread of downtime and latency."""
     figures = [each.verdict.figures for each in played if each.verdict.figures]
     passed = sum(each.verdict.ruling is Ruling.PASS for each in played)

@@ -20,7 +20,7 @@ from deploy.state import STATE
 from loadtest.cli.drill_options import PagePath
 from loadtest.cli.output import print_finding
 from loadtest.drills import record
-from loadtest.drills.verify import Verified
+from loadtest.drills.verify import VerificationResult
 from loadtest.drills.verify import verify as verify_evidence
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import EvidenceError
@@ -103,7 +103,7 @@ def _folder(name: str) -> Path:
     return kept / name
 
 
-def _show(console: Console, verified: Verified) -> None:
+def _show(console: Console, verified: VerificationResult) -> None:
     for finding in verified.findings:
         print_finding(console, finding)
     said = [f"note: {note}" for note in verified.notes]

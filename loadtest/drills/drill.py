@@ -28,14 +28,15 @@ from deploy.topology import Topology, TopologyError, fit_defaults, rules
 from deploy.topology import find as find_topology
 from loadtest.client.services import OFFERED
 from loadtest.drills.faults import FAULTS, Fault
-from loadtest.drills.load_control import HEADROOM, LEAST
+from loadtest.drills.load_control import DEFAULT_MIN_RATE, HEADROOM
 from loadtest.drills.old_drill_files import migrate
 from loadtest.drills.operators import BACK
 from loadtest.drills.overload import Overload  # noqa: F401 (registers the step)
 from loadtest.drills.steps import (
     Await,
+    AwaitInSync,
     Cutover,
-    Frozen,
+    ExpectNoCommits,
     Heal,
     Hold,
     Operators,
@@ -43,8 +44,7 @@ from loadtest.drills.steps import (
     Services,
     Steady,
     Step,
-    Whole,
-    in_file_words,
+    describe_step,
 )
 from loadtest.drills.targets import missing
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT
@@ -80,7 +80,7 @@ class Load(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rate: float = 300.0
     terminals: int = 100
     headroom: Annotated[float, msgspec.Meta(ge=HEADROOM, le=100)] = HEADROOM
-    min_rate: Annotated[float, msgspec.Meta(gt=0)] = LEAST
+    min_rate: Annotated[float, msgspec.Meta(gt=0)] = DEFAULT_MIN_RATE
 
 
 class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -118,7 +118,7 @@ class Overrides(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     timings: dict[str, int] = {}
 
 
-class Usual(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ShortForm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The short form of a drill file: a `method` that is wrapped in the standard steps.
 
     `steady_s` and `hold_s` are the durations of the first steady state and of the fault. With
@@ -140,7 +140,7 @@ class Usual(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             Services(required=False),
             Heal(),
             Operators(),
-            Whole(required=self.whole),
+            AwaitInSync(required=self.whole),
             Steady(3.0),
         )
 
@@ -222,7 +222,7 @@ def from_plain(raw: dict[str, Any]) -> Drill:
     raw = dict(migrate(raw))
     if "limits" in raw:
         raise ValueError("unknown key 'limits' (did you mean 'thresholds'?)")
-    known = (*Drill.__struct_fields__, *Usual.__struct_fields__)
+    known = (*Drill.__struct_fields__, *ShortForm.__struct_fields__)
     for key in raw:
         if key not in known and (hint := did_you_mean(key, known)):
             raise ValueError(f"unknown key {key!r}{hint}")
@@ -232,8 +232,8 @@ def from_plain(raw: dict[str, Any]) -> Drill:
     if "method" in raw:
         if "steps" in raw:
             raise ValueError("expected either `method` or all `steps`")
-        usual = {name: raw.pop(name) for name in Usual.__struct_fields__ if name in raw}
-        around = schema.convert(usual, Usual)
+        usual = {name: raw.pop(name) for name in ShortForm.__struct_fields__ if name in raw}
+        around = schema.convert(usual, ShortForm)
         steps = around.around(_read_steps("method", around.method))
     else:
         steps = _read_steps("steps", raw.pop("steps", None))
@@ -293,7 +293,7 @@ def _check_values(drill: Drill) -> None:
         if (services := drill.thresholds.services or 0) > len(OFFERED):
             raise ValueError(f"services: expected at most {len(OFFERED)}, not {services}")
     for step in drill.steps:
-        with files.naming(in_file_words(step)):
+        with files.naming(describe_step(step)):
             _check_non_negative(step, _NON_NEGATIVE)
             match step:
                 case Await(mode=mode) if mode:
@@ -327,11 +327,11 @@ def _check_against_topology(drill: Drill) -> None:
         raise ValueError(f"topology: {problem}") from problem
     for rule in rules.broken(drill.changed(topology)):
         raise ValueError(f"{rule} (in {drill.topology}, with this drill's overrides)")
-    for step, absent in lacking(drill, topology):
-        raise ValueError(f"{in_file_words(step)}: {absent} (in {drill.topology})")
+    for step, absent in unsupported_steps(drill, topology):
+        raise ValueError(f"{describe_step(step)}: {absent} (in {drill.topology})")
 
 
-def lacking(drill: Drill, topology: Topology) -> Iterator[tuple[Step | Fault, str]]:
+def unsupported_steps(drill: Drill, topology: Topology) -> Iterator[tuple[Step | Fault, str]]:
     """Yield each step that cannot run on this topology, with the reason."""
     for step in drill.steps:
         if absent := _absent(step, topology):
@@ -347,7 +347,7 @@ def _absent(step: Step | Fault, topology: Topology) -> str:
         case Heal(target=target) if target:
             found = [missing([target], topology, site) for site in sites]
             return found[0] if all(found) else ""
-        case Frozen(place=site) | Await(active=site):
+        case ExpectNoCommits(place=site) | Await(active=site):
             known = not site or site in sites
             return "" if known else f"unknown site {site!r}; available: {', '.join(sites)}"
         case Fault():

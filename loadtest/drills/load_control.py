@@ -10,15 +10,15 @@ from typing import Final, Protocol
 
 from deploy.clusters.interface import Cluster
 from loadtest.client.request import following
-from loadtest.drills.watch import DrillFailed, NotReached
-from loadtest.evidence.events import EventLog, Fitted, Steady
+from loadtest.drills.watch import DrillFailed, WaitTimeout
+from loadtest.evidence.events import EventLog, LoadFitted, Steady
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, SLOW_MS
 from loadtest.load.plan import Progress
 
 STEADY_SHARE: Final = 0.8
 """A steady state is two consecutive seconds at this share of the rate, without a backlog."""
 
-LEAST: Final = 20.0
+DEFAULT_MIN_RATE: Final = 20.0
 """Default for the lowest rate, in requests/s, to which a drill's load may be reduced."""
 
 _EXACT_SHARE: Final = 0.95
@@ -27,16 +27,16 @@ _EXACT_SHARE: Final = 0.95
 _MIN_HEADROOM: Final = 2.0
 """At its minimum rate, a drill may use half of the measured capacity."""
 
-_FEW: Final = 120.0
+_REMEASURE_BELOW: Final = 120.0
 """A capacity below this is measured again, because cold connections may have lowered it."""
 
 HEADROOM: Final = 3.0
 """Default ratio of capacity to load. The reserve is for recovery and for the backlog."""
 
-_CLIMB_S: Final = 6.0
-_RISES_BY: Final = 1.1
+_RAMP_S: Final = 6.0
+_RAMP_FACTOR: Final = 1.1
 _BAD_SECONDS: Final = 2  # a single one may be a hiccup
-_LOOK_EVERY_S: Final = 0.05
+_POLL_INTERVAL_S: Final = 0.05
 _TO_BEGIN_S: Final = 20.0
 _TO_SETTLE_S: Final = 10.0
 """How long a rate may take to become a steady state before a lower one is tried."""
@@ -76,12 +76,12 @@ class LoadControl:
         greatest: float = 1.0,
         fitted: bool = False,
         exact: bool = False,
-        min_rate: float = LEAST,
+        min_rate: float = DEFAULT_MIN_RATE,
     ) -> None:
         self._cluster = cluster
         self.business_date = business_date
         self.asked = rate
-        self.first = rate if fitted else min(LEAST, rate)
+        self.first = rate if fitted else min(DEFAULT_MIN_RATE, rate)
         self._fitted = fitted
         self._exact = exact
         self._min_rate = min(min_rate, rate)
@@ -134,7 +134,7 @@ class LoadControl:
             self._full = played
             self.change_rate(1.0)
             if self._steady_within(_TO_BEGIN_S if self._fitted else _TO_SETTLE_S):
-                self._log.add(Fitted(self.asked, played, served))
+                self._log.add(LoadFitted(self.asked, played, served))
                 return
             if played <= self._min_rate:
                 raise self._too_slow(self._last_second())
@@ -150,7 +150,7 @@ class LoadControl:
                 f"the requested {self.asked:g} requests/s were not reached "
                 f"({self._last_second()}); lower --rate, or omit it to fit the load to this machine"
             )
-        self._log.add(Fitted(self.asked, self.asked, self.asked))
+        self._log.add(LoadFitted(self.asked, self.asked, self.asked))
 
     def _too_slow(self, measured: str) -> DrillFailed:
         return DrillFailed(
@@ -165,15 +165,15 @@ class LoadControl:
     def _calibrate(self) -> float:
         """Measure capacity, ramping up to the drill's rate times its headroom at most."""
         top = self._spare * self.asked
-        times = (top / self.first) ** (1 / _CLIMB_S)
+        times = (top / self.first) ** (1 / _RAMP_S)
         served = self._ramp_up(self.first, times, top)
-        if served < min(_FEW, STEADY_SHARE * top):
+        if served < min(_REMEASURE_BELOW, STEADY_SHARE * top):
             served = max(served, self._ramp_up(self.first, times, top))
         return served
 
     def most(self) -> float:
         """Measure the highest throughput with acceptable latency."""
-        served = self._ramp_up(self._full, _RISES_BY, math.inf)
+        served = self._ramp_up(self._full, _RAMP_FACTOR, math.inf)
         self.change_rate(1.0)
         return served
 
@@ -201,13 +201,13 @@ class LoadControl:
         until_ms = self._cluster.now_ms() + for_s * 1000
         while (left_ms := until_ms - self._cluster.now_ms()) > 0:
             self.generator.check()
-            self._cluster.sleep(min(_LOOK_EVERY_S, left_ms / 1000))
+            self._cluster.sleep(min(_POLL_INTERVAL_S, left_ms / 1000))
 
     def await_steady(self, within_s: float) -> None:
-        """Wait for a steady state. Raises `NotReached` if none comes."""
+        """Wait for a steady state. Raises `WaitTimeout` if none comes."""
         if not self._steady_within(within_s):
             rate = f"{self._rate:.0f} requests/s"
-            raise NotReached(f"throughput did not reach {rate} within {within_s:.0f} s")
+            raise WaitTimeout(f"throughput did not reach {rate} within {within_s:.0f} s")
         self._log.add(Steady(self._rate))
 
     def _steady_within(
@@ -218,7 +218,7 @@ class LoadControl:
             self._recent.clear()
         until_ms = self._cluster.now_ms() + within_s * 1000
         while self._cluster.now_ms() < until_ms:
-            self.hold(_LOOK_EVERY_S)
+            self.hold(_POLL_INTERVAL_S)
             with self._lock:
                 last = list(self._recent)[-2:]
             served = any(each.rate for each in last)
@@ -229,7 +229,7 @@ class LoadControl:
     def _next_second(self) -> Progress:
         self._recent.clear()
         while not self._recent:
-            self.hold(_LOOK_EVERY_S)
+            self.hold(_POLL_INTERVAL_S)
         return self._recent[-1]
 
     def _is_steady(self, progress: Progress, share: float = STEADY_SHARE) -> bool:

@@ -10,8 +10,8 @@ from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK, Ability, Cluster
 from loadtest.drills import targets
 from loadtest.drills.faults import Fault
-from loadtest.drills.targets import Moment, NoTarget, within
-from loadtest.drills.watch import LOOK_EVERY_S, DrillFailed, Lookout
+from loadtest.drills.targets import NoTarget, RoleSnapshot, within
+from loadtest.drills.watch import POLL_INTERVAL_S, ClusterObserver, DrillFailed
 from loadtest.evidence.events import EventLog, Healed, Injected, Observed
 
 _LEADER_WITHIN_MS: Final = 5_000.0  # a busy machine may not answer at the first look
@@ -19,7 +19,7 @@ _CONFIRM_WITHIN_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
-class _Lasting:
+class _ActiveFault:
     """An active fault, with its number and the targets that are not healed yet."""
 
     number: int
@@ -34,13 +34,13 @@ class Nemesis:
     `returned`: the node healed last, and the size of its log file at that time.
     """
 
-    def __init__(self, cluster: Cluster, lookout: Lookout, log: EventLog) -> None:
+    def __init__(self, cluster: Cluster, observer: ClusterObserver, log: EventLog) -> None:
         self._cluster = cluster
-        self._lookout = lookout
+        self._observer = observer
         self._log = log
         self._active = cluster.topology.active_site  # as reported by the last leader seen
         self._touched: frozenset[str] = frozenset()
-        self._lasting: list[_Lasting] = []
+        self._lasting: list[_ActiveFault] = []
         self._unconfirmed: list[tuple[Fault, str]] = []
         self.done: list[Fault] = []
         self.absent_index = 0
@@ -63,11 +63,11 @@ class Nemesis:
         hit = frozenset().union(*(within(name, topology) for name in names))
         self._touched |= hit
         if Ability.KILL in fault.needs:
-            found = [each for each in self._lookout.statuses().values() if each]
+            found = [each for each in self._observer.statuses().values() if each]
             stood = [each.last_index for each in found if each.node in hit]
             self.absent_index = min(stood, default=self.absent_index)
         if fault.lasts:  # register first, so that cleanup finds it after an interrupt
-            self._lasting.append(_Lasting(number, fault, names))
+            self._lasting.append(_ActiveFault(number, fault, names))
         fault.inject(self._cluster, names)
         self._set_network(self._lasting)
         injected = [(fault, name) for name in names]
@@ -88,7 +88,7 @@ class Nemesis:
             self._observe()
             return not any(each in due for each in self._unconfirmed)
 
-        self._cluster.wait(confirmed, _CONFIRM_WITHIN_S, LOOK_EVERY_S)
+        self._cluster.wait(confirmed, _CONFIRM_WITHIN_S, POLL_INTERVAL_S)
         for fault, name in due:
             if (fault, name) in self._unconfirmed:
                 self._record(fault, name, False)
@@ -147,7 +147,7 @@ class Nemesis:
             except NoTarget as problem:
                 if self._cluster.now_ms() >= until_ms:
                     raise DrillFailed(str(problem)) from problem
-            self._cluster.sleep(LOOK_EVERY_S)
+            self._cluster.sleep(POLL_INTERVAL_S)
 
     def down(self) -> frozenset[str]:
         """The names affected by an active fault."""
@@ -157,7 +157,7 @@ class Nemesis:
 
     # Internals
 
-    def _heal(self, lasting: _Lasting, names: tuple[str, ...]) -> None:
+    def _heal(self, lasting: _ActiveFault, names: tuple[str, ...]) -> None:
         self._confirm([(lasting.fault, name) for name in names])
         if names[0] in self._cluster.topology.control_endpoints:
             self.returned = (names[0], len(self._cluster.read_log(names[0])))
@@ -170,19 +170,19 @@ class Nemesis:
         for name in names:
             self._log.add(Healed(lasting.number, name))
 
-    def _set_network(self, lasting: Iterable[_Lasting]) -> None:
+    def _set_network(self, lasting: Iterable[_ActiveFault]) -> None:
         """Apply the full set of impairments, so that overlapping faults heal independently."""
         topology = self._cluster.topology
         self._cluster.set_network(
             [wrong for each in lasting for wrong in each.fault.impairments(topology, each.names)]
         )
 
-    def _moment(self, parts: Sequence[str]) -> Moment:
-        topology, leader = self._cluster.topology, self._lookout.leader()
+    def _moment(self, parts: Sequence[str]) -> RoleSnapshot:
+        topology, leader = self._cluster.topology, self._observer.leader()
         if leader is not None and leader.active_site:
             self._active = leader.active_site
         asks_etcd = any(part.startswith("etcd-") for part in parts)
-        return Moment(
+        return RoleSnapshot(
             topology,
             leader=leader.node if leader else "",
             active=self._active,

@@ -15,7 +15,7 @@ import msgspec
 
 from loadtest.client.services import OFFERED
 from loadtest.drills.faults import FAULTS
-from loadtest.drills.verdict import Course, DrillVerdict
+from loadtest.drills.verdict import DrillVerdict, RunSummary
 from loadtest.evidence import events
 from loadtest.evidence.events import AnyEvent, Entry
 
@@ -89,20 +89,20 @@ def _observation(what: str, detail: str) -> AnyEvent:
         case "services offered", _:
             listed = detail.partition(": ")[2].split(", ")
             names = [service.name for service in OFFERED]
-            return events.Surveyed(
+            return events.ServicesProbed(
                 tuple(name for name in names if name in listed),
                 tuple(f"{name}: not approved" for name in names if name not in listed),
             )
         case "operator", _:
-            return events.Typed(detail)
+            return events.OperatorCommand(detail)
         case "not as it must be", _:
-            return events.Broken(detail)
+            return events.CheckFailed(detail)
         case "could not go on" | "no ledgers", _:
             return events.Stopped(detail)
     return events.Noted(what, detail)
 
 
-def merge_course(sealed: Course, from_events: Course) -> Course:
+def merge_course(sealed: RunSummary, from_events: RunSummary) -> RunSummary:
     """Leaders and measurement intervals are only in the sealed verdict. A failure counts if either
     source has it."""
     return replace(

@@ -22,26 +22,26 @@ from deploy.operations.cutover_steps import CutoverRunner
 from deploy.operations.forced_promotion import Promotion
 from deploy.topology import Topology
 from loadtest.drills.faults import Fault
-from loadtest.drills.watch import Lookout
-from loadtest.evidence.events import EventLog, Stepped, Typed
+from loadtest.drills.watch import ClusterObserver
+from loadtest.evidence.events import CutoverStepDone, EventLog, OperatorCommand
 from node.ledger.windows import Act, Stop, Window
 
-BY: Final = "on-duty@drill"
+OPERATOR_NAME: Final = "on-duty@drill"
 """The operator's name in the cluster's event log."""
 
 
-SEEN: Final = "operator"
+NOTE_PREFIX: Final = "operator"
 """The prefix of the operator's notes in the drill log."""
 
-_LOOK_EVERY_S: Final = 0.5
-_GOES_ON: Final = 2
+_POLL_INTERVAL_S: Final = 0.5
+_PROGRESS_POLLS: Final = 2
 """Consecutive polls that must show progress; one alone could be requests already in flight."""
 
-_COUNTED_S: Final = 15.0
+_RESYNC_TIMEOUT_S: Final = 15.0
 """How long to wait for a reinitialised node to get in sync before starting on the next."""
 
 
-class Way(enum.StrEnum):
+class RecoveryPath(enum.StrEnum):
     """How service can be restored after an outage. The values are log messages."""
 
     ONE_SITE = "there is no standby site, so waiting for the repair"
@@ -50,30 +50,32 @@ class Way(enum.StrEnum):
     PEOPLE = "a manual failover is required"
 
 
-def way_back(topology: Topology, done: Sequence[Fault]) -> Way:
+def recovery_path(topology: Topology, done: Sequence[Fault]) -> RecoveryPath:
     """Choose how this topology recovers from these faults."""
     if len(topology.sites) < 2:
-        return Way.ONE_SITE
+        return RecoveryPath.ONE_SITE
     if topology.coordinators and topology.switching.mode is Mode.AUTOMATIC:
-        return Way.BY_ITSELF
+        return RecoveryPath.BY_ITSELF
     of_network = bool(done) and all(fault.needs & NETWORK for fault in done)
     if of_network and not topology.operators.network_failures:
-        return Way.REPAIR
-    return Way.PEOPLE
+        return RecoveryPath.REPAIR
+    return RecoveryPath.PEOPLE
 
 
-class Duty:
+class ScriptedOperator:
     """Acts as the on-call operator: fails over manually and reinitialises discarded nodes.
 
     Its notes and commands go to `log`, and lists of discarded transactions below `keep`.
     """
 
-    def __init__(self, cluster: Cluster, lookout: Lookout, log: EventLog, keep: Path) -> None:
+    def __init__(
+        self, cluster: Cluster, observer: ClusterObserver, log: EventLog, keep: Path
+    ) -> None:
         self._cluster = cluster
         self._topology = cluster.topology
-        self._lookout = lookout
+        self._observer = observer
         self._log = log
-        self._note = partial(log.note, SEEN)
+        self._note = partial(log.note, NOTE_PREFIX)
         self._keep = keep / "given-up"
 
     def act(self, within_s: float, done: Sequence[Fault]) -> None:
@@ -83,9 +85,9 @@ class Duty:
         """
         began_ms = self._cluster.now_ms()
         if not self._makes_progress(began_ms + within_s * 1000):
-            way = way_back(self._topology, done)
+            way = recovery_path(self._topology, done)
             self._note(f"payments have stopped; {way}")
-            if way is Way.PEOPLE:
+            if way is RecoveryPath.PEOPLE:
                 self._fail_over(began_ms + self._topology.operators.decide_s * 1000)
         self._give_new_disks()
 
@@ -96,16 +98,16 @@ class Duty:
         before: tuple[str, int, int] | None = None
         found = 0
         while True:
-            leader = self._lookout.leader()
+            leader = self._observer.leader()
             now = (leader.node, leader.epoch, leader.settled) if leader else None
             more = before and now and now[:2] == before[:2] and now[2] > before[2]
             found = found + 1 if more else 0
-            if found == _GOES_ON:
+            if found == _PROGRESS_POLLS:
                 return True
             if self._cluster.now_ms() >= until_ms:
                 return False
             before = now
-            self._cluster.sleep(_LOOK_EVERY_S)
+            self._cluster.sleep(_POLL_INTERVAL_S)
 
     def _fail_over(self, decided_ms: float) -> None:
         if self._makes_progress(decided_ms):
@@ -115,7 +117,7 @@ class Duty:
         try:
             loss = self.lacks_something(to)
             self._log.add(
-                Typed(f"kessai site switch --to {to}" + " --allow-data-loss" * loss),
+                OperatorCommand(f"kessai site switch --to {to}" + " --allow-data-loss" * loss),
             )
             self._note(self.promote(to) if loss else self.switch(to))
         except (SwitchRefused, RegistryError, ControlError) as problem:
@@ -128,7 +130,9 @@ class Duty:
 
     def switch(self, to: str) -> str:
         """Switch sites without data loss, and return a log message."""
-        return f"{site_switch.switch(self._topology, to, by=BY).leader} leads in site {to}"
+        return (
+            f"{site_switch.switch(self._topology, to, by=OPERATOR_NAME).leader} leads in site {to}"
+        )
 
     def promote(self, to: str) -> str:
         """Force a failover, accepting data loss, and return a log message."""
@@ -137,7 +141,9 @@ class Duty:
             """Confirm the promotion, but confirm that the old site is off only if it is."""
             return site == to or self.is_off(site)
 
-        promotion = Promotion(self._topology, to, BY, confirmed, self._keep, say=lambda line: None)
+        promotion = Promotion(
+            self._topology, to, OPERATOR_NAME, confirmed, self._keep, say=lambda line: None
+        )
         lost = promotion.run().lost
         leader = site_switch.await_leader_in(self._topology, to, site_switch.WAIT_S, None)
         lacks = lost.words() if lost else "unknown, because the old site is unreachable"
@@ -150,7 +156,7 @@ class Duty:
 
     def _standby(self) -> str:
         """The standby site, according to the reachable node with the highest epoch."""
-        said = [each for each in self._lookout.statuses().values() if each and each.active_site]
+        said = [each for each in self._observer.statuses().values() if each and each.active_site]
         newest = max(said, key=lambda each: each.epoch, default=None)
         active = newest.active_site if newest else self._topology.active_site
         return next(site.name for site in self._topology.sites if site.name != active)
@@ -159,21 +165,23 @@ class Duty:
 
     def _give_new_disks(self) -> None:
         """Reinitialise, one at a time, the returned nodes whose data was discarded."""
-        leader = self._lookout.leader()
+        leader = self._observer.leader()
         if leader is None:
             return
-        for name, status in self._lookout.statuses().items():
+        for name, status in self._observer.statuses().items():
             if status is None or status.replica not in leader.given_up:
                 continue
-            self._log.add(Typed(f"kessai new-disk {name}"))
+            self._log.add(OperatorCommand(f"kessai new-disk {name}"))
             self._cluster.stop([name])
             self._cluster.replace_disk(name)
             self._cluster.start([name])
-            if not self._cluster.wait(partial(self._is_in_sync, name), _COUNTED_S, _LOOK_EVERY_S):
-                self._note(f"{name} is not in sync after {_COUNTED_S:.0f} s; continuing")
+            if not self._cluster.wait(
+                partial(self._is_in_sync, name), _RESYNC_TIMEOUT_S, _POLL_INTERVAL_S
+            ):
+                self._note(f"{name} is not in sync after {_RESYNC_TIMEOUT_S:.0f} s; continuing")
 
     def _is_in_sync(self, name: str) -> bool:
-        leader = self._lookout.leader()
+        leader = self._observer.leader()
         return leader is not None and name in {each.partition("/")[0] for each in leader.counted}
 
 
@@ -183,7 +191,7 @@ _ONE, _OTHER = "one@rehearsal", "other@rehearsal"
 _HOURS_MS: Final = 6 * 3600 * 1000
 
 
-class Rehearsal:
+class CutoverRehearsal:
     """Runs a cutover from the topology `old` to the cluster's own during a drill.
 
     `sell` sends the test payments, as for `CutoverRunner`.
@@ -205,15 +213,15 @@ class Rehearsal:
             self._operator(_ONE).plan(self._new, _window(), way_back_ms=1, trial_ms=0)
             self._planned = True
         if to == BACK:
-            self._log.add(Typed("kessai cutover back"))
+            self._log.add(OperatorCommand("kessai cutover back"))
             began = time.monotonic()
             said = self._operator(_ONE).back()
-            self._log.add(Stepped(BACK, int((time.monotonic() - began) * 1000), said))
+            self._log.add(CutoverStepDone(BACK, int((time.monotonic() - began) * 1000), said))
             self._planned = False  # its window is over
             return
         step: Step | None = None
         while step != Step(to):
-            self._log.add(Typed("kessai cutover next"))
+            self._log.add(OperatorCommand("kessai cutover next"))
             if self._operator(_ONE).read().next is Step.COMPLETE:
                 with suppress(ClusterError):  # completion needs a second operator
                     self._operator(_ONE).next()
@@ -221,7 +229,7 @@ class Rehearsal:
             else:
                 taken = self._operator(_ONE).next()
             step = taken.step
-            self._log.add(Stepped(step, taken.took_ms, taken.said))
+            self._log.add(CutoverStepDone(step, taken.took_ms, taken.said))
 
     def _operator(self, who: str) -> CutoverRunner:
         return CutoverRunner(self._cluster, by=who, sell=self._sell)

@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from deploy.clusters.interface import Ability
 from loadtest.drills.faults.process import Kill
-from loadtest.drills.steps import Stage, Step
+from loadtest.drills.steps import Step, StepContext
 from loadtest.evidence.events import Healed, Injected, Overloaded
 from loadtest.stress.overload import OverloadPlan, run_overload
 
@@ -38,17 +38,17 @@ class Overload(Step, frozen=True, tag="overload"):
         if not self.for_s > (self.kill_leader_after_s or 0):
             raise ValueError("for_s must be above 0, and above kill_leader_after_s")
 
-    def __call__(self, stage: Stage) -> None:
+    def __call__(self, context: StepContext) -> None:
         fault = None
         if self.kill_leader_after_s is not None:
             # Found beforehand, because an overloaded node may not report its status in time.
-            (leader,) = stage.nemesis.find(["leader"])
-            fault = (self.kill_leader_after_s, lambda: stage.nemesis.inject(Kill(leader)))
-        number = len(stage.nemesis.done)
-        stage.log.add(Injected(number, "overload", (_TARGET,)))
+            (leader,) = context.nemesis.find(["leader"])
+            fault = (self.kill_leader_after_s, lambda: context.nemesis.inject(Kill(leader)))
+        number = len(context.nemesis.done)
+        context.log.add(Injected(number, "overload", (_TARGET,)))
         plan = OverloadPlan(self.for_s, self.times, self.retries, self.node_cpu, self.connections)
         try:
-            result = run_overload(stage.cluster, plan, fault)
+            result = run_overload(context.cluster, plan, fault)
         finally:
-            stage.log.add(Healed(number, _TARGET))
-        stage.log.add(Overloaded(result))
+            context.log.add(Healed(number, _TARGET))
+        context.log.add(Overloaded(result))

@@ -25,7 +25,7 @@ from loadtest.drills import drill as drills
 from loadtest.drills import old_evidence as old_layout
 from loadtest.drills import survey, verdict
 from loadtest.drills.drill import Drill, Thresholds
-from loadtest.drills.verdict import Course, DrillVerdict, course_of
+from loadtest.drills.verdict import DrillVerdict, RunSummary, summarise_events
 from loadtest.evidence import bundle, events, format1, metrics
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.events import AnyEvent, Entry
@@ -36,13 +36,13 @@ VERDICT: Final = "verdict.json"
 DRILL: Final = "drill.json"
 EVENTS: Final = "events.ndjson"
 TOPOLOGY: Final = "topology.json"
-PLAYING: Final = "playing.json"
+RUN_STATUS: Final = "playing.json"
 """A status file that the runner keeps locked while the drill runs."""
 
 _T = TypeVar("_T")
 
 
-class Playing(msgspec.Struct, frozen=True):
+class RunStatus(msgspec.Struct, frozen=True):
     """The pid and current step of a running drill."""
 
     pid: int
@@ -50,7 +50,7 @@ class Playing(msgspec.Struct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Dossier:
+class DrillEvidence:
     """One drill's evidence in memory, except for the ledgers.
 
     `journal`: the node and coordinator logs, merged on the histories' clock. `seal`: the manifest's
@@ -68,14 +68,14 @@ class Dossier:
     topology: Topology
 
 
-def read(folder: Path) -> Dossier:
+def read(folder: Path) -> DrillEvidence:
     """Everything but the ledgers. Raises `EvidenceError` naming the file that cannot be used."""
     try:
         told = history_file.read(sorted(folder.glob("history-*.ndjson")))
     except (OSError, HistoryError) as problem:
         raise EvidenceError(f"{folder}: {problem}") from problem
     offset_ms = told.headers[0].unix_at_zero_ms if told.headers else 0.0
-    return Dossier(
+    return DrillEvidence(
         folder=folder,
         manifest=bundle.read_manifest(folder),
         seal=bundle.digest(folder / bundle.MANIFEST),
@@ -154,11 +154,11 @@ def judge(
     folder: Path, thresholds: Thresholds, evidence_format: int = bundle.FORMAT
 ) -> DrillVerdict:
     """The verdict from the files of a folder alone, by the rules of `evidence_format`."""
-    course = course_of(read_events(folder))
+    course = summarise_events(read_events(folder))
     if old_layout.is_first_release(folder):
         course = old_layout.merge_course(read_verdict(folder).course, course)
     try:
-        course = replace(course, services=survey.fewest(folder))
+        course = replace(course, services=survey.min_services_available(folder))
         return judge_evidence(thresholds, course, bundle.read(folder), evidence_format)
     except (EvidenceError, HistoryError, NothingMeasured) as problem:
         course = replace(course, unplayed=course.unplayed or str(problem))
@@ -166,7 +166,7 @@ def judge(
 
 
 def judge_evidence(
-    thresholds: Thresholds, course: Course, told: Evidence, evidence_format: int = bundle.FORMAT
+    thresholds: Thresholds, course: RunSummary, told: Evidence, evidence_format: int = bundle.FORMAT
 ) -> DrillVerdict:
     """Compute the verdict from evidence in memory. Raises `NothingMeasured`."""
     definitions = format1 if evidence_format == 1 else metrics
@@ -184,11 +184,11 @@ def begin(folder: Path, drill: Drill, topology: Topology) -> None:
         (folder / name).write_bytes(msgspec.json.format(msgspec.json.encode(content), indent=2))
 
 
-class Marker:
+class RunLock:
     """A locked file that marks a drill as running until it is removed or the process exits."""
 
     def __init__(self, folder: Path) -> None:
-        self._path = folder / PLAYING
+        self._path = folder / RUN_STATUS
         self._file = self._path.open("wb", buffering=0)
         fcntl.flock(self._file, fcntl.LOCK_EX)
         self.at(0)
@@ -196,7 +196,7 @@ class Marker:
     def at(self, step: int) -> None:
         """Record the current step."""
         self._file.seek(0)
-        self._file.write(msgspec.json.encode(Playing(os.getpid(), step)) + b"\n")
+        self._file.write(msgspec.json.encode(RunStatus(os.getpid(), step)) + b"\n")
 
     def remove(self) -> None:
         """Delete the file and release the lock."""
@@ -204,14 +204,14 @@ class Marker:
         self._file.close()
 
 
-def who_plays(folder: Path) -> Playing | None:
+def run_status(folder: Path) -> RunStatus | None:
     """The status of the drill writing to `folder`; None if it is not running."""
     try:
-        with (folder / PLAYING).open("rb") as file:
+        with (folder / RUN_STATUS).open("rb") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
-                return msgspec.json.decode(file.readline(), type=Playing)
+                return msgspec.json.decode(file.readline(), type=RunStatus)
     except (OSError, msgspec.MsgspecError):
         pass
     return None

@@ -26,44 +26,50 @@ from loadtest.drills.drill import Drill
 from loadtest.drills.faults import Fault
 from loadtest.drills.load_control import LoadControl
 from loadtest.drills.nemesis import Nemesis
-from loadtest.drills.operators import Duty, Rehearsal
-from loadtest.drills.steps import Stage, Step, in_file_words
-from loadtest.drills.survey import offered, one_of_each, sold
+from loadtest.drills.operators import CutoverRehearsal, ScriptedOperator
+from loadtest.drills.steps import Step, StepContext, describe_step
+from loadtest.drills.survey import one_of_each, probe_services, sell_and_reverse
 from loadtest.drills.targets import NoTarget
 from loadtest.drills.verdict import DrillVerdict
-from loadtest.drills.watch import LOOK_EVERY_S, DrillFailed, Lookout, NotReached, PromiseBroken
+from loadtest.drills.watch import (
+    POLL_INTERVAL_S,
+    ClusterObserver,
+    DrillFailed,
+    StepCheckFailed,
+    WaitTimeout,
+)
 from loadtest.evidence.events import (
     ENDED,
-    Broken,
+    CheckFailed,
     EventLog,
     Injected,
-    Led,
+    LeaderObserved,
     RateChanged,
+    ServicesProbed,
     Stopped,
-    Surveyed,
 )
 from loadtest.load.generator import Generator
 from loadtest.load.plan import LoadPlan, Progress
 
 _LEADER_WITHIN_S: Final = 10.0
-_AGAIN_S: Final = 5.0  # a library may have swallowed the first one
+_ALARM_REPEAT_S: Final = 5.0  # a library may have swallowed the first one
 
 
-class OutOfTime(DrillFailed):
+class DrillTimeout(DrillFailed):
     """The drill exceeded its time limit."""
 
 
 @contextmanager
-def at_most(within_s: float) -> Iterator[None]:
-    """Interrupt the block with `OutOfTime` after a timeout. Main thread only."""
+def time_limit(within_s: float) -> Iterator[None]:
+    """Interrupt the block with `DrillTimeout` after a timeout. Main thread only."""
 
     def interrupt(number: int, frame: FrameType | None) -> None:
-        raise OutOfTime(f"the drill timed out after {within_s:.0f} s (longest_s)")
+        raise DrillTimeout(f"the drill timed out after {within_s:.0f} s (longest_s)")
 
     before = signal.signal(signal.SIGALRM, interrupt)
     try:
         try:
-            signal.setitimer(signal.ITIMER_REAL, within_s, _AGAIN_S)
+            signal.setitimer(signal.ITIMER_REAL, within_s, _ALARM_REPEAT_S)
             yield
         finally:
             signal.setitimer(signal.ITIMER_REAL, 0)
@@ -73,7 +79,7 @@ def at_most(within_s: float) -> Iterator[None]:
 
 
 @dataclass(frozen=True, slots=True)
-class Doing:
+class CurrentStep:
     """The step that a drill is running: its description and position (`number` of `of`)."""
 
     words: str
@@ -81,11 +87,11 @@ class Doing:
     of: int
 
 
-def play_steps(
+def run_steps(
     steps: Sequence[Step | Fault],
-    stage: Stage,
+    context: StepContext,
     within_s: float,
-    tell: Callable[[Doing], None],
+    tell: Callable[[CurrentStep], None],
 ) -> None:
     """Fit the load to the machine, run the steps under one overall timeout, and heal all faults.
 
@@ -93,58 +99,61 @@ def play_steps(
     run ends the drill early. Raises `GeneratorFailed` if the load generator exits.
     """
     try:
-        _run_steps(steps, stage, within_s, tell)
-        stage.nemesis.confirm_all()
+        _run_steps(steps, context, within_s, tell)
+        context.nemesis.confirm_all()
     finally:
-        tell(Doing("heal", len(steps) + 1, len(steps)))
-        stage.nemesis.heal_whatever_happened()
-    _log_leader(stage)
+        tell(CurrentStep("heal", len(steps) + 1, len(steps)))
+        context.nemesis.heal_whatever_happened()
+    _log_leader(context)
 
 
 def _run_steps(
-    steps: Sequence[Step | Fault], stage: Stage, within_s: float, tell: Callable[[Doing], None]
+    steps: Sequence[Step | Fault],
+    context: StepContext,
+    within_s: float,
+    tell: Callable[[CurrentStep], None],
 ) -> None:
     try:
-        with at_most(within_s):
-            stage.load.fit()
-            _log_leader(stage)
+        with time_limit(within_s):
+            context.load.fit()
+            _log_leader(context)
             for number, step in enumerate(steps, start=1):
-                stage.load.generator.check()
-                tell(Doing(in_file_words(step), number, len(steps)))
+                context.load.generator.check()
+                tell(CurrentStep(describe_step(step), number, len(steps)))
                 if isinstance(step, Step):
-                    step(stage)
+                    step(context)
                 else:
-                    stage.nemesis.inject(step)
-    except PromiseBroken as broken:
-        stage.log.add(Broken(str(broken)))
-    except NotReached as timeout:
+                    context.nemesis.inject(step)
+    except StepCheckFailed as broken:
+        context.log.add(CheckFailed(str(broken)))
+    except WaitTimeout as timeout:
         # Before the first fault this is a missing precondition; after it, a failure to recover.
-        disturbed = any(isinstance(each, Injected | RateChanged) for each in stage.log.events)
-        stage.log.add(Broken(str(timeout)) if disturbed else Stopped(str(timeout)))
+        disturbed = any(isinstance(each, Injected | RateChanged) for each in context.log.events)
+        context.log.add(CheckFailed(str(timeout)) if disturbed else Stopped(str(timeout)))
     except (NoTarget, DrillFailed, ClusterError) as problem:
-        stage.log.add(Stopped(str(problem)))
+        context.log.add(Stopped(str(problem)))
 
 
-def _log_leader(stage: Stage) -> None:
-    leader = stage.cluster.wait(stage.lookout.leader, _LEADER_WITHIN_S, LOOK_EVERY_S)
-    epoch = leader.epoch if leader else stage.lookout.epoch()
-    stage.log.add(Led(leader.node if leader else "", epoch))
+def _log_leader(context: StepContext) -> None:
+    leader = context.cluster.wait(context.observer.leader, _LEADER_WITHIN_S, POLL_INTERVAL_S)
+    epoch = leader.epoch if leader else context.observer.epoch()
+    context.log.add(LeaderObserved(leader.node if leader else "", epoch))
 
 
 _TO_HEAL_S: Final = 120.0  # the load continues while a timed-out drill is healed
 
 
 @dataclass(frozen=True, slots=True)
-class Teller:
+class ProgressReporter:
     """Callbacks for a running drill's messages, per-second metrics and current step."""
 
     say: Callable[[str], None]
     progress: Callable[[Progress], None] = lambda progress: None
-    doing: Callable[[Doing], None] = lambda doing: None
+    doing: Callable[[CurrentStep], None] = lambda doing: None
 
 
 @dataclass(frozen=True, slots=True)
-class Played:
+class DrillResult:
     """A finished drill's verdict and evidence directory."""
 
     verdict: DrillVerdict
@@ -152,7 +161,7 @@ class Played:
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class RunOptions:
     """Options for one drill run: seed, evidence location and the command that reproduces it.
 
     `fitted`: the rate is known to suit this machine, so capacity is not measured first. `exact`:
@@ -166,17 +175,19 @@ class Wanted:
     exact: bool = False
 
 
-class Run:
+class DrillRunner:
     """Runs one drill on a cluster that has not been started yet."""
 
-    def __init__(self, drill: Drill, cluster: Cluster, wanted: Wanted, teller: Teller) -> None:
+    def __init__(
+        self, drill: Drill, cluster: Cluster, run_options: RunOptions, reporter: ProgressReporter
+    ) -> None:
         self._drill = drill
         self._cluster = cluster
-        self._wanted = wanted
-        self._teller = teller
+        self._run_options = run_options
+        self._reporter = reporter
         self._started = datetime.datetime.now(JST)
-        self.folder = wanted.evidence / f"{self._started:%Y%m%d-%H%M%S}-{drill.name}"
-        self._log = EventLog(self.folder / record.EVENTS, teller.say)
+        self.folder = run_options.evidence / f"{self._started:%Y%m%d-%H%M%S}-{drill.name}"
+        self._log = EventLog(self.folder / record.EVENTS, reporter.say)
         self._load = LoadControl(
             cluster,
             drill.load.rate,
@@ -184,28 +195,28 @@ class Run:
             date_of(self._started),
             self._log,
             greatest=max(drill.greatest_load, drill.load.headroom),
-            fitted=wanted.fitted,
-            exact=wanted.exact,
+            fitted=run_options.fitted,
+            exact=run_options.exact,
             min_rate=drill.load.min_rate,
         )
         self._nodes = directory(cluster.topology)
         self._rounds = itertools.count(1)
-        self._rehearsal: Rehearsal | None = None
+        self._rehearsal: CutoverRehearsal | None = None
         if drill.begins_as:
             old = find(drill.begins_as)
-            self._rehearsal = Rehearsal(cluster, old, self._sell, self._log)
+            self._rehearsal = CutoverRehearsal(cluster, old, self._sell, self._log)
 
-    def play(self) -> Played:
+    def run(self) -> DrillResult:
         """Run the drill. On an error, heal the faults and stop the cluster before re-raising."""
         self.folder.mkdir(parents=True)
         cluster = self._cluster
         record.begin(self.folder, self._drill, cluster.topology)
-        self._marker = record.Marker(self.folder)
-        lookout = Lookout(cluster, self._log)
-        nemesis = Nemesis(cluster, lookout, self._log)
+        self._marker = record.RunLock(self.folder)
+        observer = ClusterObserver(cluster, self._log)
+        nemesis = Nemesis(cluster, observer, self._log)
         try:
             cluster.start()
-            self._under_load(cluster, lookout, nemesis)
+            self._under_load(cluster, observer, nemesis)
             self._gather(cluster)
         except BaseException as problem:
             self._log.add(Stopped(f"{type(problem).__name__}: {problem}"))
@@ -219,7 +230,7 @@ class Run:
 
     # --- under load ------------------------------------------------------------------------------
 
-    def _under_load(self, cluster: Cluster, lookout: Lookout, nemesis: Nemesis) -> None:
+    def _under_load(self, cluster: Cluster, observer: ClusterObserver, nemesis: Nemesis) -> None:
         drill, log = self._drill, self._log
         plan = LoadPlan(
             run=self.folder.name,
@@ -227,47 +238,47 @@ class Run:
             history=str(self.folder / "history-load.ndjson"),
             rate=drill.load.rate,
             terminals=drill.load.terminals,
-            seed=self._wanted.seed,
+            seed=self._run_options.seed,
             tag="DRILL",
             business_date=self._load.business_date,
             duration_s=drill.longest_s + _TO_HEAL_S,
             tempo=((0.0, self._load.first / drill.load.rate),),
         )
-        self._teller.say(
+        self._reporter.say(
             f"load: {plan.rate:.0f} requests/s from {plan.terminals} terminals, seed {plan.seed}"
         )
 
         with Generator(plan, self.folder, self._progress, self._on_host) as generator:
             self._generator = self._load.generator = generator
-            stage = Stage(
+            context = StepContext(
                 cluster=cluster,
-                lookout=lookout,
+                observer=observer,
                 nemesis=nemesis,
                 load=self._load,
-                operators=Duty(cluster, lookout, log, self.folder),
+                operators=ScriptedOperator(cluster, observer, log, self.folder),
                 log=log,
                 survey=self._survey,
                 rehearsal=self._rehearsal,
             )
-            play_steps(drill.steps, stage, drill.longest_s, self._doing)
+            run_steps(drill.steps, context, drill.longest_s, self._doing)
             log.note(ENDED)
             generator.stop()
             generator.wait()
 
-    def _doing(self, doing: Doing) -> None:
+    def _doing(self, doing: CurrentStep) -> None:
         record.begin(self.folder, self._drill, self._cluster.topology)  # a cutover changes it
         self._marker.at(doing.number)
-        self._teller.doing(doing)
+        self._reporter.doing(doing)
 
-    def _survey(self, within_s: float) -> Surveyed:
+    def _survey(self, within_s: float) -> ServicesProbed:
         number = next(self._rounds)
         requests = one_of_each(number, self._load.business_date)
         history = self.folder / f"history-services-{number}.ndjson"
-        return offered(requests, history, self._generator.ask, within_s)
+        return probe_services(requests, history, self._generator.ask, within_s)
 
     def _sell(self, at_ms: int) -> Sequence[str]:
         date = self._load.business_date
-        return sold(next(self._rounds), date, self.folder, self._generator.ask)
+        return sell_and_reverse(next(self._rounds), date, self.folder, self._generator.ask)
 
     def _on_host(self, command: list[str]) -> list[str]:
         """Wrap a command to run on the terminals' host."""
@@ -275,12 +286,12 @@ class Run:
 
     def _progress(self, progress: Progress) -> None:
         self._load.hear(progress)
-        self._teller.progress(progress)
+        self._reporter.progress(progress)
 
     # --- after the load --------------------------------------------------------------------------
 
     def _gather(self, cluster: Cluster) -> None:
-        asked = resolve(self.folder, self._cluster.topology, self._wanted.seed)
+        asked = resolve(self.folder, self._cluster.topology, self._run_options.seed)
         if asked:
             self._log.note("retried after the load", f"{asked} requests with an unknown outcome")
         try:
@@ -288,29 +299,34 @@ class Run:
         except DrillFailed as problem:
             self._log.add(Stopped(f"no ledgers: {problem}"))
 
-    def _judge(self) -> Played:
-        self._teller.say("checking the evidence")
+    def _judge(self) -> DrillResult:
+        self._reporter.say("checking the evidence")
         verdict = record.judge(self.folder, self._drill.thresholds)
         record.seal(
             self.folder,
             self._drill,
             self._cluster.topology,
             verdict,
-            command=self._wanted.command,
+            command=self._run_options.command,
             started_at=self._started.isoformat(timespec="seconds"),
-            seed=self._wanted.seed,
+            seed=self._run_options.seed,
         )
-        return Played(verdict, self.folder)
+        return DrillResult(verdict, self.folder)
 
 
-def play(
-    drill: Drill, topology: Topology, root: Path, wanted: Wanted, teller: Teller, **options: Any
-) -> Played:
+def run_drill(
+    drill: Drill,
+    topology: Topology,
+    root: Path,
+    run_options: RunOptions,
+    reporter: ProgressReporter,
+    **options: Any,
+) -> DrillResult:
     """Run a drill on a new, empty cluster below `root`.
 
     `options` are passed on when the cluster is opened. Raises `ClusterError`, `GeneratorFailed`.
     """
     kind = choose(drill.name, drill.needs, drill.on)
     drill = msgspec.structs.replace(drill, on=kind)
-    with opened(kind, topology, root, needs=drill.needs, say=teller.say, **options) as cluster:
-        return Run(drill, cluster, wanted, teller).play()
+    with opened(kind, topology, root, needs=drill.needs, say=reporter.say, **options) as cluster:
+        return DrillRunner(drill, cluster, run_options, reporter).run()

@@ -20,26 +20,26 @@ from deploy.operations.alarms import alarms
 from loadtest.drills.load_control import LoadControl
 from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.old_drill_files import alarm_contains
-from loadtest.drills.operators import Duty, Rehearsal
+from loadtest.drills.operators import CutoverRehearsal, ScriptedOperator
 from loadtest.drills.watch import (
-    LOOK_EVERY_S,
+    POLL_INTERVAL_S,
+    ClusterObserver,
     DrillFailed,
-    Lookout,
-    NotReached,
-    PromiseBroken,
-    in_words,
-    lacking,
-    together,
+    StepCheckFailed,
+    WaitTimeout,
+    all_caught_up,
+    describe_leader,
+    replication_gaps,
 )
 from loadtest.evidence.events import (
-    Carried,
+    CapacityMeasured,
     DateEnded,
     EventLog,
     Healed,
     Injected,
     Observed,
     RateChanged,
-    Surveyed,
+    ServicesProbed,
     journal,
 )
 
@@ -47,33 +47,33 @@ _SHORTEST_MS: Final = 50.0
 
 
 @dataclass(frozen=True, slots=True)
-class Stage:
+class StepContext:
     """The cluster, load and helpers that steps act on.
 
     `survey` sends one payment per service, with a timeout in seconds.
     """
 
     cluster: Cluster
-    lookout: Lookout
+    observer: ClusterObserver
     nemesis: Nemesis
     load: LoadControl
-    operators: Duty
+    operators: ScriptedOperator
     log: EventLog
-    survey: Callable[[float], Surveyed]
-    rehearsal: Rehearsal | None = None
+    survey: Callable[[float], ServicesProbed]
+    rehearsal: CutoverRehearsal | None = None
 
 
 class Step(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=True):
     """Base class of drill steps.
 
-    Calling one raises `PromiseBroken` if the cluster fails its check, and `DrillFailed` if the step
-    cannot run.
+    Calling one raises `StepCheckFailed` if the cluster fails its check, and `DrillFailed` if the
+    step cannot run.
     """
 
     needs: ClassVar[frozenset[Ability]] = frozenset()
     """Capabilities required of the cluster."""
 
-    def __call__(self, stage: Stage) -> None:
+    def __call__(self, context: StepContext) -> None:
         raise NotImplementedError
 
 
@@ -87,9 +87,9 @@ class Steady(Step, frozen=True, tag="steady"):
     within_s: float = 30.0
     required: bool = True
 
-    def __call__(self, stage: Stage) -> None:
-        _if_required(self.required, stage, lambda: stage.load.await_steady(self.within_s))
-        stage.load.hold(self.for_s)
+    def __call__(self, context: StepContext) -> None:
+        _if_required(self.required, context, lambda: context.load.await_steady(self.within_s))
+        context.load.hold(self.for_s)
 
 
 class Hold(Step, frozen=True, tag="hold"):
@@ -97,8 +97,8 @@ class Hold(Step, frozen=True, tag="hold"):
 
     for_s: float
 
-    def __call__(self, stage: Stage) -> None:
-        stage.load.hold(self.for_s)
+    def __call__(self, context: StepContext) -> None:
+        context.load.hold(self.for_s)
 
 
 class Heal(Step, frozen=True, tag="heal"):
@@ -107,8 +107,8 @@ class Heal(Step, frozen=True, tag="heal"):
     latest: bool = False
     target: str = ""
 
-    def __call__(self, stage: Stage) -> None:
-        stage.nemesis.heal(self.target, everything=not self.latest)
+    def __call__(self, context: StepContext) -> None:
+        context.nemesis.heal(self.target, everything=not self.latest)
 
 
 class Operators(Step, frozen=True, tag="operators"):
@@ -120,11 +120,11 @@ class Operators(Step, frozen=True, tag="operators"):
 
     within_s: float = 6.0
 
-    def __call__(self, stage: Stage) -> None:
-        stage.operators.act(self.within_s, stage.nemesis.done)
+    def __call__(self, context: StepContext) -> None:
+        context.operators.act(self.within_s, context.nemesis.done)
 
 
-class Whole(Step, frozen=True, tag="whole"):
+class AwaitInSync(Step, frozen=True, tag="whole"):
     """Wait until all healthy nodes are in sync and all faulty ones have left the in-sync set.
 
     Either site may be active. With `required` false, a timeout is logged and the drill continues.
@@ -135,17 +135,17 @@ class Whole(Step, frozen=True, tag="whole"):
     required: bool = True
     all_nodes: bool = False
 
-    def __call__(self, stage: Stage) -> None:
-        topology = stage.cluster.topology
-        down = () if self.all_nodes else stage.nemesis.down()
+    def __call__(self, context: StepContext) -> None:
+        topology = context.cluster.topology
+        down = () if self.all_nodes else context.nemesis.down()
 
         def wait() -> None:
-            leader = stage.lookout.await_leader(
-                self.within_s, lambda leader: lacking(leader, topology, down)
+            leader = context.observer.await_leader(
+                self.within_s, lambda leader: replication_gaps(leader, topology, down)
             )
-            stage.log.note("replicas in sync", in_words(leader))
+            context.log.note("replicas in sync", describe_leader(leader))
 
-        _if_required(self.required, stage, wait)
+        _if_required(self.required, context, wait)
 
 
 class Await(Step, frozen=True, tag="await"):
@@ -162,7 +162,7 @@ class Await(Step, frozen=True, tag="await"):
     in_sync: int | None = None
     standby_in_sync: int | None = None
 
-    def __call__(self, stage: Stage) -> None:
+    def __call__(self, context: StepContext) -> None:
         def lacks(leader: NodeStatus) -> str:
             if self.active not in ("", leader.active_site):
                 return f"site {self.active} to be active"
@@ -170,11 +170,13 @@ class Await(Step, frozen=True, tag="await"):
                 ("active", self.in_sync, leader.in_sync),
                 ("standby", self.standby_in_sync, leader.standby_in_sync),
             ):
-                if size is not None and (size != len(replicas) or not together(leader)):
+                if size is not None and (size != len(replicas) or not all_caught_up(leader)):
                     return f"{size} caught-up replicas in the {site} site's in-sync set"
             return "" if self.mode in ("", leader.mode) else f"the mode {self.mode!r}"
 
-        stage.log.note("state reached", in_words(stage.lookout.await_leader(self.within_s, lacks)))
+        context.log.note(
+            "state reached", describe_leader(context.observer.await_leader(self.within_s, lacks))
+        )
 
 
 class Services(Step, frozen=True, tag="services"):
@@ -186,11 +188,11 @@ class Services(Step, frozen=True, tag="services"):
     within_s: float = 10.0
     required: bool = True
 
-    def __call__(self, stage: Stage) -> None:
-        survey = stage.survey(self.within_s)
-        stage.log.add(survey)
+    def __call__(self, context: StepContext) -> None:
+        survey = context.survey(self.within_s)
+        context.log.add(survey)
         if survey.refused and self.required:
-            raise PromiseBroken(f"not every service is accepted: {'; '.join(survey.refused)}")
+            raise StepCheckFailed(f"not every service is accepted: {'; '.join(survey.refused)}")
 
 
 class Rate(Step, frozen=True, tag="rate"):
@@ -198,18 +200,18 @@ class Rate(Step, frozen=True, tag="rate"):
 
     times: float
 
-    def __call__(self, stage: Stage) -> None:
-        stage.log.add(RateChanged(stage.load.change_rate(self.times)))
+    def __call__(self, context: StepContext) -> None:
+        context.log.add(RateChanged(context.load.change_rate(self.times)))
 
 
 class RollOver(Step, frozen=True, tag="roll-over"):
     """End the business date: each terminal sends its end-of-day close (日計)."""
 
-    def __call__(self, stage: Stage) -> None:
-        stage.log.add(DateEnded(stage.load.roll_over()))
+    def __call__(self, context: StepContext) -> None:
+        context.log.add(DateEnded(context.load.roll_over()))
 
 
-class Carries(Step, frozen=True, tag="carries"):
+class MeasureCapacity(Step, frozen=True, tag="carries"):
     """Measure the cluster's current capacity, which must reach the drill's rate (the planned peak).
 
     `state` labels the result.
@@ -219,10 +221,10 @@ class Carries(Step, frozen=True, tag="carries"):
     state_ja: str = ""
     within_s: float = 90.0
 
-    def __call__(self, stage: Stage) -> None:
-        rate, peak = stage.load.most(), stage.load.asked
-        stage.log.add(Carried(self.state, self.state_ja or self.state, rate, peak))
-        stage.load.await_steady(30.0)
+    def __call__(self, context: StepContext) -> None:
+        rate, peak = context.load.most(), context.load.asked
+        context.log.add(CapacityMeasured(self.state, self.state_ja or self.state, rate, peak))
+        context.load.await_steady(30.0)
 
 
 class Cutover(Step, frozen=True, tag="cutover"):
@@ -238,23 +240,23 @@ class Cutover(Step, frozen=True, tag="cutover"):
 
     needs = frozenset({Ability.BECOME, Ability.NEW_DISK})
 
-    def __call__(self, stage: Stage) -> None:
-        if stage.rehearsal is None:
+    def __call__(self, context: StepContext) -> None:
+        if context.rehearsal is None:
             raise DrillFailed("a cutover step requires `begins_as`")
-        number = len(stage.nemesis.done)
-        stage.log.add(Injected(number, "cutover", (self.to,), lasts=False))
+        number = len(context.nemesis.done)
+        context.log.add(Injected(number, "cutover", (self.to,), lasts=False))
         try:
-            stage.rehearsal.go(self.to)
+            context.rehearsal.go(self.to)
         except ClusterError as problem:
             if self.refused and self.refused in str(problem):
-                stage.log.note(f"{self.to} is refused", str(problem))
+                context.log.note(f"{self.to} is refused", str(problem))
                 return
-            raise PromiseBroken(f"the cutover failed: {problem}") from problem
+            raise StepCheckFailed(f"the cutover failed: {problem}") from problem
         if self.refused:
-            raise PromiseBroken(f"{self.to} was not refused")
+            raise StepCheckFailed(f"{self.to} was not refused")
 
 
-class Busy(Step, frozen=True, tag="busy"):
+class StarveCpu(Step, frozen=True, tag="busy"):
     """Simulate CPU starvation by repeatedly pausing all of the cluster's processes for `for_s`.
 
     Each pause lasts from 50 ms to `longest_ms`, and is followed by an equal time running.
@@ -265,42 +267,42 @@ class Busy(Step, frozen=True, tag="busy"):
 
     needs = frozenset({Ability.PAUSE})
 
-    def __call__(self, stage: Stage) -> None:
-        number, target = len(stage.nemesis.done), "all processes"
-        stage.log.add(Injected(number, "busy", (target,)))
-        until_ms = stage.cluster.now_ms() + self.for_s * 1000
+    def __call__(self, context: StepContext) -> None:
+        number, target = len(context.nemesis.done), "all processes"
+        context.log.add(Injected(number, "busy", (target,)))
+        until_ms = context.cluster.now_ms() + self.for_s * 1000
         draw = random.Random(0)
         paused: bool | None = False
-        while stage.cluster.now_ms() < until_ms:
+        while context.cluster.now_ms() < until_ms:
             # Log-uniform, like the pauses of a busy machine.
             for_ms = _SHORTEST_MS * (self.longest_ms / _SHORTEST_MS) ** draw.random()
-            running = stage.cluster.running()
+            running = context.cluster.running()
             try:
-                stage.cluster.pause(running)
-                stage.cluster.sleep(for_ms / 1000)
-                paused = paused or stage.cluster.is_paused(running[-1])
+                context.cluster.pause(running)
+                context.cluster.sleep(for_ms / 1000)
+                paused = paused or context.cluster.is_paused(running[-1])
             finally:
-                stage.cluster.resume(running)
-            stage.cluster.sleep(for_ms / 1000)
-        stage.log.add(Observed("busy", target, paused))
-        stage.log.add(Healed(number, target))
+                context.cluster.resume(running)
+            context.cluster.sleep(for_ms / 1000)
+        context.log.add(Observed("busy", target, paused))
+        context.log.add(Healed(number, target))
 
 
-class Stalled(Step, frozen=True, tag="stalled"):
+class ExpectOutage(Step, frozen=True, tag="stalled"):
     """Require that payments stop (too few replicas) and that a node's status gives the reason."""
 
     within_s: float = 10.0
 
-    def __call__(self, stage: Stage) -> None:
-        until_ms = stage.cluster.now_ms() + self.within_s * 1000
-        while stage.cluster.now_ms() < until_ms:
-            stage.load.hold(LOOK_EVERY_S)
-            reasons = stage.lookout.reasons()
-            if stage.load.stands_still and reasons:
+    def __call__(self, context: StepContext) -> None:
+        until_ms = context.cluster.now_ms() + self.within_s * 1000
+        while context.cluster.now_ms() < until_ms:
+            context.load.hold(POLL_INTERVAL_S)
+            reasons = context.observer.reasons()
+            if context.load.stands_still and reasons:
                 words = "; ".join(f"{node}: {reason}" for node, reason in reasons.items())
-                stage.log.note("payments have stopped", words)
+                context.log.note("payments have stopped", words)
                 return
-        raise NotReached(f"no outage with a reported reason within {self.within_s:.0f} s")
+        raise WaitTimeout(f"no outage with a reported reason within {self.within_s:.0f} s")
 
 
 class Alarm(Step, frozen=True, tag="alarm"):
@@ -309,40 +311,40 @@ class Alarm(Step, frozen=True, tag="alarm"):
     contains: str
     within_s: float = 10.0
 
-    def __call__(self, stage: Stage) -> None:
+    def __call__(self, context: StepContext) -> None:
         raised: list[str] = []
 
         def look() -> list[str]:
-            raised[:] = [each.sentence for each in alarms(stage.cluster.view())]
+            raised[:] = [each.sentence for each in alarms(context.cluster.view())]
             return [each for each in raised if alarm_contains(each, self.contains)]
 
-        found = stage.cluster.wait(look, self.within_s, LOOK_EVERY_S)
+        found = context.cluster.wait(look, self.within_s, POLL_INTERVAL_S)
         if not found:
             there = "; ".join(raised) or "none"
-            raise PromiseBroken(f"no alarm contains {self.contains!r}; active alarms: {there}")
-        stage.log.note("alarm", found[0])
+            raise StepCheckFailed(f"no alarm contains {self.contains!r}; active alarms: {there}")
+        context.log.note("alarm", found[0])
 
 
-class Refused(Step, frozen=True, tag="refused"):
+class ExpectSwitchoverRefused(Step, frozen=True, tag="refused"):
     """Request a switchover to the standby site, and require a refusal containing the given text."""
 
     contains: str
 
-    def __call__(self, stage: Stage) -> None:
-        leader, site = stage.nemesis.find(["leader", "standby-site"])
+    def __call__(self, context: StepContext) -> None:
+        leader, site = context.nemesis.find(["leader", "standby-site"])
         to = site.removeprefix(SITE)
-        answer = stage.cluster.switch_site(leader, to)
+        answer = context.cluster.switch_site(leader, to)
         if answer.started:
-            raise PromiseBroken(f"{leader} started a switchover to {to} instead of refusing it")
+            raise StepCheckFailed(f"{leader} started a switchover to {to} instead of refusing it")
         if self.contains not in answer.reason:
-            raise PromiseBroken(
+            raise StepCheckFailed(
                 f"a switchover to {to} was refused, but for another reason: {answer.reason!r} "
                 f"does not contain {self.contains!r}"
             )
-        stage.log.note(f"a switchover to {to} is refused", answer.reason)
+        context.log.note(f"a switchover to {to} is refused", answer.reason)
 
 
-class Frozen(Step, frozen=True, tag="frozen"):
+class ExpectNoCommits(Step, frozen=True, tag="frozen"):
     """Require that no node of the isolated site `place` commits anything for `for_s`.
 
     The drill is inconclusive if a node does not report its commit index in `within_s`.
@@ -352,15 +354,15 @@ class Frozen(Step, frozen=True, tag="frozen"):
     for_s: float = 2.0
     within_s: float = 5.0
 
-    def __call__(self, stage: Stage) -> None:
-        nodes = [node.name for node in stage.cluster.topology.site(self.place).nodes]
-        at_start = stage.lookout.committed(nodes, self.within_s)
-        stage.cluster.sleep(self.for_s)
-        at_end = stage.lookout.committed(nodes, self.within_s)
+    def __call__(self, context: StepContext) -> None:
+        nodes = [node.name for node in context.cluster.topology.site(self.place).nodes]
+        at_start = context.observer.committed(nodes, self.within_s)
+        context.cluster.sleep(self.for_s)
+        at_end = context.observer.committed(nodes, self.within_s)
         for node, index in at_end.items():
             before = at_start.get(node, index)
             if index > before:
-                raise PromiseBroken(
+                raise StepCheckFailed(
                     f"{node} was cut off, and its commit index went from {before} to {index}"
                 )
         silent = [node for node in nodes if node not in at_start or node not in at_end]
@@ -369,10 +371,10 @@ class Frozen(Step, frozen=True, tag="frozen"):
                 f"{', '.join(silent)} did not respond: cannot tell whether {self.place} commits"
             )
         seen = ", ".join(f"{node} at {at_start[node]}" for node in nodes)
-        stage.log.note(f"site {self.place} commits nothing", seen)
+        context.log.note(f"site {self.place} commits nothing", seen)
 
 
-class Pruned(Step, frozen=True, tag="pruned"):
+class AwaitPruned(Step, frozen=True, tag="pruned"):
     """Wait until the leader has pruned the log entries that the killed node needs next.
 
     The log is pruned about a thousand entries at a time, so this can be slow.
@@ -380,18 +382,18 @@ class Pruned(Step, frozen=True, tag="pruned"):
 
     within_s: float = 120.0
 
-    def __call__(self, stage: Stage) -> None:
-        last = stage.nemesis.absent_index
+    def __call__(self, context: StepContext) -> None:
+        last = context.nemesis.absent_index
 
         def lacks(leader: NodeStatus) -> str:
             begins = f"the log of {leader.node}, which begins after {leader.prune_index},"
             return "" if leader.prune_index > last else f"{begins} to begin after {last}"
 
         try:
-            leader = stage.lookout.await_leader(self.within_s, lacks)
-        except NotReached as problem:  # too little load, which is not the cluster's failure
+            leader = context.observer.await_leader(self.within_s, lacks)
+        except WaitTimeout as problem:  # too little load, which is not the cluster's failure
             raise DrillFailed(str(problem)) from problem
-        stage.log.note("pruned", f"{leader.node} has nothing before {leader.prune_index + 1}")
+        context.log.note("pruned", f"{leader.node} has nothing before {leader.prune_index + 1}")
 
 
 class SnapshotTaken(Step, frozen=True, tag="snapshot-taken"):
@@ -399,15 +401,15 @@ class SnapshotTaken(Step, frozen=True, tag="snapshot-taken"):
 
     within_s: float = 30.0
 
-    def __call__(self, stage: Stage) -> None:
-        node, from_byte = stage.nemesis.returned
-        cluster = stage.cluster
+    def __call__(self, context: StepContext) -> None:
+        node, from_byte = context.nemesis.returned
+        cluster = context.cluster
         index = cluster.wait(
-            lambda: installed(cluster.read_log(node, from_byte)), self.within_s, LOOK_EVERY_S
+            lambda: installed(cluster.read_log(node, from_byte)), self.within_s, POLL_INTERVAL_S
         )
         if not index:
-            raise PromiseBroken(f"{node} installed no snapshot within {self.within_s:.0f} s")
-        stage.log.note(f"{node} installs a snapshot", f"as of index {index}")
+            raise StepCheckFailed(f"{node} installed no snapshot within {self.within_s:.0f} s")
+        context.log.note(f"{node} installs a snapshot", f"as of index {index}")
 
 
 def installed(log: bytes) -> int:
@@ -418,17 +420,17 @@ def installed(log: bytes) -> int:
     return max((int(each.facts.get("installing", 0)) for each in journal(log)), default=0)
 
 
-def _if_required(required: bool, stage: Stage, wait: Callable[[], None]) -> None:
+def _if_required(required: bool, context: StepContext, wait: Callable[[], None]) -> None:
     """Call `wait`; unless it is `required`, log a timeout instead of raising it."""
     try:
         wait()
-    except NotReached as problem:
+    except WaitTimeout as problem:
         if required:
             raise
-        stage.log.note("continuing after a timeout", str(problem))
+        context.log.note("continuing after a timeout", str(problem))
 
 
-def in_file_words(step: msgspec.Struct) -> str:
+def describe_step(step: msgspec.Struct) -> str:
     """Describe a step with the keys of a drill file, omitting defaults."""
     told: dict[str, Any] = msgspec.to_builtins(step)
     usual = {each.name: each.default for each in msgspec.structs.fields(step)}

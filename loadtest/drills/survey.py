@@ -14,7 +14,7 @@ from loadtest.client.history import Result, ResultRecord
 from loadtest.client.request import Dcc, Request, Type
 from loadtest.client.services import OFFERED, Service, label
 from loadtest.drills.watch import DrillFailed
-from loadtest.evidence.events import Surveyed
+from loadtest.evidence.events import ServicesProbed
 
 HISTORIES: Final = "history-services-*.ndjson"
 """The evidence has one such history per round of probes."""
@@ -40,7 +40,7 @@ def one_of_each(round_: int, business_date: int) -> tuple[Request, ...]:
     )
 
 
-def taken_back(requests: Iterable[Request]) -> tuple[Request, ...]:
+def reversals_of(requests: Iterable[Request]) -> tuple[Request, ...]:
     """The reversals of these, each from the same terminal."""
     return tuple(
         msgspec.structs.replace(each, type=Type.REVERSAL, stan=each.stan + 1, original_key=each.key)
@@ -52,7 +52,9 @@ Ask = Callable[[Sequence[Request], Path, float], None]
 """Sends requests with a timeout in seconds, and returns once the given history has the results."""
 
 
-def offered(requests: Sequence[Request], history: Path, ask: Ask, within_s: float) -> Surveyed:
+def probe_services(
+    requests: Sequence[Request], history: Path, ask: Ask, within_s: float
+) -> ServicesProbed:
     """Send the probes and report which were approved. Raises `DrillFailed` if none was sent."""
     ask(requests, history, within_s)
     if not history.exists():
@@ -60,20 +62,20 @@ def offered(requests: Sequence[Request], history: Path, ask: Ask, within_s: floa
     return surveyed(requests, history_file.read([history]).heard)
 
 
-def sold(round_: int, business_date: int, folder: Path, ask: Ask) -> Sequence[str]:
+def sell_and_reverse(round_: int, business_date: int, folder: Path, ask: Ask) -> Sequence[str]:
     """Send and then reverse one payment per service; return the failures."""
     sales = one_of_each(round_, business_date)
     refused: list[str] = []
-    for name, requests in (("services", sales), ("reversals", taken_back(sales))):
+    for name, requests in (("services", sales), ("reversals", reversals_of(sales))):
         history = folder / f"history-{name}-{round_}.ndjson"
         try:
-            refused += offered(requests, history, ask, _TO_SELL_S).refused
+            refused += probe_services(requests, history, ask, _TO_SELL_S).refused
         except DrillFailed as problem:  # the reversals must still be sent
             refused.append(str(problem))
     return refused
 
 
-def fewest(folder: Path) -> int | None:
+def min_services_available(folder: Path) -> int | None:
     """The minimum number of available services over all rounds; None if there were none.
 
     Raises `OSError`, `HistoryError`.
@@ -85,11 +87,11 @@ def fewest(folder: Path) -> int | None:
     return min(counts, default=None)
 
 
-def surveyed(requests: Iterable[Request], told: Iterable[ResultRecord]) -> Surveyed:
+def surveyed(requests: Iterable[Request], told: Iterable[ResultRecord]) -> ServicesProbed:
     """Summarise the final result of each probe."""
     last = {line.key: line for line in told}
     heard = [(request, last.get(request.key)) for request in requests]
-    return Surveyed(
+    return ServicesProbed(
         tuple(Service(request.service).name for request, line in heard if _approved(line)),
         tuple(f"{label(each)}: {_heard(line)}" for each, line in heard if not _approved(line)),
     )

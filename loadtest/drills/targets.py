@@ -74,7 +74,7 @@ class NoTarget(LookupError):
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
+class RoleSnapshot:
     """A snapshot of the cluster's roles, used to resolve fault targets.
 
     `active`: the active site. `down`: names with an active fault. `touched`: names targeted so far.
@@ -89,7 +89,7 @@ class Moment:
     touched: frozenset[str] = frozenset()
 
 
-def find(parts: Iterable[str], moment: Moment) -> tuple[str, ...]:
+def find(parts: Iterable[str], moment: RoleSnapshot) -> tuple[str, ...]:
     """Resolve roles to distinct names. Raises `NoTarget`."""
     found: dict[str, None] = {}
     for part in parts:
@@ -126,8 +126,10 @@ def kind_of(part: str, topology: Topology) -> TargetKind | None:
     return TargetKind.SWITCH if name.startswith(SWITCH) else TargetKind.LINK
 
 
-def _healthy(topology: Topology, active: str) -> Moment:
-    return Moment(topology, topology.site(active).nodes[0].name, active, topology.etcd[0].name)
+def _healthy(topology: Topology, active: str) -> RoleSnapshot:
+    return RoleSnapshot(
+        topology, topology.site(active).nodes[0].name, active, topology.etcd[0].name
+    )
 
 
 def within(name: str, topology: Topology) -> frozenset[str]:
@@ -136,7 +138,7 @@ def within(name: str, topology: Topology) -> frozenset[str]:
     return frozenset((name, *(topology.at(place) if place != name else ())))
 
 
-def _find(part: str, now: Moment) -> tuple[str, ...]:
+def _find(part: str, now: RoleSnapshot) -> tuple[str, ...]:
     topology = now.topology
     if part in _names(topology):
         return (part,)
@@ -201,7 +203,7 @@ def _switches(site: str, number: int, topology: Topology) -> tuple[str, ...]:
     return tuple(f"{SWITCH}{site}/{each}" for each in numbers)
 
 
-def _standby(now: Moment) -> str:
+def _standby(now: RoleSnapshot) -> str:
     others = [site.name for site in now.topology.sites if site.name != now.active]
     if not others:
         raise NoTarget("the cluster has no standby site")
@@ -210,7 +212,7 @@ def _standby(now: Moment) -> str:
     return others[0]
 
 
-def _one(part: str, names: Iterable[str], now: Moment) -> tuple[str, ...]:
+def _one(part: str, names: Iterable[str], now: RoleSnapshot) -> tuple[str, ...]:
     """The first name that is not down, preferring one not targeted before."""
     there = list(names)
     up = [name for name in there if name not in now.down]

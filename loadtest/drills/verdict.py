@@ -20,17 +20,17 @@ from loadtest.evidence.events import (
     LAG_MAX,
     Admitted,
     AnyEvent,
-    Broken,
-    Carried,
-    Fitted,
+    CapacityMeasured,
+    CheckFailed,
     Healed,
     Injected,
-    Led,
+    LeaderObserved,
+    LoadFitted,
     Observed,
+    OperatorCommand,
     Overloaded,
     Steady,
     Stopped,
-    Typed,
     sentence,
 )
 from loadtest.evidence.metrics import Figures
@@ -89,7 +89,7 @@ def row_label(what: str) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Course:
+class RunSummary:
     """What happened during a drill, summarised from its event log.
 
     `unplayed`: why it could not be completed. `broken`: the step checks that failed.
@@ -110,8 +110,8 @@ class Course:
     broken: str = ""
     services: int | None = None
     operator_steps: int = 0
-    fit: Fitted | None = None
-    carried: tuple[Carried, ...] = ()
+    fit: LoadFitted | None = None
+    carried: tuple[CapacityMeasured, ...] = ()
     observed: tuple[Observed, ...] = ()
     overloads: tuple[OverloadResult, ...] = ()
 
@@ -125,14 +125,16 @@ class Course:
         )
 
 
-def course_of(events: Sequence[AnyEvent]) -> Course:
+def summarise_events(events: Sequence[AnyEvent]) -> RunSummary:
     """Summarise the events. Fields that need the histories keep their defaults."""
     faults = [event.at_ms for event in events if isinstance(event, Injected)]
     steady = [event.at_ms for event in events if isinstance(event, Steady)]
     healed = [event.at_ms for event in events if isinstance(event, Healed)]
-    led = [event for event in events if isinstance(event, Led)] or [Led("", 0)]
+    led = [event for event in events if isinstance(event, LeaderObserved)] or [
+        LeaderObserved("", 0)
+    ]
     stopped = [event for event in events if isinstance(event, Stopped)]
-    broken = [event.why for event in events if isinstance(event, Broken)]
+    broken = [event.why for event in events if isinstance(event, CheckFailed)]
     broken += [
         f"{event.replica} joined the in-sync set while {event.lag} entries behind"
         for event in events
@@ -143,7 +145,7 @@ def course_of(events: Sequence[AnyEvent]) -> Course:
     overloads = tuple(event.result for event in events if isinstance(event, Overloaded))
     stopped += [Stopped(each.inconclusive) for each in overloads if each.inconclusive]
     first_ms, last_ms = min(faults, default=math.inf), max(faults, default=math.inf)
-    return Course(
+    return RunSummary(
         leader_before=led[0].leader or _NOBODY,
         epoch_before=led[0].epoch,
         leader_after=led[-1].leader or _NOBODY,
@@ -155,9 +157,9 @@ def course_of(events: Sequence[AnyEvent]) -> Course:
         disturbed_to_ms=next((at_ms for at_ms in reversed(steady) if at_ms > last_ms), None),
         unplayed="; ".join([*map(sentence, ineffective), *(event.why for event in stopped)]),
         broken="; ".join(broken),
-        operator_steps=sum(isinstance(event, Typed) for event in events),
-        fit=next((event for event in events if isinstance(event, Fitted)), None),
-        carried=tuple(event for event in events if isinstance(event, Carried)),
+        operator_steps=sum(isinstance(event, OperatorCommand) for event in events),
+        fit=next((event for event in events if isinstance(event, LoadFitted)), None),
+        carried=tuple(event for event in events if isinstance(event, CapacityMeasured)),
         observed=observed,
         overloads=overloads,
     )
@@ -174,13 +176,13 @@ class DrillVerdict:
     rows: tuple[Row, ...]
     findings: tuple[Finding, ...]
     figures: Figures | None = None
-    course: Course = Course()
+    course: RunSummary = RunSummary()
 
 
 def judge(
     thresholds: Thresholds,
     figures: Figures | None,
-    course: Course,
+    course: RunSummary,
     findings: tuple[Finding, ...],
     evidence_format: int = FORMAT,
 ) -> DrillVerdict:
@@ -203,7 +205,7 @@ def judge(
 def _rows(
     thresholds: Thresholds,
     figures: Figures,
-    course: Course,
+    course: RunSummary,
     findings: tuple[Finding, ...],
     strict: bool,
 ) -> tuple[Row, ...]:
@@ -364,7 +366,7 @@ def _overload_rows(thresholds: Thresholds, overloads: Sequence[OverloadResult]) 
         )
 
 
-def _capacity_rows(course: Course) -> Iterator[Row]:
+def _capacity_rows(course: RunSummary) -> Iterator[Row]:
     """Rows for the fitted load and the measured capacities."""
     if course.fit:
         yield Row("load", "負荷", sentence(course.fit).removeprefix("load: "))
@@ -378,7 +380,7 @@ def _capacity_rows(course: Course) -> Iterator[Row]:
         )
 
 
-def _service_rows(thresholds: Thresholds, course: Course) -> list[Row]:
+def _service_rows(thresholds: Thresholds, course: RunSummary) -> list[Row]:
     """Rows for service availability and operator commands."""
     rows = []
     if course.services is not None or thresholds.services is not None:

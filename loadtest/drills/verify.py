@@ -34,7 +34,7 @@ class Difference:
 
 
 @dataclass(frozen=True, slots=True)
-class Verified:
+class VerificationResult:
     """The result of verifying an evidence directory.
 
     `sealed` is None if the sealed verdict is unreadable. `altered`: changed, added and missing
@@ -58,11 +58,11 @@ class Verified:
         return same and not self.altered and not self.differences
 
 
-def verify(folder: Path) -> Verified:
+def verify(folder: Path) -> VerificationResult:
     """Verify a directory. Raises `EvidenceError` if it has no readable evidence."""
     manifest = bundle.read_manifest(folder)
     altered = bundle.altered(folder)
-    found = Verified(
+    found = VerificationResult(
         str(folder), bundle.digest(folder / bundle.MANIFEST), len(manifest.files), altered
     )
     try:

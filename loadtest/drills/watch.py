@@ -10,7 +10,7 @@ from deploy.clusters.node_client import NodeStatus, leader_of
 from deploy.topology import Topology
 from loadtest.evidence.events import LAG_MAX, Admitted, EventLog
 
-LOOK_EVERY_S: Final = 0.25
+POLL_INTERVAL_S: Final = 0.25
 """Status polling interval. Polling faster would take CPU from the load."""
 
 _STATUS_S: Final = 1.0
@@ -20,15 +20,15 @@ class DrillFailed(RuntimeError):
     """The drill could not run as written; the message gives the step and the reason."""
 
 
-class PromiseBroken(DrillFailed):
+class StepCheckFailed(DrillFailed):
     """The cluster failed a step's check, which fails the drill."""
 
 
-class NotReached(DrillFailed):
+class WaitTimeout(DrillFailed):
     """A step timed out waiting for a cluster state."""
 
 
-class Lookout:
+class ClusterObserver:
     """Polls the status of a drill's nodes, and logs replicas that join the in-sync set."""
 
     def __init__(self, cluster: Cluster, log: EventLog) -> None:
@@ -70,17 +70,17 @@ class Lookout:
         }
 
     def await_leader(self, within_s: float, lacks: Callable[[NodeStatus], str]) -> NodeStatus:
-        """Wait until `lacks(leader)` is empty. Raises `NotReached` with its last value."""
+        """Wait until `lacks(leader)` is empty. Raises `WaitTimeout` with its last value."""
         until_ms = self._cluster.now_ms() + within_s * 1000
         missing, seen = "a leader", "no leader"
         while self._cluster.now_ms() < until_ms:
             leader = self.leader()
             if leader is not None:
-                missing, seen = lacks(leader), in_words(leader)
+                missing, seen = lacks(leader), describe_leader(leader)
                 if not missing:
                     return leader
-            self._cluster.sleep(LOOK_EVERY_S)
-        raise NotReached(f"waited {within_s:.0f} s for {missing}; last seen: {seen}")
+            self._cluster.sleep(POLL_INTERVAL_S)
+        raise WaitTimeout(f"waited {within_s:.0f} s for {missing}; last seen: {seen}")
 
     def committed(self, nodes: Sequence[str], within_s: float) -> dict[str, int]:
         """The first commit index that each node reports, omitting unreachable nodes."""
@@ -92,11 +92,11 @@ class Lookout:
                     found.setdefault(name, status.commit_index)
             return len(found) == len(nodes)
 
-        self._cluster.wait(all_said, within_s, LOOK_EVERY_S)
+        self._cluster.wait(all_said, within_s, POLL_INTERVAL_S)
         return found
 
 
-def lacking(leader: NodeStatus, topology: Topology, down: Collection[str] = ()) -> str:
+def replication_gaps(leader: NodeStatus, topology: Topology, down: Collection[str] = ()) -> str:
     """What the cluster lacks to be fully replicated without the nodes in `down`; else empty.
 
     Every other node must be in sync and caught up, or just connected if it is an asynchronous
@@ -114,12 +114,12 @@ def lacking(leader: NodeStatus, topology: Topology, down: Collection[str] = ()) 
             found.append(f"{', '.join(absent)} {wish}")
     if counted & set(down):
         found.append(f"{', '.join(sorted(counted & set(down)))} taken out of the in-sync sets")
-    if not found and not together(leader):
+    if not found and not all_caught_up(leader):
         found.append("all in-sync replicas connected and caught up")
     return "; ".join(found)
 
 
-def together(leader: NodeStatus) -> bool:
+def all_caught_up(leader: NodeStatus) -> bool:
     """Whether every in-sync replica is connected and caught up.
 
     A node restarted within the eviction timeout never left the set, but may still be down.
@@ -131,7 +131,7 @@ def together(leader: NodeStatus) -> bool:
     )
 
 
-def in_words(leader: NodeStatus) -> str:
+def describe_leader(leader: NodeStatus) -> str:
     """A log line with the leader, the in-sync sets and the replication mode."""
     names = ", ".join(replica.partition("/")[0] for replica in leader.in_sync)
     standby = ", ".join(replica.partition("/")[0] for replica in leader.standby_in_sync)

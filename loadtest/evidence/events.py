@@ -34,7 +34,7 @@ class Noted(Event, frozen=True, tag="noted"):
     detail: str = ""
 
 
-class Fitted(Event, frozen=True, tag="fitted"):
+class LoadFitted(Event, frozen=True, tag="fitted"):
     """Event: the load was fitted to the machine's capacity.
 
     In requests/s, `asked` is the drill's rate, `played` the rate used and `served` the capacity.
@@ -45,7 +45,7 @@ class Fitted(Event, frozen=True, tag="fitted"):
     served: float
 
 
-class Led(Event, frozen=True, tag="led"):
+class LeaderObserved(Event, frozen=True, tag="led"):
     """Event: the leader (empty if none) before the first step or after the last."""
 
     leader: str
@@ -110,13 +110,13 @@ class Admitted(Event, frozen=True, tag="admitted"):
     lag: int
 
 
-class Typed(Event, frozen=True, tag="typed"):
+class OperatorCommand(Event, frozen=True, tag="typed"):
     """Event: the scripted operator ran a command."""
 
     command: str
 
 
-class Carried(Event, frozen=True, tag="carried"):
+class CapacityMeasured(Event, frozen=True, tag="carried"):
     """Event: capacity in `state` was measured at `rate` requests/s, against the required `peak`."""
 
     state: str
@@ -131,7 +131,7 @@ class Overloaded(Event, frozen=True, tag="overloaded"):
     result: OverloadResult
 
 
-class Stepped(Event, frozen=True, tag="stepped"):
+class CutoverStepDone(Event, frozen=True, tag="stepped"):
     """Event: a cutover step or rollback completed."""
 
     step: str
@@ -139,14 +139,14 @@ class Stepped(Event, frozen=True, tag="stepped"):
     said: str = ""
 
 
-class Surveyed(Event, frozen=True, tag="surveyed"):
+class ServicesProbed(Event, frozen=True, tag="surveyed"):
     """Event: each service was probed with one payment; lists the successes and failures."""
 
     offered: tuple[str, ...]
     refused: tuple[str, ...]
 
 
-class Broken(Event, frozen=True, tag="broken"):
+class CheckFailed(Event, frozen=True, tag="broken"):
     """Event: the cluster failed a step's check."""
 
     why: str
@@ -160,8 +160,8 @@ class Stopped(Event, frozen=True, tag="stopped"):
 
 AnyEvent = (
     Noted
-    | Fitted
-    | Led
+    | LoadFitted
+    | LeaderObserved
     | Steady
     | Injected
     | Observed
@@ -169,12 +169,12 @@ AnyEvent = (
     | RateChanged
     | DateEnded
     | Admitted
-    | Typed
-    | Stepped
-    | Carried
+    | OperatorCommand
+    | CutoverStepDone
+    | CapacityMeasured
     | Overloaded
-    | Surveyed
-    | Broken
+    | ServicesProbed
+    | CheckFailed
     | Stopped
 )
 
@@ -184,13 +184,13 @@ def sentence(event: AnyEvent) -> str:
     match event:
         case Noted(what, detail):
             return f"{what}: {detail}" if detail else what
-        case Fitted(asked, played, served) if played < asked:
+        case LoadFitted(asked, played, served) if played < asked:
             return (
                 f"load: {played:.0f} requests/s, reduced from {asked:.0f} (capacity {served:.0f})"
             )
-        case Fitted(played=rate):
+        case LoadFitted(played=rate):
             return f"load: {rate:.0f} requests/s"
-        case Led(leader, epoch):
+        case LeaderObserved(leader, epoch):
             return f"{leader} leads, epoch {epoch}" if leader else f"no leader, epoch {epoch}"
         case Steady(rate):
             return f"steady at {rate:.0f} requests/s"
@@ -208,19 +208,19 @@ def sentence(event: AnyEvent) -> str:
             return f"the business date ends, {following} begins"
         case Admitted(replica, lag):
             return f"{replica} joined the in-sync set, {lag} entries behind"
-        case Typed(command):
+        case OperatorCommand(command):
             return f"operator command: {command}"
         case Overloaded(result):
             return f"overload: {result}"
-        case Carried(state, _, rate):
+        case CapacityMeasured(state, _, rate):
             return f"capacity: {rate:.0f} requests/s ({state})"
-        case Stepped(step, took_ms, said):
+        case CutoverStepDone(step, took_ms, said):
             return f"cutover, {step}: {said.splitlines()[0]} ({took_ms / 1000:.1f} s)"
-        case Surveyed(offered, refused):
+        case ServicesProbed(offered, refused):
             words = f"{len(offered)} of {len(offered) + len(refused)} services available"
             names = ", ".join(each.split(": ")[0] for each in refused)
             return f"{words}; not approved: {names}" if refused else words
-        case Broken(why):
+        case CheckFailed(why):
             return f"check failed: {why}"
         case Stopped(why):
             return f"aborted: {why}"
@@ -301,3 +301,13 @@ def journal(log: bytes) -> Iterator[Entry]:
 def _whole_lines(data: bytes) -> list[bytes]:
     whole, _, _ = data.rpartition(b"\n")
     return [line for line in whole.split(b"\n") if line]
+
+
+# Names from earlier releases.
+Led = LeaderObserved
+Typed = OperatorCommand
+Carried = CapacityMeasured
+Stepped = CutoverStepDone
+Surveyed = ServicesProbed
+Broken = CheckFailed
+Fitted = LoadFitted

@@ -192,12 +192,16 @@ class Evidence:
     given_up: frozenset[str] = frozenset()
 
     def counting(self) -> tuple[Ledger, ...]:
-        """The ledgers of in-sync replicas. Raises `NotEnough` when there is none."""
+        """The ledgers of in-sync replicas. Raises `InsufficientEvidence` when there is none."""
         found = tuple(ledger for ledger in self.ledgers if ledger.in_sync)
         if not found:
-            raise NotEnough("no ledger of an in-sync replica was exported")
+            raise InsufficientEvidence("no ledger of an in-sync replica was exported")
         return found
 
 
-class NotEnough(ValueError):
+class InsufficientEvidence(ValueError):
     """The evidence is insufficient for a checker, whose verdict is then UNKNOWN."""
+
+
+# Names from earlier releases.
+NotEnough = InsufficientEvidence

@@ -18,7 +18,7 @@ import msgspec
 from deploy.environment import child_environment
 from loadtest.client.history_file import read
 from loadtest.client.request import Request
-from loadtest.load.plan import Ask, ChangeRate, LoadPlan, Order, Progress, RollOver, Stop
+from loadtest.load.plan import ChangeRate, LoadPlan, Order, Progress, RollOver, SendBatch, Stop
 
 _PROJECT: Final = Path(__file__).resolve().parents[2]
 
@@ -123,7 +123,7 @@ class Generator:
 
     def ask(self, requests: Sequence[Request], history: Path, within_s: float) -> None:
         """Send extra requests, and wait a little over `within_s` for `history` to be written."""
-        self._tell(Ask(tuple(requests), str(history.resolve()), within_s))
+        self._tell(SendBatch(tuple(requests), str(history.resolve()), within_s))
         until_s = time.monotonic() + within_s + _SPARE_S
         while time.monotonic() < until_s:
             self.check()

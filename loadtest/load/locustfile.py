@@ -37,7 +37,7 @@ from loadtest.client.services import Service, label
 from loadtest.load.locust_verdict import LocustVerdict
 from loadtest.load.preflight import certificate_problem
 from loadtest.load.terminals import count, count_failure, open_lines, serve
-from loadtest.load.traffic import Till
+from loadtest.load.traffic import TrafficGenerator
 
 _DISCOVERY_TIMEOUT_MS: Final = 3_000.0
 _DISCOVERY_LOCK: Final = Semaphore()
@@ -61,7 +61,7 @@ class Terminal(User):
         """Create a terminal with a new id."""
         number = next(_NUMBERS)
         tag = "".join(random.choices(string.ascii_uppercase + string.digits, k=8))
-        self.till = Till(
+        self.till = TrafficGenerator(
             seed=random.getrandbits(32),
             number=number % 10_000,
             tag=tag,

@@ -69,7 +69,7 @@ class RollOver(msgspec.Struct, frozen=True, tag_field="order", tag="roll-over"):
     """Generator command: every terminal closes its business date and starts the next."""
 
 
-class Ask(msgspec.Struct, frozen=True, tag_field="order", tag="ask"):
+class SendBatch(msgspec.Struct, frozen=True, tag_field="order", tag="ask"):
     """Generator command: send extra requests, as `loadtest.client.batch.send_batch` does."""
 
     requests: tuple[Request, ...]
@@ -77,4 +77,8 @@ class Ask(msgspec.Struct, frozen=True, tag_field="order", tag="ask"):
     within_s: float
 
 
-Order = Stop | ChangeRate | RollOver | Ask
+Order = Stop | ChangeRate | RollOver | SendBatch
+
+
+# Names from earlier releases.
+Ask = SendBatch

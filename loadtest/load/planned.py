@@ -23,7 +23,7 @@ from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request
 from loadtest.load.plan import Order, Stop, load_plan
 from loadtest.load.shutdown import OrderlyShutdown
-from loadtest.load.terminals import Crowd, count, count_failure, open_lines
+from loadtest.load.terminals import TerminalPool, count, count_failure, open_lines
 
 _LINE: Final = 1 << 10
 
@@ -34,7 +34,7 @@ class Terminal(User):
     @task
     def day(self) -> None:
         """Run this terminal until the load ends."""
-        crowd: Crowd = self.environment.crowd
+        crowd: TerminalPool = self.environment.crowd
         crowd.work()
         raise StopUser
 
@@ -73,14 +73,14 @@ def _prepare(environment: Any, **_: Any) -> None:
     OrderlyShutdown(environment)
     statistics = _Statistics(environment)
     recorder, lines = Recorder(Path(plan.history)), open_lines(plan.nodes.tls)
-    crowd = environment.crowd = Crowd(plan, recorder, lines, statistics.add)
+    crowd = environment.crowd = TerminalPool(plan, recorder, lines, statistics.add)
     environment.events.spawning_complete.add_listener(lambda **_: crowd.begin())
     gevent.spawn(_listen, crowd)
     gevent.spawn(_run, environment, crowd, statistics)
     gevent.spawn(_tell, crowd)
 
 
-def _run(environment: Any, crowd: Crowd, statistics: _Statistics) -> None:
+def _run(environment: Any, crowd: TerminalPool, statistics: _Statistics) -> None:
     crowd.wait_until_over()
     environment.runner.stop()
     crowd.close()
@@ -89,7 +89,7 @@ def _run(environment: Any, crowd: Crowd, statistics: _Statistics) -> None:
     environment.runner.quit()
 
 
-def _listen(crowd: Crowd) -> None:
+def _listen(crowd: TerminalPool) -> None:
     """Apply commands from standard input. EOF before "stop" means that the parent died."""
     received = b""
     while True:
@@ -106,7 +106,7 @@ def _listen(crowd: Crowd) -> None:
                 return
 
 
-def _tell(crowd: Crowd) -> None:
+def _tell(crowd: TerminalPool) -> None:
     """One line of progress a second on standard output."""
     try:
         while True:

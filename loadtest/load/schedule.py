@@ -27,7 +27,7 @@ def arrivals(*, seed: int, terminal: int, terminals: int, rate: float) -> Iterat
 
 
 @dataclass(frozen=True, slots=True)
-class _Stretch:
+class _Segment:
     """A segment of a schedule that runs at `times` its speed, from `scheduled_ms` at `at_ms`."""
 
     at_ms: float
@@ -35,11 +35,11 @@ class _Stretch:
     times: float
 
 
-class Tempo:
+class ScheduleClock:
     """Maps scheduled times to elapsed times as the rate multiplier changes."""
 
     def __init__(self) -> None:
-        self._stretches = [_Stretch(0.0, 0.0, 1.0)]
+        self._stretches = [_Segment(0.0, 0.0, 1.0)]
 
     def change(self, at_ms: float, times: float) -> None:
         """Set the multiplier from `at_ms` on.
@@ -50,7 +50,7 @@ class Tempo:
         if times <= 0 or at_ms < last.at_ms:
             raise ValueError(f"no tempo of {times} from {at_ms:.0f} ms on")
         there = last.scheduled_ms + (at_ms - last.at_ms) * last.times
-        self._stretches.append(_Stretch(at_ms, there, times))
+        self._stretches.append(_Segment(at_ms, there, times))
 
     def when(self, scheduled_ms: float) -> float:
         """The elapsed time that corresponds to a scheduled time."""
@@ -109,3 +109,7 @@ _PROFILES: Final = (
 
 CATALOGUE: Final = {profile.name: profile for profile in _PROFILES}
 """By name, in the order in which they are shown."""
+
+
+# Names from earlier releases.
+Tempo = ScheduleClock

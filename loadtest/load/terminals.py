@@ -28,9 +28,9 @@ from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request, Type
 from loadtest.client.services import label
 from loadtest.evidence.metrics import is_payment, quantile
-from loadtest.load.plan import Ask, ChangeRate, LoadPlan, Order, Progress, RollOver, Stop
-from loadtest.load.schedule import Tempo, arrivals
-from loadtest.load.traffic import Till
+from loadtest.load.plan import ChangeRate, LoadPlan, Order, Progress, RollOver, SendBatch, Stop
+from loadtest.load.schedule import ScheduleClock, arrivals
+from loadtest.load.traffic import TrafficGenerator
 
 _LOOK_EVERY_MS: Final = 20.0
 _STALL_MS: Final = 50.0
@@ -38,7 +38,7 @@ _STALL_MS: Final = 50.0
 Report = Callable[[Request, ResultRecord], None]
 
 
-class Unsettled(Exception):
+class RequestFailed(Exception):
     """A refusal or timeout, reported to Locust as a failure."""
 
 
@@ -50,7 +50,7 @@ def count(environment: Any, request: Request, heard: ResultRecord) -> None:
         name=label(request),
         response_time=heard.heard_ms - heard.intended_ms,
         response_length=0,
-        exception=Unsettled(f"{heard.result}: {heard.code}") if bad else None,
+        exception=RequestFailed(f"{heard.result}: {heard.code}") if bad else None,
         context={"payment": heard.result} if is_payment(request) else {},
     )
 
@@ -62,7 +62,7 @@ def count_failure(environment: Any, call: str, name: str, reason: str) -> None:
         name=name,
         response_time=None,
         response_length=0,
-        exception=Unsettled(reason),
+        exception=RequestFailed(reason),
         context={},
     )
 
@@ -80,7 +80,7 @@ Begin = Callable[[RecordedCall, Callable[[RecordedCall], None]], object]
 """Starts a call in the background, with a callback for each result."""
 
 
-def serve(asking: RecordedCall, till: Till, begin: Begin) -> ResultRecord:
+def serve(asking: RecordedCall, till: TrafficGenerator, begin: Begin) -> ResultRecord:
     """Send a request and return its first result, which may be a timeout.
 
     After a timeout, retries continue in the background, or the payment is reversed if the customer
@@ -104,7 +104,7 @@ def serve(asking: RecordedCall, till: Till, begin: Begin) -> ResultRecord:
     return last
 
 
-class Crowd:
+class TerminalPool:
     """Runs all terminals of a load plan and records their history.
 
     `report` is called for every final result and every timeout.
@@ -119,7 +119,7 @@ class Crowd:
         self._lines = lines
         self._report = report
         self._numbers = itertools.count()
-        self._tempo = Tempo()
+        self._tempo = ScheduleClock()
         for at_s, times in plan.tempo:
             self._tempo.change(at_s * 1000.0, times)
         self._dates = 0  # how often the business date has ended
@@ -158,7 +158,7 @@ class Crowd:
             case Stop():
                 self.stop()
                 return
-            case Ask(requests, history, within_s):
+            case SendBatch(requests, history, within_s):
                 gevent.spawn(send_batch, self.plan.nodes, requests, Path(history), within_s)
                 return
             case ChangeRate(times):
@@ -224,7 +224,9 @@ class Crowd:
         """Run one terminal in the current greenlet until the load ends."""
         number = next(self._numbers)
         plan = self.plan
-        till = Till(seed=plan.seed, number=number, tag=plan.tag, business_date=plan.business_date)
+        till = TrafficGenerator(
+            seed=plan.seed, number=number, tag=plan.tag, business_date=plan.business_date
+        )
         call_context = CallContext(
             monotonic_ms,
             random.Random(f"terminal/{plan.seed}/{number}").random,
@@ -320,3 +322,8 @@ class Crowd:
             waiting=len(under_way),
             refused=len(second) - len(heard),
         )
+
+
+# Names from earlier releases.
+Crowd = TerminalPool
+Unsettled = RequestFailed

@@ -26,7 +26,7 @@ from loadtest.client.request import (
 from loadtest.client.services import DECLINE_ENDINGS, Service, brand
 
 
-class Desk:
+class RequestBuilder:
     """Builds one terminal's requests, with its ids, business date and next STAN.
 
     The last four digits of cards are drawn from `random`.
@@ -124,7 +124,7 @@ _FOLLOWS: Final = {
 }
 """Each follow-up type, and the type of its original."""
 
-_ACTS: Final[dict[tuple[Service, Type] | Call, int]] = {
+_TRAFFIC_MIX: Final[dict[tuple[Service, Type] | Call, int]] = {
     **{(each, kind): share for each in Service for kind, share in each.facts.traffic.items()},
     Call.INTERIM: 3,
     Call.CLOSE: 5,
@@ -153,7 +153,7 @@ class _Payment:
         return self.left_minor == self.request.amount_minor
 
 
-class Till(Desk):
+class TrafficGenerator(RequestBuilder):
     """Generates one terminal's sequence of valid requests.
 
     Terminal ids are "T", `tag` and four digits. The tag (up to 8 of A-Z a-z 0-9) separates runs on
@@ -184,7 +184,7 @@ class Till(Desk):
         if self._asked and self._random.random() < _REPEATED_SHARE:
             self._repeated = self._random.choice(self._asked)
             return Action(self._repeated, again=True)
-        act = self._random.choices(list(_ACTS), list(_ACTS.values()))[0]
+        act = self._random.choices(list(_TRAFFIC_MIX), list(_TRAFFIC_MIX.values()))[0]
         request = self._call(act) if isinstance(act, Call) else self.pay(*act)
         if request.key:
             self._asked = [*self._asked[-30:], request]
@@ -348,3 +348,8 @@ def _offer(draw: Random, amount_minor: int) -> Dcc:
     """The cardholder's side of a DCC sale for an amount in JPY."""
     currency, rate, minor_per_yen = draw.choice(_RATES)
     return Dcc(max(1, round(amount_minor * minor_per_yen)), currency, rate)
+
+
+# Names from earlier releases.
+Desk = RequestBuilder
+Till = TrafficGenerator

@@ -16,7 +16,7 @@ from deploy.topology import Topology, find
 from loadtest.checkers import Verdict
 from loadtest.drills import drill as drills
 from loadtest.drills.drill import Drill
-from loadtest.drills.runner import Teller, Wanted, play
+from loadtest.drills.runner import ProgressReporter, RunOptions, run_drill
 from loadtest.drills.verdict import DrillVerdict, Ruling
 from loadtest.load.generator import GeneratorFailed
 from loadtest.mutants.mutant import Mutant
@@ -131,7 +131,7 @@ class Court:
     root: Path
     evidence: Path
     seed: int
-    teller: Teller
+    teller: ProgressReporter
     topology: Topology | None = None
 
 
@@ -153,14 +153,16 @@ def hold(trial: Trial, court: Court) -> Row:
     began = time.monotonic()
     drill = drill_of(trial.drill)
     topology = drill.changed(court.topology or find(drill.topology))
-    wanted = Wanted(
+    wanted = RunOptions(
         seed=court.seed,
         evidence=court.evidence,
         command=COMMAND if trial.mutant is None else f"{COMMAND} {trial.name}",
     )
     command = node_command if trial.mutant is None else guilty(trial.mutant)
     try:
-        verdict = play(drill, topology, court.root, wanted, court.teller, command=command).verdict
+        verdict = run_drill(
+            drill, topology, court.root, wanted, court.teller, command=command
+        ).verdict
     except (ClusterError, GeneratorFailed) as problem:
         elapsed_s = time.monotonic() - began
         return Row(trial, Ruling.INCONCLUSIVE, (), str(problem), elapsed_s)

@@ -14,7 +14,7 @@ from deploy.local.open import Kind
 from deploy.topology import Topology
 from loadtest.checkers import Verdict
 from loadtest.client.history import SETTLED, History, Result
-from loadtest.drills.record import Dossier
+from loadtest.drills.record import DrillEvidence
 from loadtest.drills.verdict import DrillVerdict, Ruling
 from loadtest.evidence.events import (
     AnyEvent,
@@ -22,24 +22,24 @@ from loadtest.evidence.events import (
     Entry,
     Healed,
     Injected,
+    OperatorCommand,
     RateChanged,
-    Typed,
     sentence,
 )
 from loadtest.evidence.metrics import Figures, acknowledgements, payments_of, quantile
 from loadtest.reports.model import (
+    DowntimeEnd,
     DrillReport,
-    Ending,
+    FailoverPhase,
+    FailoverStage,
+    LeaderTerm,
     Outcome,
-    Phase,
     Recovery,
-    Reign,
-    Second,
+    SecondMetrics,
     Span,
-    Stage,
     Timeline,
 )
-from loadtest.reports.words import Words
+from loadtest.reports.words import BilingualText
 
 _AT_ONCE_MS: Final = 1_000.0
 """Downtime that starts this close to a repair was caused by it, not ended by it."""
@@ -47,7 +47,7 @@ _AT_ONCE_MS: Final = 1_000.0
 _HELPED_MS: Final = (-2_000.0, 5_000.0)
 """Downtime that ends in this window around a repair's (late) timestamp was ended by it."""
 
-SILENCED: Final = frozenset({"kill", "stop", "lose-disk"})
+TERMINATING_FAULTS: Final = frozenset({"kill", "stop", "lose-disk"})
 """Faults that terminate a node."""
 
 
@@ -72,27 +72,27 @@ def faults(events: Iterable[AnyEvent]) -> tuple[Span, ...]:
     return tuple(found)
 
 
-def gap_ended(figures: Figures, events: Sequence[AnyEvent]) -> Ending:
+def gap_ended(figures: Figures, events: Sequence[AnyEvent]) -> DowntimeEnd:
     """What ended the longest downtime: the last repair or operator command, else the cluster."""
     from_ms = figures.longest_gap_at_ms
     until_ms = from_ms + figures.longest_gap_ms
     lasting = [each.at_ms for each in events if isinstance(each, Injected) and each.lasts]
     if until_ms >= max(figures.stopped_ms, min(lasting, default=math.inf)):
-        return Ending.NEVER
-    found = Ending.ITSELF
+        return DowntimeEnd.NEVER
+    found = DowntimeEnd.ITSELF
     for event in events:
         match event:
             case Healed() if event.at_ms >= from_ms + _AT_ONCE_MS:
                 if _HELPED_MS[0] <= until_ms - event.at_ms <= _HELPED_MS[1]:
-                    found = Ending.REPAIR
-            case Typed() if from_ms <= event.at_ms <= until_ms:
-                found = Ending.OPERATORS
+                    found = DowntimeEnd.REPAIR
+            case OperatorCommand() if from_ms <= event.at_ms <= until_ms:
+                found = DowntimeEnd.OPERATORS
     return found
 
 
-def reigns_in(
+def leader_terms(
     journal: Sequence[Entry], done: Sequence[Span], topology: Topology
-) -> tuple[Reign, ...]:
+) -> tuple[LeaderTerm, ...]:
     """Each leader's term, until it stepped down, was killed or was superseded."""
     starts = [
         (entry, epoch)
@@ -112,11 +112,11 @@ def reigns_in(
             span.from_s
             for span in done
             if span.from_s > entry.at_ms
-            and span.kind in SILENCED
+            and span.kind in TERMINATING_FAULTS
             and entry.who in hit(span.who, topology)
         ]
         ends += [later.at_ms for later, _ in starts[number + 1 : number + 2]]
-        found.append(Reign(entry.at_ms, min(ends, default=None), entry.who, epoch))
+        found.append(LeaderTerm(entry.at_ms, min(ends, default=None), entry.who, epoch))
     return tuple(found)
 
 
@@ -144,49 +144,49 @@ def modes_in(journal: Iterable[Entry], topology: Topology) -> tuple[Span, ...]:
     )
 
 
-_TOLD_ELSEWHERE: Final = frozenset({"answered", "refused"})
+_IN_RESPONSES_TABLE: Final = frozenset({"answered", "refused"})
 
 
-def build(dossier: Dossier, altered: Iterable[str] = ()) -> DrillReport:
+def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
     """The report of one drill. `altered`: files that `loadtest.evidence.bundle.altered` found."""
-    verdict, drill = dossier.verdict, dossier.drill
+    verdict, drill = evidence.verdict, evidence.drill
     figures, course = verdict.figures, verdict.course
-    journal = _until(dossier.journal, figures)
-    done = faults(dossier.events)
-    found = recoveries(done, journal, dossier.history)
-    outcome = _outcome(dossier)
+    journal = _until(evidence.journal, figures)
+    done = faults(evidence.events)
+    found = recoveries(done, journal, evidence.history)
+    outcome = _outcome(evidence)
     return DrillReport(
-        name=dossier.manifest.name,
-        title=Words(drill.title, drill.title_ja),
+        name=evidence.manifest.name,
+        title=BilingualText(drill.title, drill.title_ja),
         about=drill.about,
         ruling=verdict.ruling,
         sentence=_sentence(verdict, outcome),
         reason="; ".join(filter(None, (course.broken, course.unplayed))),
         outcome=outcome,
         gap_limit_ms=drill.thresholds.longest_gap_ms,
-        rows=tuple(row for row in verdict.rows if row.limit or row.what not in _TOLD_ELSEWHERE),
-        timeline=_timeline(dossier, figures, journal, done) if figures else None,
+        rows=tuple(row for row in verdict.rows if row.limit or row.what not in _IN_RESPONSES_TABLE),
+        timeline=_timeline(evidence, figures, journal, done) if figures else None,
         recoveries=tuple(
             replace(each, at_s=_seconds(each.at_s, figures)) for each in found if figures
         ),
         figures=figures,
         findings=verdict.findings,
         system=drill.topology,
-        topology=dossier.topology,
+        topology=evidence.topology,
         on=drill.on or Kind.PROCESSES,
-        rate=_rate(dossier),
-        terminals=sum(header.terminals for header in dossier.history.headers),
-        folder=dossier.folder.name,
-        manifest=dossier.manifest,
-        seal=dossier.seal,
+        rate=_rate(evidence),
+        terminals=sum(header.terminals for header in evidence.history.headers),
+        folder=evidence.folder.name,
+        manifest=evidence.manifest,
+        seal=evidence.seal,
         altered=tuple(altered),
     )
 
 
-def _rate(dossier: Dossier) -> float:
+def _rate(evidence: DrillEvidence) -> float:
     """The rate at which the drill ran, after fitting."""
-    fit = dossier.verdict.course.fit
-    return fit.played if fit else sum(header.rate for header in dossier.history.headers)
+    fit = evidence.verdict.course.fit
+    return fit.played if fit else sum(header.rate for header in evidence.history.headers)
 
 
 def _until(journal: Sequence[Entry], figures: Figures | None) -> tuple[Entry, ...]:
@@ -198,9 +198,9 @@ def _until(journal: Sequence[Entry], figures: Figures | None) -> tuple[Entry, ..
 # Summary
 
 
-def _outcome(dossier: Dossier) -> Outcome:
-    figures, course = dossier.verdict.figures, dossier.verdict.course
-    found = {finding.checker: finding for finding in dossier.verdict.findings}
+def _outcome(evidence: DrillEvidence) -> Outcome:
+    figures, course = evidence.verdict.figures, evidence.verdict.course
+    found = {finding.checker: finding for finding in evidence.verdict.findings}
 
     def affected(checker: str) -> int | None:
         finding = found.get(checker)
@@ -215,16 +215,16 @@ def _outcome(dossier: Dossier) -> Outcome:
         p99_ms=figures.p99_ms if figures else None,
         services=course.services,
         operator_steps=course.operator_steps,
-        gap_ended=gap_ended(figures, dossier.events) if figures else Ending.ITSELF,
+        gap_ended=gap_ended(figures, evidence.events) if figures else DowntimeEnd.ITSELF,
     )
 
 
-def _sentence(verdict: DrillVerdict, outcome: Outcome) -> Words:
+def _sentence(verdict: DrillVerdict, outcome: Outcome) -> BilingualText:
     """The verdict in one line."""
     ruling, course = verdict.ruling, verdict.course
     if ruling is Ruling.INCONCLUSIVE:
         why = course.unplayed or "a checker reached no result"
-        return Words(f"There is no verdict: {why}.", f"判定できません：{why}")
+        return BilingualText(f"There is no verdict: {why}.", f"判定できません：{why}")
     if ruling is Ruling.FAIL:
         bad = [row for row in verdict.rows if row.good is False]
         en = [f"{row.label}: {row.value} (threshold {row.limit})" for row in bad]
@@ -232,7 +232,7 @@ def _sentence(verdict: DrillVerdict, outcome: Outcome) -> Words:
         broken = [course.broken] if course.broken else []
         breached = [each.checker for each in verdict.findings if each.verdict is Verdict.FAIL]
         broken += [f"{checker} ✗" for checker in breached]
-        return Words(
+        return BilingualText(
             f"Failed: {'; '.join([*broken, *en])}.",
             f"基準を満たしません。{'、'.join([*broken, *ja])}。",
         )
@@ -240,12 +240,12 @@ def _sentence(verdict: DrillVerdict, outcome: Outcome) -> Words:
         en = [f"{each.rate:,.0f} ({each.state})" for each in course.carried]
         ja = [f"{each.rate:,.0f} 件（{each.state_ja}）" for each in course.carried]
         peak = f"{course.carried[0].peak:,.0f}"
-        return Words(
+        return BilingualText(
             f"Capacity in requests/s: {', '.join(en)}. The planned peak is {peak}.",
             f"毎秒の処理能力は{'、'.join(ja)}。計画ピークは {peak} 件です。",
         )
     gap = f"{(outcome.gap_ms or 0.0) / 1000.0:.2f}"
-    return Words(
+    return BilingualText(
         f"The longest downtime was {gap} s, with no lost payments, duplicate charges "
         "or unknown outcomes.",
         f"決済できなかった時間は最長 {gap} 秒。"
@@ -261,7 +261,7 @@ def _seconds(at_ms: float, figures: Figures | None) -> float:
 
 
 def _timeline(
-    dossier: Dossier, figures: Figures, journal: Sequence[Entry], done: Sequence[Span]
+    evidence: DrillEvidence, figures: Figures, journal: Sequence[Entry], done: Sequence[Span]
 ) -> Timeline:
     length_s = _seconds(figures.stopped_ms, figures)
 
@@ -273,31 +273,31 @@ def _timeline(
     def placed(span: Span) -> Span:
         return replace(span, from_s=within(span.from_s) or 0.0, until_s=within(span.until_s))
 
-    def there(span: Span | Reign) -> bool:
+    def there(span: Span | LeaderTerm) -> bool:
         ended = span.until_s is not None and span.until_s <= 0.0
         return not ended and span.from_s < length_s
 
     reigns = [
         replace(each, from_s=within(each.from_s) or 0.0, until_s=within(each.until_s))
-        for each in reigns_in(journal, done, dossier.topology)
+        for each in leader_terms(journal, done, evidence.topology)
     ]
-    modes = [placed(span) for span in modes_in(journal, dossier.topology)]
-    fit = dossier.verdict.course.fit
+    modes = [placed(span) for span in modes_in(journal, evidence.topology)]
+    fit = evidence.verdict.course.fit
     return Timeline(
         calibrated_s=within(fit.at_ms if fit else None) or 0.0,
         length_s=length_s,
-        meant=_rate(dossier),
-        seconds=by_second(dossier.history, figures),
+        meant=_rate(evidence),
+        seconds=by_second(evidence.history, figures),
         faults=tuple(placed(span) for span in done),
         reigns=tuple(reign for reign in reigns if there(reign)),
         modes=tuple(span for span in modes if there(span)),
         events=tuple(
-            (round(_seconds(event.at_ms, figures), 3), sentence(event)) for event in dossier.events
+            (round(_seconds(event.at_ms, figures), 3), sentence(event)) for event in evidence.events
         ),
     )
 
 
-def by_second(history: History, figures: Figures) -> tuple[Second, ...]:
+def by_second(history: History, figures: Figures) -> tuple[SecondMetrics, ...]:
     """Per-second metrics. The last partial second is omitted: it would look like a drop."""
     count = max(1, int((figures.stopped_ms - figures.began_ms) / 1000.0))
 
@@ -317,7 +317,7 @@ def by_second(history: History, figures: Figures) -> tuple[Second, ...]:
         refused[at(intent.intended_ms)] += final.get(intent.ask) is Result.REFUSED
         unknown[at(intent.intended_ms)] += first.get(intent.ask) in (None, Result.UNKNOWN)
     return tuple(
-        Second(
+        SecondMetrics(
             at_s=second,
             settled=settled[second],
             p50_ms=quantile(waits[second], 0.50) if waits[second] else None,
@@ -358,7 +358,7 @@ def _between(journal: Sequence[Entry], from_ms: float, until_ms: float) -> list[
     return [entry for entry in journal if from_ms - _CLOCK_MS <= entry.at_ms < until_ms]
 
 
-def _phases(at_ms: float, journal: Sequence[Entry], history: History) -> tuple[Phase, ...]:
+def _phases(at_ms: float, journal: Sequence[Entry], history: History) -> tuple[FailoverPhase, ...]:
     serving = next((entry for entry in journal if entry.event == "serving"), None)
     if serving is None:
         return ()
@@ -378,10 +378,10 @@ def _phases(at_ms: float, journal: Sequence[Entry], history: History) -> tuple[P
     )
     decided = next((e for e in upto if _planned(e) or e.event == "site-switch"), None)
     stages = (
-        (Stage.NOTICED, noticed if noticed is not decided else None),
-        (Stage.DECIDED, decided),
-        (Stage.WON, won),
-        (Stage.RECOVERED, serving),
+        (FailoverStage.NOTICED, noticed if noticed is not decided else None),
+        (FailoverStage.DECIDED, decided),
+        (FailoverStage.WON, won),
+        (FailoverStage.RECOVERED, serving),
     )
     phases = [_phase(stage, entry, at_ms) for stage, entry in stages if entry is not None]
     return (*phases, *_of_terminals(at_ms, serving.at_ms - _CLOCK_MS, history))
@@ -392,7 +392,7 @@ def _planned(entry: Entry) -> bool:
     return entry.event in _PLANNED and "to" in entry.facts
 
 
-def _of_terminals(at_ms: float, from_ms: float, history: History) -> list[Phase]:
+def _of_terminals(at_ms: float, from_ms: float, history: History) -> list[FailoverPhase]:
     """The phases that terminals see: the first response, and the end of the backlog."""
     first_ms = next((heard for heard in acknowledgements(history) if heard >= from_ms), None)
     if first_ms is None:
@@ -404,11 +404,11 @@ def _of_terminals(at_ms: float, from_ms: float, history: History) -> list[Phase]
     ]
     back_ms = max([first_ms, *waiting])
     return [
-        Phase(Stage.SETTLED, first_ms - at_ms, ""),
-        Phase(Stage.BACK, back_ms - at_ms, f"{len(waiting):,}"),
+        FailoverPhase(FailoverStage.SETTLED, first_ms - at_ms, ""),
+        FailoverPhase(FailoverStage.BACK, back_ms - at_ms, f"{len(waiting):,}"),
     ]
 
 
-def _phase(stage: Stage, entry: Entry, at_ms: float) -> Phase:
+def _phase(stage: FailoverStage, entry: Entry, at_ms: float) -> FailoverPhase:
     words = f"{entry.who}: {entry.event}" + (f", {entry.detail}" if entry.detail else "")
-    return Phase(stage, max(0.0, entry.at_ms - at_ms), words)
+    return FailoverPhase(stage, max(0.0, entry.at_ms - at_ms), words)

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import Final
 
-from loadtest.reports.model import Second, Span, Timeline
-from loadtest.reports.words import Words, deed, word
+from loadtest.reports.model import SecondMetrics, Span, Timeline
+from loadtest.reports.words import BilingualText, fault_label, word
 
 LEFT: Final = 132.0
 """Left edge of the plot area, after the labels. All coordinates are in SVG units."""
@@ -31,14 +31,14 @@ class Bar:
     from_s: float
     until_s: float | None
     kind: str
-    words: Words
+    words: BilingualText
 
 
 @dataclass(frozen=True, slots=True)
 class Lane:
     """One row of bars below the timeline plots, in time order."""
 
-    name: Words
+    name: BilingualText
     bars: tuple[Bar, ...]
 
 
@@ -77,7 +77,7 @@ class Chart:
         share = (math.log10(max(ms, 10.0**least)) - least) / (most - least)
         return round(bottom - (bottom - top) * share, 2)
 
-    def line(self, seconds: tuple[Second, ...], name: str) -> str:
+    def line(self, seconds: tuple[SecondMetrics, ...], name: str) -> str:
         """The SVG path of "p50_ms" or "p99_ms", with gaps for seconds without data."""
         parts = []
         for there, run in groupby(seconds, lambda each: getattr(each, name) is not None):
@@ -103,7 +103,7 @@ def lanes_of(timeline: Timeline) -> Iterator[Lane]:
                 each.from_s,
                 each.until_s,
                 "reign",
-                Words(
+                BilingualText(
                     f"{each.node}, {epoch.en} {each.epoch}",
                     f"{each.node}（{epoch.ja} {each.epoch}）",
                 ),
@@ -121,9 +121,10 @@ def lanes_of(timeline: Timeline) -> Iterator[Lane]:
         yield Lane(word("lane_mode"), tuple(stood))
     for number, spans in enumerate(_apart(timeline)):
         done = (
-            Bar(each.from_s, each.until_s, "fault", deed(each.kind, each.who)) for each in spans
+            Bar(each.from_s, each.until_s, "fault", fault_label(each.kind, each.who))
+            for each in spans
         )
-        yield Lane(Words("", "") if number else word("lane_faults"), tuple(done))
+        yield Lane(BilingualText("", "") if number else word("lane_faults"), tuple(done))
 
 
 def _apart(timeline: Timeline) -> list[list[Span]]:

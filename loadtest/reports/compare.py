@@ -9,14 +9,14 @@ from typing import Final
 from loadtest.drills.verdict import Ruling, worst
 from loadtest.evidence.metrics import Spread
 from loadtest.reports.model import (
-    Cell,
     Comparison,
+    ComparisonCell,
+    ComparisonRow,
+    DowntimeEnd,
     DrillReport,
-    Ending,
-    Line,
-    Renewal,
+    UpgradeSummary,
 )
-from loadtest.reports.words import Words, filled, same, word
+from loadtest.reports.words import BilingualText, filled, same, word
 
 OUTAGE_MS: Final = 1_000.0
 """Minimum downtime for which a report says what ended it."""
@@ -26,28 +26,34 @@ _LONGER_MS: Final = 300.0
 """Noise margin: downtime is a regression only if it grows by this factor and this amount."""
 
 
-def gap_ended(cell: Cell) -> Words | None:
+def gap_ended(cell: ComparisonCell) -> BilingualText | None:
     """What ended the downtime; None if it was brief or recovery was automatic."""
-    if cell.gap_ms is None or cell.gap_ms.greatest < OUTAGE_MS or cell.gap_ended is Ending.ITSELF:
+    if (
+        cell.gap_ms is None
+        or cell.gap_ms.greatest < OUTAGE_MS
+        or cell.gap_ended is DowntimeEnd.ITSELF
+    ):
         return None
     return word(f"ended_{cell.gap_ended}")
 
 
-def verdict(cell: Cell) -> Words:
+def verdict(cell: ComparisonCell) -> BilingualText:
     """A cell's verdict, with the number of passes if the drill was repeated."""
     ruling, passed, of = word(cell.ruling.value), cell.passed, len(cell.reports)
     if of == 1:
         return ruling
-    return Words(f"{ruling.en} {passed} of {of}", f"{ruling.ja}（{of} 回中 {passed} 回合格）")
+    return BilingualText(
+        f"{ruling.en} {passed} of {of}", f"{ruling.ja}（{of} 回中 {passed} 回合格）"
+    )
 
 
-def gap(cell: Cell) -> str:
+def gap(cell: ComparisonCell) -> str:
     """The downtime and what ended it, in English."""
     ended = gap_ended(cell)
     return seconds(cell.gap_ms) + (f", {ended.en}" if ended else "")
 
 
-def services(cell: Cell) -> str:
+def services(cell: ComparisonCell) -> str:
     """The number of available services; a dash if they were not probed."""
     return "–" if cell.services is None else filled("of_seven", cell.services).en
 
@@ -69,7 +75,12 @@ def count(value: int | None) -> str:
     return "–" if value is None else f"{value:,}"
 
 
-_HARDEST_FIRST: Final = (Ending.NEVER, Ending.REPAIR, Ending.OPERATORS, Ending.ITSELF)
+_HARDEST_FIRST: Final = (
+    DowntimeEnd.NEVER,
+    DowntimeEnd.REPAIR,
+    DowntimeEnd.OPERATORS,
+    DowntimeEnd.ITSELF,
+)
 
 
 def compare(
@@ -105,7 +116,7 @@ def before_after(
     if decide_s is not None:
         notes.append(filled("people_decide", f"{decide_s:g}"))
     worse = tuple(filter(None, map(_worse, found.lines)))
-    renewal = Renewal(_verdict(before, after), command, worse, tuple(notes), tuple(unplayed))
+    renewal = UpgradeSummary(_verdict(before, after), command, worse, tuple(notes), tuple(unplayed))
     return replace(found, renewal=renewal)
 
 
@@ -125,7 +136,7 @@ def _by_name(reports: Iterable[DrillReport]) -> list[list[DrillReport]]:
 
 def _line(
     reports: Sequence[DrillReport], columns: Sequence[str], lacking: Mapping[tuple[str, str], str]
-) -> Line:
+) -> ComparisonRow:
     name = reports[0].name
     cells = tuple(
         _cell(
@@ -134,16 +145,16 @@ def _line(
         )
         for column in columns
     )
-    return Line(name, reports[0].title, cells)
+    return ComparisonRow(name, reports[0].title, cells)
 
 
-def _cell(reports: Sequence[DrillReport], absent: str) -> Cell:
+def _cell(reports: Sequence[DrillReport], absent: str) -> ComparisonCell:
     if not reports:
-        return Cell(absent=absent)
+        return ComparisonCell(absent=absent)
     outcomes = [report.outcome for report in reports]
     services = [outcome.services for outcome in outcomes if outcome.services is not None]
     endings = {outcome.gap_ended for outcome in outcomes}
-    return Cell(
+    return ComparisonCell(
         reports=tuple(reports),
         ruling=worst(report.ruling for report in reports),
         passed=sum(report.ruling is Ruling.PASS for report in reports),
@@ -157,12 +168,12 @@ def _cell(reports: Sequence[DrillReport], absent: str) -> Cell:
     )
 
 
-def _worse(line: Line) -> Words | None:
+def _worse(line: ComparisonRow) -> BilingualText | None:
     """Describe a drill's regressions; None if there are none."""
     before, after = line.cells
     if not before.reports or not after.reports:
         return None
-    found: list[tuple[str, Words, Words]] = []
+    found: list[tuple[str, BilingualText, BilingualText]] = []
     if (before.ruling, after.ruling) == (Ruling.PASS, Ruling.FAIL):
         found.append(("verdict", verdict(before), verdict(after)))
     if before.gap_ms and after.gap_ms:
@@ -183,7 +194,9 @@ def _worse(line: Line) -> Words | None:
         return None
     en = ", ".join(f"{_in_sentence(name)} {old.en} → {new.en}" for name, old, new in found)
     ja = "、".join(f"{word(name).ja} {old.ja} → {new.ja}" for name, old, new in found)
-    return Words(f"{line.title.en} ({line.name}): {en}", f"{line.title.ja} ({line.name})：{ja}")
+    return BilingualText(
+        f"{line.title.en} ({line.name}): {en}", f"{line.title.ja} ({line.name})：{ja}"
+    )
 
 
 def _in_sentence(name: str) -> str:
@@ -192,15 +205,15 @@ def _in_sentence(name: str) -> str:
     return heading[0].lower() + heading[1:]
 
 
-def _verdict(before: Sequence[Cell], after: Sequence[Cell]) -> Words:
+def _verdict(before: Sequence[ComparisonCell], after: Sequence[ComparisonCell]) -> BilingualText:
     """Both columns in one line. A drill that a topology has no equipment for is not counted."""
-    new, old = _told(after), _told(before)
-    return Words(
+    new, old = _summarise_column(after), _summarise_column(before)
+    return BilingualText(
         f"After the upgrade: {new.en}. Before: {old.en}.", f"更改後は{new.ja}。更改前は{old.ja}。"
     )
 
 
-def _told(column: Sequence[Cell]) -> Words:
+def _summarise_column(column: Sequence[ComparisonCell]) -> BilingualText:
     meant = [cell for cell in column if not cell.absent]
     passed = sum(cell.ruling is Ruling.PASS for cell in meant)
     counts = [(cell.lost, cell.doubled) for cell in meant]
@@ -218,7 +231,7 @@ def _told(column: Sequence[Cell]) -> Words:
     if unclear:
         en += f" ({unclear} inconclusive)"
         ja += f"（{unclear} 件は判定不能）"
-    return Words(en, ja)
+    return BilingualText(en, ja)
 
 
 def _spread(values: Iterable[float | None]) -> Spread | None:

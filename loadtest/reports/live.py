@@ -1,7 +1,7 @@
-"""The page of a drill while it plays, drawn from its evidence folder as that grows.
+"""The live page of a running drill, built by tailing its evidence directory.
 
-Beside it stands the same drill on another system, from its recording, on one axis of time. The two
-never run at once.
+A recorded run of the same drill on the other system is shown on the same time axis. The two never
+run concurrently.
 """
 
 from __future__ import annotations
@@ -27,23 +27,23 @@ from loadtest.client.history import SETTLED, Intent, Line, Result, ResultRecord
 from loadtest.drills import record
 from loadtest.drills.drill import Drill
 from loadtest.drills.faults import Fault
-from loadtest.drills.steps import in_file_words
+from loadtest.drills.steps import describe_step
 from loadtest.drills.verdict import DrillVerdict, Row, Ruling
 from loadtest.evidence.bundle import EvidenceError
 from loadtest.evidence.events import (
     ENDED,
     AnyEvent,
-    Broken,
+    CheckFailed,
     Healed,
     Injected,
     Noted,
+    OperatorCommand,
     Stopped,
-    Typed,
     sentence,
 )
 from loadtest.evidence.metrics import Payment, is_new_payment, longest_downtime
-from loadtest.reports.build import SILENCED, faults, hit
-from loadtest.reports.words import Words, deed, filled, same, word
+from loadtest.reports.build import TERMINATING_FAULTS, faults, hit
+from loadtest.reports.words import BilingualText, fault_label, filled, same, word
 
 PATH: Final = "/drill"
 
@@ -65,7 +65,10 @@ _STEPS: Final[dict[str, Pair]] = {
 
 @dataclass(slots=True)
 class Recording:
-    """One evidence folder, read on as it grows. `waiting`: asks that were not answered."""
+    """Incrementally reads the evidence of a running or finished drill.
+
+    `waiting` holds the ids of the requests without a response.
+    """
 
     folder: Path
     drill: Drill
@@ -79,13 +82,13 @@ class Recording:
 
     @classmethod
     def of(cls, folder: Path) -> Recording | None:
-        """None where there is nothing to show yet."""
+        """Open an evidence directory; None if it is not readable yet."""
         with suppress(EvidenceError):
             return cls(folder, record.read_drill(folder), record.read_topology(folder))
         return None
 
-    def read_on(self) -> None:
-        """Take in what was written since."""
+    def refresh(self) -> None:
+        """Read what was written since the last call."""
         with suppress(EvidenceError):
             self.topology = record.read_topology(self.folder)
             self.events = record.read_events(self.folder)
@@ -96,9 +99,9 @@ class Recording:
             self._read += len(whole) + len(end)
             for line in whole.split(b"\n"):
                 with suppress(msgspec.MsgspecError):
-                    self._hear(_decode(line))
+                    self._add_line(_decode(line))
 
-    def _hear(self, line: Line) -> None:
+    def _add_line(self, line: Line) -> None:
         if isinstance(line, Intent):
             self.waiting.add(line.ask)
             if is_new_payment(line):
@@ -111,26 +114,26 @@ class Recording:
                     self.settled_ms.append(line.heard_ms)
 
     @property
-    def playing(self) -> record.Playing | None:
-        """Who plays it, and which step; None once it is judged or given up."""
-        return record.who_plays(self.folder)
+    def playing(self) -> record.RunStatus | None:
+        """The runner's pid and current step; None once the drill has ended."""
+        return record.run_status(self.folder)
 
     @property
     def fault_ms(self) -> float | None:
-        """When the first thing was done to the cluster."""
+        """The time of the first fault."""
         return next((each.at_ms for each in self.events if isinstance(each, Injected)), None)
 
     def now_ms(self) -> float:
-        """The clock of the recording: it stands still once no customer comes any more."""
+        """The recording's current time, which stops when the load ends."""
         ended = next((each.at_ms for each in self.events if _ends(each)), None)
         if ended is None and self.playing is not None:
             return time.monotonic() * 1000
         return ended or max(self.settled_ms, default=0.0)
 
     def silent(self) -> set[str]:
-        """Who was taken away and is not back."""
+        """The targets that are currently killed, stopped or paused."""
         away = [each for each in faults(self.events) if each.until_s is None]
-        hurt = [each.who for each in away if each.kind in (*SILENCED, "pause")]
+        hurt = [each.who for each in away if each.kind in (*TERMINATING_FAULTS, "pause")]
         return {name for target in hurt for name in hit(target, self.topology)}
 
 
@@ -141,17 +144,17 @@ def _ends(event: AnyEvent) -> bool:
 _decode = msgspec.json.Decoder(Line).decode
 
 
-class Watch:
-    """Finds the drill that plays, or was played last, and the one to lay beside it."""
+class RecordingFinder:
+    """Finds the running or latest drill, and a run on the other system to compare it with."""
 
     def __init__(self, kept: Path = STATE / "evidence") -> None:
         self._kept = kept
         self._open: dict[Path, Recording] = {}
 
     def look(self) -> tuple[Recording, ...]:
-        """That of the old system first; none where no drill was ever played here."""
+        """The refreshed recordings, old system first; empty if no drill has run."""
         kept = self._kept.glob("[0-9]*-[0-9]*-*/" + record.TOPOLOGY)
-        # One that plays comes before one that began later and has ended.
+        # Prefer a running drill to a newer one that has finished.
         folders = sorted(kept, key=_order, reverse=True)
         newest = next(filter(None, (self._recording(each.parent) for each in folders)), None)
         if newest is None:
@@ -166,7 +169,7 @@ class Watch:
                 break
         self._open = {each.folder: each for each in found}
         for each in found:
-            each.read_on()
+            each.refresh()
         return tuple(sorted(found, key=_is_old, reverse=True))
 
     def _recording(self, folder: Path) -> Recording | None:
@@ -174,7 +177,7 @@ class Watch:
 
 
 def _order(topology: Path) -> tuple[bool, str]:
-    return record.who_plays(topology.parent) is not None, topology.parent.name
+    return record.run_status(topology.parent) is not None, topology.parent.name
 
 
 def _is_old(each: Recording) -> bool:
@@ -182,7 +185,7 @@ def _is_old(each: Recording) -> bool:
 
 
 def page(found: Sequence[Recording]) -> dict[str, Any]:
-    """For templates/drill.html."""
+    """The template context for drill.html."""
     if not found:
         return {"d": None}
     playing = next((each for each in found if each.playing), None)
@@ -207,25 +210,24 @@ def page(found: Sequence[Recording]) -> dict[str, Any]:
 
 
 def _since(each: Recording, at_ms: float) -> float:
-    """Seconds after the fault; before it, a little less than none."""
+    """Seconds since the first fault; a negative placeholder before there is one."""
     return (at_ms - each.fault_ms) / 1000 if each.fault_ms is not None else _BEFORE_S / 2
 
 
 def _steps(each: Recording) -> Iterator[tuple[Pair, str]]:
     playing = each.playing
-    given_up = any(isinstance(event, Broken | Stopped) for event in each.events)
+    given_up = any(isinstance(event, CheckFailed | Stopped) for event in each.events)
     now = playing.step if playing else 0 if given_up else len(each.drill.steps) + 1
     for number, step in enumerate(each.drill.steps, start=1):
         tag = str(step.__struct_config__.tag)
-        words = _STEPS.get(tag, (in_file_words(step),) * 2)
+        words = _STEPS.get(tag, (describe_step(step),) * 2)
         if isinstance(step, Fault):
-            words = _pair(deed(tag, step.target))
+            words = _pair(fault_label(tag, step.target))
         yield words, "done" if number < now else "now" if number == now else ""
 
 
 def _system(each: Recording, to_s: float, now_s: float | None) -> dict[str, Any]:
-    """One system over the axis of time. `now_s`: of the one that plays, to which the other one is
-    shown."""
+    """One system's panel. `now_s` cuts a recorded run off at the live run's position."""
     live, fault = each.playing is not None, each.fault_ms is not None
     end_ms = each.now_ms()
     origin_ms = each.fault_ms if each.fault_ms is not None else end_ms - _BEFORE_S * 500
@@ -285,7 +287,7 @@ def _clock(each: Recording) -> str:
 
 
 def _at(after_s: float, to_s: float) -> float:
-    """Where it stands on the axis, in per cent."""
+    """A time's position on the axis, as a percentage."""
     return round(100 * min(1.0, (after_s - _BEFORE_S) / (to_s - _BEFORE_S)), 2)
 
 
@@ -299,7 +301,7 @@ def _axis(to_s: float) -> list[tuple[float, str, str]]:
 
 
 def _rows(found: Sequence[Recording]) -> Iterator[tuple[Pair, str, list[tuple[str, Pair]]]]:
-    """What was judged of each system: question, limit, and each one's answer with its tone."""
+    """The verdict table: metric, threshold, and each system's value with its CSS class."""
     judged = [
         {row.what: row for row in each.verdict.rows if row.limit} if each.verdict else {}
         for each in found
@@ -329,34 +331,36 @@ def _event(each: Recording, event: AnyEvent) -> tuple[str, Pair]:
     words = same(strip_disk_ids(sentence(event)))
     match event:
         case Injected(fault=kind, targets=targets):
-            words = deed(kind, ", ".join(targets))
+            words = fault_label(kind, ", ".join(targets))
         case Healed(target=target):
-            words = deed("healed", target)
-        case Typed(command):
+            words = fault_label("healed", target)
+        case OperatorCommand(command):
             words = filled("typed", command)
     return at, _pair(words)
 
 
-def _pair(words: Words) -> Pair:
+def _pair(words: BilingualText) -> Pair:
     return words.en, words.ja
 
 
-class Stopping:
-    """Ends the drill that a page shows: it heals everything and stops. Told twice, it would stop
-    healing."""
+class StopHandler:
+    """Handles the live page's Stop button by sending SIGINT to the drill.
+
+    Each drill is signalled only once, because a second signal would interrupt its cleanup.
+    """
 
     def __init__(self, kept: Path = STATE / "evidence") -> None:
         self._kept = kept
-        self._told: set[str] = set()
+        self._signalled: set[str] = set()
 
     async def stop(self, request: Request) -> Response:
-        """Only for this page's own button."""
+        """Stop the drill named in the request. Cross-origin requests are refused."""
         asked_by = request.headers.get("origin", "").partition("://")[2]
         if asked_by != request.headers.get("host"):
             return Response("cross-origin request refused", status_code=403)
         name = request.query_params.get("folder", "")
-        playing = record.who_plays(self._kept / Path(name).name)
-        if playing is not None and name not in self._told:
-            self._told.add(name)
+        playing = record.run_status(self._kept / Path(name).name)
+        if playing is not None and name not in self._signalled:
+            self._signalled.add(name)
             os.kill(playing.pid, signal.SIGINT)
         return RedirectResponse(PATH, status_code=303)

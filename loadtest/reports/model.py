@@ -13,11 +13,11 @@ from loadtest.checkers import Finding
 from loadtest.drills.verdict import Row, Ruling
 from loadtest.evidence.bundle import Manifest
 from loadtest.evidence.metrics import Figures, Spread
-from loadtest.reports.words import Words
+from loadtest.reports.words import BilingualText
 
 
 @dataclass(frozen=True, slots=True)
-class Second:
+class SecondMetrics:
     """Throughput, latency and errors during one second of load.
 
     `settled` counts the payments completed in it. Latencies (None without data), `refused` and
@@ -46,7 +46,7 @@ class Span:
 
 
 @dataclass(frozen=True, slots=True)
-class Reign:
+class LeaderTerm:
     """The interval in which one node served as leader of one epoch."""
 
     from_s: float
@@ -65,15 +65,15 @@ class Timeline:
 
     length_s: float
     meant: float
-    seconds: tuple[Second, ...]
+    seconds: tuple[SecondMetrics, ...]
     faults: tuple[Span, ...]
-    reigns: tuple[Reign, ...]
+    reigns: tuple[LeaderTerm, ...]
     modes: tuple[Span, ...]
     events: tuple[tuple[float, str], ...]
     calibrated_s: float = 0.0
 
 
-class Stage(enum.StrEnum):
+class FailoverStage(enum.StrEnum):
     """The stages of a failover, in order."""
 
     NOTICED = "noticed"
@@ -85,10 +85,10 @@ class Stage(enum.StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Phase:
+class FailoverPhase:
     """When a failover reached one stage, relative to the fault, and the log line that shows it."""
 
-    stage: Stage
+    stage: FailoverStage
     after_ms: float
     source: str
 
@@ -100,10 +100,10 @@ class Recovery:
     at_s: float
     kind: str
     who: str
-    phases: tuple[Phase, ...]
+    phases: tuple[FailoverPhase, ...]
 
 
-class Ending(enum.StrEnum):
+class DowntimeEnd(enum.StrEnum):
     """What ended a drill's longest downtime."""
 
     ITSELF = "itself"
@@ -128,7 +128,7 @@ class Outcome:
     p99_ms: float | None
     services: int | None = None
     operator_steps: int = 0
-    gap_ended: Ending = Ending.ITSELF
+    gap_ended: DowntimeEnd = DowntimeEnd.ITSELF
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,10 +140,10 @@ class DrillReport:
     """
 
     name: str
-    title: Words
+    title: BilingualText
     about: str
     ruling: Ruling
-    sentence: Words
+    sentence: BilingualText
     reason: str
     outcome: Outcome
     gap_limit_ms: float | None
@@ -164,7 +164,7 @@ class DrillReport:
 
 
 @dataclass(frozen=True, slots=True)
-class Cell:
+class ComparisonCell:
     """The aggregated runs of one drill on one topology.
 
     If the drill was skipped, `absent` names the equipment that the topology lacks.
@@ -179,31 +179,31 @@ class Cell:
     unknown: int | None = None
     services: int | None = None
     operator_steps: int = 0
-    gap_ended: Ending = Ending.ITSELF
+    gap_ended: DowntimeEnd = DowntimeEnd.ITSELF
     absent: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class ComparisonRow:
     """One drill's results on every topology of a comparison."""
 
     name: str
-    title: Words
-    cells: tuple[Cell, ...]
+    title: BilingualText
+    cells: tuple[ComparisonCell, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Renewal:
+class UpgradeSummary:
     """The summary of a before-and-after comparison.
 
     `command` reproduces it. `worse`: the regressions, by drill. `notes`: the test conditions.
     `unplayed`: the drills that could not run, with reasons.
     """
 
-    sentence: Words
+    sentence: BilingualText
     command: str
-    worse: tuple[Words, ...] = ()
-    notes: tuple[Words, ...] = ()
+    worse: tuple[BilingualText, ...] = ()
+    notes: tuple[BilingualText, ...] = ()
     unplayed: tuple[tuple[str, str], ...] = ()
 
 
@@ -215,8 +215,8 @@ class Comparison:
     """
 
     columns: tuple[str, ...]
-    lines: tuple[Line, ...]
-    renewal: Renewal | None = None
+    lines: tuple[ComparisonRow, ...]
+    renewal: UpgradeSummary | None = None
 
     @property
     def reports(self) -> tuple[DrillReport, ...]:

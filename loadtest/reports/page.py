@@ -16,7 +16,7 @@ from loadtest.drills.verdict import Ruling, worst
 from loadtest.reports import charts, compare
 from loadtest.reports.model import Comparison, DrillReport
 from loadtest.reports.old_keys import add_old_keys
-from loadtest.reports.words import Words, deed, filled, same, word
+from loadtest.reports.words import BilingualText, fault_label, filled, same, word
 
 FORMAT: Final = 1
 _TEMPLATES: Final = Path(__file__).parent / "templates"
@@ -59,7 +59,7 @@ def write(comparison: Comparison, out: Path) -> None:
     out.with_suffix(".json").write_bytes(document(comparison))
 
 
-def both(words: Words) -> Markup:
+def both(words: BilingualText) -> Markup:
     """Markup with both languages, of which the page shows one."""
     if words.en == words.ja:
         return escape(words.en)
@@ -78,12 +78,12 @@ def _systems(comparison: Comparison) -> list[DrillReport]:
     return [found[column] for column in comparison.columns if column in found]
 
 
-def _asked(finding: Finding) -> tuple[Words, Words]:
+def _asked(finding: Finding) -> tuple[BilingualText, BilingualText]:
     """A finding's question and method. Its checker may not exist in this release."""
     checker = checkers().get(finding.checker)
     if checker is None:
         return same(finding.question), same("")
-    return Words(*checker.question), Words(*checker.how)
+    return BilingualText(*checker.question), BilingualText(*checker.how)
 
 
 def _environment() -> jinja2.Environment:
@@ -98,7 +98,7 @@ def _environment() -> jinja2.Environment:
     made.globals.update(
         w=lambda name: both(word(name)),
         word=word,
-        deed=deed,
+        deed=fault_label,
         filled=filled,
         gap_ended=compare.gap_ended,
         asked=_asked,

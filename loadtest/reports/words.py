@@ -13,53 +13,58 @@ from loadtest.drills.targets import BETWEEN_SITES, TERMINALS_LINK
 
 
 @dataclass(frozen=True, slots=True)
-class Words:
+class BilingualText:
     """A text in English and Japanese."""
 
     en: str
     ja: str
 
 
-def same(text: str) -> Words:
+def same(text: str) -> BilingualText:
     """A text that needs no translation, such as a name or number."""
-    return Words(text, text)
+    return BilingualText(text, text)
 
 
 _FILE: Final = Path(__file__).with_name("words.toml")
-TABLE: Final[dict[str, Words]] = {
-    **{name: Words(*two) for name, two in tomllib.loads(_FILE.read_text(encoding="utf-8")).items()},
-    **{name: Words(*kind.words) for name, kind in FAULTS.items()},
+TABLE: Final[dict[str, BilingualText]] = {
+    **{
+        name: BilingualText(*two)
+        for name, two in tomllib.loads(_FILE.read_text(encoding="utf-8")).items()
+    },
+    **{name: BilingualText(*kind.words) for name, kind in FAULTS.items()},
 }
 
 
-def filled(name: str, *values: object) -> Words:
+def filled(name: str, *values: object) -> BilingualText:
     """The text for `name` with its placeholders filled in."""
     words = word(name)
-    return Words(words.en.format(*values), words.ja.format(*values))
+    return BilingualText(words.en.format(*values), words.ja.format(*values))
 
 
-def deed(kind: str, names: str) -> Words:
+def fault_label(kind: str, names: str) -> BilingualText:
     """The label of a fault on the comma-separated targets in `names`."""
     found = [_target(name) for name in names.split(", ")]
     en, ja = ", ".join(each.en for each in found), "、".join(each.ja for each in found)
     words = word(kind)
-    return Words(words.en.format(en), words.ja.format(ja))
+    return BilingualText(words.en.format(en), words.ja.format(ja))
 
 
-def _target(name: str) -> Words:
+def _target(name: str) -> BilingualText:
     """The label of a process, site, link or network switch."""
     if name == BETWEEN_SITES:
-        return Words("the link between the sites", "サイト間回線")
+        return BilingualText("the link between the sites", "サイト間回線")
     if name.startswith(TERMINALS_LINK):
         site = name.removeprefix(TERMINALS_LINK)
-        return Words(f"the terminals' link of site {site}", f"サイト {site} の端末回線")
+        return BilingualText(f"the terminals' link of site {site}", f"サイト {site} の端末回線")
     if name.startswith(SWITCH):
         site, _, number = name.removeprefix(SWITCH).partition("/")
-        return Words(f"switch {number} of site {site}", f"サイト {site} のスイッチ {number}")
+        return BilingualText(
+            f"switch {number} of site {site}", f"サイト {site} のスイッチ {number}"
+        )
     place = name.removeprefix(SITE)
-    return same(name) if place == name else Words(f"site {place}", f"サイト {place}")
+    return same(name) if place == name else BilingualText(f"site {place}", f"サイト {place}")
 
 
-def word(name: str) -> Words:
+def word(name: str) -> BilingualText:
     """The words for `name`. Raises `KeyError` for a name that is not in the table."""
     return TABLE[name]

@@ -12,14 +12,14 @@ from loadtest.client.history import Mark, Result, ResultRecord
 from loadtest.drills.drill import Drill
 from loadtest.drills.load_control import LoadControl
 from loadtest.drills.nemesis import Nemesis
-from loadtest.drills.operators import Duty
+from loadtest.drills.operators import ScriptedOperator
 from loadtest.drills.record import judge_evidence
-from loadtest.drills.runner import play_steps
-from loadtest.drills.steps import Stage
+from loadtest.drills.runner import run_steps
+from loadtest.drills.steps import StepContext
 from loadtest.drills.survey import one_of_each, surveyed
-from loadtest.drills.verdict import DrillVerdict, course_of
-from loadtest.drills.watch import Lookout
-from loadtest.evidence.events import EventLog, Surveyed
+from loadtest.drills.verdict import DrillVerdict, summarise_events
+from loadtest.drills.watch import ClusterObserver
+from loadtest.evidence.events import EventLog, ServicesProbed
 from loadtest.evidence.metrics import quantile
 from loadtest.load.plan import Progress
 from loadtest.simulator import judge
@@ -42,14 +42,14 @@ def play_drill(drill: Drill, seed: int, keep: Path) -> tuple[DrillVerdict, Event
         log = EventLog(clock=cluster.now_ms)
         load = LoadControl(cluster, _RATE, _TERMINALS, BUSINESS_DATE, log, fitted=True)
         shops = load.generator = Shops(cluster, load)
-        lookout = Lookout(cluster, log)
-        nemesis = Nemesis(cluster, lookout, log)
-        operators = Duty(cluster, lookout, log, keep)
-        stage = Stage(cluster, lookout, nemesis, load, operators, log, shops.survey)
-        play_steps(drill.steps, stage, drill.longest_s, lambda doing: None)
+        observer = ClusterObserver(cluster, log)
+        nemesis = Nemesis(cluster, observer, log)
+        operators = ScriptedOperator(cluster, observer, log, keep)
+        stage = StepContext(cluster, observer, nemesis, load, operators, log, shops.survey)
+        run_steps(drill.steps, stage, drill.longest_s, lambda doing: None)
         shops.close()
-        course = course_of(log.events)
-        offered = [len(each.offered) for each in log.events if isinstance(each, Surveyed)]
+        course = summarise_events(log.events)
+        offered = [len(each.offered) for each in log.events if isinstance(each, ServicesProbed)]
         course = replace(course, services=min(offered, default=None))
         return judge_evidence(drill.thresholds, course, judge.evidence(cluster.world)), log
 
@@ -78,7 +78,7 @@ class Shops:
         """Raises `ClusterError`."""
         raise ClusterError("simulated terminals have one business date")
 
-    def survey(self, within_s: float) -> Surveyed:
+    def survey(self, within_s: float) -> ServicesProbed:
         """Customers with one payment of each service come to a terminal each."""
         self._rounds += 1
         requests = one_of_each(self._rounds, BUSINESS_DATE)

@@ -13,7 +13,7 @@ from kessai_wire.settlement_pb2 import SettleRequest
 from loadtest.client.history import Intent, Line, Result, ResultRecord
 from loadtest.client.request import CardWrite, Request, Type
 from loadtest.client.services import Service
-from loadtest.load.traffic import Desk
+from loadtest.load.traffic import RequestBuilder
 from loadtest.simulator.grpc import Unanswered, result
 from loadtest.simulator.node import ClusterContext, Life, Outsider, call
 from loadtest.simulator.terminals import BUSINESS_DATE
@@ -111,7 +111,7 @@ class SecondShop(Probe):
 
     def __init__(self, ground: ClusterContext, lines: Sequence[Line]) -> None:
         super().__init__("second-shop", "second-shop", (0.1, 0.6), ground, lines)
-        self._till = Desk("SHOP-SECOND", "TSECOND", BUSINESS_DATE, self._draw)
+        self._till = RequestBuilder("SHOP-SECOND", "TSECOND", BUSINESS_DATE, self._draw)
 
     def _question(self) -> Awaitable[object]:
         node = self._any_node()

@@ -24,7 +24,7 @@ from kessai_client.wire import METHODS, AttemptResult, decode, decode_status, en
 from loadtest.client.history import Line, Result, ResultRecord, Unsent
 from loadtest.client.request import TYPE_NAMES, Request
 from loadtest.load.schedule import arrivals
-from loadtest.load.traffic import Action, Till
+from loadtest.load.traffic import Action, TrafficGenerator
 from loadtest.simulator import observer
 from loadtest.simulator.events import Kind
 from loadtest.simulator.grpc import Answer, Attempt, Status, settlement
@@ -61,7 +61,9 @@ class SimTerminal(Outsider):
         self._call_context = CallContext(
             lambda: ground.timeline.now, dice.of(f"terminal {self.name}").random, record
         )
-        self._till = Till(seed=dice.seed, number=number, tag=TAG, business_date=BUSINESS_DATE)
+        self._till = TrafficGenerator(
+            seed=dice.seed, number=number, tag=TAG, business_date=BUSINESS_DATE
+        )
         self._policy = RetryPolicy()
         self._selector = self._new_selector()
         self._schedule = arrivals(

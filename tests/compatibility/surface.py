@@ -119,7 +119,7 @@ def key_lines(path, kind):
 def file_lines():
     from deploy.operations import service_windows
     from deploy.topology import Topology
-    from loadtest.drills.drill import STEPS, Drill, Usual
+    from loadtest.drills.drill import STEPS, Drill, ShortForm
     from loadtest.drills.faults import FAULTS
     from loadtest.load.plan import LoadPlan
 
@@ -127,7 +127,7 @@ def file_lines():
     yield from key_lines("windows", service_windows.WindowFile)
     yield from key_lines("load-plan", LoadPlan)
     yield from key_lines("drill", Drill)
-    yield from key_lines("drill", Usual)
+    yield from key_lines("drill", ShortForm)
     for name, kind in {**STEPS, **FAULTS}.items():
         yield f"value drill.steps.do {name}"
         yield from key_lines(f"drill.steps.{name}", kind)

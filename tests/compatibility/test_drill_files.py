@@ -9,7 +9,7 @@ import pytest
 from deploy.topology import find as find_topology
 from loadtest.drills.drill import from_plain, load
 from loadtest.drills.faults.network import Lossy, LossySwitch
-from loadtest.drills.steps import Alarm, Await, Heal, Operators, Whole
+from loadtest.drills.steps import Alarm, Await, AwaitInSync, Heal, Operators
 from loadtest.drills.verdict import Ruling
 from loadtest.evidence.events import sentence
 from loadtest.simulator.drill import play_drill
@@ -43,7 +43,7 @@ def test_all_built_in_drills_load(release, count, tmp_path):
         ({"do": "start", "target": "site:a"}, Heal(target="site:a")),
         ({"do": "resume", "target": "a1"}, Heal(target="a1")),
         ({"do": "on-duty", "within_s": 2}, Operators(2)),
-        ({"do": "whole"}, Whole(all_nodes=True)),
+        ({"do": "whole"}, AwaitInSync(all_nodes=True)),
         ({"do": "await", "in_sync": 3, "standby_in_sync": 0}, Await(in_sync=3, standby_in_sync=0)),
         ({"do": "lossy", "target": "switch:a/2", "share": 0.3}, LossySwitch("switch:a/2", 0.3)),
         ({"do": "lossy", "target": "between-sites", "share": 0.3}, Lossy("between-sites", 0.3)),

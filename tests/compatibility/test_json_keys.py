@@ -8,7 +8,7 @@ from loadtest.bench.output import as_json
 from loadtest.bench.rounds import Results
 from loadtest.cli.drill import runs_as_json
 from loadtest.drills import record
-from loadtest.drills.runner import Played
+from loadtest.drills.runner import DrillResult
 from tests.compatibility.command_line import kessai
 from tests.compatibility.releases import RELEASES, lines, unpack
 from tests.deploy.cli.test_site_cli import audited
@@ -36,7 +36,7 @@ def key_paths(value, path):
 def current_output(folder):
     evidence = record.read(unpack("a6be0eb", "evidence", folder / "evidence"))
     kessai("report", evidence.folder, "--out", folder / "report.html")
-    run = Played(evidence.verdict, evidence.folder)
+    run = DrillResult(evidence.verdict, evidence.folder)
     with serving(FakeReplica("a1"), FakeReplica("a2")) as endpoints:
         audit = audited(endpoints, "--json").stdout
     return {

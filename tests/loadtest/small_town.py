@@ -19,7 +19,7 @@ from loadtest.client.history_file import Recorder
 from loadtest.client.request import Call, Request
 from loadtest.evidence import bundle
 from loadtest.evidence.ledger import Audit, Evidence
-from loadtest.load.traffic import Till
+from loadtest.load.traffic import TrafficGenerator
 from node.api import messages as front
 from node.engine import Current
 from node.ledger.admission import Refusal, admit
@@ -85,7 +85,7 @@ def live(*, seed: int = 7, tills: int = 4, actions: int = 300) -> Town:
     town.history.append(Header("town", seed, 1_700_000_000_000.0))
     _append(town, b"")
     day = [
-        Till(seed=seed, number=number, tag="TOWN", business_date=20261123)
+        TrafficGenerator(seed=seed, number=number, tag="TOWN", business_date=20261123)
         for number in range(tills)
     ]
     for turn in range(actions):

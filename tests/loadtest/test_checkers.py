@@ -11,7 +11,16 @@ from typing import Any
 
 import pytest
 
-from loadtest.checkers import Checker, Doubts, Finding, Verdict, ask, ask_all, checkers, compose
+from loadtest.checkers import (
+    Checker,
+    CheckResult,
+    Finding,
+    Verdict,
+    ask,
+    ask_all,
+    checkers,
+    compose,
+)
 from loadtest.client.request import Call, Dcc, Request, Type
 from loadtest.client.services import Service
 from loadtest.evidence import bundle
@@ -489,14 +498,14 @@ def test_a_replica_that_counts_and_is_not_there_makes_every_pass_unknown(folder:
 def test_a_checker_that_crashes_or_looks_at_nothing_says_unknown_and_that_is_no_pass(
     town: Path,
 ) -> None:
-    def crash(_: Evidence) -> Doubts:
+    def crash(_: Evidence) -> CheckResult:
         raise ZeroDivisionError("oops")
 
     given = bundle.read(town)
     found = ask(Checker("crash", ("?", "?"), ("", ""), crash), given)
     assert found.verdict is Verdict.UNKNOWN
     assert "ZeroDivisionError: oops" in found.problems[0]
-    lazy = Checker("lazy", ("?", "?"), ("", ""), lambda _: Doubts(0, (), 0))
+    lazy = Checker("lazy", ("?", "?"), ("", ""), lambda _: CheckResult(0, (), 0))
     assert ask(lazy, given).verdict is Verdict.UNKNOWN
     assert compose([*ask_all(given), found]) is Verdict.UNKNOWN
     assert compose([found, Finding("b", "?", Verdict.FAIL, 1, ("x",))]) is Verdict.FAIL

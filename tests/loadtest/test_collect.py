@@ -5,7 +5,7 @@ import pytest
 from deploy.operations.audit import ClusterAudit
 from loadtest.drills import collect
 from loadtest.drills.drill import Thresholds
-from loadtest.drills.verdict import Ruling, course_of, judge
+from loadtest.drills.verdict import Ruling, judge, summarise_events
 from loadtest.evidence.events import EventLog
 from tests.loadtest.test_verdict import PASSED, figures
 
@@ -16,4 +16,4 @@ def test_a_missing_audit_is_retried_and_then_inconclusive(failures, ruling, monk
     monkeypatch.setattr(collect, "audit_cluster", lambda _: ClusterAudit(1, (), (), next(silent)))
     log = EventLog()
     collect.audit_all({}, log)
-    assert judge(Thresholds(), figures(), course_of(log.events), PASSED).ruling is ruling
+    assert judge(Thresholds(), figures(), summarise_events(log.events), PASSED).ruling is ruling

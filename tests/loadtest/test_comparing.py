@@ -16,9 +16,9 @@ from click.testing import CliRunner
 from deploy.local.open import Kind
 from loadtest.before_after import (
     QUICK,
-    NotPlayed,
-    Plan,
-    Played,
+    ComparisonPlan,
+    ComparisonRun,
+    DrillNotRun,
     chosen,
     comparable,
 )
@@ -32,7 +32,7 @@ from loadtest.drills.faults.process import Kill
 from loadtest.drills.steps import Operators, Steady
 from loadtest.drills.verdict import Ruling
 from loadtest.reports import page
-from loadtest.reports.model import DrillReport, Ending
+from loadtest.reports.model import DowntimeEnd, DrillReport
 
 OLD, NEW = "legacy-2node", "renewed-3node"
 
@@ -51,7 +51,7 @@ CRASH, LOSS = drill("crash"), drill("loss")
 SECOND = drill("switch-2", SwitchDown("switch-2"))
 
 
-def played(told: DrillReport, plan: Plan, **ends: Any) -> tuple[Played, list[str]]:
+def played(told: DrillReport, plan: ComparisonPlan, **ends: Any) -> tuple[ComparisonRun, list[str]]:
     """`ends` is what a drill comes to, or what is raised, by its name with "_before" or "_after"
     behind it; all others pass. Tells which drills were played, in their order."""
     sides = {OLD: "before", NEW: "after"}
@@ -73,8 +73,8 @@ def played(told: DrillReport, plan: Plan, **ends: Any) -> tuple[Played, list[str
             folder=f"{len(order)}-{name}",
         )
 
-    found = Played(plan)
-    found.play(play_at_once, lambda line: None)
+    found = ComparisonRun(plan)
+    found.run(play_at_once, lambda line: None)
     return found, order
 
 
@@ -87,12 +87,12 @@ def test_only_drills_that_leave_it_to_the_people_on_duty_are_compared() -> None:
     assert chosen((CRASH, other, LOSS), (), quick=False) == (CRASH, LOSS)
     assert chosen((CRASH, LOSS), ("loss", "loss"), quick=True) == (LOSS,)
     assert tuple(each.name for each in chosen(catalogue(), (), quick=True)) == QUICK
-    with pytest.raises(DrillError, match="cannot be compared: other; there are: crash, loss"):
+    with pytest.raises(DrillError, match="cannot be compared: other; available: crash, loss"):
         chosen((CRASH, other, LOSS), ("other",), quick=False)
 
 
 def test_both_systems_get_the_same_seed_the_same_load_and_the_same_ground() -> None:
-    plan = Plan((CRASH, LOSS), OLD, NEW, seed=5, repeat=2, rate=40.0)
+    plan = ComparisonPlan((CRASH, LOSS), OLD, NEW, seed=5, repeat=2, rate=40.0)
     found = plan.runs()
     assert [(drill.name, drill.topology, seed) for drill, seed in found] == [
         (name, system, seed)
@@ -104,12 +104,12 @@ def test_both_systems_get_the_same_seed_the_same_load_and_the_same_ground() -> N
 
 
 def test_the_command_plays_it_again() -> None:
-    plan = Plan((CRASH, LOSS), OLD, NEW, seed=5, repeat=2, rate=40.0)
+    plan = ComparisonPlan((CRASH, LOSS), OLD, NEW, seed=5, repeat=2, rate=40.0)
     assert plan.whole_command == (
         "kessai compare --drill crash --drill loss --before legacy-2node --after renewed-3node "
         "--seed 5 --repeat 2 --rate 40"
     )
-    own = Plan((CRASH,), OLD, NEW, files={"crash": "my drills/crash.toml"})
+    own = ComparisonPlan((CRASH,), OLD, NEW, files={"crash": "my drills/crash.toml"})
     assert "--drill 'my drills/crash.toml' --before" in own.whole_command
 
 
@@ -117,8 +117,8 @@ def test_the_command_plays_it_again() -> None:
 
 
 def test_the_systems_stand_beside_each_other(told: DrillReport) -> None:
-    bad = {"ruling": Ruling.FAIL, "lost": 117, "gap_ended": Ending.OPERATORS}
-    found, order = played(told, Plan((CRASH, LOSS), OLD, NEW), loss_before=bad)
+    bad = {"ruling": Ruling.FAIL, "lost": 117, "gap_ended": DowntimeEnd.OPERATORS}
+    found, order = played(told, ComparisonPlan((CRASH, LOSS), OLD, NEW), loss_before=bad)
     assert len(order) == 4
     comparison = found.comparison()
     assert comparison.renewal is not None
@@ -130,18 +130,18 @@ def test_the_systems_stand_beside_each_other(told: DrillReport) -> None:
     assert comparison.renewal.command in shown(found)
 
 
-def shown(found: Played) -> str:
+def shown(found: ComparisonRun) -> str:
     return "\n".join(compare.lines(found.comparison(), datetime.date(2026, 11, 23)))
 
 
 def test_where_equipment_is_missing_nothing_is_started_and_that_is_no_failure(
     told: DrillReport,
 ) -> None:
-    found, order = played(told, Plan((CRASH, SECOND), OLD, NEW))
+    found, order = played(told, ComparisonPlan((CRASH, SECOND), OLD, NEW))
     assert order == ["crash", "crash", "switch-2"]
     assert "| before | not applicable: site a has no switch 2: it has 1" in shown(found)
     assert exit_status(found.comparison()) == ALL_GOOD
-    found, _ = played(told, Plan((SECOND,), NEW, OLD))
+    found, _ = played(told, ComparisonPlan((SECOND,), NEW, OLD))
     assert exit_status(found.comparison()) == NOT_KNOWN  # nothing was judged of the new system
 
 
@@ -153,16 +153,16 @@ def test_where_equipment_is_missing_nothing_is_started_and_that_is_no_failure(
         ({"crash_after": {"ruling": Ruling.FAIL}}, AFTER_FAILED),
         ({"crash_before": {"ruling": Ruling.INCONCLUSIVE}}, NOT_KNOWN),
         ({"crash_after": {"ruling": Ruling.INCONCLUSIVE}}, NOT_KNOWN),
-        ({"crash_before": NotPlayed("etcd did not start")}, NOT_KNOWN),
+        ({"crash_before": DrillNotRun("etcd did not start")}, NOT_KNOWN),
     ],
 )
 def test_the_exit_status(told: DrillReport, ends: dict[str, object], status: int) -> None:
-    found, _ = played(told, Plan((CRASH,), OLD, NEW), **ends)
+    found, _ = played(told, ComparisonPlan((CRASH,), OLD, NEW), **ends)
     assert exit_status(found.comparison()) == status
 
 
 def test_the_documents_get_the_table_and_how_to_play_it_again(told: DrillReport) -> None:
-    plan = Plan((CRASH, LOSS), OLD, NEW)
+    plan = ComparisonPlan((CRASH, LOSS), OLD, NEW)
     found, _ = played(told, plan, loss_before={"ruling": Ruling.FAIL, "lost": 5})
     written = compare.lines(found.comparison(), datetime.date(2026, 11, 23))
     rows = [line.split(" | ") for line in written if line.startswith("| ")]
@@ -179,7 +179,7 @@ def test_the_documents_get_the_table_and_how_to_play_it_again(told: DrillReport)
 def test_what_got_worse_is_named(told: DrillReport) -> None:
     found, _ = played(
         told,
-        Plan((CRASH, LOSS), OLD, NEW),
+        ComparisonPlan((CRASH, LOSS), OLD, NEW),
         crash_before={"gap_ms": 100.0},
         crash_after={"gap_ms": 300.0},  # two playings of one system differ by as much
         loss_before={"gap_ms": 1_820.0, "services": 7},
@@ -196,7 +196,9 @@ def test_what_got_worse_is_named(told: DrillReport) -> None:
 
 
 def test_page_and_json_hold_both_columns(told: DrillReport, tmp_path: Path) -> None:
-    found, _ = played(told, Plan((CRASH, LOSS), OLD, NEW), loss_before={"ruling": Ruling.FAIL})
+    found, _ = played(
+        told, ComparisonPlan((CRASH, LOSS), OLD, NEW), loss_before={"ruling": Ruling.FAIL}
+    )
     out = tmp_path / "new" / "comparison.html"
     page.write(found.comparison(), out)
     document = json.loads(out.with_suffix(".json").read_bytes())["comparison"]
@@ -207,7 +209,9 @@ def test_page_and_json_hold_both_columns(told: DrillReport, tmp_path: Path) -> N
 
 
 def test_an_interruption_leaves_what_was_played(told: DrillReport) -> None:
-    found, order = played(told, Plan((CRASH, LOSS), OLD, NEW), loss_before=KeyboardInterrupt())
+    found, order = played(
+        told, ComparisonPlan((CRASH, LOSS), OLD, NEW), loss_before=KeyboardInterrupt()
+    )
     assert found.interrupted
     assert order == ["crash", "crash", "loss"]
     assert [name for name, _ in found.unplayed] == ["loss on legacy-2node", "loss on renewed-3node"]

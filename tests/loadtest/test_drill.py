@@ -22,16 +22,16 @@ from loadtest.drills.drill import (
     Drill,
     DrillError,
     Load,
+    ShortForm,
     Thresholds,
-    Usual,
     catalogue,
     find,
     from_plain,
     load,
 )
 from loadtest.drills.faults import FAULTS, Fault
-from loadtest.drills.steps import Steady, in_file_words
-from loadtest.drills.targets import Moment
+from loadtest.drills.steps import Steady, describe_step
+from loadtest.drills.targets import RoleSnapshot
 from loadtest.drills.targets import find as find_parts
 
 
@@ -41,7 +41,7 @@ def test_a_network_has_all_that_the_catalogue_breaks_in_one() -> None:
     for drill in catalogue():
         topology = drill.changed(find_topology(drill.topology))
         leader, etcd = topology.nodes[0].name, topology.etcd[0].name
-        now = Moment(topology, leader, topology.active_site, etcd)
+        now = RoleSnapshot(topology, leader, topology.active_site, etcd)
         for step in drill.steps:
             if isinstance(step, Fault) and step.needs & NETWORK:
                 impairments = [*step.impairments(topology, find_parts(step.targets, now))]
@@ -139,7 +139,7 @@ def test_around_a_method_the_usual_steps_are_played(mine: Path) -> None:
     """One language is enough for the title."""
     mine.write_text('title = "t"\nmethod = [{ do = "cut", target = "between-sites" }]\n')
     drill = load(mine)
-    assert [in_file_words(step).split()[0] for step in drill.steps] == (
+    assert [describe_step(step).split()[0] for step in drill.steps] == (
         ["steady", "cut", "operators", "hold", "services", "heal", "operators", "whole", "steady"]
     )
     assert drill.load.rate == 150.0
@@ -179,7 +179,7 @@ def test_a_topology_is_also_looked_for_beside_the_drill(mine):
     assert find_topology(load(mine).topology).cluster == "one-site"
 
 
-KEYS = {key for kind in (Drill, Usual, Load, Thresholds) for key in kind.__struct_fields__}
+KEYS = {key for kind in (Drill, ShortForm, Load, Thresholds) for key in kind.__struct_fields__}
 WORDS = st.sampled_from(sorted({*KEYS, *STEPS, *FAULTS, "limits", "all", "target", "for_s", "3s"}))
 VALUES = st.recursive(
     WORDS | st.integers() | st.floats() | st.booleans(),

@@ -26,7 +26,7 @@ from loadtest.cli.drill import progress_display
 from loadtest.cli.output import show_markdown
 from loadtest.drills.drill import STEPS, catalogue, load
 from loadtest.drills.faults import FAULTS
-from loadtest.drills.runner import Doing, Played, Teller, Wanted
+from loadtest.drills.runner import CurrentStep, DrillResult, ProgressReporter, RunOptions
 from loadtest.drills.verdict import DrillVerdict, Row, Ruling
 from loadtest.evidence import bundle
 from loadtest.evidence.metrics import measure
@@ -74,8 +74,8 @@ class Pretended:
         self.trouble: Callable[[], None] = lambda: None
 
     def __call__(
-        self, drill: Any, topology: Any, root: Path, wanted: Wanted, teller: Teller
-    ) -> Played:
+        self, drill: Any, topology: Any, root: Path, wanted: RunOptions, teller: ProgressReporter
+    ) -> DrillResult:
         self.exact = wanted.exact
         self.seeds.append(wanted.seed)
         teller.say("-- kill a1 (leader)")
@@ -85,13 +85,13 @@ class Pretended:
         ruling = self.rulings.pop(0)
         rows = (Row(self.row, "何", "3 ms"),)
         verdict = DrillVerdict(ruling, rows, ask_all(told), measure(told.history))
-        return Played(verdict, self.folder)
+        return DrillResult(verdict, self.folder)
 
 
 @pytest.fixture
 def pretended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pretended:
     play = Pretended(tmp_path / "evidence", [Ruling.PASS])
-    monkeypatch.setattr(command, "play", play)
+    monkeypatch.setattr(command, "run_drill", play)
     return play
 
 
@@ -175,7 +175,7 @@ def test_only_a_terminal_has_a_line_that_is_redrawn(terminal: bool) -> None:
     console = Console(file=written, force_terminal=terminal, width=120, color_system=None)
     with progress_display(console) as teller:
         teller.say("-- kill a1 (leader)")
-        teller.doing(Doing("hold for_s 4", 3, 9))
+        teller.doing(CurrentStep("hold for_s 4", 3, 9))
         teller.progress(SECOND)
         teller.say("-- a1 is gone")
     assert "-- kill a1 (leader)\n" in written.getvalue()

@@ -20,8 +20,9 @@ from loadtest.drills import record, runner
 from loadtest.drills.drill import Drill, Load, Thresholds
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.process import Kill, Pause
-from loadtest.drills.runner import Played, Teller, Wanted
+from loadtest.drills.runner import DrillResult, ProgressReporter, RunOptions
 from loadtest.drills.steps import (
+    AwaitInSync,
     Heal,
     Hold,
     Operators,
@@ -30,12 +31,11 @@ from loadtest.drills.steps import (
     Services,
     Steady,
     Step,
-    Whole,
 )
 from loadtest.drills.verdict import Ruling
 from loadtest.drills.verify import verify
 from loadtest.reports.build import build
-from loadtest.reports.model import Stage
+from loadtest.reports.model import FailoverStage
 from tests.deploy.small import topology
 
 
@@ -45,7 +45,7 @@ def play(
     say: Callable[[str], None],
     *steps: Step | Fault,
     **thresholds: Any,
-) -> Played:
+) -> DrillResult:
     drill = Drill(
         title="t",
         title_ja="t",
@@ -54,13 +54,13 @@ def play(
         thresholds=Thresholds(**thresholds),
         load=Load(rate=60, terminals=20, min_rate=5),
     )
-    wanted = Wanted(5, folder / "evidence", "test")
-    teller = Teller(say, lambda second: say(f"second {second.at_s:.0f}"))
-    return runner.play(drill, made_of, folder / "cluster", wanted, teller)
+    wanted = RunOptions(5, folder / "evidence", "test")
+    teller = ProgressReporter(say, lambda second: say(f"second {second.at_s:.0f}"))
+    return runner.run_drill(drill, made_of, folder / "cluster", wanted, teller)
 
 
 @pytest.fixture(scope="module")
-def played(tmp_path_factory: pytest.TempPathFactory) -> tuple[Played, list[str]]:
+def played(tmp_path_factory: pytest.TempPathFactory) -> tuple[DrillResult, list[str]]:
     """The leader dies."""
     told: list[str] = []
     steps = (
@@ -73,7 +73,7 @@ def played(tmp_path_factory: pytest.TempPathFactory) -> tuple[Played, list[str]]
         Hold(1.0),
         Services(required=False),
         Heal(),
-        Whole(),
+        AwaitInSync(),
         Steady(1.0),
     )
     folder = tmp_path_factory.mktemp("drill")
@@ -81,7 +81,7 @@ def played(tmp_path_factory: pytest.TempPathFactory) -> tuple[Played, list[str]]
     return play(folder, topology(), told.append, *steps, **limits), told
 
 
-def test_the_drill_passes_and_says_what_it_did(played: tuple[Played, list[str]]) -> None:
+def test_the_drill_passes_and_says_what_it_did(played: tuple[DrillResult, list[str]]) -> None:
     result, told = played
     assert result.verdict.ruling is Ruling.PASS, (result.verdict, told)
     figures = result.verdict.figures
@@ -95,7 +95,7 @@ def test_the_drill_passes_and_says_what_it_did(played: tuple[Played, list[str]])
 
 
 def test_the_report_knows_from_events_and_journals_how_the_lead_changed(
-    played: tuple[Played, list[str]],
+    played: tuple[DrillResult, list[str]],
 ) -> None:
     report = build(record.read(played[0].folder))
     assert report.timeline is not None
@@ -103,10 +103,14 @@ def test_the_report_knows_from_events_and_journals_how_the_lead_changed(
     former, *_, latter = report.timeline.reigns
     assert former.epoch < latter.epoch
     (recovery,) = report.recoveries
-    assert {phase.stage for phase in recovery.phases} >= {Stage.NOTICED, Stage.WON, Stage.SETTLED}
+    assert {phase.stage for phase in recovery.phases} >= {
+        FailoverStage.NOTICED,
+        FailoverStage.WON,
+        FailoverStage.SETTLED,
+    }
 
 
-def test_the_evidence_can_be_judged_again(played: tuple[Played, list[str]]) -> None:
+def test_the_evidence_can_be_judged_again(played: tuple[DrillResult, list[str]]) -> None:
     verified = verify(played[0].folder)
     assert verified.holds, verified
     assert verified.now is Ruling.PASS

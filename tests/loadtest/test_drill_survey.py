@@ -15,9 +15,14 @@ from loadtest.client.history import Intent, Result, ResultRecord
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request
 from loadtest.client.services import Service
-from loadtest.drills.survey import fewest, offered, one_of_each, sold
+from loadtest.drills.survey import (
+    min_services_available,
+    one_of_each,
+    probe_services,
+    sell_and_reverse,
+)
 from loadtest.drills.watch import DrillFailed
-from loadtest.evidence.events import Surveyed
+from loadtest.evidence.events import ServicesProbed
 from tests.loadtest.fake_centre import FakeCentre
 from tests.ports import free_addresses
 
@@ -26,8 +31,8 @@ SEVEN = one_of_each(1, 20261123)
 HISTORY = "history-services-1.ndjson"
 
 
-def survey(folder: Path, nodes: Directory, within_s: float = 20.0) -> Surveyed:
-    return offered(SEVEN, folder / HISTORY, partial(send_batch, nodes), within_s)
+def survey(folder: Path, nodes: Directory, within_s: float = 20.0) -> ServicesProbed:
+    return probe_services(SEVEN, folder / HISTORY, partial(send_batch, nodes), within_s)
 
 
 def test_the_seven_services_are_asked_under_keys_of_their_own() -> None:
@@ -42,7 +47,7 @@ def test_all_seven_are_asked_for_and_put_on_record(centre: FakeCentre, tmp_path:
     assert {key for _, key in centre.asked} == {each.key for each in SEVEN}
     assert " ".join(found.offered) == "CREDIT UNIONPAY J_DEBIT E_MONEY POINT COUPON DCC"
     assert found.refused == ()
-    assert fewest(tmp_path) == 7
+    assert min_services_available(tmp_path) == 7
     history = history_file.read([tmp_path / HISTORY])
     assert {each.request for each in history.intents} == set(SEVEN)
     assert history.unresolved() == ()
@@ -50,7 +55,7 @@ def test_all_seven_are_asked_for_and_put_on_record(centre: FakeCentre, tmp_path:
 
 def test_what_is_sold_is_taken_back(centre: FakeCentre, tmp_path: Path) -> None:
     ask = partial(send_batch, Directory(centre.endpoints))
-    assert sold(2, 20261123, tmp_path, ask) == []
+    assert sell_and_reverse(2, 20261123, tmp_path, ask) == []
     assert sum(key.endswith(".0400") for key in centre.ledger) == 7
 
 
@@ -65,14 +70,14 @@ def test_where_terminals_meet_nobody_nothing_is_offered(tmp_path: Path) -> None:
     assert found.offered == ()
     assert len(found.refused) == 7
     assert found.refused[0].startswith("CREDIT SALE: unknown")
-    assert fewest(tmp_path) == 0
+    assert min_services_available(tmp_path) == 0
 
 
 def test_where_nobody_asked_there_is_no_survey_and_else_what_was_written_down_counts(
     tmp_path: Path,
 ) -> None:
     with pytest.raises(DrillFailed, match="probes were not sent"):
-        offered(SEVEN, tmp_path / HISTORY, lambda *given: None, 1.0)
+        probe_services(SEVEN, tmp_path / HISTORY, lambda *given: None, 1.0)
 
     def ask_halfway(requests: Sequence[Request], history: Path, within_s: float) -> None:
         credit = requests[0]
@@ -82,7 +87,7 @@ def test_where_nobody_asked_there_is_no_survey_and_else_what_was_written_down_co
             heard = ResultRecord(credit.terminal, credit.key, Result.OK, 0.0, 0.0, 9.0, 1, NOBODY)
             recorder.write(heard)
 
-    found = offered(SEVEN, tmp_path / HISTORY, ask_halfway, 0.1)
+    found = probe_services(SEVEN, tmp_path / HISTORY, ask_halfway, 0.1)
     assert found.offered == ("CREDIT",)
     assert found.refused[0] == "UNIONPAY SALE: no response"
-    assert fewest(tmp_path) == 1
+    assert min_services_available(tmp_path) == 1

@@ -9,7 +9,7 @@ from loadtest.drills import drill
 from loadtest.drills.drill import DrillError, Thresholds
 from loadtest.drills.faults import FAULTS, Fault, machine, network, planned
 from loadtest.drills.faults.process import Kill, LoseDisk, Pause, Stop
-from loadtest.drills.steps import Await, Busy, Heal, Whole
+from loadtest.drills.steps import Await, AwaitInSync, Heal, StarveCpu
 from loadtest.drills.verdict import Ruling, judge
 from node.storage.faults import DiskFaults
 from tests.loadtest.test_steps import Play
@@ -54,7 +54,7 @@ def test_every_shipped_fault_declares_its_targets_and_can_be_observed():
     ("fault", "probe"),
     [
         (Pause("leader"), "is_paused"),
-        (Busy(0.01), "is_paused"),
+        (StarveCpu(0.01), "is_paused"),
         (LoseDisk("leader"), "has_empty_disk"),
         (machine.SlowDisk("leader", 5), "disk_fault_hit"),
         (machine.FullDisk("leader"), "disk_fault_hit"),
@@ -98,7 +98,7 @@ def test_faults_and_clusters_without_probes_still_run_and_are_reported_as_not_ch
     assert row.value.startswith("1 of 4; own switch:a/1: not checked")
 
 
-@pytest.mark.parametrize("wait", [Await(active="b"), Whole()])
+@pytest.mark.parametrize("wait", [Await(active="b"), AwaitInSync()])
 def test_a_failover_that_never_happens_fails_the_drill(wait):
     assert run(Kill("active-site"), wait).ruling is Ruling.FAIL
 

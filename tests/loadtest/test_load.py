@@ -24,7 +24,7 @@ from loadtest.drills.survey import one_of_each
 from loadtest.evidence.metrics import measure
 from loadtest.load.generator import Generator, GeneratorFailed
 from loadtest.load.plan import LoadPlan, Progress
-from loadtest.load.terminals import Crowd
+from loadtest.load.terminals import TerminalPool
 from tests.loadtest.fake_centre import FakeCentre, Shop
 from tests.ports import free_port
 from tests.waiting import LIMIT_S, until
@@ -191,7 +191,7 @@ def check_rolled_over(load: LoadPlan, told: History) -> None:
 
 def test_a_closed_history_is_whole_and_stays_as_it_is(plan: LoadPlan) -> None:
     history = Path(plan.history)
-    mine = Crowd(plan, Recorder(history), ChannelPool(), lambda request, heard: None)
+    mine = TerminalPool(plan, Recorder(history), ChannelPool(), lambda request, heard: None)
     mine.begin()
     gevent.sleep(0)  # lets it begin to watch for stalls
     time.sleep(0.1)  # this process stands still, as on a busy machine

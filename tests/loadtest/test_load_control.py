@@ -9,7 +9,7 @@ import pytest
 
 from deploy.topology import find
 from loadtest.drills import drill
-from loadtest.drills.load_control import LEAST, LoadControl
+from loadtest.drills.load_control import DEFAULT_MIN_RATE, LoadControl
 from loadtest.drills.watch import DrillFailed
 from loadtest.evidence.events import EventLog, sentence
 from loadtest.load.plan import Progress
@@ -67,7 +67,7 @@ def test_where_the_rate_is_known_to_suit_it_is_played_at_once() -> None:
 
 
 def test_a_machine_that_serves_hardly_anything_plays_no_drill() -> None:
-    with pytest.raises(DrillFailed, match=f"a drill needs {LEAST:.0f}"):
+    with pytest.raises(DrillFailed, match=f"a drill needs {DEFAULT_MIN_RATE:.0f}"):
         Machine(15).control.fit()
 
 

@@ -27,7 +27,7 @@ from loadtest.drills.verdict import Ruling, worst
 from loadtest.evidence.metrics import measure
 from loadtest.load.preflight import certificate_problem
 from loadtest.load.schedule import CATALOGUE
-from loadtest.load.traffic import Till
+from loadtest.load.traffic import TrafficGenerator
 from loadtest.load.verdict import LoadThresholds, check, served_share
 from node.api import errors
 from node.ledger.validation import FieldProblem
@@ -40,7 +40,7 @@ OK, REFUSED = [Result.OK], [Result.REFUSED]
 
 def ruling(results, *, profile="", heard=lambda due_ms: due_ms + 10, unsent=0, **limits):
     """Of a run with a payment every 100 ms. With a `profile`, its rate was requested."""
-    till = Till(seed=1, number=1, tag="T", business_date=20261123)
+    till = TrafficGenerator(seed=1, number=1, tag="T", business_date=20261123)
     lines = [Mark("load began", 0), Mark("arrivals stopped", 100 * len(results))]
     for number, result in enumerate(results):
         sale, due = till.pay(Service.CREDIT), 100 * number

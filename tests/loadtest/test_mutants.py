@@ -14,8 +14,8 @@ from deploy.local.open import Kind, choose
 from loadtest.checkers import Finding, Verdict, checkers
 from loadtest.cli import mutants
 from loadtest.drills import drill as drills
-from loadtest.drills.runner import Teller
-from loadtest.drills.verdict import Course, DrillVerdict, Ruling
+from loadtest.drills.runner import ProgressReporter
+from loadtest.drills.verdict import DrillVerdict, Ruling, RunSummary
 from loadtest.mutants import catalogue, seeds, trials
 from loadtest.mutants.mutant import Mutant, planted
 from loadtest.mutants.trials import Court, Trial
@@ -107,7 +107,7 @@ def test_a_conviction_must_be_for_what_the_mutant_is_guilty_of() -> None:
     other = (finding("lost_approval"), finding("divergence", "differ"))
     assert not trials.judged(ACCUSED, DrillVerdict(Ruling.FAIL, (), other), 1.0).just
     slow = DrillVerdict(
-        Ruling.FAIL, (), (finding("lost_approval"),), course=Course(broken="too slow")
+        Ruling.FAIL, (), (finding("lost_approval"),), course=RunSummary(broken="too slow")
     )
     row = trials.judged(ACCUSED, slow, 1.0)
     assert not row.just
@@ -128,7 +128,7 @@ def test_real_nodes_that_answer_before_their_quorum_are_convicted(tmp_path: Path
     """The others are in docs/evidence.md: `kessai mutants --drills` plays them all."""
     told: list[str] = []
     mutant = catalogue.find("answers-before-quorum")
-    teller = Teller(told.append, lambda second: None)
+    teller = ProgressReporter(told.append, lambda second: None)
     court = Court(tmp_path / "cluster", tmp_path / "evidence", 1, teller, topology())
     row = trials.hold(Trial(mutant, mutant.drill), court)
     assert row.just, (row, told)

@@ -12,14 +12,14 @@ from deploy.topology import find as topology
 from loadtest.drills.faults import Fault, machine, network, planned, process
 from loadtest.drills.faults.process import Kill, Pause
 from loadtest.drills.nemesis import Nemesis
-from loadtest.drills.targets import Moment, NoTarget, find, missing
-from loadtest.drills.watch import DrillFailed, Lookout
+from loadtest.drills.targets import NoTarget, RoleSnapshot, find, missing
+from loadtest.drills.watch import ClusterObserver, DrillFailed
 from loadtest.evidence.events import EventLog
 from tests.loadtest.fake_cluster import FakeCluster
 
-TWO = Moment(topology("renewed-3node"), leader="a2", active="a", etcd_leader="e1")
-ONE = Moment(topology("one-site-3node"), leader="a2", active="a")
-OLD = Moment(topology("legacy-2node"), leader="a1", active="a")
+TWO = RoleSnapshot(topology("renewed-3node"), leader="a2", active="a", etcd_leader="e1")
+ONE = RoleSnapshot(topology("one-site-3node"), leader="a2", active="a")
+OLD = RoleSnapshot(topology("legacy-2node"), leader="a1", active="a")
 
 
 def test_parts_are_given_to_names() -> None:
@@ -84,7 +84,7 @@ def test_one_that_stands_and_was_left_alone_is_preferred() -> None:
     ],
 )
 def test_what_a_topology_does_not_have_is_missing_also_when_all_is_well(
-    part: str, moment: Moment, words: str
+    part: str, moment: RoleSnapshot, words: str
 ) -> None:
     with pytest.raises(NoTarget, match=words):
         find([part], moment)
@@ -101,7 +101,7 @@ class Stage:
         self.cluster = FakeCluster()
         self.notes: list[str] = []
         log = EventLog(say=self.notes.append)
-        self.nemesis = Nemesis(self.cluster, Lookout(self.cluster, log), log)
+        self.nemesis = Nemesis(self.cluster, ClusterObserver(self.cluster, log), log)
 
     def inject(self, *faults: Fault) -> list[str]:
         for fault in faults:

@@ -15,8 +15,8 @@ from deploy.topology import Operators, Topology, find
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.network import Lossy, SwitchDown
 from loadtest.drills.faults.process import Kill
-from loadtest.drills.operators import SEEN, Duty, Way, way_back
-from loadtest.drills.watch import Lookout
+from loadtest.drills.operators import NOTE_PREFIX, RecoveryPath, ScriptedOperator, recovery_path
+from loadtest.drills.watch import ClusterObserver
 from loadtest.evidence.events import EventLog, sentence
 from tests.loadtest.fake_cluster import FakeCluster, leader
 
@@ -27,7 +27,7 @@ NODES: Sequence[Fault] = (Kill("a1"), Kill("a2"))
 BY_HAND = msgspec.structs.replace(RENEWED, switching=Switching(mode=Mode.MANUAL), coordinators=())
 
 
-class People(Duty):
+class People(ScriptedOperator):
     """They do not touch a real site; `problem` is what every switch comes to."""
 
     problem = ""
@@ -53,7 +53,7 @@ def act(
         LEGACY, operators=Operators(decide_s=decide_s, network_failures=False)
     )
     cluster, log = FakeCluster(*looks, topology=topology), EventLog()
-    people = People(cluster, Lookout(cluster, log), log, Path("nowhere"))
+    people = People(cluster, ClusterObserver(cluster, log), log, Path("nowhere"))
     people.problem = problem
     people.act(2.0, done)
     return cluster.done, [sentence(event) for event in log.events]
@@ -70,19 +70,21 @@ def settled(*counts: int) -> list[NodeStatus]:
 @pytest.mark.parametrize(
     ("topology", "done", "way"),
     [
-        (RENEWED, NODES, Way.BY_ITSELF),
-        (RENEWED, NETWORK, Way.BY_ITSELF),
-        (LEGACY, NETWORK, Way.REPAIR),
-        (LEGACY, (Lossy("switch:a/1", 0.3),), Way.REPAIR),
-        (LEGACY, NODES, Way.PEOPLE),
-        (LEGACY, (*NETWORK, *NODES), Way.PEOPLE),
-        (LEGACY, (), Way.PEOPLE),
-        (BY_HAND, NODES, Way.PEOPLE),
-        (find("one-site-3node"), NODES, Way.ONE_SITE),
+        (RENEWED, NODES, RecoveryPath.BY_ITSELF),
+        (RENEWED, NETWORK, RecoveryPath.BY_ITSELF),
+        (LEGACY, NETWORK, RecoveryPath.REPAIR),
+        (LEGACY, (Lossy("switch:a/1", 0.3),), RecoveryPath.REPAIR),
+        (LEGACY, NODES, RecoveryPath.PEOPLE),
+        (LEGACY, (*NETWORK, *NODES), RecoveryPath.PEOPLE),
+        (LEGACY, (), RecoveryPath.PEOPLE),
+        (BY_HAND, NODES, RecoveryPath.PEOPLE),
+        (find("one-site-3node"), NODES, RecoveryPath.ONE_SITE),
     ],
 )
-def test_what_can_be_waited_for(topology: Topology, done: Sequence[Fault], way: Way) -> None:
-    assert way_back(topology, done) is way
+def test_what_can_be_waited_for(
+    topology: Topology, done: Sequence[Fault], way: RecoveryPath
+) -> None:
+    assert recovery_path(topology, done) is way
 
 
 def test_where_settling_goes_on_nobody_does_anything() -> None:
@@ -95,20 +97,23 @@ def test_what_was_left_over_is_not_settling(counts: tuple[int, ...]) -> None:
 
 
 def test_a_person_lets_the_standby_take_over_with_one_command() -> None:
-    assert act(None)[1][1:] == [TAKEOVER, f"{SEEN}: done"]
+    assert act(None)[1][1:] == [TAKEOVER, f"{NOTE_PREFIX}: done"]
     refused = act(None, problem="etcd does not answer")[1]  # typed all the same
-    problem = f"{SEEN}: the standby cannot take over: etcd does not answer"
+    problem = f"{NOTE_PREFIX}: the standby cannot take over: etcd does not answer"
     assert refused[1:] == [TAKEOVER, problem]
 
 
 def test_for_equipment_of_the_network_people_wait_for_the_repair() -> None:
-    assert act(None, done=NETWORK) == ([], [f"{SEEN}: payments have stopped; {Way.REPAIR}"])
+    assert act(None, done=NETWORK) == (
+        [],
+        [f"{NOTE_PREFIX}: payments have stopped; {RecoveryPath.REPAIR}"],
+    )
 
 
 def test_what_comes_back_before_the_decision_needs_no_person() -> None:
     notes = act(*[None] * 9, *settled(1, 2, 3, 4), decide_s=60.0)[1]
     assert TAKEOVER not in notes
-    assert notes[-1] == f"{SEEN}: payments resumed before the manual failover"
+    assert notes[-1] == f"{NOTE_PREFIX}: payments resumed before the manual failover"
 
 
 def test_a_node_that_was_given_up_gets_a_new_disk() -> None:
@@ -116,7 +121,7 @@ def test_a_node_that_was_given_up_gets_a_new_disk() -> None:
     done, notes = act(*looks)
     assert done == ["stop a1", "replace-disk a1", "start a1"]
     assert "operator command: kessai new-disk a1" in notes
-    assert notes[-1].startswith(f"{SEEN}: a1 is not in sync after")
+    assert notes[-1].startswith(f"{NOTE_PREFIX}: a1 is not in sync after")
 
 
 @pytest.mark.parametrize(
@@ -125,5 +130,7 @@ def test_a_node_that_was_given_up_gets_a_new_disk() -> None:
 def test_a_person_vouches_for_what_can_be_seen(running: tuple[str, ...], vouched: bool) -> None:
     cluster = FakeCluster(topology=LEGACY)
     cluster.up = running
-    people = Duty(cluster, Lookout(cluster, EventLog()), EventLog(), Path("nowhere"))
+    people = ScriptedOperator(
+        cluster, ClusterObserver(cluster, EventLog()), EventLog(), Path("nowhere")
+    )
     assert people.is_off("a") is vouched

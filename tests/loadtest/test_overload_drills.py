@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from loadtest.drills.drill import Thresholds, find, from_plain
-from loadtest.drills.verdict import Ruling, course_of, judge
+from loadtest.drills.verdict import Ruling, judge, summarise_events
 from loadtest.evidence.events import AnyEvent, Overloaded
 from loadtest.evidence.overload import OverloadResult
 from tests.loadtest.test_verdict import PASSED, figures
@@ -47,13 +47,16 @@ COPED = OverloadResult(
 def test_the_verdict_follows_from_the_recorded_result(drill, changes, ruling):
     thresholds = msgspec.structs.replace(find(drill).thresholds, new_leader=None, services=None)
     line = msgspec.json.encode(Overloaded(replace(COPED, **changes)))
-    course = course_of([msgspec.json.decode(line, type=AnyEvent)])
+    course = summarise_events([msgspec.json.decode(line, type=AnyEvent)])
     assert judge(thresholds, figures(), course, PASSED).ruling is ruling
 
 
 @pytest.mark.parametrize("name", ["goodput_percent", "recovery_ms", "leader_changes"])
 def test_an_overload_threshold_fails_without_an_overload(name):
-    assert judge(Thresholds(**{name: 0}), figures(), course_of([]), PASSED).ruling is Ruling.FAIL
+    assert (
+        judge(Thresholds(**{name: 0}), figures(), summarise_events([]), PASSED).ruling
+        is Ruling.FAIL
+    )
 
 
 def test_the_leader_cannot_be_killed_after_the_overload():

@@ -20,17 +20,17 @@ from loadtest.evidence.events import (
     Entry,
     Healed,
     Injected,
+    OperatorCommand,
     RateChanged,
     Steady,
-    Typed,
 )
 from loadtest.reports import build as course
 from loadtest.reports import live
 from loadtest.reports.build import build, recoveries
 from loadtest.reports.charts import lanes_of
 from loadtest.reports.compare import compare
-from loadtest.reports.model import DrillReport, Ending, Reign, Span, Stage
-from loadtest.reports.words import TABLE, Words, deed
+from loadtest.reports.model import DowntimeEnd, DrillReport, FailoverStage, LeaderTerm, Span
+from loadtest.reports.words import TABLE, BilingualText, fault_label
 from tests.compatibility.releases import unpack
 from tests.loadtest.test_verdict import figures
 from tests.loadtest.told_drill import BACK_MS, DRILL, KILLED_MS, add_unheard, play, seal
@@ -69,7 +69,7 @@ def test_a_fault_lasts_until_each_target_is_healed() -> None:
         Span(7.0, 7.0, "rate", "600"),
         Span(8.0, 8.0, "roll-over", "20261124"),
     )
-    assert [deed(span.kind, span.who).en for span in found[3:]] == [
+    assert [fault_label(span.kind, span.who).en for span in found[3:]] == [
         "a1 paused",
         "load: 600 requests/s",
         "business date 20261124 begins",
@@ -82,25 +82,25 @@ GAP_FROM, GAP_TO = 10_000.0, 22_000.0
 @pytest.mark.parametrize(
     ("healed_ms", "typed_ms", "stopped_ms", "ending"),
     [
-        (30_000.0, None, 60_000.0, Ending.ITSELF),
-        (21_000.0, None, 60_000.0, Ending.REPAIR),
-        (30_000.0, 20_000.0, 60_000.0, Ending.OPERATORS),
-        (21_000.0, 20_000.0, 60_000.0, Ending.REPAIR),  # the command did not help
-        (12_000.0, 20_000.0, 60_000.0, Ending.OPERATORS),  # the repair did not
-        (12_000.0, None, 60_000.0, Ending.ITSELF),
-        (10_500.0, None, 60_000.0, Ending.ITSELF),  # the healing itself made the gap
-        (21_000.0, None, GAP_TO, Ending.NEVER),
+        (30_000.0, None, 60_000.0, DowntimeEnd.ITSELF),
+        (21_000.0, None, 60_000.0, DowntimeEnd.REPAIR),
+        (30_000.0, 20_000.0, 60_000.0, DowntimeEnd.OPERATORS),
+        (21_000.0, 20_000.0, 60_000.0, DowntimeEnd.REPAIR),  # the command did not help
+        (12_000.0, 20_000.0, 60_000.0, DowntimeEnd.OPERATORS),  # the repair did not
+        (12_000.0, None, 60_000.0, DowntimeEnd.ITSELF),
+        (10_500.0, None, 60_000.0, DowntimeEnd.ITSELF),  # the healing itself made the gap
+        (21_000.0, None, GAP_TO, DowntimeEnd.NEVER),
     ],
 )
 def test_what_ended_the_gap_is_read_from_the_events(
-    healed_ms: float, typed_ms: float | None, stopped_ms: float, ending: Ending
+    healed_ms: float, typed_ms: float | None, stopped_ms: float, ending: DowntimeEnd
 ) -> None:
     events: list[AnyEvent] = [
         Injected(0, "kill", ("a1",), at_ms=9_900.0),
         Healed(0, "a1", at_ms=healed_ms),
     ]
     if typed_ms is not None:
-        events.append(Typed("kessai site switch --to b", at_ms=typed_ms))
+        events.append(OperatorCommand("kessai site switch --to b", at_ms=typed_ms))
     found = replace(
         figures(),
         longest_gap_at_ms=GAP_FROM,
@@ -118,10 +118,10 @@ def test_a_reign_ends_with_its_leader_its_site_or_the_next_one() -> None:
         entry(90.0, "a2", "serving", epoch=8),
     ]
     killed = [Span(20.0, None, "kill", "site:a")]
-    assert course.reigns_in(journal, killed, TWO_SITES) == (
-        Reign(0.0, 20.0, "a1", 4),
-        Reign(50.0, 80.0, "b1", 7),
-        Reign(90.0, None, "a2", 8),
+    assert course.leader_terms(journal, killed, TWO_SITES) == (
+        LeaderTerm(0.0, 20.0, "a1", 4),
+        LeaderTerm(50.0, 80.0, "b1", 7),
+        LeaderTerm(90.0, None, "a2", 8),
     )
 
 
@@ -155,10 +155,10 @@ def test_a_lost_site_is_noticed_and_switched_before_another_leads() -> None:
     ]
     (found,) = recoveries([Span(0.0, None, "kill", "site:a")], journal, NOTHING_HEARD)
     assert [(phase.stage, phase.after_ms) for phase in found.phases] == [
-        (Stage.NOTICED, 1_300.0),
-        (Stage.DECIDED, 1_310.0),
-        (Stage.WON, 1_410.0),
-        (Stage.RECOVERED, 2_960.0),
+        (FailoverStage.NOTICED, 1_300.0),
+        (FailoverStage.DECIDED, 1_310.0),
+        (FailoverStage.WON, 1_410.0),
+        (FailoverStage.RECOVERED, 2_960.0),
     ]
 
 
@@ -172,9 +172,9 @@ def test_a_move_that_was_asked_for_is_not_noticed_but_decided() -> None:
     ]
     (found,) = recoveries([Span(0.0, 0.0, "switch", "site:b")], journal, NOTHING_HEARD)
     assert [(phase.stage, phase.after_ms) for phase in found.phases] == [
-        (Stage.DECIDED, 20.0),
-        (Stage.WON, 40.0),
-        (Stage.RECOVERED, 60.0),
+        (FailoverStage.DECIDED, 20.0),
+        (FailoverStage.WON, 40.0),
+        (FailoverStage.RECOVERED, 60.0),
     ]
 
 
@@ -183,7 +183,7 @@ def test_a_move_that_was_asked_for_is_not_noticed_but_decided() -> None:
 
 def test_the_report_tells_the_drill(told: DrillReport) -> None:
     assert told.ruling is Ruling.PASS
-    assert told.title == Words("The leader is killed", "リーダーの停止")
+    assert told.title == BilingualText("The leader is killed", "リーダーの停止")
     assert told.outcome.gap_ms == pytest.approx(1_200.0)
     assert (told.outcome.lost, told.outcome.doubled, told.outcome.unknown) == (0, 0, 0)
     assert "1.20 s" in told.sentence.en
@@ -195,7 +195,7 @@ def test_its_timeline_is_in_seconds_since_the_load_began(told: DrillReport) -> N
     timeline = told.timeline
     assert timeline is not None
     assert timeline.faults == (Span(KILLED_MS / 1000.0, BACK_MS / 1000.0, "kill", "a1"),)
-    assert timeline.reigns == (Reign(0.0, 8.0, "a1", 1), Reign(8.7, None, "a2", 2))
+    assert timeline.reigns == (LeaderTerm(0.0, 8.0, "a1", 1), LeaderTerm(8.7, None, "a2", 2))
     assert [second.at_s for second in timeline.seconds] == list(range(20))
     before, quiet, after = (timeline.seconds[at_s] for at_s in (4, 8, 9))
     assert (quiet.settled, after.settled > 50) == (0, True)
@@ -203,11 +203,11 @@ def test_its_timeline_is_in_seconds_since_the_load_began(told: DrillReport) -> N
     (recovery,) = told.recoveries
     assert (recovery.at_s, recovery.kind, recovery.who) == (8.0, "kill", "a1")
     assert {phase.stage: phase.after_ms for phase in recovery.phases} == {
-        Stage.NOTICED: 600.0,
-        Stage.WON: 650.0,
-        Stage.RECOVERED: 700.0,
-        Stage.SETTLED: 1_200.0,
-        Stage.BACK: 1_230.0,
+        FailoverStage.NOTICED: 600.0,
+        FailoverStage.WON: 650.0,
+        FailoverStage.RECOVERED: 700.0,
+        FailoverStage.SETTLED: 1_200.0,
+        FailoverStage.BACK: 1_230.0,
     }
 
 
@@ -226,7 +226,7 @@ def test_slips_and_failures_are_told(tmp_path: Path) -> None:
 
 def test_both_languages_are_complete() -> None:
     asked = (
-        (name, Words(*two))
+        (name, BilingualText(*two))
         for name, each in checkers().items()
         for two in (each.question, each.how)
     )
@@ -236,7 +236,9 @@ def test_both_languages_are_complete() -> None:
         assert words.ja, name
         assert not any(ord(letter) > 0x2FFF for letter in words.en), name
         assert sorted(PLACE.findall(words.en)) == sorted(PLACE.findall(words.ja)), name
-    assert deed("isolate", "site:a") == Words("site a cut off", "サイト a ネットワーク孤立")
+    assert fault_label("isolate", "site:a") == BilingualText(
+        "site a cut off", "サイト a ネットワーク孤立"
+    )
 
 
 def test_evidence_without_figures_is_told_all_the_same(tmp_path: Path) -> None:
@@ -252,10 +254,10 @@ def test_evidence_without_figures_is_told_all_the_same(tmp_path: Path) -> None:
 
 
 def test_a_page_that_is_live_has_the_rows_of_the_verdict(tmp_path: Path) -> None:
-    assert live.page(live.Watch(tmp_path).look()) == {"d": None}
+    assert live.page(live.RecordingFinder(tmp_path).look()) == {"d": None}
     folder = play(tmp_path / "20261123-200000-leader-crash")
     (folder / "history-0.ndjson").rename(folder / "history-load.ndjson")
-    told = live.page(live.Watch(tmp_path).look())["d"]
+    told = live.page(live.RecordingFinder(tmp_path).look())["d"]
     (system,) = told["systems"]
     assert (system["gap"], system["tone"], told["playing"]) == ("1.2", "good", "")
     assert {state for _, state in told["steps"]} == {"done"}

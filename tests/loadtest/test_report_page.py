@@ -20,7 +20,7 @@ from loadtest.drills import record
 from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import before_after, compare
-from loadtest.reports.model import Comparison, DrillReport, Ending
+from loadtest.reports.model import Comparison, DowntimeEnd, DrillReport
 from tests.deploy.web.pages import browser, can_be_used_by_all
 from tests.loadtest.told_drill import add_unheard, play, seal
 
@@ -38,7 +38,7 @@ def failed(tmp_path_factory: pytest.TempPathFactory) -> DrillReport:
 def renewed(told: DrillReport, failed: DrillReport) -> Comparison:
     """The failed one as the old system's, beside the good one; and equipment the old one lacks."""
     outcome = replace(
-        failed.outcome, gap_ms=12_400.0, gap_ended=Ending.REPAIR, services=1, operator_steps=2
+        failed.outcome, gap_ms=12_400.0, gap_ended=DowntimeEnd.REPAIR, services=1, operator_steps=2
     )
     new = replace(told, outcome=replace(told.outcome, services=7))
     return before_after(

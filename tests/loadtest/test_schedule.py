@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from loadtest.load.schedule import CATALOGUE, Tempo, arrivals
+from loadtest.load.schedule import CATALOGUE, ScheduleClock, arrivals
 
 
 @pytest.mark.parametrize("name", list(CATALOGUE))
 def test_as_many_come_in_every_part_of_a_profile_as_it_says(name: str) -> None:
-    profile, tempo = CATALOGUE[name], Tempo()
+    profile, tempo = CATALOGUE[name], ScheduleClock()
     for at_s, share in profile.tempo:
         tempo.change(at_s * 1000, share)
     starts: list[float] = []
@@ -40,7 +40,7 @@ def test_the_same_seed_gives_the_same_starts_and_another_one_others() -> None:
 
 
 def test_what_is_still_to_come_comes_faster_and_what_lies_behind_stays() -> None:
-    tempo = Tempo()
+    tempo = ScheduleClock()
     tempo.change(1_000.0, 3.0)
     tempo.change(2_000.0, 1.0)
     drawn = [400.0, 1_000.0, 2_500.0, 4_000.0, 5_000.0]
@@ -57,7 +57,7 @@ def test_what_is_still_to_come_comes_faster_and_what_lies_behind_stays() -> None
 def test_moments_keep_their_order_however_the_tempo_changes(
     changes: dict[float, float], moments: list[float]
 ) -> None:
-    tempo = Tempo()
+    tempo = ScheduleClock()
     for at_ms in sorted(changes):
         tempo.change(at_ms, changes[at_ms])
     found = [tempo.when(each) for each in sorted(moments)]

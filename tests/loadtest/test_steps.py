@@ -19,26 +19,32 @@ from loadtest.client.services import OFFERED
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.nemesis import Nemesis
-from loadtest.drills.runner import Doing, OutOfTime, at_most, play_steps
+from loadtest.drills.runner import CurrentStep, DrillTimeout, run_steps, time_limit
 from loadtest.drills.steps import (
     Await,
-    Busy,
-    Frozen,
+    AwaitInSync,
+    ExpectNoCommits,
     Heal,
     Hold,
     Operators,
     Rate,
     RollOver,
     Services,
-    Stage,
+    StarveCpu,
     Steady,
     Step,
-    Whole,
+    StepContext,
 )
 from loadtest.drills.targets import NoTarget
-from loadtest.drills.verdict import Course, course_of
-from loadtest.drills.watch import DrillFailed, Lookout, NotReached, PromiseBroken, lacking
-from loadtest.evidence.events import Admitted, EventLog, Surveyed, sentence
+from loadtest.drills.verdict import RunSummary, summarise_events
+from loadtest.drills.watch import (
+    ClusterObserver,
+    DrillFailed,
+    StepCheckFailed,
+    WaitTimeout,
+    replication_gaps,
+)
+from loadtest.evidence.events import Admitted, EventLog, ServicesProbed, sentence
 from loadtest.load.generator import GeneratorFailed
 from tests.deploy.small import status, two_sites
 from tests.loadtest.fake_cluster import WHOLE, FakeCluster, leader, peer
@@ -53,12 +59,12 @@ class Play:
     def __init__(self, *looks: NodeStatus | None) -> None:
         self.cluster = FakeCluster(*looks)
         self.log = EventLog(clock=self.cluster.now_ms)
-        self.told: list[Doing] = []
-        self.surveyed = Surveyed(ALL, ())
-        lookout = Lookout(self.cluster, self.log)
-        nemesis = Nemesis(self.cluster, lookout, self.log)
+        self.told: list[CurrentStep] = []
+        self.surveyed = ServicesProbed(ALL, ())
+        observer = ClusterObserver(self.cluster, self.log)
+        nemesis = Nemesis(self.cluster, observer, self.log)
         load: Any = self
-        self.stage = Stage(self.cluster, lookout, nemesis, load, load, self.log, self.survey)
+        self.stage = StepContext(self.cluster, observer, nemesis, load, load, self.log, self.survey)
 
     @property
     def generator(self) -> Play:
@@ -88,13 +94,13 @@ class Play:
     def act(self, within_s: float, done: Sequence[Fault]) -> None:
         self.cluster.act("operators after", *(each.target for each in done))
 
-    def survey(self, within_s: float) -> Surveyed:
+    def survey(self, within_s: float) -> ServicesProbed:
         self.cluster.act("services")
         return self.surveyed
 
-    def play(self, *steps: Step | Fault, within_s: float = 60.0) -> Course:
-        play_steps(steps, self.stage, within_s, self.told.append)
-        return course_of(self.log.events)
+    def play(self, *steps: Step | Fault, within_s: float = 60.0) -> RunSummary:
+        run_steps(steps, self.stage, within_s, self.told.append)
+        return summarise_events(self.log.events)
 
     @property
     def said(self) -> list[str]:
@@ -108,7 +114,7 @@ def play() -> Play:
 
 def test_steps_are_played_in_order_and_everything_is_healed_at_the_end(play: Play) -> None:
     steps = (Steady(1), Rate(3.0), Kill("leader"), Operators(), Services(), RollOver(), Heal())
-    course = play.play(*steps, Whole(), Kill("follower"))
+    course = play.play(*steps, AwaitInSync(), Kill("follower"))
     assert play.cluster.done == [
         "steady",
         "hold",
@@ -131,10 +137,10 @@ def test_steps_are_played_in_order_and_everything_is_healed_at_the_end(play: Pla
 def test_each_step_is_told(play: Play) -> None:
     play.play(Steady(4, within_s=20), Kill("leader"), Hold(7))
     assert play.told == [
-        Doing("steady for_s 4, within_s 20", 1, 3),
-        Doing("kill leader", 2, 3),
-        Doing("hold for_s 7", 3, 3),
-        Doing("heal", 4, 3),
+        CurrentStep("steady for_s 4, within_s 20", 1, 3),
+        CurrentStep("kill leader", 2, 3),
+        CurrentStep("hold for_s 7", 3, 3),
+        CurrentStep("heal", 4, 3),
     ]
 
 
@@ -143,7 +149,7 @@ def test_each_step_is_told(play: Play) -> None:
     [
         (DrillFailed("nobody leads"), "nobody leads", ""),
         (ClusterError("it is gone"), "it is gone", ""),
-        (PromiseBroken("no alarm"), "", "no alarm"),
+        (StepCheckFailed("no alarm"), "", "no alarm"),
         (NoTarget("site a has no switch-2"), "site a has no switch-2", ""),
     ],
 )
@@ -178,14 +184,14 @@ def test_a_step_that_hangs_is_given_up_in_time_and_no_alarm_is_left(
     course = play.play(Kill("leader"), Hold(1), within_s=0.05)
     assert "the drill timed out" in course.unplayed
     assert play.cluster.done == ["kill a1", "start a1"]
-    with pytest.raises(OutOfTime), at_most(0.01):
+    with pytest.raises(DrillTimeout), time_limit(0.01):
         time.sleep(600)
     assert signal.getitimer(signal.ITIMER_REAL) == (0.0, 0.0)
     assert signal.getsignal(signal.SIGALRM) == before
 
 
 def test_services_that_are_required_must_all_be_offered(play: Play) -> None:
-    play.surveyed = Surveyed(ALL[1:], ("CREDIT sale: refused (why)",))
+    play.surveyed = ServicesProbed(ALL[1:], ("CREDIT sale: refused (why)",))
     assert not play.play(Services(required=False)).broken
     course = play.play(Services(), Hold(1))
     assert course.broken == "not every service is accepted: CREDIT sale: refused (why)"
@@ -193,11 +199,11 @@ def test_services_that_are_required_must_all_be_offered(play: Play) -> None:
 
 
 def test_a_busy_machine_is_given_back(play: Play) -> None:
-    Busy(for_s=0.01)(play.stage)
+    StarveCpu(for_s=0.01)(play.stage)
     assert play.cluster.taken() == ["pause a1 a2", "resume a1 a2"]
     play.cluster.broken["pause a1 a2"] = KeyboardInterrupt()
     with pytest.raises(KeyboardInterrupt):
-        Busy(for_s=0.01)(play.stage)
+        StarveCpu(for_s=0.01)(play.stage)
     assert play.cluster.taken() == ["resume a1 a2"]
 
 
@@ -234,12 +240,12 @@ def changed_standby(**keys: Any) -> Topology:
 def test_the_whole_is_what_the_topology_keeps_in_sync(
     status: NodeStatus, standby: dict[str, Any], missing: str
 ) -> None:
-    found = lacking(status, changed_standby(**standby))
+    found = replication_gaps(status, changed_standby(**standby))
     assert re.fullmatch(f"{missing}.*" if missing else "", found)
 
 
 def test_whoever_is_down_must_not_count_any_more() -> None:
-    assert lacking(WHOLE, two_sites(), {"b2"}) == "b2 taken out of the in-sync sets"
+    assert replication_gaps(WHOLE, two_sites(), {"b2"}) == "b2 taken out of the in-sync sets"
 
 
 WITHOUT_B2 = leader(peer("a2"), peer("b1"))
@@ -248,8 +254,8 @@ WITHOUT_B2 = leader(peer("a2"), peer("b1"))
 @pytest.mark.parametrize(
     ("step", "seen", "missing"),
     [
-        (Whole(), WHOLE, ""),
-        (Whole(), WITHOUT_B2, "for b2 in sync; last seen: a1 leads"),
+        (AwaitInSync(), WHOLE, ""),
+        (AwaitInSync(), WITHOUT_B2, "for b2 in sync; last seen: a1 leads"),
         (Await(), WHOLE, ""),
         (Await(mode="in sync", active="a"), WHOLE, ""),
         (Await(mode="degraded"), WHOLE, "for the mode 'degraded'"),
@@ -262,16 +268,16 @@ def test_what_is_awaited_is_all_of_it(step: Step, seen: NodeStatus | None, missi
     if not missing:
         step(play.stage)
         return
-    with pytest.raises(NotReached, match=missing):
+    with pytest.raises(WaitTimeout, match=missing):
         step(play.stage)
 
 
 def test_a_whole_that_does_not_come_is_only_told_where_it_is_not_required() -> None:
     play = Play(WITHOUT_B2)
-    Whole(required=False)(play.stage)
+    AwaitInSync(required=False)(play.stage)
     assert play.said[-1].startswith("continuing after a timeout: ")
     play.stage.nemesis.inject(Kill("b2"))
-    Whole()(play.stage)
+    AwaitInSync()(play.stage)
     assert play.said[-1].startswith("replicas in sync: ")
 
 
@@ -280,8 +286,8 @@ def test_a_whole_that_does_not_come_is_only_told_where_it_is_not_required() -> N
     [
         ([{"a1": 7, "a2": 6}], None, ""),
         ([{"a2": 6}, {"a1": 7, "a2": 6}], None, ""),  # a busy machine may not answer at first
-        ([{"a1": 7, "a2": 6}, {"a1": 7, "a2": 7}], PromiseBroken, "a2 was cut off, .* 6 to 7"),
-        ([{"a1": 7, "a2": 6}, {"a1": 8}], PromiseBroken, "a1 was cut off, .* from 7 to 8"),
+        ([{"a1": 7, "a2": 6}, {"a1": 7, "a2": 7}], StepCheckFailed, "a2 was cut off, .* 6 to 7"),
+        ([{"a1": 7, "a2": 6}, {"a1": 8}], StepCheckFailed, "a1 was cut off, .* from 7 to 8"),
         ([{}], DrillFailed, "a1, a2 did not respond"),
         ([{"a1": 7, "a2": 6}, {"a2": 6}], DrillFailed, "a1 did not respond"),
     ],
@@ -302,11 +308,11 @@ def test_a_site_settles_nothing_by_the_word_of_each_of_its_nodes(
     play = Play()
     monkeypatch.setattr(play.cluster, "statuses", statuses)
     if problem is None:
-        Frozen("a")(play.stage)
+        ExpectNoCommits("a")(play.stage)
         assert play.said == ["site a commits nothing: a1 at 7, a2 at 6"]
         return
     with pytest.raises(DrillFailed, match=words) as caught:
-        Frozen("a")(play.stage)
+        ExpectNoCommits("a")(play.stage)
     assert type(caught.value) is problem
     assert play.said == []
 
@@ -315,6 +321,6 @@ def test_who_counts_and_did_not_before_is_put_on_record() -> None:
     later = leader(peer("a2"), peer("b1", lag=3), peer("b2", lag=90))
     play = Play(leader(peer("a2")), later)
     for _ in range(3):
-        play.stage.lookout.leader()
+        play.stage.observer.leader()
     found = [(each.replica, each.lag) for each in play.log.events if isinstance(each, Admitted)]
     assert found == [("b1/db1", 3), ("b2/db2", 90)]

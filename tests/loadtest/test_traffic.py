@@ -7,17 +7,17 @@ from collections import Counter
 from loadtest.client.history import Intent, Result, ResultRecord
 from loadtest.client.request import Call, Request, Type
 from loadtest.client.services import DECLINE_ENDINGS, Service
-from loadtest.load.traffic import Till
+from loadtest.load.traffic import TrafficGenerator
 from tests.loadtest.small_town import live
 
 TODAY, TOMORROW = 20261123, 20261124
 
 
-def till(number: int = 0, *, seed: int = 5, tag: str = "A") -> Till:
-    return Till(seed=seed, number=number, tag=tag, business_date=TODAY)
+def till(number: int = 0, *, seed: int = 5, tag: str = "A") -> TrafficGenerator:
+    return TrafficGenerator(seed=seed, number=number, tag=tag, business_date=TODAY)
 
 
-def asked(mine: Till, actions: int = 400) -> list[Request]:
+def asked(mine: TrafficGenerator, actions: int = 400) -> list[Request]:
     return [mine.next().request for _ in range(actions)]
 
 

@@ -22,9 +22,9 @@ from loadtest.client.history import (
 )
 from loadtest.client.request import Request, Type
 from loadtest.drills.drill import Thresholds
-from loadtest.drills.verdict import Course, DrillVerdict, Ruling, course_of, judge, worst
+from loadtest.drills.verdict import DrillVerdict, Ruling, RunSummary, judge, summarise_events, worst
 from loadtest.evidence import bundle
-from loadtest.evidence.events import AnyEvent, Carried, Healed, Injected, Steady
+from loadtest.evidence.events import AnyEvent, CapacityMeasured, Healed, Injected, Steady
 from loadtest.evidence.metrics import Figures, measure
 from tests.loadtest import small_town
 
@@ -120,7 +120,7 @@ def test_the_generators_own_stalls_are_told() -> None:
 
 # --- the verdict ----------------------------------------------------------------------------------
 
-COURSE = Course("a1", 5, "a2", 9, 0.0, 1_800.0, 150.0)
+COURSE = RunSummary("a1", 5, "a2", 9, 0.0, 1_800.0, 150.0)
 PASSED = tuple(
     Finding(name, "?", Verdict.PASS, 10)
     for name in ("lost_approval", "double_effect", "divergence")
@@ -223,7 +223,7 @@ def test_the_time_of_a_fault_ends_with_the_last_steady_state(
     healed_ms: float | None,
     disturbed: tuple[float, float],
 ) -> None:
-    course = course_of(events)
+    course = summarise_events(events)
     assert (course.steady_ms, course.healed_ms, course.disturbed) == (
         steady_ms,
         healed_ms,
@@ -233,7 +233,7 @@ def test_the_time_of_a_fault_ends_with_the_last_steady_state(
 
 @pytest.mark.parametrize(("rate", "ruling"), [(150.0, Ruling.PASS), (149.0, Ruling.FAIL)])
 def test_a_system_that_does_not_carry_the_planned_peak_fails(rate: float, ruling: Ruling) -> None:
-    course = course_of([Carried("a site is away", "", rate, 150.0)])
+    course = summarise_events([CapacityMeasured("a site is away", "", rate, 150.0)])
     found = judge(Thresholds(), figures(), course, PASSED)
     (row,) = [row for row in found.rows if row.what == "carries, a site is away"]
     assert (row.limit, row.good) == (">= 150", ruling is Ruling.PASS)

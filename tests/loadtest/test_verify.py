@@ -17,12 +17,12 @@ from loadtest.checkers import checkers
 from loadtest.cli.report import verify as command
 from loadtest.client.history import Intent, Result, ResultRecord
 from loadtest.client.history_file import Recorder
-from loadtest.drills.survey import fewest, one_of_each
+from loadtest.drills.survey import min_services_available, one_of_each
 from loadtest.drills.verdict import Ruling
-from loadtest.drills.verify import Verified, verify
+from loadtest.drills.verify import VerificationResult, verify
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import read_manifest
-from loadtest.evidence.events import Admitted, AnyEvent, Broken, Stopped, Typed
+from loadtest.evidence.events import Admitted, AnyEvent, CheckFailed, OperatorCommand, Stopped
 from tests.loadtest.small_town import alter
 from tests.loadtest.told_drill import DRILL, add_events, seal
 
@@ -37,7 +37,7 @@ def reseal(folder: Path) -> None:
     bundle.seal(folder, read_manifest(folder))
 
 
-def forge(folder: Path, changes: dict[str, object]) -> Verified:
+def forge(folder: Path, changes: dict[str, object]) -> VerificationResult:
     """Change the sealed verdict, at places as "figures.p99_ms", and the manifest with it."""
     path = folder / "verdict.json"
     document = json.loads(path.read_text())
@@ -49,7 +49,7 @@ def forge(folder: Path, changes: dict[str, object]) -> Verified:
     return verify(folder)
 
 
-def what_differs(verified: Verified) -> set[str]:
+def what_differs(verified: VerificationResult) -> set[str]:
     return {each.what for each in verified.differences}
 
 
@@ -98,7 +98,9 @@ def test_a_figure_made_better_in_the_verdict_is_found(folder: Path, figure: str)
 
 
 def test_operator_steps_are_counted_again_from_the_record(folder: Path) -> None:
-    add_events(folder, Typed("kessai site switch --to b --allow-data-loss", at_ms=9_000.0))
+    add_events(
+        folder, OperatorCommand("kessai site switch --to b --allow-data-loss", at_ms=9_000.0)
+    )
     reseal(folder)
     verified = verify(folder)
     assert what_differs(verified) == {"operator steps"}
@@ -114,9 +116,9 @@ def test_offered_services_are_counted_again_from_the_histories(folder: Path) -> 
             recorder.write(Intent(ask, request.key, 9_000.0, 9_000.0, request))
             times = (9_000.0, 9_000.0, 9_100.0)
             recorder.write(ResultRecord(ask, request.key, result, *times, 1, "town"))
-    assert fewest(folder) == 2
+    assert min_services_available(folder) == 2
     path.unlink()
-    assert fewest(folder) is None
+    assert min_services_available(folder) is None
 
     rows = json.loads((folder / "verdict.json").read_text())["rows"]
     assert "services still offered" not in {row["what"] for row in rows}
@@ -138,7 +140,7 @@ def test_a_failure_told_as_a_pass_is_found(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("event", "now"),
     [
-        (Broken("a node that is cut off has committed"), Ruling.FAIL),
+        (CheckFailed("a node that is cut off has committed"), Ruling.FAIL),
         (Stopped("nobody leads"), Ruling.INCONCLUSIVE),
         (Admitted("a3/d", 50), Ruling.PASS),
         (Admitted("a3/d", 70), Ruling.FAIL),  # counted before it had caught up

@@ -42,13 +42,13 @@ DRILL: Final = Drill(
 )
 
 _EVENTS: Final = (
-    events.Led("a1", 1, at_ms=1_000.0),
+    events.LeaderObserved("a1", 1, at_ms=1_000.0),
     events.Steady(300.0, at_ms=2_000.0),
     events.Injected(0, "kill", ("a1",), "leader", at_ms=KILLED_MS),
     events.Healed(0, "a1", at_ms=BACK_MS),
     events.Admitted("a1/d", 1, at_ms=12_400.0),
     events.Steady(300.0, at_ms=14_000.0),
-    events.Led("a2", 2, at_ms=END_MS - 1.0),
+    events.LeaderObserved("a2", 2, at_ms=END_MS - 1.0),
 )
 _JOURNAL: Final[tuple[tuple[int, str, str, dict[str, int | str]], ...]] = (
     (-900, "a1", "serving", {"epoch": 1}),

@@ -11,7 +11,7 @@ from deploy.clusters.interface import SITE, Cluster
 from deploy.clusters.node_client import leader_of
 from loadtest.drills.faults import Fault
 from loadtest.drills.targets import TargetKind
-from loadtest.drills.watch import PromiseBroken
+from loadtest.drills.watch import StepCheckFailed
 
 _HANDOVER_S: Final = 10.0
 _ATTEMPTS: Final = 3
@@ -33,7 +33,7 @@ class HandOver(Fault, frozen=True, tag="handover"):
                 raise ClusterError(f"{name} refused to hand over: {answer.reason}")
             moved = partial(self.took_effect, cluster, name)
             if not cluster.wait(moved, _HANDOVER_S, _LOOK_EVERY_S):
-                raise PromiseBroken(f"no node took over from {name} within {_HANDOVER_S:.0f} s")
+                raise StepCheckFailed(f"no node took over from {name} within {_HANDOVER_S:.0f} s")
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
         leader = leader_of(cluster.statuses())
@@ -61,7 +61,7 @@ class Switch(Fault, frozen=True, tag="switch"):
                 reason = cluster.switch_site(leader.node, to).reason
             if cluster.wait(switched, _WITHIN_S, _LOOK_EVERY_S):
                 return
-        raise PromiseBroken(f"{to} did not become active in {_ATTEMPTS} attempts: {reason}")
+        raise StepCheckFailed(f"{to} did not become active in {_ATTEMPTS} attempts: {reason}")
 
     def took_effect(self, cluster: Cluster, name: str) -> bool | None:
         leader = leader_of(cluster.statuses())

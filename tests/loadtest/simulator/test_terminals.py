@@ -18,7 +18,7 @@ from loadtest.client.history import Intent, Line, Result, ResultRecord, Unsent, 
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
 from loadtest.drills.survey import one_of_each
-from loadtest.load.traffic import Till
+from loadtest.load.traffic import TrafficGenerator
 from loadtest.simulator import judge
 from loadtest.simulator.events import Kind
 from loadtest.simulator.grpc import Answer, Attempt, Front, Status, service, settlement
@@ -216,7 +216,7 @@ def world() -> Iterator[World]:
 
 def cash_sale() -> Request:
     """A credit sale of ¥12,800 whose customer will pay otherwise after a fault slip."""
-    till = Till(seed=1, number=0, tag="SIM", business_date=BUSINESS_DATE)
+    till = TrafficGenerator(seed=1, number=0, tag="SIM", business_date=BUSINESS_DATE)
     sales = (till.request(Service.CREDIT, Type.SALE, 12_800, "tok-1") for _ in itertools.count())
     return next(sale for sale in sales if till.after_slip(sale))
 
