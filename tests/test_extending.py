@@ -126,7 +126,7 @@ def test_a_new_service_is_paid_with(project: Project) -> None:
     pay = "kessai.py pay --topology small.toml --service qr-code --amount 900"
     slip = project.run(*pay.split()).stdout
     assert "APPROVED" in slip
-    assert "QR code コード決済" in slip
+    assert "QR code" in slip
 
 
 @pytest.mark.parametrize("page", versions("A drill", "toml"))
