@@ -89,7 +89,7 @@ async def initialise(
                 await registry.transact([Unchanged(keys.configuration, 0), *guards], (put,))
         elif clock() >= until:
             raise InitialiseError(
-                f"not (yet) published under {keys.nodes} in etcd: {', '.join(missing)}; "
+                f"not registered under {keys.nodes} in etcd: {', '.join(missing)}; "
                 "are these nodes running?"
             )
         else:
@@ -103,14 +103,12 @@ def _configuration(plan: Plan, nodes: Mapping[str, NodeRecord]) -> Configuration
     full = [f"{node.node} (last index {node.last_index})" for node in planned if node.last_index]
     if full:
         raise InitialiseError(
-            f"a new cluster begins with empty nodes, but these hold a log: {', '.join(full)}"
+            f"a new cluster needs empty nodes, but these have log entries: {', '.join(full)}"
         )
     for site, there in sites.items():
         for node in there:
             if node.site != site:
-                raise InitialiseError(
-                    f"{node.node} says that it is in site {node.site!r}, not {site!r}"
-                )
+                raise InitialiseError(f"{node.node} reports site {node.site!r}, not {site!r}")
     in_sync = {
         site: frozenset(
             ReplicaId(node.node, node.disk) for node in there if site not in plan.in_batches

@@ -52,7 +52,7 @@ class Configuration(msgspec.Struct, frozen=True):
         if not self.cluster_id:
             raise ConfigurationError("a configuration needs a cluster id")
         if self.copies_min < 1:
-            raise ConfigurationError(f"copies_min is at least 1, not {self.copies_min}")
+            raise ConfigurationError(f"copies_min must be at least 1, not {self.copies_min}")
         if not self.in_sync.get(self.active_site):
             raise ConfigurationError(
                 f"the in-sync set of the active site {self.active_site!r} is empty"
@@ -60,7 +60,7 @@ class Configuration(msgspec.Struct, frozen=True):
         if len(self.members) != sum(map(len, self.in_sync.values())):
             raise ConfigurationError("a replica is in the in-sync sets of two sites")
         if self.members & self.given_up:
-            raise ConfigurationError("a disk that was given up is in an in-sync set")
+            raise ConfigurationError("a discarded replica is in an in-sync set")
 
     @property
     def active_set(self) -> frozenset[ReplicaId]:
@@ -180,12 +180,12 @@ def switch_refusal(configuration: Configuration, to: str) -> str:
     count, copies_min = len(configuration.in_sync[to]), configuration.copies_min
     if majority(count) >= copies_min:
         return ""
-    counting = f"{count} replicas count" if count > 1 else f"{count or 'no'} replica counts"
+    counting = f"{count} in-sync replicas" if count > 1 else f"{count or 'no'} in-sync replica"
     least = max(1, 2 * (copies_min - 1))  # the smallest set whose majority is copies_min
     return (
-        f"site {to} is not in sync: {counting} there, a switch needs {least} "
+        f"site {to} is not in sync: it has {counting}, and a switchover needs {least} "
         f"(copies_min {copies_min}); "
-        f"the leader in {configuration.active_site} takes replicas back as they catch up"
+        f"the leader in {configuration.active_site} readmits replicas as they catch up"
     )
 
 
@@ -196,7 +196,7 @@ def target_refusal(configuration: Configuration, to: str) -> str:
         there = f"there are {' and '.join(sites)}" if len(sites) > 1 else f"there is {sites[0]}"
         return f"no site {to}; {there}"
     if to == configuration.active_site:
-        return f"site {to} is the active one already"
+        return f"site {to} is already active"
     return ""
 
 
@@ -235,15 +235,13 @@ def plan_with_loss(
     if refusal:
         raise SwitchRefused(refusal)
     if not switch_refusal(configuration, to):
-        raise SwitchRefused(
-            f"site {to} is in sync: switch without loss, there is nothing to give up"
-        )
+        raise SwitchRefused(f"site {to} is in sync: use a normal switchover, which loses no data")
     former = configuration.members - configuration.in_sync[to]
     unfit = sorted(str(replica) for replica in survivors & (former | configuration.given_up))
     if unfit:
-        raise SwitchRefused(f"not disks that site {to} can begin with: {', '.join(unfit)}")
+        raise SwitchRefused(f"replicas not eligible for promotion in site {to}: {', '.join(unfit)}")
     if not survivors:
-        raise SwitchRefused(f"no replica answers in site {to}: start its nodes first")
+        raise SwitchRefused(f"no replica is reachable in site {to}: start its nodes first")
     try:
         return msgspec.structs.replace(
             configuration,

@@ -79,7 +79,7 @@ class Campaigns:
     def ask(self, asked: Campaign, now_ms: int, out: Output) -> None:
         """The replica wants the key; whatever it wanted before is lost."""
         if self._awaited is not None:
-            self.lose(self._awaited, "another campaign was asked for", out)
+            self.lose(self._awaited, "superseded by a newer campaign", out)
         record = msgspec.structs.replace(self._record, nonce=f"{self._life}.{asked.attempt}")
         put = PutLeader(record, asked.suspected, asked.configuration_revision, self._lease)
         attempt = Attempt(asked.attempt, put, now_ms + self._campaign_ms)
@@ -118,7 +118,7 @@ class Campaigns:
         elif seen.configuration_revision != attempt.put.configuration_revision:
             self.lose(attempt, f"the configuration is at {seen.configuration_revision}", out)
         elif seen.epoch not in (0, attempt.put.suspected):
-            holder = seen.leader.node if seen.leader else "a record nobody can read"
+            holder = seen.leader.node if seen.leader else "an unreadable leader record"
             self.lose(attempt, f"{holder} leads, epoch {seen.epoch}", out)
         else:
             # The guard holds: the key is as it was, or has gone since it was suspected (E2a).
@@ -154,7 +154,7 @@ class Campaigns:
         if attempt is None:
             return
         if now_ms >= attempt.give_up_ms:
-            self.lose(attempt, f"no outcome in time: {attempt.trouble}", out)
+            self.lose(attempt, f"campaign timed out: {attempt.trouble}", out)
         elif attempt.retry_at_ms is not None and now_ms >= attempt.retry_at_ms:
             self._send(attempt, out)
 
@@ -417,7 +417,7 @@ class Election:
         self._leader_as_of, self.epoch = as_of, epoch
         for gone in [won for won in self._wins if won != epoch]:
             taken = self._wins.pop(gone).attempt
-            self._campaigns.lose(taken, "the key was taken away at once", out)
+            self._campaigns.lose(taken, "lost the leader key before confirming it", out)
         if epoch != self._held:
             self._held = 0
         self._deleting = {e: at for e, at in self._deleting.items() if e == epoch or e > as_of}

@@ -110,7 +110,7 @@ class Stream:
         try:
             await self._wait(task, within_s)
             if not task.done():
-                raise self._lost("no answer in time")
+                raise self._lost("timed out")
             answer = task.result()
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError) as problem:
             raise self._lost(words_for(problem)) from problem
@@ -126,7 +126,7 @@ class Stream:
             {task, self._left}, timeout=within_s, return_when=asyncio.FIRST_COMPLETED
         )
         if self._left.done() and not task.done():
-            raise Unavailable(f"etcd at {self._member.endpoint}: left for another member")
+            raise Unavailable(f"etcd at {self._member.endpoint}: switched to another member")
 
     def _lost(self, why: str) -> Unavailable:
         self._finder.doubt(self._member)
@@ -342,11 +342,11 @@ class Registry:
         try:
             async with asyncio.timeout(self._deadline_s):
                 if not await member.connect(self._deadline_s):
-                    raise Unavailable(f"etcd at {member.endpoint}: takes no connections")
+                    raise Unavailable(f"etcd at {member.endpoint}: connection failed")
                 await self._check(member)
                 await member.kv.Range(_LOOK, metadata=_HAS_LEADER)
         except TimeoutError:
-            raise Unavailable(f"etcd at {member.endpoint}: no answer in time") from None
+            raise Unavailable(f"etcd at {member.endpoint}: timed out") from None
         except grpc.aio.AioRpcError as problem:
             raise failure(problem, member.endpoint) from problem
 

@@ -62,7 +62,7 @@ def words_for(problem: Exception) -> str:
     """A stream's failure in a few words, for people."""
     if isinstance(problem, grpc.aio.AioRpcError):
         return problem.details() or problem.code().name
-    return "no answer in time" if isinstance(problem, TimeoutError) else str(problem)
+    return "timed out" if isinstance(problem, TimeoutError) else str(problem)
 
 
 M = TypeVar("M")

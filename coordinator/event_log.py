@@ -109,7 +109,7 @@ class Recorder:
         """Say how much was dropped, once there is room to."""
         if self._dropped:
             dropped, self._dropped = self._dropped, 0
-            why = f"{dropped} events of {self._source} were dropped here: etcd was away too long"
+            why = f"{dropped} events of {self._source} were dropped: etcd was unreachable"
             self._queue("events-dropped", why, 0, 0)
 
     def _queue(self, kind: str, why: str, epoch: int, index: int) -> None:

@@ -66,7 +66,7 @@ class Keys:
 def _part(name: str) -> str:
     """`name`, which may stand between two slashes of a key."""
     if not name or "/" in name:
-        raise RecordError(f"a name is not empty and has no slash: {name!r}")
+        raise RecordError(f"a name must be non-empty and contain no slash: {name!r}")
     return name
 
 

@@ -163,8 +163,8 @@ async def _send(
             raise SwitchRefused("automatic failover is paused")
         raise SwitchRefused(_overtaken(planned, revision, seen_in_outcome(keys, outcome)))
     raise OutcomeUnknown(
-        f"nobody knows whether site {planned.active_site} was made active, and it may still "
-        f"happen: look at the configuration before anything else ({trouble})"
+        f"the switchover to site {planned.active_site} has an unknown outcome and may still "
+        f"commit: check `kessai status` before you continue ({trouble})"
     ) from trouble
 
 
@@ -172,14 +172,14 @@ def _overtaken(planned: Configuration, revision: int, seen: Seen) -> str:
     """Why the guard failed: somebody else's switch, or any other change."""
     now = seen.configuration_revision
     if now == revision:
-        return "another leader was elected in between: look again"
+        return "another leader was elected concurrently: check the status and retry"
     if seen.configuration is not None and seen.configuration.active_site == planned.active_site:
-        return f"somebody else made site {planned.active_site} the active one, at revision {now}"
+        return f"a concurrent switchover made site {planned.active_site} active at revision {now}"
     return _moved_on(revision, now)
 
 
 def _moved_on(revision: int, found: int) -> str:
     return (
-        f"a set change got in between: the configuration is at revision {found}, not {revision}; "
-        "look again"
+        f"concurrent membership change: the configuration is at revision {found}, not {revision}; "
+        "check the status and retry"
     )

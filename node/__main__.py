@@ -48,7 +48,7 @@ def main() -> int:
     parser.add_argument(
         "--new-disk",
         action="store_true",
-        help="put a refused disk's files aside and begin with an empty one (another replica)",
+        help="move the existing data aside and start as a new, empty replica",
     )
     arguments = parser.parse_args()
     # Until the node runs and takes it: without a handler it never ends process 1 of a container.
@@ -57,7 +57,7 @@ def main() -> int:
         settings = load(arguments.settings)
         tls = checked_credentials(settings.tls)
         if arguments.new_disk:
-            complain(f"kept aside: {set_aside(Path(settings.folder))}")
+            complain(f"old data moved to: {set_aside(Path(settings.folder))}")
         store, recovered = _open(settings)
     except (CertificateError, SettingsError, StoreRefused) as problem:
         complain(f"refused to start: {problem}")
@@ -98,7 +98,7 @@ def _open(settings: Settings) -> tuple[Store, Recovered]:
             )
         except StoreFull as problem:
             if not told:
-                complain(f"waiting for room: {problem}")
+                complain(f"waiting for disk space: {problem}")
             told = True
             time.sleep(LOOK_FOR_ROOM_S)
 

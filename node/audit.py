@@ -82,7 +82,7 @@ async def export(
             ending.cancel()
         if ended:
             raise AuditUnavailable(
-                f"the export was not read on for {patience_s:g} s, and has ended: begin again"
+                f"the export timed out after {patience_s:g} s without a read: start it again"
             )
 
 

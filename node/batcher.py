@@ -61,8 +61,8 @@ class Stamps:
         if ahead_ms > AHEAD_MS:
             if not self._doubted:
                 self._alarm(
-                    f"the wall clock is {ahead_ms // 1000} s ahead of the log's time: settlements "
-                    "are stamped without it"
+                    f"the wall clock is {ahead_ms // 1000} s ahead of the log's time: timestamps "
+                    "follow the monotonic clock instead"
                 )
             wall_ms = due_ms
         self._doubted = ahead_ms > AHEAD_MS
@@ -199,7 +199,7 @@ class Batcher:
                     Refusal(
                         RefusalKind.KEY_REUSED,
                         "stan",
-                        f"key {command.key} is under way with other content",
+                        f"key {command.key} is in flight with different content",
                     )
                 )
             else:
@@ -305,7 +305,7 @@ class Batcher:
         try:
             answers = self._admit([pending.command for pending in batch.pending], stamp_ms)
         except Exception as problem:  # told to every caller, whatever it was
-            reason = f"the ledger could not be asked: {problem}"
+            reason = f"ledger read failed: {problem}"
             self._under_way -= 1
             self._fail(batch, lambda: StorageDown(reason))
             return

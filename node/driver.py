@@ -278,7 +278,7 @@ class Snapshots:
         def made(future: Future[SnapshotFile]) -> None:
             problem = future.exception()
             if problem is not None:
-                self._say("snapshot", f"could not be made for {node}: {problem}")
+                self._say("snapshot", f"could not be created for {node}: {problem}")
                 return
             file = future.result()
             self._feed(SnapshotMade(node, file.index, file.epoch, file.hash))
@@ -289,7 +289,7 @@ class Snapshots:
         try:
             making = self._store.make_snapshot()
         except (StoreFailed, StoreClosed) as problem:
-            self._say("snapshot", f"could not be made for {node}: {problem}")
+            self._say("snapshot", f"could not be created for {node}: {problem}")
         else:
             making.add_done_callback(relay)
 

@@ -128,7 +128,7 @@ class ReplicatedLedger:
         return self._terminals.get(self._replica.leader or self._heir, "")
 
     def _does_not_lead(self) -> str:
-        return f"this node does not lead; {self._replica.leader or 'nobody known'} does"
+        return f"this node is not the leader (leader: {self._replica.leader or 'unknown'})"
 
     # -- what the front asks --------------------------------------------------------------------
 
@@ -198,14 +198,14 @@ class ReplicatedLedger:
         if not self._serving:
             return WindowsReply(refused=self._does_not_lead())
         if self._replica.state.log_format < 2:
-            return WindowsReply(refused="an old log format is written: `kessai upgrade finish`")
+            return WindowsReply(refused="the log format is too old: run `kessai upgrade finish`")
         try:
             wanted = decode_windows(text)
         except msgspec.MsgspecError as problem:
             return WindowsReply(refused=str(problem))
         why = self.windows.refusal(wanted, now_ms)
         if not why and isinstance(await self.batcher.submit(order(wanted)), Refusal):
-            why = "the windows were changed meanwhile"
+            why = "the windows were changed concurrently"
         return await self.read_windows(why)
 
     async def read_windows(self, refused: str = "") -> WindowsReply:
@@ -272,11 +272,11 @@ class ReplicatedLedger:
     async def _is_taken(self, epoch: int) -> bool:
         """Does a promotion hold the leader key at `epoch`? Nobody could lead below one made up."""
         if self.driver.session is None:
-            raise EtcdAway("this node is only starting")
+            raise EtcdAway("this node is still starting")
         try:
             return await self.driver.session.promotion_epoch() == epoch
         except RegistryError as problem:
-            raise EtcdAway(f"etcd cannot be asked for epoch {epoch}: {problem}") from problem
+            raise EtcdAway(f"cannot verify epoch {epoch} in etcd: {problem}") from problem
 
     async def audit(self, at_index: int, incremental: bool = False) -> AuditReply:
         return await audit.audit(self._store, self._replica.state.me.node, at_index, incremental)
@@ -445,4 +445,4 @@ def _cannot_read(node: str, log_format: int) -> str:
     that is away."""
     if log_format:
         return f"{node} reads log entries up to format {log_format} only: upgrade it"
-    return f"{node} is away, and has not said what it reads: start it"
+    return f"{node} is down, so its supported log format is unknown: start it"

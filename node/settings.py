@@ -96,11 +96,11 @@ def load(path: Path) -> Settings:
     """Read and check a settings file. Raises `SettingsError` saying what is wrong and where."""
     settings = read(path, Settings)
     if any(peer.node == settings.node for peer in settings.others):
-        raise SettingsError(f"{path}: others names the node {settings.node!r} itself")
+        raise SettingsError(f"{path}: `others` must not include this node, {settings.node!r}")
     for name in ("terminals", "peers", "replication", "metrics"):
         address: str = getattr(settings, name)
         if not settings.tls and not address.startswith(("127.", "localhost:", "[::1]:")):
             raise SettingsError(
-                f"{path}: {name}: {address} can be reached from outside: name a certificate (`tls`)"
+                f"{path}: {name}: {address} is not on loopback and needs a certificate (`tls`)"
             )
     return settings

@@ -108,9 +108,9 @@ def manoeuvre(replica: Replica) -> str:
         return ""
     under_way = []
     if role.change is not None:
-        under_way.append(f"set change, {role.change.phase}: {role.change.why}")
+        under_way.append(f"membership change, {role.change.phase}: {role.change.why}")
     if role.move is not None and role.move.site:
-        under_way.append(f"switch to site {role.move.site}, {role.move.phase}")
+        under_way.append(f"switchover to site {role.move.site}, {role.move.phase}")
     elif role.move is not None:
         under_way.append(f"handover to {role.move.target.node}")
     return "; ".join(under_way)

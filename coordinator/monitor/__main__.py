@@ -59,7 +59,9 @@ async def _run(settings: CoordinatorSettings, tls: Credentials | None) -> int:
     work = [
         asyncio.ensure_future(each) for each in (registry.tend(), recorder.run(), monitor.run())
     ]
-    started = f"in {settings.place}, {settings.switching.mode}, watches {len(settings.nodes)} nodes"
+    started = (
+        f"in {settings.place}, {settings.switching.mode}, monitoring {len(settings.nodes)} nodes"
+    )
     journal.say("started", started)
     recorder.say("coordinator-started", started)
     exit_code = 0

@@ -76,17 +76,17 @@ def judge(
     told = " and ".join(complaints)
     needed = majority(len(configuration.in_sync) + 1)  # of the sites and the witness (X5)
     if len(complaints) < needed:
-        return Decision(f"only {told} sees site {active} serve nobody; {needed} places must")
-    evidence = f"site {active} serves no terminals as seen from {told}"
+        return Decision(f"site {active} is unavailable only from {told}; {needed} must agree")
+    evidence = f"site {active} is unavailable from {told}"
     refusal = switch_refusal(configuration, standby)
     if refusal:
-        return Decision(f"{evidence}; no switch: {refusal}", event="switch-blocked")
+        return Decision(f"{evidence}; failover blocked: {refusal}", event="switch-blocked")
     if switching.mode is Mode.AUTOMATIC:
         if not paused:
             return Decision(evidence, to=standby)
         evidence += "; automatic failover is paused"
     if switching.mode is Mode.OBSERVE_ONLY:
-        why = f"would have switched to site {standby}: {evidence}"
+        why = f"would have failed over to site {standby}: {evidence}"
         return Decision(why, event="would-have-switched")
     return Decision(f"{evidence}: kessai site switch --to {standby}", event="switch-proposed")
 

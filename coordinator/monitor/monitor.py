@@ -86,7 +86,7 @@ class Monitor:
         self._trouble = asyncio.Event()
         self._asked_often = {node.site: asyncio.Event() for node in settings.nodes}
         self._urgent = asyncio.Event()
-        self._says = "began to look"
+        self._says = "monitoring started"
         self._proposal = ""
         self._told = ""  # the event of which the operator was last told
         self._complained = False
@@ -204,7 +204,7 @@ class Monitor:
         self._says = decision.why
         self._proposal = decision.why if decision.event == "switch-proposed" else ""
         if decision.to:
-            self._says = f"switches to site {decision.to}: {decision.why}"
+            self._says = f"failing over to site {decision.to}: {decision.why}"
             await self._switch(decision.to, decision.why, revision)
             return
         if decision.event not in ("", self._told):  # once as long as it stays so
@@ -246,14 +246,14 @@ class Monitor:
         if self._complained:
             if mine.awaited or mine.unserved_ms:
                 return
-            kind, what, facts = "served", "served here again", NO_FACTS
+            kind, what, facts = "served", "available again from this location", NO_FACTS
         elif configuration and (words := complaint(mine, configuration, self._switching)):
-            kind, what = "unserved", f"not served here for {words}"
+            kind, what = "unserved", f"unavailable from this location for {words}"
             facts = {"patience_ms": int(patience_ms(mine, configuration, self._switching))}
         else:
             return
         self._complained = not self._complained
-        self._note(kind, f"terminals of site {mine.active_site} are {what}", epoch, facts)
+        self._note(kind, f"site {mine.active_site} is {what}", epoch, facts)
 
     # --- etcd ---------------------------------------------------------------------------------
 
@@ -269,7 +269,7 @@ class Monitor:
             self._away_since_ms = None
             self._weigh()
             place = self._settings.place
-            self._note("etcd-back", f"etcd did not answer {place} for {away_ms} ms")
+            self._note("etcd-back", f"etcd was unreachable from {place} for {away_ms} ms")
 
 
 def _now_ms() -> float:

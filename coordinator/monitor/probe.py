@@ -221,8 +221,8 @@ class Probe:
             path.unanswered = 0
             await path.line.anew()
         if there:
-            return Answer(Reach.STALLS, "no proof of its lead in time")
-        return Answer(Reach.SILENT, "no answer in time")
+            return Answer(Reach.STALLS, "leadership check timed out")
+        return Answer(Reach.SILENT, "timed out")
 
     async def _inquire(self, path: _Path, number: int, heard: asyncio.Future[Answer]) -> None:
         """Hand the answer to whoever waits for it, or say that it came late."""

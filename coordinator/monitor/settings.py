@@ -68,7 +68,7 @@ def load(path: Path) -> CoordinatorSettings:
     except RecordError as problem:
         raise SettingsError(f"{path}: {problem}") from problem
     if not settings.etcd:
-        raise SettingsError(f"{path}: etcd names no endpoint")
+        raise SettingsError(f"{path}: `etcd` must list at least one endpoint")
     if not settings.nodes:
-        raise SettingsError(f"{path}: nodes names no node to watch")
+        raise SettingsError(f"{path}: `nodes` must list at least one node")
     return settings

@@ -31,7 +31,7 @@ class SiteHealth:
     """
 
     def __init__(self, nodes: Mapping[str, str], agree_ms: float, now_ms: float) -> None:
-        unasked = Answer(Reach.SILENT, "not asked yet")
+        unasked = Answer(Reach.SILENT, "not probed yet")
         self._nodes = {node: _Seen(site, unasked) for node, site in sorted(nodes.items())}
         self._agree_ms = agree_ms
         self._at_ms = now_ms

@@ -126,7 +126,7 @@ def gather(books: Books, key: str, record: Record) -> None:
         books.say(f"{key}: holds the receipt of {record.receipt.key}")
     if record.receipt.outcome != Outcome.APPROVED:
         if record.close_number or record.captured_minor:
-            books.say(f"{key}: not approved, yet it counts")
+            books.say(f"{key}: not approved, but included in totals")
         return
     if record.type == Type.CLOSE:
         books.closes[key] = tuple(total for total in record.receipt.totals if total.count)
@@ -174,9 +174,11 @@ def check_record(books: Books, key: str, record: Record) -> None:
     authorised = record.type == Type.AUTHORISE
     captured = acts.captured_minor if authorised else record.amount_minor
     if record.captured_minor != captured or captured > record.amount_minor:
-        books.say(f"{key}: {record.captured_minor} captured, its acts make {captured}")
+        books.say(f"{key}: {record.captured_minor} captured, its records sum to {captured}")
     if record.refunded_minor != acts.refunded_minor or acts.refunded_minor > captured:
-        books.say(f"{key}: {record.refunded_minor} refunded, its acts make {acts.refunded_minor}")
+        books.say(
+            f"{key}: {record.refunded_minor} refunded, its records sum to {acts.refunded_minor}"
+        )
     if acts.undone != (record.state in _UNDONE):
         books.say(f"{key}: {State(record.state).name}, but undone {acts.undone} times")
     if acts.reversed and not charges_nothing(record):
@@ -203,7 +205,7 @@ def _compare_totals(storage: LedgerStorage, books: Books) -> None:
         total = closing.total
         place = (closing.terminal, total.service, closing.close_number)
         if key != closing_key(*place):
-            books.say(f"closing {key}: holds another's")
+            books.say(f"closing {key}: stored under the wrong key")
         if closing.key not in taken:
             books.say(f"closing {key}: its close {closing.key} is not an approved one")
         taken.setdefault(closing.key, []).append(total)
@@ -212,7 +214,7 @@ def _compare_totals(storage: LedgerStorage, books: Books) -> None:
         closed[closing.terminal, total.service] += 1
     for key, totals in books.closes.items():
         if sorted(taken[key], key=lambda total: total.service) != list(totals):
-            books.say(f"{key}: its closings are not what its receipt says")
+            books.say(f"{key}: its closings differ from its receipt")
     for terminal, till in _rows(storage, Table.TOTAL, decode_till, books):
         for service, line in till.items():
             place = (terminal, service, line.close_number)
@@ -225,16 +227,16 @@ def _compare_totals(storage: LedgerStorage, books: Books) -> None:
     for terminal, service in closed:
         books.say(f"total {terminal} service {service}: closed, but has no open line")
     for place in books.sums:
-        books.say(f"close {closing_key(*place)}: acts counted in it, but it is not there")
+        books.say(f"close {closing_key(*place)}: missing, but records refer to it")
     for service in sorted(net.keys() | books.live_minor.keys()):
         kept, live = net.get(service, 0), books.live_minor.get(service, 0)
         if kept != live:
-            books.say(f"service {service}: totals make {kept}, records {live}")
+            books.say(f"service {service}: totals sum to {kept}, records to {live}")
 
 
 def _compare(books: Books, name: str, stored: ServiceTotal, found: ServiceTotal | None) -> None:
     if stored != found:
-        books.say(f"{name}: {stored}, its acts make {found}")
+        books.say(f"{name}: {stored}, its records sum to {found}")
 
 
 def net_minor(total: ServiceTotal) -> int:
@@ -246,7 +248,7 @@ def _compare_balances(storage: LedgerStorage, books: Books) -> None:
     for key, account in _rows(storage, Table.BALANCE, decode_account, books):
         balance = books.balances.pop(key, 0)
         if account.balance_minor != balance or balance < 0:
-            books.say(f"balance {key}: {account.balance_minor}, its records make {balance}")
+            books.say(f"balance {key}: {account.balance_minor}, its records sum to {balance}")
         holder = books.coupons.pop(key, "")
         if account.used_by != holder:
             books.say(f"coupon {key}: used by {account.used_by!r}, its records say {holder!r}")
@@ -331,12 +333,12 @@ def unlogged(storage: LedgerStorage, index: int, entries: Iterable[tuple[int, by
                 and record.receipt.index > index
                 and not _is_made_by(record, command, at)
             ):
-                problems.append(f"{Table.RECORD} {key}: not what the log makes of it")
+                problems.append(f"{Table.RECORD} {key}: differs from the log")
         logged.update(first)
     for key, row in storage.scan(Table.RECORD):
         record = decode_record(row)
         if record.receipt.index > index and record.type and key not in logged:
-            problems.append(f"{Table.RECORD} {key}: of entry {record.receipt.index}, not in it")
+            problems.append(f"{Table.RECORD} {key}: not in its log entry {record.receipt.index}")
     return problems[:PROBLEMS_MAX]
 
 
@@ -358,7 +360,7 @@ def differences(stored: LedgerStorage, derived: LedgerStorage) -> list[str]:
         ours, theirs = dict(stored.scan(table)), derived.scan(table)
         for key, row in theirs:
             if ours.pop(key, None) != row:
-                problems.append(f"{table} {key}: not what the log makes of it")
+                problems.append(f"{table} {key}: differs from the log")
         problems.extend(f"{table} {key}: not in the log" for key in ours)
     return problems[:PROBLEMS_MAX]
 

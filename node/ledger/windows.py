@@ -111,20 +111,20 @@ class Windows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def refusal(self, wanted: Windows, at_ms: int) -> str:
         """Why this cannot become `wanted`, in words; empty if it can."""
         if wanted.revision != self.revision + 1:
-            return f"revision {self.revision} is in force: the windows were changed meanwhile"
+            return f"revision {self.revision} is in force: the windows were changed concurrently"
         ids = [each.id for each in wanted.windows]
         if len(ids) > len(set(ids)):
-            return "two windows have one id"
+            return "two windows have the same id"
         for each in wanted.windows:
             if not each.start_ms < each.end_ms or not each.stops:
-                return f"{each.id}: it must begin before it ends, and stop something"
+                return f"{each.id}: a window must start before it ends and have at least one stop"
         after = {each.id: each for each in wanted.windows}
         for each in self.windows:
             now = after.get(each.id)
             if each.is_open(at_ms) and (
                 now is None or msgspec.structs.replace(now, end_ms=each.end_ms) != each
             ):
-                return f"{each.id} holds now: it can only be ended or extended"
+                return f"{each.id} is active: it can only be ended or extended"
         return ""
 
 
@@ -209,7 +209,7 @@ def refused(windows: Windows, act: Act, service: int, terminal: str, at_ms: int)
     # Capped, because a window may end late in the year 9999.
     ends_jst = datetime.fromtimestamp(min(ends_ms + _JST_OFFSET_MS, _LAST_MS) / 1000, UTC)
     name, name_ja = "the close of all services", "一括日計"
-    fallback, fallback_ja = "ask again afterwards", "再開後にもう一度操作してください"
+    fallback, fallback_ja = "retry after the service window", "再開後にもう一度操作してください"
     if service:
         words = WORDINGS[Service(service)]
         name, name_ja = words.name, words.name_ja

@@ -118,8 +118,8 @@ def _contradiction(state: State, what: str) -> PeerBreach | ProtocolBreach:
     if state.configuration is None or state.me in state.configuration.members:
         return PeerBreach(f"the leader {what}")
     return ProtocolBreach(
-        f"the leader {what}: this disk holds what a promotion with loss has given up; keep its "
-        "files for the books, and come back with a new disk"
+        f"the leader {what}: this replica has entries that a forced failover discarded; keep its "
+        "files for reconciliation, and replace it with `kessai new-disk`"
     )
 
 
@@ -190,7 +190,7 @@ class Follower(msgspec.Struct):
         self.distrusted = epoch
         self.distrusted_until = now + DISTRUST * self.state.timings.eviction_ms
         self.state.fetching = None
-        self.state.event("breach", f"{leader} leads epoch {epoch} and is refused: {breach}")
+        self.state.event("breach", f"rejected leader {leader} of epoch {epoch}: {breach}")
 
     def distrusts(self, epoch: int, now: float) -> bool:
         """Is what the leader of `epoch` says to be dropped unheard?"""
@@ -310,7 +310,7 @@ class Follower(msgspec.Struct):
                 return
             # Spread the candidates a little: the first one usually spares the others the try.
             if now - self.key_absent_since >= self.state.timings.heartbeat_ms * self.patience / 2:
-                self._campaign(0, "nobody holds the leader key", "no leader", now)
+                self._campaign(0, "the leader key is absent", "no leader", now)
             return
         if not self.suspects(now):
             return

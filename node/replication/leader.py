@@ -209,7 +209,7 @@ class Leader(msgspec.Struct):
         self.move_refused = self._move_refusal()
         if not self.move_refused and target.copies() < target.copies_min:
             least = target.copies_min
-            self.move_refused = f"{target.copies()} copies are held, not {least}: start more nodes"
+            self.move_refused = f"{target.copies()} copies, but {least} required: start more nodes"
         if not self.move_refused:
             words = f"log format {asked.log_format}, copies_min {asked.copies_min}"
             self._begin_change(target, words, now)
@@ -217,11 +217,11 @@ class Leader(msgspec.Struct):
     def _move_refusal(self) -> str:
         """Why no planned move can begin just now, in words; "" where one can."""
         if not self.serving:
-            return "this leader is only starting"
+            return "this leader is still starting"
         if self.move is not None:
-            return "a planned move is under way already"
+            return "a leadership transfer is already in progress"
         if self.change is not None:
-            return f"the in-sync sets are being changed ({self.change.why}); try again"
+            return f"a membership change is in progress ({self.change.why}); try again"
         return ""
 
     def _tend_move(self, now: float) -> None:
@@ -235,7 +235,7 @@ class Leader(msgspec.Struct):
     def _call_off(self, why: str) -> None:
         """Call the move off: proposals are taken again."""
         if self.move is not None:
-            self.state.event(self.move.kind, f"{why}: going on")
+            self.state.event(self.move.kind, f"{why}: resuming as leader")
         self.move = None
 
     # -- the in-sync sets -----------------------------------------------------------------------
@@ -245,7 +245,7 @@ class Leader(msgspec.Struct):
         change = self.change
         if change is not None:
             if change.may_be_given_up(now):
-                self.state.event("set-change", f"given up before it was sent: {change.why}")
+                self.state.event("set-change", f"abandoned before it was sent: {change.why}")
                 self.change = None
             else:
                 self.count(now)
@@ -285,9 +285,9 @@ class Leader(msgspec.Struct):
     def on_guard_failed(self, change: int) -> None:
         """The epoch or the configuration is another's: the leadership is over (S4)."""
         if self.change is not None and change == self.change.number:
-            self.deposed = "etcd refused a change of the in-sync set"
+            self.deposed = "etcd rejected a membership change"
         elif self.move is not None and change == self.move.number:
-            self._call_off("etcd refused the switch of site")
+            self._call_off("etcd rejected the switchover")
 
     def on_configuration_seen(self, seen: ConfigurationSeen) -> None:
         """What our change would make of it may be a later leader's, too: its own answer tells (S4).
@@ -295,7 +295,7 @@ class Leader(msgspec.Struct):
         change = self.change
         sent = change.target if change is not None and change.sent_at is not None else None
         if seen.revision > self.revision and seen.configuration != sent:
-            self.deposed = "the configuration was changed by somebody else"
+            self.deposed = "the configuration was changed by another process"
 
     def answering(self, now: float, within_ms: float | None = None) -> set[ReplicaId]:
         """Who has answered within the suspicion time, or so many ms, this replica included. What a
@@ -433,7 +433,7 @@ class Leader(msgspec.Struct):
         self.change = membership.Change(
             self.state, number, self.epoch, self.revision, target, why, now
         )
-        self.state.event("set-change", f"begun: {why}")
+        self.state.event("set-change", f"started: {why}")
         self.count(now)
 
     def _adopt(self, target: Configuration, revision: int, now: float) -> None:
@@ -443,6 +443,6 @@ class Leader(msgspec.Struct):
         evicted = len(self.configuration.members - target.members)
         self.configuration, self.revision, self.change = target, revision, None
         self.state.see_configuration(target, revision)
-        self.state.event("set-change", f"made: {why}", evicted=evicted)
+        self.state.event("set-change", f"completed: {why}", evicted=evicted)
         self.count(now)
         self._answer_reads()

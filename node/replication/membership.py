@@ -148,10 +148,10 @@ def tell_of_standby(state: State, before: Configuration, after: Configuration) -
         return
     counted, counts = len(before.in_sync[standby]), len(after.in_sync[standby])
     if counts and not counted:
-        words = f"site {standby} counts again, with {counts} replica"
+        words = f"site {standby} is in sync again; in-sync replicas: {counts}"
         state.event("in-sync", words, mode="in sync")
     elif counted and not counts and standby in state.identity.batches:
-        words = f"site {standby} is fed in batches from here on"
+        words = f"site {standby} now uses asynchronous batch replication"
         state.event("batches", words, mode="batches")
     elif counted and not counts:
         words = f"degraded: standby site {standby} is not in sync"

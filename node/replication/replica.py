@@ -187,13 +187,13 @@ class Replica:
             self.dispatch(input, now)
             self._settle_role(now)
         except ProtocolBreach as breach:
-            self.halt(f"protocol breach: {breach}")
+            self.halt(f"protocol violation: {breach}")
         return self.state.out
 
     def fail(self, reason: str) -> Output:
         """A step ended in a fault of the program: what it left half done must vouch for nothing."""
         self.state.out = Output()
-        self.halt(f"fault in the program: {reason}")
+        self.halt(f"internal error: {reason}")
         return self.state.out
 
     def dispatch(self, input: Input, now: float) -> None:
@@ -338,8 +338,8 @@ class Replica:
         news = state.see_configuration(seen.configuration, seen.revision)
         if state.me in seen.configuration.given_up:
             self.halt(
-                "this disk was given up by a promotion with loss of the other site: keep its "
-                "files for the books, and come back with a new disk"
+                "this replica was discarded by a forced failover of the other site: keep its "
+                "files for reconciliation, and replace it with `kessai new-disk`"
             )
         elif news and isinstance(role, Takeover):
             # Nobody may change it while we hold the key: the key is ours no more.
@@ -391,7 +391,7 @@ class Replica:
             role.configuration, state.identity.site, others
         ):
             role.resigning = True
-            state.event("alarm", f"{state.hang_words(now)}: giving epoch {role.epoch} back")
+            state.event("alarm", f"{state.hang_words(now)}: resigning epoch {role.epoch}")
             state.out.ask_registry.append(Resign(role.epoch))
 
     def _be_fenced(self, epoch: int, now: float) -> None:
@@ -422,7 +422,7 @@ class Replica:
         self.state.out.ask_registry.append(Resign(epoch))
         if isinstance(self.role, Leader | Takeover) and epoch < self.role.epoch:
             return  # late news of an attempt before the one that won
-        self.become_follower(now, f"gave up epoch {epoch}: {why}")
+        self.become_follower(now, f"resigned epoch {epoch}: {why}")
 
     def become_follower(self, now: float, why: str) -> None:
         """End whatever else it was. An epoch once ended is never resumed (T8)."""

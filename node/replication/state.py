@@ -127,7 +127,7 @@ class State(msgspec.Struct):
         log = self.log
         base, *entries = log.between(log.base_index, log.last_index)
         if not is_chain(base.index, base.hash, entries):
-            raise ProtocolBreach("the own log is no chain")
+            raise ProtocolBreach("the local log has a broken hash chain")
 
     @property
     def log_format(self) -> int:
@@ -150,7 +150,7 @@ class State(msgspec.Struct):
 
     def tell_rolled_back(self, replica: ReplicaId) -> None:
         """Tell the operator of a disk that has lost what it vouched for (D5)."""
-        self.event("rolled-back", f"{replica} came back below what it acknowledged: not counted")
+        self.event("rolled-back", f"{replica} lost acknowledged entries: excluded from quorums")
 
     def send(self, node: str, message: Message) -> None:
         """Send what vouches for nothing."""

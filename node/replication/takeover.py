@@ -125,7 +125,7 @@ class Takeover(msgspec.Struct):
         """Promise the own epoch and fence everybody (T4)."""
         self.state.promise(self.epoch)
         self.own_write = self.state.write()
-        self.state.event("takeover", f"won epoch {self.epoch}, locking out the former leader")
+        self.state.event("takeover", f"won epoch {self.epoch}, fencing the previous leader")
         self._fence(now)
 
     def on_tick(self, now: float) -> None:
@@ -187,7 +187,7 @@ class Takeover(msgspec.Struct):
         follows = not reply.entries or is_chain(expected, chain, reply.entries[:1])
         if expected > self.state.commit and not last and not (reply.matched and follows):
             # What is committed there and pruned is another entry here: we cannot be brought level.
-            self._pass_over(f"the log of {sender} begins where ours is another", now)
+            self._pass_over(f"the log of {sender} diverges from ours at its prune point", now)
             return
         if not reply.matched:
             self._refuse(f"has another entry at index {expected}, which is committed", now)
@@ -237,7 +237,7 @@ class Takeover(msgspec.Struct):
         if self.promises[best].prune_index > log.last_index:
             self._pass_over(f"the log of {best} begins after ours ends", now)
             return
-        self.state.event("fetch", f"log of {best} ends later: {greatest}")
+        self.state.event("fetch", f"log of {best} is newer: {greatest}")
         self._ask(now)
 
     def _is_unsure(self, now: float) -> bool:
@@ -265,7 +265,7 @@ class Takeover(msgspec.Struct):
         """Ask again; give a vanished donor up if a takeover quorum remains without it (T5)."""
         self.fetch_tries += 1
         if self.fetch_tries > FETCH_TRIES and self._quorum_without_donor():
-            self._pass_over(f"{self.donor} does not answer", now)
+            self._pass_over(f"{self.donor} is unresponsive", now)
         else:
             self._ask(now)
 

@@ -52,9 +52,9 @@ class Transfer(msgspec.Struct):
         self.asked_at = now
         # Before the transaction: the target acts on what it sees in etcd, not on this word.
         self.state.send(self.target.node, Handover(self.epoch))
-        words = f"{self.target.node} is asked to lead"
+        words = f"transferring leadership to {self.target.node}"
         if self.site:
-            words = f"site {self.site} is to be active, led by {self.target.node}"
+            words = f"switching over to site {self.site}, new leader {self.target.node}"
             switched = msgspec.structs.replace(self.configuration, active_site=self.site)
             self.state.out.ask_registry.append(
                 ChangeConfiguration(self.number, self.epoch, self.revision, switched, switches=True)
@@ -83,8 +83,8 @@ def choose_target(
         every_ms = state.identity.batches.get(site, 0)
         if every_ms and not configuration.in_sync.get(site):
             return (
-                f"site {site} is fed in batches, every {every_ms / 1000:g} s, and lags: "
-                f"it can take over with loss only"
+                f"site {site} is replicated asynchronously, every {every_ms / 1000:g} s: "
+                f"it needs a forced failover, which loses data"
             )
         refusal = switch_refusal(configuration, site)
         if refusal:
@@ -98,5 +98,5 @@ def choose_target(
     if fit:
         return max(fit, key=lambda peer: (peer.match, peer.heard_at))
     if site:
-        return f"no replica of site {site} keeps up just now"
+        return f"no replica of site {site} is caught up"
     return f"no in-sync peer {wanted or 'at all'} to hand over to"

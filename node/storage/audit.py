@@ -135,7 +135,7 @@ def compare_with_log(
         for entry in entries:
             chain = chain_hash(chain, entry.index, entry.epoch, entry.payload)
             if entry.hash != chain:
-                broken.append(f"log: entry {entry.index} does not have the hash its content gives")
+                broken.append(f"log: entry {entry.index} has a chain hash mismatch")
                 chain = entry.hash
             yield entry.index, entry.payload
 

@@ -67,7 +67,7 @@ class IndexPassed(Exception):
     """An audit or export at an index below the one applied: the past is not kept."""
 
     def __init__(self, asked: int, current: int) -> None:
-        super().__init__(f"index {asked} has passed: the ledger stands at {current}")
+        super().__init__(f"index {asked} has passed: the ledger is at {current}")
         self.asked = asked
         self.current = current
 
@@ -77,7 +77,7 @@ def check_format(found: int, known: int) -> None:
     if found != known:
         raise StoreDamaged(
             f"is in format {found}, and this node reads format {known}: run the version of Kessai "
-            "that wrote it, or begin anew, with `kessai new-disk NODE` or with a fresh cluster"
+            "that wrote it, or start over with `kessai new-disk NODE` or with a fresh cluster"
         )
 
 
@@ -95,8 +95,8 @@ def check_room(folder: Path, needed_bytes: int, what: str) -> None:
     if free < needed_bytes + LOG_BYTES:
         raise OSError(
             errno.ENOSPC,
-            f"{FULL}: {folder} has {free >> 20} MiB left, {what} wants "
-            f"{(needed_bytes + LOG_BYTES) >> 20} MiB: make room",
+            f"{FULL}: {folder} has {free >> 20} MiB left, {what} needs "
+            f"{(needed_bytes + LOG_BYTES) >> 20} MiB: free disk space",
         )
 
 
@@ -119,7 +119,7 @@ def is_full(problem: BaseException, folder: Path) -> bool:
 def reason(problem: BaseException, folder: Path) -> str:
     """`problem` in words for an operator: begins with `FULL` where that is what it is."""
     words = f"{type(problem).__name__}: {problem}"
-    return f"{FULL}: {folder} has no room left ({words})" if is_full(problem, folder) else words
+    return f"{FULL}: {folder} has no space left ({words})" if is_full(problem, folder) else words
 
 
 @contextmanager
@@ -134,7 +134,7 @@ def refusing(file: Path, what: str) -> Iterator[None]:
         if not is_full(problem, file if file.is_dir() else file.parent):
             raise StoreRefused(file, f"{what}: {words}") from problem
         if not words.startswith(FULL):
-            words = f"{FULL}: make room, nothing else is wrong ({words})"
+            words = f"{FULL}: free disk space; the data is intact ({words})"
         raise StoreFull(file, f"{what}: {words}") from problem
 
 

@@ -75,7 +75,7 @@ class HighWater:
         with refusing(file, "cannot be read"):
             if not file.exists():
                 raise StoreDamaged(
-                    "the high-water record is missing: what this replica confirmed is not known"
+                    "the high-water record is missing: cannot verify the acknowledged entries"
                 )
             # O_DSYNC: a write returns when it is on the disk, in one call instead of two.
             self._descriptor = os.open(file, os.O_RDWR | os.O_DSYNC | os.O_CLOEXEC)

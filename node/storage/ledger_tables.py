@@ -85,7 +85,7 @@ def read_range(
     for number, key, value, crc in connection.execute(_PART, (after, last)):
         table = _TABLE.get(number)
         if table is None:
-            raise StoreDamaged(f"ledger: row {key!r} is of no table")
+            raise StoreDamaged(f"ledger: row {key!r} has an unknown table number")
         yield table, _check(table, key, value, crc)
 
 
@@ -99,20 +99,20 @@ def check_index(connection: apsw.Connection, after: int, last: int) -> None:
     """Raises `StoreDamaged` unless every row in this range of rowids is found by its key."""
     ((unfound,),) = connection.execute(_UNFOUND, (after, last))
     if unfound:
-        raise StoreDamaged(f"ledger: {unfound} rows are not found by their key")
+        raise StoreDamaged(f"ledger: {unfound} rows are missing from the index")
 
 
 def check_tallies(connection: apsw.Connection, tallies: Mapping[str, Tally]) -> None:
     """Raises `StoreDamaged` where a row is missing, or is an older one."""
     ((rows, *found),) = connection.execute(_TALLIES)
     if rows != sum(found[::2]):
-        raise StoreDamaged("ledger: there are rows of no table")
+        raise StoreDamaged("ledger: some rows have an unknown table number")
     for table, count, crc_sum in zip(_TABLE.values(), found[::2], found[1::2], strict=True):
         there, stored = Tally(count, (crc_sum or 0) % 2**64), tallies.get(table, Tally())
         if there != stored:
             raise StoreDamaged(
                 f"ledger {table}: {there.rows} rows with checksum sum {there.crc_sum}, but "
-                f"{stored.rows} with {stored.crc_sum} were written: a row is lost, or an old one"
+                f"{stored.rows} with {stored.crc_sum} were written: a row is missing or stale"
             )
 
 

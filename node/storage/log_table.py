@@ -105,8 +105,6 @@ def follow(entries: Iterable[Entry], before: Entry) -> Iterator[Entry]:
         if entry.epoch < before.epoch or entry.hash != chain_hash(
             before.hash, entry.index, entry.epoch, entry.payload
         ):
-            raise StoreDamaged(
-                f"log: entry {entry.index} does not have the chain hash it was written with"
-            )
+            raise StoreDamaged(f"log: entry {entry.index} has a chain hash mismatch")
         yield entry
         before = entry

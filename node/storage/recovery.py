@@ -24,7 +24,7 @@ from node.storage.schema import FORMAT_VERSION, Meta
 
 DISK: Final = "disk"
 _ASIDE: Final = re.compile(r"aside-(\d+)")
-_LOST: Final = "it lost its tail, or an older copy was put back"
+_LOST: Final = "recent writes were lost, or an older copy was restored"
 
 
 class Lock:
@@ -46,7 +46,7 @@ class Lock:
                 os.close(self._descriptor)
                 if isinstance(problem, BlockingIOError):
                     raise StoreDamaged(
-                        f"the folder is in use by another process (pid {holder or 'unknown'})"
+                        f"the directory is in use by another process (pid {holder or 'unknown'})"
                     ) from problem
                 raise
 
@@ -65,7 +65,7 @@ def make_disk(folder: Path) -> Path:
         return disk
     unfinished = folder / "disk.new"
     disk_id = secrets.token_hex(16)
-    with refusing(folder, "a new disk cannot be made here"):
+    with refusing(folder, "cannot create the data files"):
         if unfinished.exists():
             shutil.rmtree(unfinished)  # never used: it would have been renamed first
         unfinished.mkdir()
@@ -87,7 +87,7 @@ def set_aside(folder: Path) -> Path:
     try:
         disk = folder / DISK
         if not disk.exists():
-            raise StoreRefused(disk, "there is no disk here to put aside")
+            raise StoreRefused(disk, "there is no data to move aside")
         # People may have added to a name, or packed the files.
         taken = [int(found[1]) for p in folder.iterdir() if (found := _ASIDE.match(p.name))]
         kept = folder / f"aside-{1 + max(taken, default=0)}"
@@ -207,7 +207,7 @@ def check_log(disk: Disk, entries_in_memory: int) -> Recovered:
     meta, mark = disk.meta, disk.mark
     if mark.disk_id != meta.disk_id:
         raise StoreDamaged(
-            f"is of disk {meta.disk_id}, but the high-water record beside it of {mark.disk_id}"
+            f"has disk id {meta.disk_id}, but its high-water record has {mark.disk_id}"
         )
     first = next(disk.log_after(0), None)
     if first is not None and first.index <= meta.prune_index:
@@ -224,7 +224,7 @@ def check_log(disk: Disk, entries_in_memory: int) -> Recovered:
         )
     if meta.applied_index < meta.prune_index:
         raise StoreDamaged(
-            f"log: pruned up to {meta.prune_index}, but the ledger stands at {meta.applied_index}"
+            f"log: pruned up to {meta.prune_index}, but the ledger is at {meta.applied_index}"
         )
     if end.index < mark.index:
         raise StoreDamaged(
@@ -237,6 +237,6 @@ def check_log(disk: Disk, entries_in_memory: int) -> Recovered:
     if mark.index >= meta.prune_index and disk.entry_at(mark.index).hash != mark.hash:
         raise StoreDamaged(
             f"log: entry {mark.index} is not the one that was confirmed: another copy of this "
-            "disk was put back"
+            "disk was restored"
         )
     return Recovered(meta, base, tail)

@@ -182,7 +182,7 @@ def check_header(file: Path, application_id: int) -> None:
         raise StoreDamaged("page 1: this is not the header of a SQLite database")
     _, version, application = _HEADER.unpack(header)
     if application != application_id:
-        raise StoreDamaged(f"application id {application}, not {application_id}: of another kind")
+        raise StoreDamaged(f"application id {application}, not {application_id}: wrong file type")
     check_format(version, FORMAT_VERSION)
 
 

@@ -129,7 +129,7 @@ def copy(view: ReadView, check_open: Callable[[], None]) -> SnapshotFile:
     except Exception as problem:
         if isinstance(problem, OSError | apsw.CantOpenError) or errors.is_full(problem, folder):
             raise SnapshotFailed(
-                f"no snapshot is made: {errors.reason(problem, database.parent)}"
+                f"cannot create a snapshot: {errors.reason(problem, database.parent)}"
             ) from problem
         raise
     last = view.last
@@ -224,11 +224,11 @@ def _check_size(file: Path) -> None:
 def check_offer(meta: Meta, offer: Offer, cluster_id: str) -> None:
     """A snapshot's meta row is that of `offer`, of this cluster. Raises `StoreDamaged`."""
     if not cluster_id:
-        raise StoreDamaged("this disk belongs to no cluster yet, so it can take no ledger")
+        raise StoreDamaged("cannot install a snapshot before this replica has joined a cluster")
     if meta.cluster_id != cluster_id:
-        raise StoreDamaged(f"is of cluster {meta.cluster_id!r}, not of {cluster_id!r}")
+        raise StoreDamaged(f"belongs to cluster {meta.cluster_id!r}, not {cluster_id!r}")
     if not meta.applied_index == meta.prune_index == offer.index:
-        raise StoreDamaged(f"stands at index {meta.applied_index}, but {offer.index} was offered")
+        raise StoreDamaged(f"is at index {meta.applied_index}, but {offer.index} was offered")
     if meta.prune_epoch != offer.entry_epoch:
         raise StoreDamaged(
             f"entry {offer.index} is of epoch {meta.prune_epoch}, not {offer.entry_epoch}"
@@ -236,7 +236,7 @@ def check_offer(meta: Meta, offer: Offer, cluster_id: str) -> None:
     if meta.base.hash != offer.hash:
         raise StoreDamaged(
             f"the chain hash at {offer.index} is {meta.prune_hash}, but {offer.hash.hex()} was "
-            "offered: another history"
+            "offered: the logs have diverged"
         )
 
 
@@ -280,7 +280,7 @@ def becoming(install: Install, fetched: Meta, meta: Meta) -> Meta:
     """
     offer = install.offer
     if fetched.base != offer.entry:
-        raise StoreDamaged(f"the snapshot fetched for index {offer.index} is another one")
+        raise StoreDamaged(f"the snapshot fetched for index {offer.index} does not match the offer")
     return msgspec.structs.replace(
         meta.pruned(offer.entry, fetched.prune_stamp_ms),
         promised=install.promised,

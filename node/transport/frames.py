@@ -65,7 +65,7 @@ class FrameReader:
             start = at + 4
             length = int.from_bytes(data[at:start], "big")
             if length > self.most:
-                raise FrameError(f"a frame of {length} bytes, where {self.most} are the most")
+                raise FrameError(f"a frame of {length} bytes (the limit is {self.most})")
             if start + length > end:
                 self._needed = 4 + length
                 break
@@ -78,7 +78,7 @@ class FrameReader:
     def _begin(self, data: Body) -> int:
         """Where the first frame begins; 0 while the preface is not whole."""
         if data[: len(MAGIC)] != MAGIC[: len(data)]:
-            raise FrameError("not what replicas speak")
+            raise FrameError("an invalid protocol preface")
         if len(data) < len(PREFACE):
             return 0
         number = int.from_bytes(data[len(MAGIC) : len(PREFACE)], "big")
@@ -105,7 +105,7 @@ class Codec(Generic[T]):
         try:
             return cast(T, self._decode(body))
         except msgspec.MsgspecError as problem:
-            raise FrameError("a frame that has no meaning here") from problem
+            raise FrameError("a malformed or unexpected frame") from problem
 
 
 _pack: Final = msgspec.msgpack.Encoder().encode

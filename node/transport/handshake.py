@@ -81,7 +81,7 @@ def other_format(theirs: int, who: str, us: str) -> str:
     older = us if theirs > WIRE_FORMAT else who
     return (
         f"{who} speaks wire format {theirs}, {us} speaks {WIRE_FORMAT}: upgrade {older}, "
-        "whose release is the older one"
+        "which runs the older release"
     )
 
 
@@ -104,7 +104,7 @@ def wrong_certificate(tls: Credentials | None, transport: asyncio.Transport, nod
         return str(problem)
     if (holder.role, holder.name) != (Role.NODE, node):
         return (
-            f"{node} shows the certificate of {holder}: correct `tls`, `node` or the addresses in "
+            f"{node} has the certificate of {holder}: correct `tls`, `node` or the addresses in "
             "the settings"
         )
     tls.opened(holder, transport.abort)
@@ -165,11 +165,11 @@ class Doorkeeper:
         if us.cluster_id and hello.cluster_id and hello.cluster_id != us.cluster_id:
             return (
                 f"{hello.node} carries the data of another cluster ({hello.cluster_id}, here it is "
-                f"{us.cluster_id}): start it with its own folder, or with --new-disk"
+                f"{us.cluster_id}): start it with its own data directory, or with --new-disk"
             )
         if hello.node == us.node:
             return (
-                f"two nodes call themselves {us.node}: disk {hello.disk_id} spoke to disk "
+                f"duplicate node name {us.node}: disk {hello.disk_id} connected to disk "
                 f"{us.disk_id}: stop one of them, or correct `node` in its settings"
             )
         for one, other in ((hello, us), (us, hello)):
@@ -179,11 +179,11 @@ class Doorkeeper:
         if site is None:
             return (
                 f"no node {hello.node!r} is known to {us.node}: correct `node` in its settings, "
-                "or name it in everybody's `others`"
+                "or add it to every node's `others`"
             )
         if site != hello.site:
             return (
-                f"{hello.node} says that it is in site {hello.site!r}, {us.node} knows it in site "
+                f"{hello.node} reports site {hello.site!r}, {us.node} expects site "
                 f"{site!r}: correct `site` in its settings"
             )
         return ""
@@ -195,8 +195,8 @@ class Doorkeeper:
         for other, heard_s in self._heard_s.items():
             if other.node == hello.node and other.disk != hello.disk_id and now - heard_s < ALIVE_S:
                 return (
-                    f"two nodes call themselves {hello.node}: disk {hello.disk_id} is refused "
-                    f"while disk {other.disk} is heard from: stop one of them, or correct "
+                    f"duplicate node name {hello.node}: disk {hello.disk_id} is refused "
+                    f"while disk {other.disk} is connected: stop one of them, or correct "
                     "`node` in its settings"
                 )
         return ""

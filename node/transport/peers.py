@@ -221,7 +221,7 @@ class Connection(asyncio.Protocol):
             except ConnectionRefusedError:
                 self._link.refused()
             except ssl.SSLError as problem:
-                self._problem = f"{self.address} is not reached over TLS: {problem}"
+                self._problem = f"{self.address} failed the TLS handshake: {problem}"
             except OSError:
                 pass  # a time-out is one, too
             finally:
@@ -267,7 +267,7 @@ class Connection(asyncio.Protocol):
         except OtherFormat as other:
             self._problem = other_format(other.number, self._node, self._hello().node)
         except FrameError:
-            self._problem = self._misled("does not answer as replicas do")
+            self._problem = self._misled("is not a replication port")
         if not self._problem:
             self._transport = self._opened
             self._link.paths.began(self._number)

@@ -88,7 +88,7 @@ class SnapshotSender:
         found = self._find(request.index, request.hash)
         problem = self._problem(request)
         if problem or found is None:
-            words = problem or f"there is no snapshot at index {request.index} there any more"
+            words = problem or f"the snapshot at index {request.index} is no longer available"
             writer.write(ANSWER.encode(Refusal(words)))
             return
         writer.write(ANSWER.encode(SnapshotSize(found.size)))
@@ -107,7 +107,7 @@ class SnapshotSender:
         if not cluster_id or request.cluster_id != cluster_id:
             return (
                 f"{request.node} asks for data of cluster {request.cluster_id or 'unknown'!r}, "
-                f"this is {cluster_id or 'unknown'!r}: its settings or its disk are another's"
+                f"this is {cluster_id or 'unknown'!r}: check its settings and data directory"
             )
         return "" if request.node in self._known else f"no node {request.node!r} is known here"
 
@@ -129,7 +129,7 @@ async def fetch(
     try:
         await _fetch(address, request, part, progress, on_received, tls)
     except TimeoutError as problem:
-        words = f"nothing came from {address} for {STALLED_S:.0f} s: it sends to one at a time"
+        words = f"no data from {address} for {STALLED_S:.0f} s: it serves one snapshot at a time"
         raise TimeoutError(words) from problem
 
 
