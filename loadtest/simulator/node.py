@@ -112,7 +112,7 @@ class Process:
 
 _FETCH_S: Final = 2.0
 _TRANSFER_S: Final = (0.005, 0.4)
-_GIVEN_UP: Final = "this disk was given up"
+_GIVEN_UP: Final = "this replica was discarded"
 _ON_DISK: Final = ("OSError", FULL)
 """What a reason for silence has in it if the disk brought it about."""
 
@@ -256,7 +256,7 @@ class Life:
             self.session.record(event.kind, event.detail, state.promised, state.commit)
         if event.kind == "halted":
             if not self._is_foreseen(event.detail):
-                self._ground.broken("M2" if "breach" in event.detail else "defect", event.detail)
+                self._ground.broken("M2" if "violation" in event.detail else "defect", event.detail)
             self._ground.happened(Kind.HALTED, self._node.name, event.detail)
             if FULL in event.detail:
                 self._node.wait_for_room()

@@ -73,7 +73,7 @@ class SimStore(Storage):
         with errors.refusing(file, "cannot be read"):
             self.recovered = recovered = recovery.check_log(disk, entries_in_memory)
         if disk.is_full:
-            raise StoreFull(file, f"cannot be written: {FULL}: make room, nothing else is wrong")
+            raise StoreFull(file, f"cannot be written: {FULL}: free disk space; the data is intact")
         for part, contents in list(disk.parts.items()):
             if contents.meta.applied_index <= recovered.meta.applied_index:
                 del disk.parts[part]
@@ -186,7 +186,7 @@ class SimStore(Storage):
     def _copied(self, frozen: Frozen) -> SnapshotFile:
         self._check()
         if self.disk.is_full:
-            raise SnapshotFailed(f"no snapshot is made: {FULL}")
+            raise SnapshotFailed(f"cannot create a snapshot: {FULL}")
         last = frozen.last
         log = tuple(self.disk.entries[: last.index])
         rows = MemoryStorage(frozen.rows)

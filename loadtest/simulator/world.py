@@ -156,7 +156,7 @@ class World(ClusterContext):
         if not isinstance(told, Happened) or told.kind is not Kind.HALTED or FULL in told.detail:
             return
         node, life = self.nodes[told.who], self.nodes[told.who].life
-        given_up = "given up" in told.detail
+        given_up = "discarded" in told.detail
 
         def put_right() -> None:
             if node.life != life or not node.up:

@@ -208,7 +208,7 @@ def check(file: Path, offer: Offer, cluster_id: str, check_open: Callable[[], No
     except OSError as problem:
         raise SnapshotDamaged(f"{file}: cannot be read: {problem.strerror}") from problem
     # Its rows and their index, in the write-ahead log and then in the database.
-    errors.check_room(file.parent, 3 * file.stat().st_size, "to install a snapshot")
+    errors.check_room(file.parent, 3 * file.stat().st_size, "installing a snapshot")
 
 
 def _check_size(file: Path) -> None:

@@ -89,7 +89,7 @@ async def test_e1_a_node_started_in_the_wrong_site_is_named_and_nothing_is_made(
     world: World,
 ) -> None:
     await publish_both(world, astray="b1", says="east")
-    with pytest.raises(InitialiseError, match="b1 says that it is in site 'east', not 'west'"):
+    with pytest.raises(InitialiseError, match="b1 reports site 'east', not 'west'"):
         await made(world, TWO)
     assert await existing(world.registry, world.cluster) is None
     await publish_both(world)  # started again where it belongs
@@ -101,7 +101,7 @@ async def test_e1_a_site_that_is_fed_in_batches_begins_uncounted_and_is_waited_f
 ) -> None:
     legacy = Plan(TWO.sites, "east", 1, "id-1", in_batches=frozenset({"west"}))
     await publish(world, "a1", site="east")
-    with pytest.raises(InitialiseError, match=r"not \(yet\) published .*: a2, a3, b1, b2, b3;"):
+    with pytest.raises(InitialiseError, match=r"not registered .*: a2, a3, b1, b2, b3;"):
         await made(world, legacy)
     await publish_both(world)
     done = await made(world, legacy)

@@ -236,7 +236,7 @@ async def test_a_watch_moves_with_the_member_in_use(world: World, etcd: EtcdClus
         stream = await registry.watch(world.keys.events, 0)
         assert await stream.read(PATIENCE_S) == ()
         etcd.pause(asleep)
-        with pytest.raises(Unavailable, match="left for another member"):
+        with pytest.raises(Unavailable, match="switched to another member"):
             await stream.read(PATIENCE_S)
         stream.close()
         assert registry.endpoint != etcd.endpoints[asleep]

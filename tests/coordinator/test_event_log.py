@@ -77,7 +77,7 @@ async def test_while_etcd_is_away_nothing_blocks_and_what_does_not_fit_is_counte
         str(number) for number in range(WAITING_MAX - len(told) + 1, WAITING_MAX)
     ]
     assert told[-1].kind == "events-dropped"
-    assert told[-1].why == "7 events of a1 were dropped here: etcd was away too long"
+    assert told[-1].why == "7 events of a1 were dropped: etcd was unreachable"
 
 
 async def test_the_events_in_etcd_stay_bounded(world: World) -> None:

@@ -110,7 +110,7 @@ async def test_a_transaction_that_arrives_late_is_a_late_win(
         relay.keep_requests(within_s=0.3)
         a.session.ask(Campaign("t1", 0, revision))
         lost = await a.hears(CampaignLost)
-        assert lost.reason.startswith("no outcome in time")
+        assert lost.reason.startswith("campaign timed out")
         assert await pair_at(world, world.keys.leader) is None
         await relay.deliver_kept()
         await eventually(lambda: pair_at(world, world.keys.leader))
@@ -127,7 +127,7 @@ async def test_a_session_may_start_before_etcd(world: World, etcd: EtcdCluster) 
         etcd.kill(index)
     a = await world.replica("a", deadline_ms=300)
     lost = await a.campaigns("t1", 0, 1)
-    assert lost == CampaignLost("t1", "no outcome in time: there is no lease")
+    assert lost == CampaignLost("t1", "campaign timed out: there is no lease")
     await asyncio.to_thread(etcd.heal)
     await a.hears(LeaderSeen)
 

@@ -55,24 +55,26 @@ def test_e5_a_switch_changes_nothing_but_the_active_site() -> None:
 @pytest.mark.parametrize(
     ("configuration", "to", "words"),
     [
-        (BOTH, "a", "site a is the active one already"),
+        (BOTH, "a", "site a is already active"),
         (BOTH, "c", "no site c; there are a and b"),
         (Configuration("id", "a", {"a": replicas("a1")}, 1), "b", "no site b; there is a"),
         (
             BOTH.with_set("b", replicas("b1")),
             "b",
-            "site b is not in sync: 1 replica counts there, a switch needs 2 (copies_min 2); "
-            "the leader in a takes replicas back as they catch up",
+            "site b is not in sync: it has 1 in-sync replica, "
+            "and a switchover needs 2 (copies_min 2); "
+            "the leader in a readmits replicas as they catch up",
         ),
         (
             BOTH.with_set("b", ()),
             "b",
-            "site b is not in sync: no replica counts there, a switch needs 2 (copies_min 2)",
+            "site b is not in sync: it has no in-sync replica, "
+            "and a switchover needs 2 (copies_min 2)",
         ),
         (
             replace(BOTH, copies_min=3),
             "b",
-            "3 replicas count there, a switch needs 4 (copies_min 3)",
+            "it has 3 in-sync replicas, and a switchover needs 4 (copies_min 3)",
         ),
     ],
 )
@@ -94,19 +96,19 @@ def test_x4_a_promotion_gives_up_every_disk_of_the_old_site() -> None:
 @pytest.mark.parametrize(
     ("configuration", "to", "survivors", "words"),
     [
-        (BOTH, "b", replicas("b1", "b2"), "site b is in sync: switch without loss"),
-        (BOTH.with_set("b", ()), "b", replicas(), "no replica answers in site b"),
+        (BOTH, "b", replicas("b1", "b2"), "site b is in sync: use a normal switchover"),
+        (BOTH.with_set("b", ()), "b", replicas(), "no replica is reachable in site b"),
         (
             BOTH.with_set("b", ()),
             "b",
             replicas("a1", "b1", "b2"),
-            "not disks that site b can begin with: a1/disk-a1",
+            "replicas not eligible for promotion in site b: a1/disk-a1",
         ),
         (
             replace(BOTH.with_set("b", ()), given_up=replicas("b2")),
             "b",
             replicas("b1", "b2"),
-            "not disks that site b can begin with: b2/disk-b2",
+            "replicas not eligible for promotion in site b: b2/disk-b2",
         ),
     ],
 )
@@ -144,7 +146,7 @@ async def test_e5_twice_at_once_exactly_one_wins_and_the_others_are_told(world: 
     made = [outcome for outcome in outcomes if isinstance(outcome, Switched)]
     told = [str(outcome) for outcome in outcomes if isinstance(outcome, SwitchRefused)]
     assert (len(made), len(told)) == (1, 3)
-    assert all("site b the active one" in words or "active one already" in words for words in told)
+    assert all("made site b active" in words or "already active" in words for words in told)
     assert (await stored(world))[1] == made[0].revision
     assert len(await events(world.registry, world.cluster)) == 1
 
@@ -152,7 +154,7 @@ async def test_e5_twice_at_once_exactly_one_wins_and_the_others_are_told(world: 
 async def test_e5_a_decision_on_an_older_configuration_is_not_carried_out(world: World) -> None:
     older = await put(world, BOTH)
     newer = await put(world, BOTH.with_set("a", replicas("a1", "a2")))
-    with pytest.raises(SwitchRefused, match=f"at revision {newer}, not {older}; look again"):
+    with pytest.raises(SwitchRefused, match=f"at revision {newer}, not {older}; check the status"):
         await switched(world, revision=older)
     assert (await stored(world))[2]
 
@@ -193,8 +195,8 @@ class Interfering(Registry):
 @pytest.mark.parametrize(
     ("meanwhile", "why"),
     [
-        (BOTH.with_set("a", replicas("a1", "a2")), r"a set change got in between: .* look again"),
-        (plan(BOTH, "b"), "somebody else made site b the active one"),
+        (BOTH.with_set("a", replicas("a1", "a2")), r"concurrent membership change: .* and retry"),
+        (plan(BOTH, "b"), "a concurrent switchover made site b active"),
     ],
 )
 async def test_e5_what_gets_in_between_fails_the_guard(
@@ -268,7 +270,7 @@ async def test_e5_where_nobody_knows_it_says_so(world: World) -> None:
         await registry.transact((), (Get(world.keys.configuration),))
         told = asyncio.ensure_future(promote(world, 1, plan(BOTH, "b"), 1, registry=registry))
         relay.swallow_answers()
-        with pytest.raises(OutcomeUnknown, match="it may still happen: look at the configuration"):
+        with pytest.raises(OutcomeUnknown, match="may still commit: check `kessai status`"):
             await told
         await registry.close()
 
@@ -292,7 +294,7 @@ async def test_x4_one_transaction_promotes_with_loss(world: World) -> None:
 async def test_x4_a_change_in_between_refuses_the_promotion(world: World) -> None:
     asked = await promoting(world)
     await put(world, BOTH)
-    with pytest.raises(SwitchRefused, match="a set change got in between"):
+    with pytest.raises(SwitchRefused, match="concurrent membership change"):
         await promote(world, *asked)
     assert (await stored(world))[0] == BOTH
 
@@ -304,7 +306,7 @@ async def test_x4_a_leader_elected_in_between_refuses_the_promotion(world: World
     await return_key(world.registry, world.cluster, epoch)  # is another's: it stays
     for led in (True, False):
         assert (await stored(world))[2] is led
-        with pytest.raises(SwitchRefused, match="another leader was elected in between"):
+        with pytest.raises(SwitchRefused, match="another leader was elected concurrently"):
             await promote(world, revision, planned, epoch)
         await return_key(world.registry, world.cluster, later)
     assert (await stored(world))[0] == BOTH.with_set("b", ())

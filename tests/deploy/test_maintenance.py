@@ -54,7 +54,9 @@ def test_a_standby_with_a_full_disk_waits_for_room_and_comes_back(tmp_path: Path
         hand_over(cluster)  # the new leader's first entry is a write for everybody
         leading(cluster, lambda leader: len(leader.standby_in_sync) == 1)
         if log != "/dev/full":
-            leading(cluster, lambda leader: "waiting for room" in cluster.log("b2").read_text())
+            leading(
+                cluster, lambda leader: "waiting for disk space" in cluster.log("b2").read_text()
+            )
         hand_over(cluster)  # settling goes on without it
         cluster.set_disk("b2", None)
         leading(cluster, lambda leader: len(leader.standby_in_sync) == 2)
@@ -121,7 +123,7 @@ def test_E6_the_new_format_is_written_once_every_node_reads_it(
             f"a1 reads log entries up to format {OLD} only: upgrade it",
         )
         cluster.stop(["a1"])
-        assert "a1 is away, and has not said what it reads: start it" in finish(cluster)[1]
+        assert "a1 is down, so its supported log format is unknown: start it" in finish(cluster)[1]
         newer.add("a1")
         cluster.start(["a1"])
         pay(cluster, 2)

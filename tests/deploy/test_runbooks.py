@@ -219,7 +219,7 @@ def test_a_node_resumes_when_its_disk_has_space(book, cluster, checkout):
     disk = await_healthy(cluster).statuses["b3"].replica
     folder.write(fault, b'{"full": true}')
     checkout.shell(PAY)
-    until(lambda: b"waiting for room" in cluster.read_log("b3"))
+    until(lambda: b"waiting for disk space" in cluster.read_log("b3"))
     assert "the disk is full" in book.inline("kessai logs b3")
     fault.unlink()
     book.run(1)

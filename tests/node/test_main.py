@@ -44,7 +44,7 @@ def test_a_node_may_open_as_many_files_as_the_system_allows() -> None:
 @pytest.mark.parametrize(
     ("changed", "said"),
     [
-        ({"peers": "0.0.0.0:7201"}, "peers: 0.0.0.0:7201 can be reached from outside"),
+        ({"peers": "0.0.0.0:7201"}, "peers: 0.0.0.0:7201 is not on loopback"),
         ({"tls": "nowhere"}, "nowhere/certificate.pem: No such file"),
     ],
 )
@@ -73,7 +73,7 @@ def test_a_node_that_waits_for_room_ends_when_it_is_told_to(tmp_path: Path) -> N
     command = [sys.executable, "-m", "node", str(tmp_path / "a1.json")]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None
-        assert any("waiting for room" in line for line in process.stderr)
+        assert any("waiting for disk space" in line for line in process.stderr)
         process.terminate()
         assert process.wait(60) == 0
 

@@ -68,9 +68,9 @@ async def test_who_stops_hands_over_after_the_set_change_that_is_under_way(
         engine.driver.feed(UpgradeAsked(newest_format(), 2))
         stopping = asyncio.create_task(hand_over(engine.driver))
         await asyncio.sleep(0)
-        assert "refused: the in-sync sets are being changed" in told[-1]
+        assert "refused: a membership change is in progress" in told[-1]
         (change,) = asked
         assert isinstance(change, ChangeConfiguration)
         engine.driver.feed(GuardPassed(change.change, change.revision + 1))
         await stopping
-    assert any(words.endswith("is asked to lead") for words in told)
+    assert any("transferring leadership to" in words for words in told)

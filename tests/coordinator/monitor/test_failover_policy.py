@@ -95,7 +95,7 @@ def test_two_places_that_agree_switch_the_site() -> None:
     decision = judged(lost("b", 1400), lost("witness", 1300))
     assert decision.to == "b"
     assert decision.why == (
-        "site a serves no terminals as seen from "
+        "site a is unavailable from "
         "b (1.4 s: a1 silent, a2 silent, a3 silent) and "
         "witness (1.3 s: a1 silent, a2 silent, a3 silent)"
     )
@@ -175,13 +175,13 @@ def test_observe_only_records_the_switch_without_making_or_proposing_it():
     observing = replace(SWITCHING, mode=Mode.OBSERVE_ONLY)
     decision = judged(lost("b"), lost("witness"), switching=observing)
     assert (decision.to, decision.event) == ("", "would-have-switched")
-    assert decision.why.startswith("would have switched to site b: site a serves no terminals")
+    assert decision.why.startswith("would have failed over to site b: site a is unavailable")
 
 
 def test_where_it_may_not_switch_it_says_what_to_do() -> None:
     decision = judged(lost("b"), lost("witness"), switching=replace(SWITCHING, mode=Mode.MANUAL))
     assert (decision.to, decision.event) == ("", "switch-proposed")
-    assert decision.why.startswith("site a serves no terminals")
+    assert decision.why.startswith("site a is unavailable")
     assert decision.why.endswith(": kessai site switch --to b")
 
 
@@ -190,5 +190,5 @@ def test_in_no_mode_is_a_standby_proposed_that_is_not_in_sync(mode: Mode) -> Non
     degraded, switching = BOTH.with_set("b", ()), replace(SWITCHING, mode=mode)
     decision = judged(lost("b"), lost("witness"), configuration=degraded, switching=switching)
     assert (decision.to, decision.event) == ("", "switch-blocked")
-    assert "site a serves no terminals as seen from b (" in decision.why
-    assert "no switch: site b is not in sync" in decision.why
+    assert "site a is unavailable from b (" in decision.why
+    assert "failover blocked: site b is not in sync" in decision.why

@@ -59,12 +59,12 @@ def test_the_loss_of_a_site_and_of_its_place_switches_exactly_once(day: Automati
     assert day.leader() in B
     (event,) = day.events("site-switch")
     assert event.source in ("watch-b", "watch-w")
-    assert event.why.startswith("site b is active instead of a: site a serves no terminals")
+    assert event.why.startswith("site b is active instead of a: site a is unavailable")
     for words in ("seen from b (", "and w (", "a1 silent", "a2 silent", "a3 silent"):
         assert words in event.why
     assert {each.site for each in day.events("unserved")} == {"b", "w"}
     served = [each.why for each in day.events("served")]
-    assert served == ["terminals of site b are served here again"] * 2
+    assert served == ["site b is available again from this location"] * 2
 
 
 def test_a_failover_event_names_the_old_leader_and_the_cause(day):
@@ -170,8 +170,11 @@ async def test_its_beginning_and_its_end_are_on_record(world: World, tmp_path: P
     [
         ("{", "Input data was truncated"),
         ('{"cluster": "c"}', "missing required field"),
-        ('{"cluster":"c","name":"ca","place":"a","etcd":[],"nodes":[]}', "etcd names no endpoint"),
-        ('{"cluster":"c","name":"ca","place":"a","etcd":["e"],"nodes":[]}', "nodes names no node"),
+        (
+            '{"cluster":"c","name":"ca","place":"a","etcd":[],"nodes":[]}',
+            "`etcd` must list at least one endpoint",
+        ),
+        ('{"cluster":"c","name":"ca","place":"a","etcd":["e"],"nodes":[]}', "`nodes` must list"),
     ],
 )
 def test_settings_that_cannot_be_used_are_refused(

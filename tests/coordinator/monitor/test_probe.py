@@ -90,7 +90,7 @@ async def test_a_leader_that_cannot_prove_its_lead_in_time_stalls(
     node: str, engine: FakeEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(engine, "inquire", lambda key: asyncio.Event().wait())
-    assert await answer_of(node) == Answer(Reach.STALLS, "no proof of its lead in time")
+    assert await answer_of(node) == Answer(Reach.STALLS, "leadership check timed out")
 
 
 async def test_a_host_from_which_nothing_comes_back_is_silent() -> None:
@@ -99,7 +99,7 @@ async def test_a_host_from_which_nothing_comes_back_is_silent() -> None:
         full.listen(0)
         with socket.create_connection(full.getsockname()):
             endpoint = f"127.0.0.1:{full.getsockname()[1]}"
-            assert await answer_of(endpoint) == Answer(Reach.SILENT, "no answer in time")
+            assert await answer_of(endpoint) == Answer(Reach.SILENT, "timed out")
 
 
 async def test_one_probe_sees_a_node_go_and_come_back(engine: FakeEngine) -> None:
@@ -133,7 +133,7 @@ async def test_a_connection_that_swallows_everything_is_left_for_a_new_one(node:
 SERVES = Answer(Reach.SERVES)
 ELSEWHERE = Answer(Reach.ANSWERS, "NOT_LEADER")
 STALLS = Answer(Reach.STALLS, "NO_QUORUM")
-NO_ANSWER = Answer(Reach.SILENT, "no answer in time")
+NO_ANSWER = Answer(Reach.SILENT, "timed out")
 
 LONG_MS = 3_600_000
 SHORT_MS = 40
@@ -250,7 +250,7 @@ async def test_a_node_is_silent_when_no_path_brings_an_answer(ways: Ways) -> Non
 async def test_a_node_stalls_when_it_is_there_over_one_path_and_proves_nothing(ways: Ways) -> None:
     ways.first.answer = ways.second.answer = None
     ways.second.there = True
-    assert await ways.ask(SHORT_MS) == Answer(Reach.STALLS, "no proof of its lead in time")
+    assert await ways.ask(SHORT_MS) == Answer(Reach.STALLS, "leadership check timed out")
 
 
 async def test_a_path_that_was_left_is_asked_again_when_the_other_one_fails(ways: Ways) -> None:

@@ -111,7 +111,7 @@ def test_a_replaced_disk_is_empty_and_the_old_one_kept(cluster: ProcessCluster) 
     with pytest.raises(ClusterError, match="b2 is running"):
         cluster.replace_disk("b2")
     cluster.stop(["b2"])
-    with pytest.raises(ClusterError, match="no disk here"):
+    with pytest.raises(ClusterError, match="no data to move aside"):
         cluster.replace_disk("b2")
     for number in (1, 2):
         (data / "disk").mkdir()

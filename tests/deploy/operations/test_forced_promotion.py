@@ -278,7 +278,7 @@ def test_whoever_goes_on_is_the_new_set_and_the_old_disks_are_given_up() -> None
     ("configuration", "to", "words"),
     [
         (None, "b", "never initialised"),
-        (DEGRADED, "a", "site a is the active one already"),
+        (DEGRADED, "a", "site a is already active"),
         (DEGRADED.with_set("b", replicas("b1", "b2")), "b", "nothing would be lost"),
     ],
 )

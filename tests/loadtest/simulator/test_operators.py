@@ -65,7 +65,7 @@ def test_a_switch_goes_through_the_leader_or_past_one_that_is_gone(day: Ruled) -
     assert day.configuration.active_site == "b"
     day.desk.switch("b")
     day.go(1_000)
-    assert "site b is the active one already" in day.said(Kind.REFUSED)[0]
+    assert "site b is already active" in day.said(Kind.REFUSED)[0]
     day.lose(B)
     day.desk.switch("a")
     day.go(8_000)
@@ -89,7 +89,7 @@ def test_a_promotion_fences_and_lists_what_it_gives_up(day: Ruled) -> None:
     assert loss.settled
     assert loss.settled <= loss.listed
     assert len(day.said(Kind.PROMOTED)) == 1
-    assert "site b is the active one already" in day.said(Kind.REFUSED)[1]
+    assert "site b is already active" in day.said(Kind.REFUSED)[1]
 
 
 def test_X4_an_epoch_that_no_promotion_has_taken_fences_nobody(day: Ruled) -> None:
@@ -111,4 +111,4 @@ def test_X4_an_epoch_that_no_promotion_has_taken_fences_nobody(day: Ruled) -> No
 def test_X4_nobody_is_fenced_while_etcd_cannot_be_asked(day: Ruled) -> None:
     day.etcd.away()
     answers = day.fence(2**63)
-    assert all("etcd cannot be asked" in str(each) for each in answers.values())
+    assert all("cannot verify epoch" in str(each) for each in answers.values())

@@ -190,8 +190,8 @@ def test_an_election_and_a_failover_are_told_from_beginning_to_end() -> None:
         "a1 crash",
         f"{heir} campaign: a1 (refuses connections|silent [0-9]+ ms), agreed by 2",
         f"{heir} serving: epoch ",
-        f"{heir} set-change: made: evict a1",
-        f"{heir} set-change: made: admit a1",
+        f"{heir} set-change: completed: evict a1",
+        f"{heir} set-change: completed: admit a1",
     ):
         found = re.search(f"^{words}", told, re.MULTILINE)
         assert found, (words, told)

@@ -248,7 +248,7 @@ def test_what_was_fetched_outlives_a_crash_while_it_is_of_use() -> None:
     taker.crash()
     taker.restart()
     taker.store.check_snapshot(part, install.offer)
-    with pytest.raises(SnapshotDamaged, match="another history"):
+    with pytest.raises(SnapshotDamaged, match="logs have diverged"):
         taker.store.check_snapshot(part, Offer(9, 12, 1, bytes(32)))
     with pytest.raises(SnapshotDamaged, match="cannot be read"):
         taker.store.check_snapshot(taker.store.snapshot_part(5, bytes(32)), install.offer)

@@ -80,5 +80,5 @@ async def test_an_export_that_is_not_read_on_ends_and_says_so() -> None:
     lines_read = export(cast(Storage, Endless()), 0, patience_s=0.001)
     assert len(await anext(lines_read)) == EXPORT_LINES
     await asyncio.wait_for(closed.wait(), 20)
-    with pytest.raises(AuditUnavailable, match="not read on"):
+    with pytest.raises(AuditUnavailable, match="without a read"):
         await anext(lines_read)

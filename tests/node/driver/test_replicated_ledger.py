@@ -94,7 +94,7 @@ async def test_E6_a_newer_leader_writes_the_old_format_until_every_node_reads_th
         await engine.submit(asked(1))
         assert engine.driver.session is not None
         nodes = engine.driver.session.nodes
-        away = "a2 is away, and has not said what it reads: start it"
+        away = "a2 is down, so its supported log format is unknown: start it"
         assert await engine.finish_upgrade() == FinishUpgradeReply(log_format=OLD, refused=away)
         nodes["a2"] = record(OLD)
         old = f"a2 reads log entries up to format {OLD} only: upgrade it"
@@ -123,7 +123,7 @@ async def test_E6_more_copies_are_asked_of_a_cluster_only_if_it_holds_them(tmp_p
         assert engine.driver.session is not None
         engine.driver.session.nodes["a2"] = record(OLD)
         reply = await engine.finish_upgrade(copies_min=3)
-        assert reply.refused == "2 copies are held, not 3: start more nodes"
+        assert reply.refused == "2 copies, but 3 required: start more nodes"
 
 
 async def test_a_fault_in_a_step_halts_the_replica_and_is_told(
@@ -143,7 +143,7 @@ async def test_a_fault_in_a_step_halts_the_replica_and_is_told(
         engine.driver.feed(Tick())
         assert replica.role.role == "halted"
         (halted,) = [event.detail for event in told if event.kind == "halted"]
-        assert "fault in the program: IndexError at Tick: entry 7" in halted
+        assert "internal error: IndexError at Tick: entry 7" in halted
         assert "Traceback" in capsys.readouterr().err
         engine.driver.feed(LeaderSeen(0, "", "", 99))  # and it stays so
         assert replica.role.role == "halted"

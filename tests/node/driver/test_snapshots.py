@@ -58,7 +58,7 @@ async def test_one_that_cannot_be_made_is_said_and_nothing_else() -> None:
     stage = Stage()
     stage.maker.make("b2")
     stage.making.set_exception(OSError("no room"))
-    assert await asyncio.wait_for(stage.said.get(), 60) == "could not be made for b2: no room"
+    assert await asyncio.wait_for(stage.said.get(), 60) == "could not be created for b2: no room"
     assert stage.fed.empty()
 
 

@@ -173,10 +173,10 @@ async def test_C6_a_window_that_is_ended_under_load_is_ended_for_all_that_follow
 @pytest.mark.parametrize(
     ("windows", "why"),
     [
-        ((), "renewal-1 holds now: it can only be ended or extended"),
-        ((window("renewal-1", START - 1, END),), "renewal-1 holds now"),
-        ((RENEWAL, RENEWAL), "two windows have one id"),
-        ((RENEWAL, window("other", END, END)), "other: it must begin before it ends"),
+        ((), "renewal-1 is active: it can only be ended or extended"),
+        ((window("renewal-1", START - 1, END),), "renewal-1 is active"),
+        ((RENEWAL, RENEWAL), "two windows have the same id"),
+        ((RENEWAL, window("other", END, END)), "other: a window must start before it ends"),
     ],
 )
 async def test_an_open_window_is_only_ended_or_extended(
@@ -230,7 +230,7 @@ async def test_C6_of_two_orders_at_once_the_second_is_refused(tmp_path: Path) ->
         )
         assert [reply.refused for reply in replies] == [
             "",
-            "the windows were changed meanwhile",
+            "the windows were changed concurrently",
             "",
         ]
         assert decode_windows((await engine.read_windows()).windows) == first

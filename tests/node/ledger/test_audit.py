@@ -108,9 +108,7 @@ def test_where_the_beginning_of_the_log_is_gone_each_record_is_held_against_its_
             changed.put(Table.RECORD, [(key, encode(replace(record, merchant="another")))])
             lost.put(Table.RECORD, [each for each in now.scan(Table.RECORD) if each[0] != key])
             for spoilt in (changed, lost):
-                assert unlogged(spoilt, cut, log[cut:]) == [
-                    f"record {key}: not what the log makes of it"
-                ]
+                assert unlogged(spoilt, cut, log[cut:]) == [f"record {key}: differs from the log"]
             less = [entry for entry in log[cut:] if entry[0] != record.receipt.index]
             assert any(key in problem for problem in unlogged(now, cut, less))
 

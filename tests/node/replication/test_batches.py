@@ -131,7 +131,8 @@ def test_X6_a_planned_switch_to_it_is_refused_in_words() -> None:
     world = legacy()
     world.step("a1", SwitchAsked("b"))
     assert events(world.nodes["a1"], "switch") == [
-        "refused: site b is fed in batches, every 1 s, and lags: it can take over with loss only"
+        "refused: site b is replicated asynchronously, every 1 s: "
+        "it needs a forced failover, which loses data"
     ]
 
 

@@ -88,7 +88,7 @@ def test_M2_what_no_leader_can_send_is_refused_and_changes_nothing(
     (event,) = out.events
     assert out == Output(events=[event])
     assert event.kind == "breach"
-    assert event.detail.startswith(f"a2/da2 leads epoch {message.epoch} and is refused: ")
+    assert event.detail.startswith(f"rejected leader a2/da2 of epoch {message.epoch}: ")
     assert why in event.detail
     assert solo.state.log.last.hash == THREE[-1].hash
 

@@ -79,7 +79,7 @@ def test_X4_a_disk_that_was_given_up_halts() -> None:
     solo = serving(b"x")
     out = solo.feed(ConfigurationSeen(replace(lost, given_up=frozenset({A1})), 11))
     assert solo.replica.role.role == "halted"
-    assert "given up" in out.events[-1].detail
+    assert "discarded" in out.events[-1].detail
     assert out.abandon
     assert out.ask_registry == [Resign(10)]
     assert not solo.hear(A2, Fence(12, 11)).persist
@@ -202,7 +202,7 @@ def test_X4_a_given_up_disk_that_hears_of_the_new_leader_first_is_no_breach() ->
     world.etcd_cut.clear()
     world.run(100)
     for name in RENEWED["a"]:
-        assert "given up" in events(world.nodes[name], "halted")[0]
+        assert "discarded" in events(world.nodes[name], "halted")[0]
 
 
 def test_X4_who_lacks_what_another_knows_to_be_committed_is_no_survivor() -> None:

@@ -182,7 +182,7 @@ def test_S4_a_change_that_was_never_sent_may_be_given_up() -> None:
         solo.acked(A3)
         assert not asked(solo.tick(50))
     assert solo.leader.change is None
-    assert "given up" in [o for o in solo.outputs if o.events][-1].events[-1].detail
+    assert "abandoned" in [o for o in solo.outputs if o.events][-1].events[-1].detail
 
 
 def test_S4_seeing_what_the_change_would_make_proves_nothing() -> None:
@@ -266,10 +266,10 @@ def test_S6_a_lost_disk_is_replaced_one_replica_for_another() -> None:
     world.run(10_000)
     assert world.registry.configuration.active_set == {A1, A2, ReplicaId("a3", "da3'")}
     assert [event.split()[0] for event in events(world.nodes["a1"], "set-change")] == [
-        "begun:",
-        "made:",
-        "begun:",
-        "made:",
+        "started:",
+        "completed:",
+        "started:",
+        "completed:",
     ]
 
 

@@ -107,7 +107,7 @@ def test_M4_one_fetch_at_a_time_and_another_after_it_was_missed_or_installed() -
     offered(solo)
     later = Offer(7, 20, 7, b"\7" * 32)
     assert not solo.hear(A2, later).fetch_snapshot
-    solo.feed(SnapshotMissed(later, "another's"))
+    solo.feed(SnapshotMissed(later, "check its settings"))
     assert not solo.feed(SnapshotFetched(later)).persist  # nobody has asked for it
     assert not solo.hear(A2, later).fetch_snapshot
     assert "cut" in solo.feed(SnapshotMissed(OFFER, "cut")).events[-1].detail

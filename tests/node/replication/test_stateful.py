@@ -338,7 +338,7 @@ class Walk(RuleBasedStateMachine):
         if not world.sound:
             return  # the step that broke it has said so
         for name, node in world.nodes.items():
-            halted = [why for why in events(node, "halted") if "given up" not in why]
+            halted = [why for why in events(node, "halted") if "discarded" not in why]
             assert not halted, f"{name}: {halted}"
             for kind in ("rolled-back", "breach"):  # nobody here is to blame for anything
                 assert not events(node, kind), f"{name}: {events(node, kind)}"

@@ -112,7 +112,7 @@ def test_H2_commands_wait_while_it_switches_and_go_on_when_the_guard_fails() -> 
     out = solo.feed(GuardFailed(ask.change))
     assert solo.replica.accepting
     assert solo.replica.serving
-    assert "refused the switch" in out.events[-1].detail
+    assert "rejected the switchover" in out.events[-1].detail
 
 
 def test_H2_a_drain_that_takes_too_long_is_given_up() -> None:
@@ -167,14 +167,14 @@ def test_H2_is_refused_while_a_set_changes_or_a_move_is_under_way_or_before_it_s
     world.run(2_500)
     assert world.leading("a1").change is not None
     world.step("a1", SwitchAsked("b"))
-    assert "are being changed" in events(world.nodes["a1"], "switch")[-1]
+    assert "membership change is in progress" in events(world.nodes["a1"], "switch")[-1]
     solo, _ = asked_to_switch()
     out = solo.feed(SwitchAsked("b"))
     assert not switches(out)
-    assert "under way already" in out.events[-1].detail
+    assert "already in progress" in out.events[-1].detail
     early = Solo.of_two_sites()
     early.lead(10)
-    assert "only starting" in early.feed(SwitchAsked("b")).events[-1].detail
+    assert "still starting" in early.feed(SwitchAsked("b")).events[-1].detail
 
 
 def test_H2_no_set_change_begins_while_it_switches() -> None:

@@ -126,7 +126,7 @@ def test_a_ledger_that_its_log_does_not_make_is_a_problem(
     store.prune(4)
     pruned_to(store, 4)
     problem = store.audit(0).result(20).problem
-    assert f"record {key}: of entry 5, not in it" in problem
+    assert f"record {key}: not in its log entry 5" in problem
     store.prune(5)
     pruned_to(store, 5)
     # No log is left to speak against it; the books still add up.
@@ -141,4 +141,4 @@ def test_the_chain_of_the_rest_is_followed_from_the_prune_point(tmp_path: Path) 
     other.execute("UPDATE log SET epoch = 7 WHERE idx = 4").fetchall()
     other.close()
     problem = store.audit(0).result(20).problem
-    assert problem == "log: entry 4 does not have the hash its content gives"
+    assert problem == "log: entry 4 has a chain hash mismatch"

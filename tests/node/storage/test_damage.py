@@ -219,14 +219,14 @@ def promise_less(folder: Path) -> None:
     ("damage", "what"),
     [
         (lose_a_row, "ledger record: 23 rows"),
-        (put_an_older_row_back, "a row is lost, or an old one"),
+        (put_an_older_row_back, "a row is missing or stale"),
         (promise_less, "promises epoch 0, but 1 was promised"),
-        (lambda f: change(f, "UPDATE ledger SET tab = 9 WHERE rowid = 3"), "of no table"),
+        (lambda f: change(f, "UPDATE ledger SET tab = 9 WHERE rowid = 3"), "unknown table number"),
         (lambda f: change(f, "DELETE FROM meta"), "table meta has no row"),
         (lambda f: change(f, "UPDATE meta SET crc = crc + 1"), "meta: the checksum"),
         (lambda f: change(f, "DELETE FROM log WHERE idx = 5"), "entry 5 is missing"),
         (lambda f: change(f, "DELETE FROM log WHERE idx = 12"), "log: ends at 11"),
-        (lambda f: change(f, "UPDATE log SET epoch = 0 WHERE idx = 7"), "entry 7 does not have"),
+        (lambda f: change(f, "UPDATE log SET epoch = 0 WHERE idx = 7"), "entry 7 has a chain hash"),
     ],
 )
 def test_files_in_good_order_with_the_wrong_content(
@@ -268,7 +268,7 @@ def test_files_of_two_disks_do_not_mix(stopped: Path, tmp_path: Path) -> None:
     store, _, _ = opened(tmp_path / "other")
     store.close()
     shutil.copy(tmp_path / "other" / HIGH_WATER, stopped / HIGH_WATER)
-    assert "but the high-water record beside it of" in refused(stopped).problem
+    assert "but its high-water record has" in refused(stopped).problem
 
 
 def test_another_history_of_the_same_length_put_in_place(stopped: Path, tmp_path: Path) -> None:
@@ -334,7 +334,7 @@ def mark(file: Path, version: int) -> None:
 def refusal(file: Path, found: int, known: int) -> str:
     return (
         f"{file}: is in format {found}, and this node reads format {known}: run the version of "
-        "Kessai that wrote it, or begin anew, with `kessai new-disk NODE` or with a fresh cluster"
+        "Kessai that wrote it, or start over with `kessai new-disk NODE` or with a fresh cluster"
     )
 
 

@@ -265,11 +265,13 @@ def test_a_store_whose_disk_fills_up_says_so_and_loses_nothing(tmp_path: Path) -
     part.write_bytes(b"half")
     at.now(full=True)
     at.store.write(Write(4, 9, 1, None, (at.entries[3],)))
-    assert at.ear.until_failed().startswith(f"the disk is full: {at.folder / 'disk'} has no room")
+    assert at.ear.until_failed().startswith(f"the disk is full: {at.folder / 'disk'} has no space")
     at.store.close()
     before = (at.folder / DATABASE).read_bytes()
     for _ in range(3):
-        with pytest.raises(StoreFull, match="the disk is full: make room, nothing else is wrong"):
+        with pytest.raises(
+            StoreFull, match="the disk is full: free disk space; the data is intact"
+        ):
             Store.open(at.folder, node="a1", fault_file=at.file)
     assert (at.folder / DATABASE).read_bytes() == before
     assert not part.exists()  # it can be fetched again
@@ -293,7 +295,7 @@ def test_a_disk_that_was_left_in_order_is_refused_too_when_it_is_full(
         Store.open(stopped, node="a1", fault_file=faults)
     with monkeypatch.context() as patched:
         patched.setattr("node.storage.errors.free_bytes", lambda folder: 3 << 20)
-        with pytest.raises(StoreFull, match="has 3 MiB left, the log wants 4 MiB: make room"):
+        with pytest.raises(StoreFull, match="has 3 MiB left, the log needs 4 MiB: free disk space"):
             Store.open(stopped, node="a1")
     assert reopened(stopped).entries == tuple(log(ENTRIES))
 
@@ -306,7 +308,7 @@ def test_a_sound_snapshot_waits_for_room(tmp_path: Path, monkeypatch: pytest.Mon
     install, part = fetched(store, made, number=3)
     with monkeypatch.context() as patched:
         patched.setattr("node.storage.errors.free_bytes", lambda folder: 1)
-        with pytest.raises(OSError, match=r"the disk is full: .* to install a snapshot wants"):
+        with pytest.raises(OSError, match=r"the disk is full: .* installing a snapshot needs"):
             store.check_snapshot(part, install.offer)
     store.check_snapshot(part, install.offer)
     store.install(install, part)

@@ -41,7 +41,7 @@ def test_a_refused_disk_is_kept_and_another_one_made(stopped: Path) -> None:
 
 
 def test_there_must_be_a_disk_to_put_aside(tmp_path: Path) -> None:
-    with pytest.raises(StoreRefused, match="no disk here"):
+    with pytest.raises(StoreRefused, match="no data to move aside"):
         set_aside(tmp_path)
 
 
@@ -67,7 +67,7 @@ def test_a_disk_that_cannot_be_made_leaves_none(
 
     with monkeypatch.context() as patched:
         patched.setattr("node.storage.hard_state.create", no_room)
-        with pytest.raises(StoreRefused, match=r"a new disk cannot be made here.*no space left"):
+        with pytest.raises(StoreRefused, match=r"cannot create the data files.*no space left"):
             Store.open(tmp_path, node="a1")
     assert not (tmp_path / "disk").exists()
     reopened(tmp_path)

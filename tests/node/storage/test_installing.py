@@ -100,7 +100,7 @@ def test_who_waits_for_an_index_it_passes_over_is_told(
     exactly, later = store.audit(ENTRIES), store.audit(13)
     install, part = fetched(store, made, number=4)
     store.install(install, part)
-    with pytest.raises(IndexPassed, match="index 7 has passed: the ledger stands at 12"):
+    with pytest.raises(IndexPassed, match="index 7 has passed: the ledger is at 12"):
         between.result(20)
     assert exactly.result(20).ledger_digest == expected.ledger_digest
     after = log(1, after=log(ENTRIES)[-1])
@@ -115,8 +115,8 @@ def test_who_waits_for_an_index_it_passes_over_is_told(
     [
         (Install(9, 0, 1, Offer(9, 12, 1, b"")), "promise 0 is below 1"),
         (Install(9, 1, 1, Offer(9, 3, 1, b"")), "a snapshot at 3, but 3 is applied"),
-        (Install(9, 1, 1, Offer(9, 11, 1, b"")), "fetched for index 11 is another one"),
-        (Install(9, 1, 1, Offer(9, 12, 1, bytes(32))), "fetched for index 12 is another one"),
+        (Install(9, 1, 1, Offer(9, 11, 1, b"")), "fetched for index 11 does not match"),
+        (Install(9, 1, 1, Offer(9, 12, 1, bytes(32))), "fetched for index 12 does not match"),
     ],
 )
 def test_what_must_not_be_stops_the_store_and_changes_nothing(

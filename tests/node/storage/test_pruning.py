@@ -132,11 +132,11 @@ def test_much_is_pruned_piece_by_piece_while_settling_goes_on(tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("fields", "what"),
     [
-        ({"prune_index": 3}, "entry 5 does not have the chain hash|entry 4 is missing"),
+        ({"prune_index": 3}, "entry 5 has a chain hash mismatch|entry 4 is missing"),
         ({"prune_index": 6}, "entry 5 is there, but it was pruned up to 6"),
-        ({"prune_hash": "00" * 32}, "entry 5 does not have the chain hash"),
-        ({"prune_epoch": 9}, "entry 5 does not have the chain hash"),
-        ({"applied_index": 3}, "pruned up to 4, but the ledger stands at 3"),
+        ({"prune_hash": "00" * 32}, "entry 5 has a chain hash mismatch"),
+        ({"prune_epoch": 9}, "entry 5 has a chain hash mismatch"),
+        ({"applied_index": 3}, "pruned up to 4, but the ledger is at 3"),
     ],
 )
 def test_a_prune_point_that_is_not_where_the_log_begins_is_refused(

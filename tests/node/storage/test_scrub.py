@@ -63,7 +63,7 @@ def reads_all(folder: Path) -> bool:
     ("damage", "what"),
     [
         ("DELETE FROM ledger WHERE rowid = 7", "ledger record: 23 rows"),
-        ("UPDATE log SET epoch = 0 WHERE idx = 2", "entry 2 does not have"),
+        ("UPDATE log SET epoch = 0 WHERE idx = 2", "entry 2 has a chain hash"),
     ],
 )
 def test_damage_is_found_while_the_store_is_used_and_stops_it(
@@ -92,7 +92,7 @@ def test_a_key_that_is_not_found_is_damage(stopped: Path) -> None:
     ).fetchall()
     connection.close()
     _, ear, _ = opened(stopped)
-    assert "1 rows are not found by their key" in ear.until_failed()
+    assert "1 rows are missing from the index" in ear.until_failed()
 
 
 def test_a_sound_disk_is_read_while_it_changes(tmp_path: Path) -> None:

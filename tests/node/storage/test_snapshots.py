@@ -184,7 +184,7 @@ DAMAGES = {
     "missing": (lambda f: f.unlink(), "cannot be read: No such file"),
     "row gone": (lambda f: _change(f, "DELETE FROM ledger WHERE rowid = 3"), "ledger record: 23"),
     "kind": (lambda f: _change(f, "PRAGMA application_id = 7"), "application id 7, not"),
-    "cluster": (_other_cluster, "is of cluster 'osaka', not of 'tokyo'"),
+    "cluster": (_other_cluster, "belongs to cluster 'osaka', not 'tokyo'"),
 }
 
 
@@ -225,10 +225,10 @@ def test_who_stops_does_not_read_a_fetched_file_to_its_end(
 @pytest.mark.parametrize(
     ("cluster", "fields", "what"),
     [
-        ("tokyo", {"index": 11}, "stands at index 12, but 11 was offered"),
+        ("tokyo", {"index": 11}, "is at index 12, but 11 was offered"),
         ("tokyo", {"entry_epoch": 2}, "entry 12 is of epoch 1, not 2"),
-        ("tokyo", {"hash": bytes(32)}, "another history"),
-        ("", {}, "belongs to no cluster yet"),
+        ("tokyo", {"hash": bytes(32)}, "logs have diverged"),
+        ("", {}, "has joined a cluster"),
     ],
 )
 def test_a_file_that_is_not_the_one_offered_is_refused(

@@ -96,7 +96,7 @@ def test_frames_come_out_whole_however_they_are_cut(bodies: list[bytes], cuts: l
 
 
 def test_a_frame_that_is_too_long_is_refused_before_it_has_come() -> None:
-    with pytest.raises(FrameError, match="of 10001 bytes, where 10000 are the most"):
+    with pytest.raises(FrameError, match=r"of 10001 bytes \(the limit is 10000\)"):
         begun().feed((10_001).to_bytes(4, "big"))
 
 
@@ -113,7 +113,7 @@ def test_a_frame_that_is_too_long_is_refused_before_it_has_come() -> None:
     ],
 )
 def test_a_body_that_is_no_message_is_refused(body: bytes) -> None:
-    with pytest.raises(FrameError, match="no meaning here"):
+    with pytest.raises(FrameError, match="malformed or unexpected"):
         MESSAGES.decode(body)
 
 

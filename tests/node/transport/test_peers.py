@@ -178,11 +178,11 @@ async def test_what_a_known_peer_says_arrives_under_its_name(hello: Hello) -> No
     [
         (with_fields(A2, cluster="other"), "belongs to cluster 'other'"),
         (with_fields(A2, cluster_id="c2"), "data of another cluster (c2, here it is c1)"),
-        (with_fields(A2, site="b"), "in site 'b', a1 knows it in site 'a': correct `site`"),
+        (with_fields(A2, site="b"), "site 'b', a1 expects site 'a': correct `site`"),
         (with_fields(A2, node="a9"), "no node 'a9' is known to a1"),
         (
             with_fields(A2, node="a1"),
-            "two nodes call themselves a1: disk disk-a2 spoke to disk disk-a1",
+            "duplicate node name a1: disk disk-a2 connected to disk disk-a1",
         ),
     ],
 )
@@ -219,7 +219,7 @@ async def test_two_nodes_with_one_name_the_second_is_refused_and_the_first_goes_
             await first.says(2, ear, "disk-a2")
             assert not second.link.connected
     ((_, reason),) = second.rejected
-    assert "two nodes call themselves a2: disk other is refused while disk disk-a2" in reason
+    assert "duplicate node name a2: disk other is refused while disk disk-a2" in reason
     assert ear.strangers == [reason]
     assert first.rejected == []
     assert {sender.disk for sender, _ in ear.heard} == {"disk-a2"}
@@ -299,9 +299,9 @@ async def test_a_hello_that_is_never_finished_holds_no_place(
 @pytest.mark.parametrize(
     ("bad", "said"),
     [
-        (b"\0\0\0\2\xff\xff", "a2 sent a frame that has no meaning here"),
+        (b"\0\0\0\2\xff\xff", "a2 sent a malformed or unexpected frame"),
         ((FRAME_BYTES + 1).to_bytes(4, "big"), "a2 sent a frame of 16777217 bytes"),
-        (OPENING.encode(A2), "a2 sent a frame that has no meaning here"),
+        (OPENING.encode(A2), "a2 sent a malformed or unexpected frame"),
     ],
 )
 async def test_what_is_no_message_ends_the_connection_and_nothing_else(
@@ -370,10 +370,10 @@ async def answering(answer: bytes) -> asyncio.Server:
 @pytest.mark.parametrize(
     ("answer", "said"),
     [
-        (MAGIC + b"\0\0", "a1 speaks wire format 0, a2 speaks 2: upgrade a1, whose release"),
-        (MAGIC + b"\0\3", "a1 speaks wire format 3, a2 speaks 2: upgrade a2, whose release"),
-        (b"\0\0\x12\4\0\0\0\0\0", "does not answer as replicas do: correct the addresses"),
-        (PREFACE + MESSAGES.encode(Ack(1, 1, 1)), "does not answer as replicas do"),
+        (MAGIC + b"\0\0", "a1 speaks wire format 0, a2 speaks 2: upgrade a1, which runs"),
+        (MAGIC + b"\0\3", "a1 speaks wire format 3, a2 speaks 2: upgrade a2, which runs"),
+        (b"\0\0\x12\4\0\0\0\0\0", "is not a replication port: correct the addresses"),
+        (PREFACE + MESSAGES.encode(Ack(1, 1, 1)), "is not a replication port"),
         (PREFACE + ANSWER.encode(Welcome("a3", "d")), "is a3, not a1: correct the addresses"),
     ],
 )
@@ -488,8 +488,8 @@ async def test_certificates_say_who_speaks(tmp_path: Path) -> None:
             mine.revoke({"node/a2": datetime.now(UTC)})
             await a2.is_told()
     assert "the certificate of node/a2 has been revoked" in a2.rejected[0][1]
-    assert "a2 shows the certificate of node/a3" in other.rejected[0][1]
-    assert "is not reached over TLS" in distrustful.rejected[0][1]
+    assert "a2 has the certificate of node/a3" in other.rejected[0][1]
+    assert "failed the TLS handshake" in distrustful.rejected[0][1]
 
 
 async def test_nothing_is_sent_to_a_peer_whose_certificate_is_revoked(tmp_path: Path) -> None:

@@ -130,10 +130,10 @@ async def test_cut_half_way_only_the_rest_travels(ready: SnapshotFile, part: Pat
     ("request_", "said"),
     [
         (with_fields(REQUEST, cluster_id="c2"), "'c2'"),
-        (with_fields(REQUEST, cluster_id=""), "another's"),
+        (with_fields(REQUEST, cluster_id=""), "check its settings"),
         (with_fields(REQUEST, node="z9"), "no node 'z9'"),
-        (with_fields(REQUEST, index=41), "no snapshot at index 41"),
-        (with_fields(REQUEST, hash=b"\0" * 32), "no snapshot at index 40"),
+        (with_fields(REQUEST, index=41), "index 41 is no longer available"),
+        (with_fields(REQUEST, hash=b"\0" * 32), "index 40 is no longer available"),
     ],
 )
 async def test_who_or_what_is_not_known_is_told_so(
@@ -163,7 +163,7 @@ async def test_a_sender_that_stalls_is_given_up(
 ) -> None:
     monkeypatch.setattr(snapshot_transfer, "STALLED_S", 1.0)
     async with serving(ready, Pauses(passes=1)) as address:
-        with pytest.raises(TimeoutError, match=f"nothing came from {address}"):
+        with pytest.raises(TimeoutError, match=f"no data from {address}"):
             await fetched(address, part)
     assert kept(part) == kept(ready.path)[: 2 * CHUNK_BYTES]
 
