@@ -31,10 +31,11 @@ def environment(folder: Path) -> dict[str, str]:
     inherited = child_environment()
     if tls := os.environ.get("KESSAI_TLS"):  # Locust runs in another directory
         inherited["KESSAI_TLS"] = str(Path(tls).resolve())
+    libraries = [Path(each) for each in inherited.get("PYTHONPATH", "").split(os.pathsep) if each]
     return inherited | {
         "HOME": str(folder),
         "PYTHONUSERBASE": site.getuserbase(),  # otherwise derived from HOME
-        "PYTHONPATH": str(_PROJECT),
+        "PYTHONPATH": os.pathsep.join(str(each.resolve()) for each in (_PROJECT, *libraries)),
     }
 
 

@@ -90,3 +90,12 @@ def test_a_drill_passes(corporate, tmp_path, kind):
         env=os.environ | corporate | leftover,
     )
     assert done.returncode == 0
+
+
+def test_the_load_generator_finds_libraries_on_the_callers_python_path(tmp_path, monkeypatch):
+    (tmp_path / "lib").mkdir()
+    (tmp_path / "lib" / "own_library.py").touch()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", "lib")
+    command = [sys.executable, "-c", "import own_library, loadtest"]
+    assert subprocess.run(command, env=environment(tmp_path), cwd="/", check=False).returncode == 0
