@@ -23,7 +23,7 @@ from deploy.cli.errors import Interrupted
 from deploy.cli.json_output import json_option
 from deploy.cli.language import tr
 from deploy.cli.options import require_reachable, topology_option
-from deploy.cli.receipt import money, receipt
+from deploy.cli.receipt import inquiry_headline, money, receipt
 from deploy.clusters.directory import directory
 from deploy.inputs import values
 from deploy.state import STATE
@@ -262,7 +262,7 @@ def reverse(topology: Topology, key: str, as_json: bool) -> None:
         # Earlier releases also journaled invalid requests, which cannot have been settled.
         payments = [each for each in payments if not field_problems(replace(each, memo=""))]
         if not payments:
-            raise click.ClickException(f"this terminal has never asked for a payment {key}")
+            raise click.ClickException(f"{key} is not a reversible payment in {journal.path}")
         require_reachable(topology)
         for payment in payments:
             intent = journal.begin_reversal(payment)
@@ -427,13 +427,14 @@ def _total_lines(answer: wire.Response | None) -> list[str]:
 
 
 def _print_inquiry(key: str, answer: pb.InquireReply) -> None:
+    as_of = tr(f", as of entry {answer.commit_index}", f"（確定位置 {answer.commit_index} 時点）")
     if not answer.found:
-        click.echo(f"{key} is not in the ledger, as of entry {answer.commit_index}")
+        click.echo(f"{key} {tr('is not in the ledger', 'は元帳にありません')}{as_of}")
         return
     reply = answer.reply
     outcome, state = _outcome_name(reply.outcome), _state_name(answer.state_now)
     lines = [
-        f"{outcome.lower()}, now {state.lower()}, as of entry {answer.commit_index}",
+        inquiry_headline(outcome, state, tr) + as_of,
         f"{tr('response', '応答コード')} {reply.response_code}",
         f"{tr('reference', '照会番号')} {reply.rrn}  "
         f"{tr('approval', '承認番号')} {reply.approval_code or '-'}",

@@ -18,6 +18,20 @@ _HEADLINES = {
     Result.UNKNOWN: ("RESULT UNKNOWN", "結果不明"),
 }
 
+_OUTCOMES_AND_STATES_JA = {
+    "APPROVED": "承認",
+    "DECLINED": "不承認",
+    "MISMATCH": "合計不一致",
+    "AUTHORISED": "オーソリ済み",
+    "CAPTURED": "売上確定",
+    "VOIDED": "取消済み",
+    "REFUNDED": "返品済み",
+    "REVERSED": "障害取消済み",
+    "EXPIRED": "期限切れ",
+    "UNKNOWN": "処理未了",
+    "NOT_DONE": "不成立",
+    "DONE": "完了",
+}
 
 Translate = Callable[[str, str], str]
 """Given the English and the Japanese text, returns what to print."""
@@ -82,6 +96,12 @@ def fault_slip(request: Request, tr: Translate = _both) -> tuple[str, ...]:
         *"\n".join(advice).splitlines(),
         f"{tr('key', '取引キー')} {request.key}",
     )
+
+
+def inquiry_headline(outcome: str, state: str, tr: Translate) -> str:
+    """Format a transaction's outcome and current state, given their enum names."""
+    outcome_ja, state_ja = (_OUTCOMES_AND_STATES_JA.get(name, name) for name in (outcome, state))
+    return tr(f"{outcome.lower()}, now {state.lower()}", f"{outcome_ja}、現在は{state_ja}")
 
 
 def money(amount_minor: int, currency: str) -> str:

@@ -102,7 +102,7 @@ def _submit(
         for each in changes or ["no changes"]:
             click.echo(each, err=True)
         if dry_run:
-            click.echo("dry run: nothing changed", err=True)
+            click.echo("dry run: nothing changed; the result would be:", err=True)
         else:
             confirm([], skip=yes or as_json or not changes)
             reply = service_windows.order(control, confirmed_change)

@@ -197,7 +197,7 @@ def check_settle(
     if kind in NAMES_ORIGINAL:
         if not _KEY(original_key):
             problems.append(
-                FieldProblem("original_key", "the idempotency key of the original transaction")
+                FieldProblem("original_key", "expected the key of the original transaction")
             )
     elif original_key and kind == Type.EARN:
         own_key = idempotency_key(terminal_id, business_date, stan, Type.EARN)
@@ -268,7 +268,7 @@ def check_key(idempotency_key: str) -> list[FieldProblem]:
     return [
         FieldProblem(
             "idempotency_key",
-            "terminal, business date, STAN and message class, as T0001.20261123.000042.0200",
+            "expected TERMINAL.YYYYMMDD.STAN.CLASS, such as T0001.20261123.000042.0200",
         )
     ]
 

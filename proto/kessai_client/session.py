@@ -187,7 +187,7 @@ class Session:
     def _unavailable(self, call: RecordedCall) -> exceptions.UnavailableError:
         advice = "" if self._connected else "; check the address and the `tls` certificate"
         return exceptions.UnavailableError(
-            f"no response from {', '.join(self.nodes.endpoints)} ({call.last_error}){advice}"
+            f"request to {', '.join(self.nodes.endpoints)} failed ({call.last_error}){advice}"
         )
 
 

@@ -111,7 +111,16 @@ def test_who_has_paid_otherwise_is_not_charged_however_often_it_is_said(shop: Sh
     assert [each.endswith(".0400") for each in shop.centre.ledger] == [True]
     (closed,) = re.findall("key (.*)", shop.run("pay", "--close").output)
     for no_payment in (closed, "T0001.20261123.000001.0200"):
-        assert "never asked for a payment" in shop.run("reverse", no_payment).output
+        assert "is not a reversible payment in" in shop.run("reverse", no_payment).output
+
+
+def test_an_inquiry_in_japanese_has_no_english(shop: Shop) -> None:
+    key = json.loads(shop.run("pay", "--json").output)["key"]
+    found = shop.run("inquire", key, "--lang=ja").output
+    absent = shop.run("inquire", "T9.20261123.000001.0200", "--lang=ja").output
+    assert "承認、現在は" in found
+    assert "元帳にありません" in absent
+    assert not re.search("[a-z]{2}", found + absent)
 
 
 def test_inquiring_finds_what_was_settled_and_says_what_was_not(shop: Shop) -> None:
