@@ -245,3 +245,28 @@ async def test_busy_streams_do_not_starve_unary_calls(monkeypatch):
         stream = channel.stream_stream(STREAM)()
         assert int(await channel.unary_unary(SETTLE)(b"")) < 1000
         stream.cancel()
+
+
+async def test_throttled_calls_do_not_hold_up_the_shutdown():
+    queue = AdmissionQueue(Limits(waiting_commands=0))
+    queue.is_shedding = lambda now: True
+    async with serving(queue) as (server, channel):
+        calls = [channel.unary_unary(SETTLE)(b"") for _ in range(300)]
+        assert {await call.code() for call in calls} == {StatusCode.RESOURCE_EXHAUSTED}
+        await server.stop(3600)
+
+
+@pytest.mark.parametrize("started", [False, True])
+async def test_stopping_closes_the_port_despite_a_silent_connection(started):
+    queue = AdmissionQueue(Limits())
+    server = build_server([], services=[], health=None, message_bytes=1, admission=queue)
+    port = listen(server, "127.0.0.1:0")
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    async with asyncio.timeout(60):
+        if started:
+            await server.start()
+            await reader.read(1)
+        await asyncio.gather(server.stop(0), server.stop(3600))
+    writer.close()
+    with pytest.raises(ConnectionRefusedError):
+        await asyncio.open_connection("127.0.0.1", port)
