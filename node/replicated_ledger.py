@@ -18,6 +18,7 @@ import msgspec
 
 from coordinator.election_messages import ConfigurationSeen, ElectionEvent
 from coordinator.keyvalue import RegistryError
+from coordinator.records import PROBE_KEY
 from kessai_wire.control_pb2 import (
     AuditReply,
     CourseReply,
@@ -62,6 +63,7 @@ from node.storage import Storage, StoreClosed, StoreFailed
 
 QUORUM_CHECK_MS = 50
 READS_BOUND = 4096
+CLIENT_READ_SLOTS = 64
 COURSE_ENTRIES = 4096
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -92,6 +94,8 @@ class ReplicatedLedger:
         self._loop = asyncio.get_running_loop()
         self._store = store
         self._readers = readers
+        self._client_reads = 0
+        self._client_read_slots = asyncio.Semaphore(CLIENT_READ_SLOTS)
         self.cluster_id = cluster_id
         self._terminals = terminals
         self._connected = connected
@@ -163,7 +167,8 @@ class ReplicatedLedger:
             self._inquiries -= 1
         await self.prove()
         commit_index = self._replica.state.applied
-        return Current(await self._read(self._store.inquire, key), commit_index)
+        read = self._read if key == PROBE_KEY else self._read_for_client
+        return Current(await read(self._store.inquire, key), commit_index)
 
     def prove(self) -> asyncio.Future[None]:
         """Done once what the ledger says is known to be current as of now (R1).
@@ -190,8 +195,20 @@ class ReplicatedLedger:
         except (StoreFailed, StoreClosed) as problem:
             raise StorageDown(str(problem), self.leader_endpoint()) from problem
 
+    async def _read_for_client(self, read: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Like `_read`, but a backlog waits outside the thread pool, which probes and replication
+        also use: a probe that times out there can cause a site failover. Raises `Overloaded`."""
+        if self._client_reads >= READS_BOUND:
+            raise Overloaded()
+        self._client_reads += 1
+        try:
+            async with self._client_read_slots:
+                return await self._read(read, *args, **kwargs)
+        finally:
+            self._client_reads -= 1
+
     async def interim(self, terminal: str, service: int) -> Interim | Refusal:
-        return await self._read(self._store.interim, terminal, service)
+        return await self._read_for_client(self._store.interim, terminal, service)
 
     async def order_windows(self, text: bytes) -> WindowsReply:
         now_ms = self.batcher.stamps.next()

@@ -1,0 +1,43 @@
+"""Clients' reads that arrive faster than the disk serves them."""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from coordinator.records import PROBE_KEY
+from node.engine import Overloaded
+from node.ledger.apply import Interim
+from tests.node.driver.alone import leading
+
+
+@pytest.mark.parametrize(("method", "arguments"), [("inquire", ("key",)), ("interim", ("T1", 1))])
+async def test_a_probe_overtakes_a_backlog_of_reads(tmp_path, monkeypatch, method, arguments):
+    submitted, disk_ready = [], threading.Event()
+
+    def submit(pool, work, original=ThreadPoolExecutor.submit):
+        submitted.append(work.args)
+        return original(pool, lambda: disk_ready.wait(60) and work())
+
+    async with leading(tmp_path) as engine, asyncio.timeout(60):
+        with monkeypatch.context() as patch:
+            patch.setattr(ThreadPoolExecutor, "submit", submit)
+            backlog = (getattr(engine, method)(*arguments) for _ in range(500))
+            reads = asyncio.gather(*backlog, engine.inquire(PROBE_KEY))
+            try:
+                while (PROBE_KEY,) not in submitted:  # noqa: ASYNC110
+                    await asyncio.sleep(0.005)
+            finally:
+                disk_ready.set()
+        await reads
+    assert submitted.index((PROBE_KEY,)) < 100
+
+
+async def test_reads_that_wait_for_the_disk_are_bounded(tmp_path, monkeypatch):
+    monkeypatch.setattr("node.replicated_ledger.READS_BOUND", 3)
+    async with leading(tmp_path) as engine:
+        for _ in range(2):
+            reads = (engine.interim("T0000001", 1) for _ in range(4))
+            results = await asyncio.gather(*reads, return_exceptions=True)
+            assert list(map(type, results)) == [Interim, Interim, Interim, Overloaded]
