@@ -78,8 +78,8 @@ def fault_slip(request: Request, tr: Translate = _both) -> tuple[str, ...]:
             "時間内に応答がありませんでした。取引の成否は不明です。",
         ),
         tr(
-            "Do not enter it again. The terminal retries with the same key.",
-            "再入力しないでください。端末が同じ取引キーで自動的に照会します。",
+            "Do not enter it as a new payment. Retry it with the same key.",
+            "新しい取引として再入力しないでください。同じ取引キーで再送してください。",
         ),
         tr(
             "Hand the customer this slip; the result follows.",

@@ -237,6 +237,8 @@ def _summary(figures: Figures) -> str:
     lines = [f"{figures.slots:,} requests: {figures.breakdown}"]
     reasons = sorted(figures.refused_why.items(), key=lambda each: -each[1])
     lines += [f"  {number:,} refused with {reason}" for reason, number in reasons[:3]]
+    if others := sum(number for _, number in reasons[3:]):
+        lines.append(f"  {others:,} refused for other reasons; --json lists them")
     if figures.payments:
         lines.append(
             f"{figures.payments:,} of them are completed payments: p50 {figures.p50_ms:,.0f} ms, "

@@ -21,6 +21,7 @@ import pytest
 
 from deploy.tls import certificates
 from deploy.topology import find
+from loadtest.cli.load import _summary
 from loadtest.client.history import Intent, Mark, Result, ResultRecord, Unsent, gathered
 from loadtest.client.services import Service
 from loadtest.drills.verdict import Ruling, worst
@@ -65,6 +66,12 @@ def test_refusals_are_limited_to_one_percent_by_default():
     results = 98 * OK + 2 * REFUSED
     assert ruling(results) is ruling(results, max_refused=1) is Ruling.FAIL
     assert ruling(results, max_refused=2) is ruling(results, max_refused_percent=2) is Ruling.PASS
+
+
+def test_the_summary_accounts_for_every_refusal():
+    figures = measure(gathered([Mark("load began", 0), Mark("arrivals stopped", 100)]))
+    figures.refused_why.update(a=1, b=2, c=4, d=8, e=16)
+    assert re.findall(r"\n  (\d+) refused", _summary(figures)) == ["16", "8", "4", "3"]
 
 
 def test_a_requested_rate_that_is_not_reached_is_inconclusive():

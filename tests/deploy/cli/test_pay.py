@@ -93,6 +93,7 @@ def test_no_answer_is_a_fault_slip_and_says_how_to_go_on(shop: Shop) -> None:
     done = shop.run("pay", "--deadline", "0.3")
     assert done.exit_code == 3
     assert "FAULT SLIP" in done.output
+    assert "Retry it with the same key" in done.output  # nothing retries after `pay` exits
     assert "kessai inquire T0001." in done.output
     shop.centre.leader = 1
     assert shop.run("pay", "--stan", "1").exit_code == 0
