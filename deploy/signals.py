@@ -1,4 +1,4 @@
-"""Ctrl-C and SIGTERM end a command alike, whatever its caller had set for them."""
+"""Handles SIGTERM like Ctrl-C, regardless of inherited signal dispositions."""
 
 from __future__ import annotations
 
@@ -9,16 +9,15 @@ from types import FrameType
 
 
 @contextmanager
-def both_interrupt() -> Iterator[None]:
-    """SIGTERM raises `KeyboardInterrupt` as Ctrl-C does, in the block. In the main thread only.
+def interrupt_on_signals() -> Iterator[None]:
+    """Makes SIGINT and SIGTERM raise `KeyboardInterrupt` within the block. Main thread only.
 
-    A shell without job control starts `command &` with SIGINT ignored, and what is ignored stays so
-    in every program started from there. What is handled does not: our programs begin with the
-    defaults.
+    A shell without job control starts `command &` with SIGINT ignored, which children inherit.
+    Handlers are reset on exec, so installing one also restores the default for child processes.
     """
 
     def interrupt(number: int, frame: FrameType | None) -> None:
-        signal.raise_signal(signal.SIGINT)  # an event loop has a handler of its own for that one
+        signal.raise_signal(signal.SIGINT)  # asyncio installs its own SIGINT handler
 
     handlers = {signal.SIGINT: signal.default_int_handler, signal.SIGTERM: interrupt}
     before = {number: signal.signal(number, handler) for number, handler in handlers.items()}

@@ -1,7 +1,7 @@
-"""Where Kessai keeps what it writes: `.kessai` of a checkout, else a folder of the user's.
+"""Locates the state directory: `.kessai` in a checkout, otherwise `$XDG_STATE_HOME/kessai`.
 
 clusters/NAME   what `kessai up` started; NAME is the `cluster` of its topology
-runs/NAME       clusters of drills, comparisons and benches, which end with their command
+runs/NAME       temporary clusters of drills, comparisons and benchmarks
 evidence/ load/ terminals/ tools/
 """
 
@@ -13,15 +13,15 @@ from pathlib import Path
 from typing import Final
 
 PROJECT: Final = Path(__file__).resolve().parents[1]
-"""The folder that our packages lie in: a checkout, or where Python keeps installed code."""
+"""The directory that contains Kessai's packages: a checkout, or site-packages."""
 
 
 def state_folder(code: Path, environment: Mapping[str, str]) -> Path:
-    """Never beside installed code: that is not ours to write to, and goes with an upgrade."""
+    """The state directory. Never in site-packages, which may be read-only or replaced."""
     if (code / "pyproject.toml").exists():
         return code / ".kessai"
     given = environment.get("XDG_STATE_HOME", "")
-    # A path that is not absolute is to be ignored, says the XDG specification.
+    # The XDG specification says to ignore a relative path.
     home = Path(given) if given.startswith("/") else Path.home() / ".local" / "state"
     return home / "kessai"
 

@@ -10,7 +10,7 @@ import click
 from deploy.cli.language import language_option
 from deploy.cli.root_group import Entry, RootGroup
 from deploy.environment import drop_grpc_variables
-from deploy.signals import both_interrupt
+from deploy.signals import interrupt_on_signals
 
 drop_grpc_variables()  # before a subcommand imports gRPC, which reads them
 
@@ -273,4 +273,4 @@ In a checkout: ./kessai test (quick tests), ./kessai soak (long tests),
 @click.pass_context
 def main(context: click.Context) -> None:
     """Kessai: a high-availability payment settlement cluster with failure drills."""
-    context.with_resource(both_interrupt())
+    context.with_resource(interrupt_on_signals())

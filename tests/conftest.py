@@ -10,7 +10,7 @@ from collections.abc import Generator, Iterator
 import pytest
 from hypothesis import settings
 
-from deploy.signals import both_interrupt
+from deploy.signals import interrupt_on_signals
 from tests.etcd_cluster import EtcdCluster
 
 os.environ["KESSAI_LANG"] = "en"  # whatever the developer's locale
@@ -22,7 +22,7 @@ settings.load_profile("patient")
 @pytest.hookimpl(wrapper=True)
 def pytest_runtestloop() -> Generator[None, object, object]:
     """Also in a background job, whose SIGINT would be ignored, here and in all that tests start."""
-    with both_interrupt():
+    with interrupt_on_signals():
         return (yield)
 
 

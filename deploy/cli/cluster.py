@@ -71,7 +71,7 @@ def up(topology: Topology, as_json: bool) -> None:
             f"a cutover has changed {topology.cluster} since: `kessai up -t {topology.cluster}` "
             "starts it as it is now"
         )
-    started.forget_the_dead(options.CLUSTERS, but=topology.cluster)
+    started.mark_dead_clusters_down(options.CLUSTERS, but=topology.cluster)
     others = [root.name for root in started.started(options.CLUSTERS) if root != cluster.root]
     running = cluster.running()
     with cli_errors():

@@ -76,7 +76,7 @@ def _option(
 
 
 def _needed() -> Topology:
-    found = started.the_one(CLUSTERS)
+    found = started.default_topology(CLUSTERS)
     if found is None:
         raise NotRunningError("no cluster is up: `kessai up` starts one")
     return found
@@ -84,10 +84,10 @@ def _needed() -> Topology:
 
 topology_option = _option(_needed, "the cluster that is up", running=True)
 topology_or_default = _option(
-    lambda: started.the_one(CLUSTERS) or find(str(DEFAULT)),
+    lambda: started.default_topology(CLUSTERS) or find(str(DEFAULT)),
     f"the cluster that is up, or {DEFAULT.stem}",
 )
-topology_or_none = _option(lambda: started.the_one(CLUSTERS), "the cluster that is up")
+topology_or_none = _option(lambda: started.default_topology(CLUSTERS), "the cluster that is up")
 
 
 @contextmanager

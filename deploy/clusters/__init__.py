@@ -2,4 +2,4 @@
 
 
 class ClusterError(RuntimeError):
-    """The cluster cannot do what was asked of it; the message says why and what helps."""
+    """A cluster operation failed. The message gives the cause and, if known, the remedy."""

@@ -1,8 +1,8 @@
-"""What every kind of cluster offers: it is started, looked at, hurt and mended by names.
+"""The `Cluster` interface: lifecycle, status and fault injection, independent of the backend.
 
-Names are those of the topology: nodes, etcd members, coordinators; "site:a" means all that stands
-at a place, and "terminals" the host of whoever pays. A kind that cannot do something says so in its
-`abilities`, and raises `NotAble`.
+Targets are the topology's node, etcd member and coordinator names. "site:a" selects everything in a
+failure domain, and "terminals" the client host. A backend lists its optional features in
+`abilities` and raises `NotAble` for the others.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 SITE: Final = "site:"
-"""Before a place's name: everything that stands there, as in "site:a"."""
+"""Prefix that selects every process in a failure domain, as in "site:a"."""
 
 SWITCH: Final = "switch:"
-"""Before a site's name and a number: one of its network switches, as in "switch:a/1"."""
+"""Prefix that selects a network switch by site and number, as in "switch:a/1"."""
 
 TERMINALS: Final = "terminals"
 """The host of the terminals."""
 
 
 class Ability(StrEnum):
-    """What not every kind of cluster can do."""
+    """An optional feature of a cluster backend, such as a fault that it can inject."""
 
     KILL = "kill"
     PAUSE = "pause"
@@ -51,17 +51,19 @@ class Ability(StrEnum):
 
 
 NETWORK: Final = frozenset({Ability.CUT, Ability.LOSS, Ability.DELAY, Ability.SWITCHES})
-"""What takes a network whose equipment can fail."""
+"""The abilities that need a virtual network."""
 
 
 class NotAble(ClusterError):
-    """This kind of cluster, or this one, cannot do that at all."""
+    """The cluster's backend does not support the requested operation."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """Nothing that `src` sends arrives at `dst`, whichever way it takes, and nobody is told. Each
-    is a host or a "site:a"; the other direction is another `Cut`."""
+    """A one-way network partition: all packets from `src` to `dst` are silently dropped.
+
+    Each end is a host or a site, as in "site:a". The reverse direction needs a second `Cut`.
+    """
 
     needs: ClassVar[Ability] = Ability.CUT
     src: str
@@ -70,7 +72,7 @@ class Cut:
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """A `share` (0 to 1) of the packets from `src` to `dst` vanishes."""
+    """Packet loss: a fraction `share` (0 to 1) of the packets from `src` to `dst` is dropped."""
 
     needs: ClassVar[Ability] = Ability.LOSS
     src: str
@@ -80,8 +82,7 @@ class Loss:
 
 @dataclass(frozen=True, slots=True)
 class Delay:
-    """Packets from one place to another take so much longer; `src` and `dst` are "site:a" or
-    "terminals"."""
+    """Added one-way network latency. `src` and `dst` are sites ("site:a") or "terminals"."""
 
     needs: ClassVar[Ability] = Ability.DELAY
     src: str
@@ -91,8 +92,10 @@ class Delay:
 
 @dataclass(frozen=True, slots=True)
 class SwitchDown:
-    """A network switch ("switch:a/1") has no power, and all its links are down; with a `host`, only
-    the cable between the two is out. Whoever is at the other end sees that."""
+    """A powered-off network switch ("switch:a/1") or, with `host`, one unplugged port.
+
+    The connected hosts see their links go down.
+    """
 
     needs: ClassVar[Ability] = Ability.SWITCHES
     switch: str
@@ -101,7 +104,7 @@ class SwitchDown:
 
 @dataclass(frozen=True, slots=True)
 class SwitchLoss:
-    """A network switch loses a `share` (0 to 1) of what comes to it; its links look well."""
+    """A network switch that drops a fraction `share` of packets while its links stay up."""
 
     needs: ClassVar[Ability] = Ability.SWITCHES
     switch: str
@@ -109,18 +112,18 @@ class SwitchLoss:
 
 
 Impairment = Cut | Loss | Delay | SwitchDown | SwitchLoss
-"""Something that is wrong with a network."""
+"""A network fault."""
 
 
 class Cluster(ABC):
-    """One cluster. It is stopped when its `with` block ends. Not for use by two threads at once.
+    """Starts, stops and inspects a cluster, and injects faults into it.
 
-    Every method raises `ClusterError` where it cannot do what it is for, also for a name that is
-    not in the topology.
+    Leaving the `with` block stops the cluster. Not thread-safe. Every method raises `ClusterError`
+    on failure, including for a name that is not in the topology.
     """
 
     topology: Topology
-    """What it is made of, with the addresses that it has here."""
+    """The topology, with the addresses assigned by this backend."""
 
     abilities: frozenset[Ability]
 
@@ -133,106 +136,108 @@ class Cluster(ABC):
         finally:
             self.take_away()
 
-    def take_away(self) -> None:  # noqa: B027 - most kinds have nothing beside
-        """What this kind of cluster has beside its programs, once these have stopped."""
+    def take_away(self) -> None:  # noqa: B027 - optional hook
+        """Releases backend resources, such as networks, after the processes have stopped."""
 
-    # Every kind has these -----------------------------------------------------------------------
+    # Required operations  -----------------------------------------------------------------------
 
     @abstractmethod
     def start(self, names: Sequence[str] = (), *, wait_s: float = 60.0) -> None:
-        """Start what does not run of these, and wait until the nodes among them answer. No names:
-        everything, in order, until a leader serves."""
+        """Starts the named processes unless running, and waits for the nodes to respond.
+
+        Without names, starts everything in dependency order and waits for a serving leader.
+        """
 
     @abstractmethod
     def stop(self, names: Sequence[str] = (), *, grace_s: float = 10.0) -> None:
-        """Ask these to end, and end them after `grace_s`. No names: everything, in order."""
+        """Stops the named processes (default: all, in order), killing them after `grace_s`."""
 
     @abstractmethod
     def running(self) -> tuple[str, ...]:
-        """The programs that run now, also those that are paused."""
+        """The names of running processes, including suspended ones."""
 
     def pid(self, name: str) -> int | None:
-        """The number of a program's process; None if it does not run, or not on this machine."""
+        """The process id, or None if the process is not running on this machine."""
         return None
 
     @abstractmethod
     def statuses(self, timeout_s: float = 1.0) -> dict[str, NodeStatus | None]:
-        """What each node says of itself; None for one that does not answer."""
+        """Each node's status; None for an unreachable node."""
 
     @abstractmethod
     def view(self) -> ClusterStatus:
-        """What nodes, etcd members and etcd's records say at this moment; silence is no error."""
+        """A status snapshot of the nodes and etcd. Unreachable processes are not an error."""
 
     @abstractmethod
     def etcd_leader(self) -> str:
-        """The etcd member that leads; empty where none says so."""
+        """The name of etcd's leader; empty if unknown."""
 
     @abstractmethod
     def read_log(self, name: str, from_byte: int = 0) -> bytes:
-        """What a program has written, after so many bytes; nothing if it has not written yet."""
+        """A process's log from offset `from_byte`; empty if there is no log yet."""
 
     @abstractmethod
     def handover(self, leader: str) -> MoveReply:
-        """Ask the node that leads to pass the lead on, as planned."""
+        """Requests a planned leadership transfer within the site."""
 
     @abstractmethod
     def switch_site(self, leader: str, site: str) -> MoveReply:
-        """Ask the node that leads to switch the active site, as planned."""
+        """Requests a planned switchover to `site`."""
 
     def command_on(self, host: str, command: Sequence[str]) -> list[str]:
-        """The command that runs `command` on a host, as the same process."""
+        """Wraps `command` so that it runs on `host`, without an intermediate process."""
         return list(command)
 
     def now_ms(self) -> float:
-        """The clock that histories share."""
+        """The monotonic clock used for timestamps in request histories."""
         return time.monotonic() * 1000.0
 
     def sleep(self, seconds: float) -> None:
-        """Let time pass."""
+        """Sleeps on the cluster's clock."""
         time.sleep(seconds)
 
     def wait(self, look: Callable[[], T], within_s: float, every_s: float) -> T:
-        """Look every so often until something is there, for so long at most: what was seen last."""
+        """Polls `look` until it is truthy or `within_s` has passed. Returns the last result."""
         until_ms = self.now_ms() + within_s * 1000
         while not (seen := look()) and self.now_ms() < until_ms:
             self.sleep(every_s)
         return seen
 
-    # Those of its `abilities` -------------------------------------------------------------------
+    # Optional: see `abilities` -------------------------------------------------------------------
 
     def kill(self, names: Iterable[str]) -> None:
-        """End these at one moment, without a word."""
+        """Kills the processes simultaneously, without a graceful shutdown."""
         self._lacks(Ability.KILL)
 
     def pause(self, names: Iterable[str]) -> None:
-        """These stand still; their connections stay."""
+        """Suspends the processes. Their connections stay open."""
         self._lacks(Ability.PAUSE)
 
     def resume(self, names: Iterable[str]) -> None:
-        """These go on."""
+        """Resumes suspended processes."""
         self._lacks(Ability.PAUSE)
 
     def replace_disk(self, node: str) -> None:
-        """A node that does not run gets an empty disk; the old one is kept aside."""
+        """Archives a stopped node's data, so that it restarts empty."""
         self._lacks(Ability.NEW_DISK)
 
     def become(self, topology: Topology) -> None:
-        """From now on it is made of this. What runs goes on as it was told, until it is started
-        anew; what is no part of it any more is stopped."""
+        """Changes the topology, and stops the processes that it no longer contains.
+
+        The other processes keep their old settings until restarted.
+        """
         self._lacks(Ability.BECOME)
 
     def set_disk(self, node: str, fault: DiskFault | None) -> None:
-        """From now on a node's disk misbehaves so, also when the node starts anew; None: it is well
-        again, and holds what it held."""
+        """Injects a disk fault that persists across restarts. None clears it; the data is kept."""
         self._lacks(Ability.DISK_FAULTS)
 
     def set_clock(self, node: str, offset_s: int) -> None:
-        """A node's wall clock goes so many seconds ahead (below 0: behind); its monotonic clock
-        stays right."""
+        """Offsets a node's wall clock (negative: behind). The monotonic clock is unaffected."""
         self._lacks(Ability.CLOCK)
 
     def set_network(self, wrong: Collection[Impairment]) -> None:
-        """All that is wrong with the network from now on; nothing: it is well."""
+        """Replaces the set of network faults. An empty collection heals the network."""
         for each in wrong:
             self._lacks(each.needs)
 
@@ -259,4 +264,4 @@ class Cluster(ABC):
         return None
 
     def _lacks(self, ability: Ability) -> NoReturn:
-        raise NotAble(f"{self.topology.cluster} runs where there is no {ability}")
+        raise NotAble(f"the backend of {self.topology.cluster} does not support {ability}")

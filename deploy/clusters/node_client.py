@@ -1,4 +1,4 @@
-"""What a node answers to operators, typed: the messages of control.proto without the wire."""
+"""A typed client for the nodes' admin API (control.proto)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kessai_wire.control_pb2 import FenceReply, MoveReply
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """What a leader knows of one other replica; `lag` is in entries, `feed` how it is fed."""
+    """The leader's view of one follower: `lag` in entries, and `feed`, its replication state."""
 
     node: str
     disk_id: str
@@ -80,7 +80,7 @@ class NodeStatus:
 
     @property
     def counted(self) -> tuple[str, ...]:
-        """Every replica, as `node/disk`, that counts in either site."""
+        """The in-sync replicas of both sites, as `node/disk`."""
         return (*self.in_sync, *self.standby_in_sync)
 
 
@@ -101,15 +101,14 @@ class NodeAudit:
     since_index: int = 0
 
 
-def node_status(said: control_pb2.NodeStatus) -> NodeStatus:
-    """From the wire."""
-    return NodeStatus(**_named(NodeStatus, said))
+def node_status(reply: control_pb2.NodeStatus) -> NodeStatus:
+    """Converts the protobuf message."""
+    return NodeStatus(**_field_values(NodeStatus, reply))
 
 
-def _named(kind: type[Any], said: Any) -> dict[str, Any]:
-    """What a message says under the names that `kind` has: hashes in hexadecimal, lists as
-    tuples."""
-    return {each.name: _plain(getattr(said, each.name)) for each in fields(kind)}
+def _field_values(kind: type[Any], reply: Any) -> dict[str, Any]:
+    """The message's values for the fields of dataclass `kind`; bytes as hex, lists as tuples."""
+    return {each.name: _plain(getattr(reply, each.name)) for each in fields(kind)}
 
 
 def _plain(value: Any) -> Any:
@@ -119,12 +118,12 @@ def _plain(value: Any) -> Any:
         case bytes():
             return value.hex()
         case control_pb2.PeerStatus():
-            return PeerStatus(**_named(PeerStatus, value))
+            return PeerStatus(**_field_values(PeerStatus, value))
     return tuple(map(_plain, value))
 
 
 OPTIONS: Final = (
-    # A proxy named in the environment is for the outside world, never for our own nodes.
+    # Cluster traffic must not use an HTTP proxy from the environment.
     ("grpc.enable_http_proxy", 0),
     # The default waits a second and more before it tries a restarted node again.
     ("grpc.initial_reconnect_backoff_ms", 50),
@@ -136,17 +135,17 @@ OPTIONS: Final = (
 
 
 class ControlError(ClusterError):
-    """A node that did not answer or refused; names the endpoint, and `code` is gRPC's."""
+    """An admin RPC failed or was rejected. `code` is the gRPC status code."""
 
-    def __init__(self, endpoint: Endpoint, code: grpc.StatusCode, words: str) -> None:
-        super().__init__(f"{endpoint}: {code.name.lower().replace('_', ' ')}: {words}")
+    def __init__(self, endpoint: Endpoint, code: grpc.StatusCode, details: str) -> None:
+        super().__init__(f"{endpoint}: {code.name.lower().replace('_', ' ')}: {details}")
         self.code = code
 
 
 class Control:
-    """A connection to one node's control service. Close it, or use it in a `with`.
+    """A gRPC client for one node's admin API (the `Control` service).
 
-    What a node does not answer, or refuses, is raised as `ControlError`.
+    Close it, or use it as a context manager. Failed calls raise `ControlError`.
     """
 
     def __init__(self, endpoint: Endpoint) -> None:
@@ -171,111 +170,108 @@ class Control:
 
     def status(self) -> NodeStatus:
         """The node's status."""
-        with _told(self.endpoint):
+        with _rpc_errors(self.endpoint):
             return node_status(self.begin_status(1.0).result())
 
     def begin_status(self, timeout_s: float) -> Any:
-        """Ask without waiting: a call of gRPC, whose result `node_status` reads."""
+        """Starts a Status call and returns its future. Pass the result to `node_status`."""
         return self._stub.Status.future(control_pb2.StatusRequest(), timeout=timeout_s)
 
     def handover(self, target: str = "") -> MoveReply:
         """Ask this node, the leader, to hand over to `target` (empty: it chooses)."""
         request = control_pb2.HandoverRequest(target=target)
-        with _told(self.endpoint):
-            said: MoveReply = self._stub.Handover(request, timeout=5.0)
-        return said
+        with _rpc_errors(self.endpoint):
+            reply: MoveReply = self._stub.Handover(request, timeout=5.0)
+        return reply
 
     def switch_site(self, site: str) -> MoveReply:
         """Ask this node, the leader, to drain and to switch the active site to `site` (H2)."""
         request = control_pb2.SwitchSiteRequest(site=site)
-        with _told(self.endpoint):
-            said: MoveReply = self._stub.SwitchSite(request, timeout=5.0)
-        return said
+        with _rpc_errors(self.endpoint):
+            reply: MoveReply = self._stub.SwitchSite(request, timeout=5.0)
+        return reply
 
     def finish_upgrade(self, copies_min: int = 0) -> control_pb2.FinishUpgradeReply:
-        """Ask this node, the leader, to have the newest log format written, and so many copies held
-        at least (E6)."""
+        """Ask the leader to enable the newest log format and raise `copies_min` (E6)."""
         request = control_pb2.FinishUpgradeRequest(copies_min=copies_min)
         reply: control_pb2.FinishUpgradeReply
-        with _told(self.endpoint):
+        with _rpc_errors(self.endpoint):
             reply = self._stub.FinishUpgrade(request, timeout=10.0)
         return reply
 
     def course(self, after_index: int) -> control_pb2.CourseReply:
-        """The newest entries above this one, and how long requests have waited here."""
+        """Recent entries above `after_index`, and the node's latency histogram."""
         request = control_pb2.CourseRequest(after_index=after_index)
-        with _told(self.endpoint):
+        with _rpc_errors(self.endpoint):
             reply: control_pb2.CourseReply = self._stub.Course(request, timeout=1.0)
         return reply
 
     def windows(self) -> control_pb2.WindowsReply:
         """The service windows in force."""
         reply: control_pb2.WindowsReply
-        with _told(self.endpoint):
+        with _rpc_errors(self.endpoint):
             reply = self._stub.Windows(control_pb2.WindowsRequest(), timeout=5.0)
         return reply
 
     def order_windows(self, windows: bytes) -> control_pb2.WindowsReply:
-        """Ask this node, the leader, to put these into force."""
+        """Ask the leader to commit these service windows."""
         request = control_pb2.OrderWindowsRequest(windows=windows)
-        with _told(self.endpoint):
+        with _rpc_errors(self.endpoint):
             reply: control_pb2.WindowsReply = self._stub.OrderWindows(request, timeout=10.0)
         return reply
 
     def fence(self, epoch: int, timeout_s: float = 5.0) -> FenceReply:
-        """Ask this replica to vow, durably, to obey nobody below `epoch` (X4)."""
+        """Ask this replica for a durable promise to reject leaders below `epoch` (X4)."""
         request = control_pb2.FenceRequest(epoch=epoch)
-        with _told(self.endpoint):
-            said: FenceReply = self._stub.Fence(request, timeout=timeout_s)
-        return said
+        with _rpc_errors(self.endpoint):
+            reply: FenceReply = self._stub.Fence(request, timeout=timeout_s)
+        return reply
 
     def begin_audit(
         self, at_index: int, timeout_s: float | None = None, *, incremental: bool = False
     ) -> Any:
-        """Ask for digests at exactly `at_index` (0: the one now applied) without waiting: a call of
-        gRPC, whose result `audited` reads.
+        """Starts an audit at `at_index` (0: the applied index). Pass the future to `audited`.
 
-        An index still to come is waited for by the node; one that has passed is refused.
+        The node waits for a future index and rejects a past one.
         """
         request = control_pb2.AuditRequest(at_index=at_index, incremental=incremental)
         return self._stub.Audit.future(request, timeout=timeout_s)
 
     def audited(self, call: Any) -> NodeAudit:
-        """The answer to `begin_audit`; waits for it."""
-        with _told(self.endpoint):
-            return NodeAudit(**_named(NodeAudit, call.result()))
+        """Waits for the result of `begin_audit`."""
+        with _rpc_errors(self.endpoint):
+            return NodeAudit(**_field_values(NodeAudit, call.result()))
 
     def export(self, at_index: int = 0, timeout_s: float = 60.0) -> Iterator[str]:
         """The ledger as lines of JSON, at `at_index` (0: now)."""
         request = control_pb2.ExportRequest(at_index=at_index)
-        with _told(self.endpoint):
+        with _rpc_errors(self.endpoint):
             for chunk in self._stub.Export(request, timeout=timeout_s):
                 yield from chunk.lines
 
     def since(self, after_index: int, timeout_s: float = 60.0) -> Iterator[str]:
-        """What was settled above `after_index`, as lines of JSON."""
+        """The transactions committed above `after_index`, as JSON lines."""
         request = control_pb2.SinceRequest(after_index=after_index)
-        with _told(self.endpoint):
+        with _rpc_errors(self.endpoint):
             for chunk in self._stub.Since(request, timeout=timeout_s):
                 yield from chunk.lines
 
 
 class StatusPoll:
-    """Asks nodes how they are again and again, over connections that stay open: to open one takes
-    ten times as long as to ask."""
+    """Polls node statuses over persistent connections; connecting costs about ten calls."""
 
     def __init__(self, endpoints: Mapping[str, Endpoint]) -> None:
         self._endpoints = endpoints
         self._open: dict[str, Control] = {}
 
     def ask(self, timeout_s: float, names: Iterable[str] = ()) -> dict[str, NodeStatus | None]:
-        """The statuses of these nodes, or of all, at the same moment; None for the silent ones."""
+        """Queries the named nodes (default: all) concurrently; None for unreachable ones."""
         calls = {}
         for name in names or self._endpoints:
             if name not in self._open:
                 self._open[name] = Control(self._endpoints[name])
             calls[name] = self._open[name].begin_status(timeout_s)
-        return {name: self._answer(name, call) for name, call in calls.items()}
+        return {name: self._result(name, call) for name, call in calls.items()}
 
     def wall_ms(self, name: str) -> int | None:
         """A node's wall clock, read over the connection that `ask` opened: a node whose clock is
@@ -287,30 +283,30 @@ class StatusPoll:
         except grpc.RpcError:
             return None
 
-    def _answer(self, name: str, call: Any) -> NodeStatus | None:
+    def _result(self, name: str, call: Any) -> NodeStatus | None:
         try:
             return node_status(call.result())
         except grpc.RpcError:
             if call.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-                # TCP may wait for long before it tries a healed way again.
+                # Reconnect, because TCP's retransmission backoff can outlast a partition.
                 self._open.pop(name).close()
             return None
 
     def close(self) -> None:
-        """Close the connections; the next question opens new ones."""
+        """Closes the connections. The next poll reopens them."""
         while self._open:
             self._open.popitem()[1].close()
 
 
 def leader_of(statuses: Mapping[str, NodeStatus | None]) -> NodeStatus | None:
-    """The node that says that it leads and serves; of several, the one of the highest epoch."""
+    """The serving leader; if several claim to be, the one with the highest epoch."""
     found = [each for each in statuses.values() if each and each.role == "leader" and each.serving]
     return max(found, key=lambda status: status.epoch, default=None)
 
 
 @contextmanager
-def _told(endpoint: Endpoint) -> Iterator[None]:
-    """What a call to `endpoint` fails with becomes a `ControlError`."""
+def _rpc_errors(endpoint: Endpoint) -> Iterator[None]:
+    """Converts gRPC errors to `ControlError`."""
     try:
         yield
     except grpc.RpcError as problem:

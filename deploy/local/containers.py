@@ -1,7 +1,7 @@
-"""A cluster of containers: each program in one of its own, on a network of their own.
+"""Runs a cluster in Docker: one container per process, on a dedicated network.
 
-A container's first process is known, signalled and waited for like any program; when it is gone, so
-is the container. What the cluster keeps on disk is where it is for processes, under the same path.
+A container's main process is tracked and signalled by its host pid, and the container is removed
+when it exits. State is bind-mounted at the same paths as on the host.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ from deploy.clusters import ClusterError
 from deploy.clusters.interface import SITE, TERMINALS, Ability, Cut, Impairment, Loss
 from deploy.local.docker import engine
 from deploy.local.docker.compose import ETCD, PYTHON, addresses, mounts
-from deploy.local.network.network import has_dropped, part, ruleset
+from deploy.local.network.network import has_dropped, match_fraction, ruleset
 from deploy.local.processes import ProcessCluster, coordinator_command, node_command
 from deploy.local.program import Program, ProgramFailed
 from deploy.local.tools import nft
 from deploy.topology import Topology, readdressed
 
 IMAGE: Final = "KESSAI_IMAGE"
-"""The environment variable that names the image of all programs."""
+"""The environment variable that names the cluster's image."""
 
 OWNER: Final = "kessai.root"
-"""The label that says below which folder a container's or network's cluster is kept."""
+"""The label on containers and networks that holds their cluster's state directory."""
 
 
 class Container(Program):
-    """A program in a container."""
+    """A cluster process that runs in a Docker container."""
 
     def __init__(self, name: str, root: Path, cluster: DockerCluster) -> None:
         super().__init__(name, root)
@@ -53,11 +53,11 @@ class Container(Program):
     def _run(self, command: Sequence[str], folder: Path, environment: Mapping[str, str]) -> int:
         cluster, client, name = self._cluster, self._cluster.client, self._cluster.network
         endpoint = EndpointConfig(client.api._version, ipv4_address=cluster.addresses[self.name])
-        self.log.touch()  # Docker would make a folder of it
+        self.log.touch()  # Docker would create a missing mount source as a directory
         seen = mounts(self._root, self.name) | {self.log: "rw", self._root / "harm": "ro"}
         written = ["sh", "-c", 'exec "$@" >>"$0" 2>&1', str(self.log), *command]
         if self._container is not None:
-            with suppress(NotFound):  # its address is free only when Docker has put it away
+            with suppress(NotFound):  # the address is released only on removal
                 self._container.wait(condition="removed")
         try:
             self._container = container = client.containers.create(
@@ -84,8 +84,10 @@ class Container(Program):
 
 
 class DockerCluster(ProcessCluster):
-    """Its containers run the image that `KESSAI_IMAGE` names. The network stands as long as the
-    `with` block lasts."""
+    """A cluster of Docker containers, run from the image that `KESSAI_IMAGE` names.
+
+    Its network is removed when the `with` block exits.
+    """
 
     ABLE: ClassVar = (ProcessCluster.ABLE - {Ability.CLOCK}) | {Ability.CUT, Ability.LOSS}
 
@@ -94,7 +96,7 @@ class DockerCluster(ProcessCluster):
         engine.check_local(self.client)
         self.serial = itertools.count(1)
         self.network = f"kessai-{hashlib.sha256(str(root.resolve()).encode()).hexdigest()[:8]}"
-        self._wrong: Collection[Impairment] = ()
+        self._impairments: Collection[Impairment] = ()
         remove(self.client, root.resolve())
         subnet = self._make_network(root.resolve())
         self.addresses = {TERMINALS: f"{subnet}.1", **addresses(topology, subnet)}
@@ -113,27 +115,27 @@ class DockerCluster(ProcessCluster):
         self.client.close()
 
     def set_network(self, wrong: Collection[Impairment]) -> None:
-        """By rules at the receiving end."""
+        """Installs nftables drop rules on the receiving hosts."""
         for each in wrong:
             if each.needs not in self.abilities:
                 self._lacks(each.needs)
-        before, self._wrong = self._wrong, tuple(wrong)
+        before, self._impairments = self._impairments, tuple(wrong)
         for name in {name for each in (*wrong, *before) for name in self._members(each)}:
-            self.harm(name)
+            self._apply_drop_rules(name)
 
     def restore_faults(self, name: str) -> None:
         """Apply the current network faults to a new container. Only that needs root."""
-        if any(self._drops(name, self._wrong)):
-            self.harm(name)
+        if any(self._drops(name, self._impairments)):
+            self._apply_drop_rules(name)
 
-    def harm(self, name: str) -> None:
-        """Have a host lose what it is to lose now; one that does not run is told when it starts."""
+    def _apply_drop_rules(self, name: str) -> None:
+        """Installs a host's current drop rules. A stopped host gets them when it starts."""
         where = self._enter(name)
         if where is None:
             return
         done = subprocess.run(
             [*where, *nft.command(nft.find()), "-f", "-"],
-            input=ruleset(self._drops(name, self._wrong)),
+            input=ruleset(self._drops(name, self._impairments)),
             capture_output=True,
             text=True,
             check=False,
@@ -143,7 +145,9 @@ class DockerCluster(ProcessCluster):
 
     def impairment_hit(self, impairment: Impairment) -> bool:
         return any(
-            has_dropped(where, self._drops(name, self._wrong), [*self._drops(name, [impairment])])
+            has_dropped(
+                where, self._drops(name, self._impairments), [*self._drops(name, [impairment])]
+            )
             for name in self._members(impairment)
             if (where := self._enter(name)) is not None
         )
@@ -159,7 +163,7 @@ class DockerCluster(ProcessCluster):
         for each in impairments:
             if isinstance(each, Cut | Loss) and host in self._members(each):
                 sources = ", ".join(self.addresses[name] for name in self._hosts(each.src))
-                share = part(each.share) + " " if isinstance(each, Loss) else ""
+                share = match_fraction(each.share) + " " if isinstance(each, Loss) else ""
                 yield f"ip saddr {{ {sources} }} {share}drop"
 
     def _members(self, wrong: Impairment) -> tuple[str, ...]:
@@ -180,10 +184,10 @@ class DockerCluster(ProcessCluster):
         return ETCD
 
     def _addresses(self, running: Collection[str]) -> Iterator[tuple[str, str]]:
-        yield from ()  # nobody else is on this network
+        yield from ()  # ports cannot conflict on a dedicated network
 
     def _make_network(self, root: Path) -> str:
-        """The first three numbers of its addresses."""
+        """Creates the network on a free /24 and returns its first three octets."""
         for third in range(128, 256):
             subnet = f"198.18.{third}"
             pool = IPAMPool(subnet=f"{subnet}.0/24", gateway=f"{subnet}.1")
@@ -196,17 +200,17 @@ class DockerCluster(ProcessCluster):
                 )
             except APIError as problem:
                 if "overlaps" not in str(problem):
-                    raise ClusterError(f"no network can be made: {problem}") from problem
+                    raise ClusterError(f"cannot create a Docker network: {problem}") from problem
             else:
                 return subnet
         raise ClusterError("198.18.128.0 to 198.18.255.0 are all in use by Docker's networks")
 
 
 def remove(client: DockerClient, root: Path) -> None:
-    """Remove what a cluster below `root` has left in Docker, however it ended."""
-    whose = {"label": f"{OWNER}={root}"}
-    for container in client.containers.list(all=True, filters=whose, sparse=True):
-        with suppress(APIError):  # it is being removed, as it ended
+    """Removes the containers and networks of the cluster under `root`."""
+    filters = {"label": f"{OWNER}={root}"}
+    for container in client.containers.list(all=True, filters=filters, sparse=True):
+        with suppress(APIError):  # auto-removal is already in progress
             container.remove(force=True)
-    for network in client.networks.list(filters=whose):
+    for network in client.networks.list(filters=filters):
         network.remove()

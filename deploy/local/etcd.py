@@ -28,7 +28,7 @@ def check(etcd: Path) -> None:
     need = f"Kessai needs {_REQUIRED} (leases, etcd#15247)"
     found = re.search(r"etcd Version: (\d+)\.(\d+)\.(\d+)", version_of(etcd))
     if found is None:
-        raise ToolMissing(f"{etcd} does not say which version of etcd it is. {need}")
+        raise ToolMissing(f"{etcd} does not report an etcd version. {need}")
     if tuple(map(int, found.groups())) < LEAST:
         raise ToolMissing(f"{etcd} is etcd {'.'.join(found.groups())}, which is too old. {need}")
 
@@ -64,7 +64,7 @@ def command(
     """The command line of `member` with its data in `data`. With `join`, an empty member joins the
     running cluster instead of bootstrapping a new one.
 
-    The least lease etcd grants is one and a half election timeouts, so these are kept well below
+    The minimum lease etcd grants is one and a half election timeouts, so these are kept well below
     the leader's lease. fsync stays on: a promise granted by etcd must outlive a crash.
     """
     scheme = "https" if topology.secured else "http"

@@ -21,7 +21,10 @@ class EtcdDegraded(ProgramFailed):
 
 
 class EtcdStartup:
-    """One start of etcd. Create it before any member is launched; each wait may take `wait_s`."""
+    """Starts a cluster's etcd members and waits for them to become healthy.
+
+    Create it before any member is launched. `wait_s` is the timeout of each wait.
+    """
 
     def __init__(
         self, topology: Topology, folder: Folder, programs: Mapping[str, Program], wait_s: float
@@ -71,8 +74,7 @@ class EtcdStartup:
             if len(checks) - len(exited) < count:
                 raise ProgramFailed(
                     "\n".join(
-                        f"etcd member {each.name} exited; the end of {each.log}:\n"
-                        f"{each.last_words()}"
+                        f"etcd member {each.name} exited; the end of {each.log}:\n{each.log_tail()}"
                         for each in exited
                     )
                 )

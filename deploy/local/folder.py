@@ -1,11 +1,11 @@
-"""What a cluster keeps on disk besides its programs' own data: its topology, settings and lock.
+"""The layout of a local cluster's state directory.
 
 topology.json   what was started, for commands that attach later
-settings/       one file a node or coordinator, read by its program
-data/ log/      one folder or file a program
-run/            one record a process (deploy/local/program.py)
-harm/           how a drill wants a node's disk and clock to misbehave
-lock            held while somebody starts, stops or owns the cluster; names them
+settings/       one file per node or coordinator
+data/ log/      one directory or file per process
+run/            one pid file per process (deploy/local/program.py)
+harm/           injected disk and clock faults
+lock            held by, and names, the process that starts, stops or owns the cluster
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from deploy.topology import Topology, decode
 
 
 class Folder:
-    """The folder of one cluster."""
+    """A local cluster's state directory: topology, settings, data, logs and lock."""
 
     def __init__(self, root: Path) -> None:
         self.root = root.resolve()
@@ -42,11 +42,11 @@ class Folder:
         return self.root / "data" / name
 
     def disk_fault(self, node: str) -> Path:
-        """The file that says how the disk of a node misbehaves."""
+        """The file that holds a node's injected disk fault."""
         return self.root / "harm" / f"{node}.disk"
 
     def clock(self, node: str) -> Path:
-        """The file that says how wrong the wall clock of a node is."""
+        """The file that holds a node's injected clock offset."""
         return self.root / "harm" / f"{node}.clock"
 
     def topology(self) -> Topology:
@@ -62,17 +62,16 @@ class Folder:
             raise ClusterError(f"{path} cannot be read: {problem}") from problem
 
     def prepare(self, topology: Topology, *, in_use: bool, faulty_disks: bool = False) -> None:
-        """Write the topology and the programs' settings; `faulty_disks`: each node's disk goes by
-        its fault file.
+        """Writes the topology and each process's settings. `faulty_disks` enables fault files.
 
-        Raises `ClusterError` if another topology is written here and `in_use` by processes.
+        Raises `ClusterError` if the directory is `in_use` with a different topology.
         """
         written = self.root / "topology.json"
         # An earlier release's file lacks newer keys. It is kept, so that a rollback can read it.
         changed = self._stored_topology() != topology
         if in_use and changed and written.exists():
             raise ClusterError(
-                f"{self.root} runs a cluster of another topology: `kessai down` stops it"
+                f"{self.root} is running with another topology: `kessai down` stops it"
             )
         self.check_certificates(topology)
         if self._issues_certificates(topology):
@@ -94,7 +93,7 @@ class Folder:
             )
         for place in topology.places():
             for name in topology.at(place):
-                # etcd insists that nobody else can read it.
+                # etcd requires a private data directory.
                 self.data(name).mkdir(mode=0o700, parents=True, exist_ok=True)
         for beside in ("harm", "log"):
             (self.root / beside).mkdir(exist_ok=True)
@@ -126,14 +125,14 @@ class Folder:
             return None
 
     def write(self, path: Path, content: bytes) -> None:
-        """Write a file so that nobody ever reads half of it."""
+        """Replaces a file atomically."""
         path.parent.mkdir(parents=True, exist_ok=True)
         incomplete = path.with_name(f"{path.name}.incomplete")
         incomplete.write_bytes(content)
         incomplete.rename(path)
 
     def clear(self) -> None:
-        """Delete data, logs, settings, records and harm; what ran must have been ended before."""
+        """Deletes data, logs, settings, pid files and faults. Stop all processes first."""
         for name in ("data", "log", "settings", "run", "harm"):
             shutil.rmtree(self.root / name, ignore_errors=True)
         (self.root / "topology.json").unlink(missing_ok=True)
@@ -151,7 +150,7 @@ class Folder:
             lock.seek(0)
             holder = lock.read().strip() or "another process"
             lock.close()
-            raise ClusterError(f"{self.root.name} is in the hands of {holder}") from problem
+            raise ClusterError(f"{self.root.name} is locked by {holder}") from problem
         lock.truncate(0)
         with suppress(OSError):
             lock.write(f"process {os.getpid()} ({Path(sys.argv[0]).name} {why})\n")

@@ -176,7 +176,7 @@ class EtcdPeerMigration:
             self._wait(member, "become healthy", partial(etcd_health.healthy, member.client, tls))
         yield
         for program in self._programs.values():
-            program.ask_to_stop()
+            program.terminate()
             program.wait(_TIMEOUT_S)
             program.kill()
 
@@ -198,7 +198,7 @@ class EtcdPeerMigration:
             if not program.running() or time.monotonic() > deadline:
                 raise ProgramFailed(
                     f"etcd member {member.name} did not {what}, so the migration was rolled back; "
-                    f"the end of {program.log}:\n{program.last_words()}"
+                    f"the end of {program.log}:\n{program.log_tail()}"
                 )
             time.sleep(0.05)
 

@@ -1,4 +1,4 @@
-"""A cluster of processes on a network of its own: each host in a network namespace."""
+"""Runs a cluster on a virtual network, with one network namespace per host."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from deploy.topology import Topology
 
 
 class NetnsCluster(ProcessCluster):
-    """The network stands as long as the `with` block lasts; only after `namespaces.enter`."""
+    """A cluster in network namespaces, which supports all network faults.
+
+    Call `namespaces.enter` first. The network exists for the duration of the `with` block.
+    """
 
     ABLE: ClassVar = ProcessCluster.ABLE | {
         Ability.CUT,

@@ -1,4 +1,4 @@
-"""Which kind of cluster something is played on: the first that can do all it needs."""
+"""Selects a cluster backend by the abilities required, and opens a temporary cluster on it."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from deploy.local.containers import IMAGE, DockerCluster
 from deploy.local.docker import engine, image
 from deploy.local.netns import NetnsCluster
 from deploy.local.network import namespaces, network
-from deploy.local.ports import beside_others
+from deploy.local.ports import on_free_loopback
 from deploy.local.processes import ProcessCluster
 from deploy.local.tools import faketime, nft
 from deploy.topology import Topology
 
 
 class Kind(StrEnum):
-    """Processes side by side on loopback, each host in a network namespace, or in a container."""
+    """A cluster backend: processes on loopback, network namespaces, or Docker containers."""
 
     PROCESSES = "processes"
     NETNS = "netns"
@@ -42,7 +42,7 @@ KINDS: Final[dict[Kind, type[ProcessCluster]]] = {
 
 
 def choose(who: str, needs: Collection[Ability], kind: Kind | None = None) -> Kind:
-    """`kind`, or the first that is able. Raises `NotAble` saying what `who` needs in vain."""
+    """`kind`, or else the first backend that supports `needs`. Raises `NotAble`."""
     for each in KINDS if kind is None else (kind,):
         if KINDS[each].ABLE.issuperset(needs):
             return each
@@ -51,8 +51,10 @@ def choose(who: str, needs: Collection[Ability], kind: Kind | None = None) -> Ki
 
 
 def enter(kind: Kind, needs: Collection[Ability], say: Callable[[str], None]) -> None:
-    """Go where clusters of this kind can be opened. This may begin the program anew elsewhere, so
-    it is called before anything else is done. Raises `ClusterError`."""
+    """Prepares the backend's environment. Raises `ClusterError`.
+
+    This may re-execute the current command in a network namespace, so call it first.
+    """
     os.environ.pop("KESSAI_TLS", None)  # exported for another cluster; ours has its own CA
     if kind is Kind.DOCKER and NETWORK & set(needs):
         if os.geteuid() != 0:
@@ -69,7 +71,7 @@ def enter(kind: Kind, needs: Collection[Ability], say: Callable[[str], None]) ->
             status = found.run([sys.executable, *sys.orig_argv[1:]])
         sys.exit(status)
     if kind is Kind.NETNS and not namespaces.inside():
-        # From there nothing can be fetched any more.
+        # The namespace has no outside network, so download tools first.
         etcd.find(say=say)
         nft.find(say=say)
         if Ability.CLOCK in needs:
@@ -81,11 +83,13 @@ def enter(kind: Kind, needs: Collection[Ability], say: Callable[[str], None]) ->
 
 @contextmanager
 def opened(kind: Kind, topology: Topology, root: Path, **options: Any) -> Iterator[ProcessCluster]:
-    """An empty cluster of our own below `root`, not started yet, for as long as the block lasts;
-    others may run beside it. `options` as for `ProcessCluster`. Raises `ClusterError`."""
-    if topology.secured:  # a cluster's own certificates are no other one's
+    """Yields an empty, unstarted cluster under `root` that can run alongside others.
+
+    `options` are passed to `ProcessCluster`. Raises `ClusterError`.
+    """
+    if topology.secured:  # never reuse another cluster's certificates
         topology = msgspec.structs.replace(topology, tls="")
-    made_of = beside_others(topology) if kind is Kind.PROCESSES else topology
-    with KINDS[kind](made_of, root, owned=True, **options) as cluster:
+    relocated = on_free_loopback(topology) if kind is Kind.PROCESSES else topology
+    with KINDS[kind](relocated, root, owned=True, **options) as cluster:
         cluster.clear()
         yield cluster

@@ -1,4 +1,4 @@
-"""Which addresses are free, and who listens on those that are not."""
+"""Checks that listen addresses are free, and identifies the process that holds a port."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ _SHOWN: Final = 3
 
 
 class PortBusy(ClusterError):
-    """An address that somebody listens on already; names it and, if possible, the process."""
+    """A listen address is already in use. The message names the process, if known."""
 
 
 def check_free(addresses: Iterable[tuple[str, str]]) -> None:
-    """Are these (whose in words, `host:port`) free? Raises `PortBusy` naming every one that is not.
+    """Raises `PortBusy` if any of these (description, `host:port`) pairs is in use.
 
-    A port whose last connections are still closing counts as free, as it does for our servers.
+    A port in TIME_WAIT is free, because the servers also set SO_REUSEADDR.
     """
     busy = []
     for whose, address in addresses:
@@ -36,19 +36,18 @@ def check_free(addresses: Iterable[tuple[str, str]]) -> None:
                 probe.bind((host, port))
             except OSError as problem:
                 if problem.errno == errno.EADDRNOTAVAIL:
-                    continue  # on a host of its own, a network namespace: nobody else is there
+                    continue  # the address belongs to another network namespace
                 busy.append(f"{address} ({whose}): {_holder(host, port) or problem.strerror}")
     if busy:
         more = f"; and {len(busy) - _SHOWN} more" if len(busy) > _SHOWN else ""
         raise PortBusy(
-            f"in use: {'; '.join(busy[:_SHOWN])}{more}. End that program, or choose other ports "
-            "in a copy of the topology's file"
+            f"in use: {'; '.join(busy[:_SHOWN])}{more}. Stop that process, or choose other ports "
+            "in a copy of the topology file"
         )
 
 
-def beside_others(topology: Topology) -> Topology:
-    """The same cluster on a loopback address where nobody listens on its ports, so that it can run
-    while another one is up. Raises `PortBusy` if there is none."""
+def on_free_loopback(topology: Topology) -> Topology:
+    """Moves the topology to a loopback address where its ports are free. Raises `PortBusy`."""
     for last in range(2, 255):
         moved = msgspec.json.encode(topology).replace(b'"127.0.0.1:', f'"127.0.0.{last}:'.encode())
         found = msgspec.json.decode(moved, type=Topology)
@@ -62,7 +61,7 @@ def beside_others(topology: Topology) -> Topology:
 
 
 def _holder(host: str, port: int) -> str:
-    """The process listening there, in words; empty when it is not ours to see."""
+    """Describes the listening process; empty if it is not visible to this user."""
     try:
         sockets = psutil.net_connections(kind="tcp")
     except psutil.AccessDenied:

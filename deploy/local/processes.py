@@ -1,6 +1,6 @@
-"""A cluster of real processes on this machine: etcd members, settlement nodes, coordinators.
+"""Runs etcd members, nodes and coordinators as local processes.
 
-What it keeps on disk is described in folder.py; a later command finds it there.
+State is kept on disk (see folder.py), so later commands can attach to the cluster.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from deploy.local.etcd_startup import EtcdStartup
 from deploy.local.folder import Folder
 from deploy.local.migrations import EtcdPeerMigration
 from deploy.local.ports import check_free
-from deploy.local.program import Guardian, Program, ProgramFailed, end_all
+from deploy.local.program import ClusterWatchdog, Program, ProgramFailed, end_all
 from deploy.local.tools import faketime
 from deploy.state import PROJECT
 from deploy.topology import Topology, with_certificates
@@ -40,16 +40,16 @@ from node.storage import StoreRefused, set_aside
 from node.storage.faults import DiskFault
 from node.storage.recovery import DISK
 
-_LOOK_EVERY_S: Final = 0.05
+_POLL_INTERVAL_S: Final = 0.05
 
 
 def node_command(settings: Path, python: str = sys.executable) -> list[str]:
-    """How the program of a node is started."""
+    """A node's command line."""
     return [python, "-m", "node", str(settings)]
 
 
 def coordinator_command(settings: Path, python: str = sys.executable) -> list[str]:
-    """How the program of a coordinator is started."""
+    """A coordinator's command line."""
     return [python, "-m", "coordinator.monitor", str(settings)]
 
 
@@ -65,10 +65,10 @@ def plan_of(topology: Topology) -> Plan:
 
 
 def first_configuration(topology: Topology) -> tuple[Configuration, bool]:
-    """Make it, unless there is one; was it made now?
+    """Creates the initial configuration unless one exists. Returns it and whether it is new.
 
-    Every node of the topology must be running and empty. Raises `InitialiseError` saying which is
-    not, and `RegistryError` where etcd is away.
+    Raises `InitialiseError` unless every node is running and empty, and `RegistryError` if etcd is
+    unavailable.
     """
     plan = plan_of(topology)
     made = cluster_status.with_etcd(topology, lambda etcd: initialise(etcd, topology.cluster, plan))
@@ -76,13 +76,12 @@ def first_configuration(topology: Topology) -> tuple[Configuration, bool]:
 
 
 class ProcessCluster(DeprecatedMethods, Cluster):
-    """One cluster below the folder `root`.
+    """A cluster of local processes, with its data and logs under `root`.
 
-    `owned`: it ends with this process, even if that is killed, and nobody else may start or stop it
-    meanwhile. Otherwise it goes on running after this process. `initialise` makes the first
-    configuration once all nodes answer; it does nothing if there is one. `command` and `watcher`
-    give the command lines of a node and of a coordinator. `needs`: disks that can be harmed and
-    clocks that can be moved cost time, so only a cluster that is to have them has them.
+    An `owned` cluster is locked by this process and stops when it exits, even on SIGKILL; otherwise
+    the cluster outlives it. `initialise` idempotently creates the initial configuration once all
+    nodes respond. `command` and `watcher` build the node and coordinator command lines. Disk and
+    clock faults add overhead, so they are enabled only if listed in `needs`.
     """
 
     ABLE: ClassVar = frozenset(
@@ -110,7 +109,7 @@ class ProcessCluster(DeprecatedMethods, Cluster):
     ) -> None:
         costly = {Ability.DISK_FAULTS, Ability.CLOCK}
         if costly <= set(needs):  # a slow disk sleeps, and Debian 12's libfaketime breaks that
-            raise ClusterError("disks that can be harmed or clocks that can be moved: not both")
+            raise ClusterError("a cluster supports disk faults or clock faults, but not both")
         self.abilities = self.ABLE - (costly - set(needs))
         self.root = root.resolve()
         self.served_after_s: float | None = None
@@ -118,46 +117,47 @@ class ProcessCluster(DeprecatedMethods, Cluster):
         self._folder = Folder(root)
         self._owned = owned
         self._initialise = initialise
-        self._command, self._watcher = command, watcher
+        self._command, self._coordinator_command = command, watcher
         self._say = say
         self._programs: dict[str, Program] = {}
         self._poll: StatusPoll | None = None
-        self._be(with_certificates(topology, root))
-        self._guardian: Guardian | None = None
+        self._set_topology(with_certificates(topology, root))
+        self._watchdog: ClusterWatchdog | None = None
         self._lock: IO[str] | None = None
 
     # Starting and stopping ----------------------------------------------------------------------
 
     def start(self, names: Sequence[str] = (), *, wait_s: float = 60.0) -> None:
-        """Without names: etcd, its health, the nodes, their answers, the first configuration, a
-        leader; coordinators after that, since they would take a cluster without a leader for a lost
-        site. If that fails or is interrupted, what this call started is stopped again. An etcd
-        alarm or a failed minority of etcd stops nothing: `EtcdDegraded` is raised at the end.
+        """Starts the named processes, or else etcd, the nodes and the coordinators in that order.
 
-        Each step may take `wait_s`; 0 with names: do not wait.
+        Coordinators start after a leader is elected, or they would see a failed site. If a full
+        start fails or is interrupted, the processes it launched are stopped. An etcd alarm or a
+        failed etcd minority stops nothing: `EtcdDegraded` is raised at the end.
+
+        `wait_s` is the timeout of each step. With names, 0 means do not wait.
         """
         if names:
-            chosen = self._chosen(names)
+            chosen = self._resolve(names)
             nodes = [name for name in self._nodes if name in chosen]
             others = set(self._nodes).intersection(self.running()).difference(nodes)
             for name in self._programs:
                 if name in chosen:
                     self._launch(name)
                     if name in nodes and others and wait_s:
-                        # One by one: whoever starts takes the processor from those that serve.
+                        # One at a time: startup takes CPU from the serving nodes.
                         self._await_nodes([name], wait_s)
             if nodes and not others and wait_s:
                 self._await_nodes(nodes, wait_s)
             return
-        with self._alone("start"):
+        with self._locked("start"):
             before = self.running()
             self._prepare(in_use=bool(before))
-            _ = self._etcd_binary  # whatever has to be fetched is there before anything runs
+            _ = self._etcd_binary  # download tools before starting any process
             if Ability.CLOCK in self.abilities:
                 _ = self._faketime
             check_free(self._addresses(before))
-            if self._owned and self._guardian is None:
-                self._guardian = Guardian(self.root)
+            if self._owned and self._watchdog is None:
+                self._watchdog = ClusterWatchdog(self.root)
             startup = EtcdStartup(self.topology, self._folder, self._programs, wait_s)
             try:
                 self._start_all(startup, wait_s)
@@ -169,18 +169,18 @@ class ProcessCluster(DeprecatedMethods, Cluster):
     def stop(self, names: Sequence[str] = (), *, grace_s: float = 10.0) -> None:
         """SIGTERM, and SIGKILL for what is left after `grace_s`."""
         if names:
-            self._stop(self._chosen(names), grace_s)
+            self._stop(self._resolve(names), grace_s)
             return
-        with self._alone("stop"):
-            # First those who would switch sites when the nodes fall silent.
+        with self._locked("stop"):
+            # Coordinators first, or they would fail over when the nodes stop.
             self._stop(self._coordinators, grace_s)
             self._stop(self._nodes, grace_s)
-            # Together they would wait for one another: each tries to pass its leadership on.
+            # One at a time: a stopping etcd leader waits to transfer its leadership.
             for name in self._etcd:
                 self._stop([name], grace_s)
-            if self._guardian is not None:
-                self._guardian.dismiss()
-                self._guardian = None
+            if self._watchdog is not None:
+                self._watchdog.dismiss()
+                self._watchdog = None
         if self._poll is not None:
             self._poll.close()
             self._poll = None
@@ -189,20 +189,20 @@ class ProcessCluster(DeprecatedMethods, Cluster):
             self._lock = None
 
     def clear(self) -> None:
-        """End whatever a crashed run left here and delete its data and logs, for a fresh start."""
-        with self._alone("clear"):
+        """Kills processes left by a crashed run, and deletes their data and logs."""
+        with self._locked("clear"):
             end_all(self.root)
             self._folder.clear()
 
     def become(self, topology: Topology) -> None:
         running, before = self.running(), self._programs
-        self._be(topology)
+        self._set_topology(topology)
         for name in running:
             if name not in self._programs:
                 before[name].kill()
         self._prepare(in_use=False)
 
-    def _be(self, topology: Topology) -> None:
+    def _set_topology(self, topology: Topology) -> None:
         self.topology = topology
         self._nodes = [node.name for node in topology.nodes]
         self._etcd = [member.name for member in topology.etcd]
@@ -219,7 +219,7 @@ class ProcessCluster(DeprecatedMethods, Cluster):
         faulty_disks = Ability.DISK_FAULTS in self.abilities
         self._folder.prepare(self.topology, in_use=in_use, faulty_disks=faulty_disks)
 
-    # Looking at it ------------------------------------------------------------------------------
+    # Status ------ ------------------------------------------------------------------------------
 
     def running(self) -> tuple[str, ...]:
         return tuple(name for name, program in self._programs.items() if program.running())
@@ -228,11 +228,11 @@ class ProcessCluster(DeprecatedMethods, Cluster):
         return self._program(name).pid()
 
     def log(self, name: str) -> Path:
-        """Where a program writes what it does."""
+        """The path of a process's log."""
         return self._program(name).log
 
     def read_log(self, name: str, from_byte: int = 0) -> bytes:
-        """All of it where the log was begun anew meanwhile."""
+        """Returns the whole log if it was truncated or rotated below `from_byte`."""
         try:
             written = self.log(name).read_bytes()
         except FileNotFoundError:
@@ -240,7 +240,7 @@ class ProcessCluster(DeprecatedMethods, Cluster):
         return written[from_byte if from_byte <= len(written) else 0 :]
 
     def statuses(self, timeout_s: float = 1.0) -> dict[str, NodeStatus | None]:
-        return self._ask(timeout_s)
+        return self._poll_statuses(timeout_s)
 
     def view(self) -> ClusterStatus:
         return cluster_status.fetch_status(self.topology)
@@ -256,12 +256,12 @@ class ProcessCluster(DeprecatedMethods, Cluster):
         with Control(self.topology.control_endpoints[leader]) as control:
             return control.switch_site(site)
 
-    # Hurting it ---------------------------------------------------------------------------------
+    # Fault injection ----------------------------------------------------------------------------
 
     def kill(self, names: Iterable[str]) -> None:
         """SIGKILL to all of them before waiting for any."""
         self._signal(names, signal.SIGKILL)
-        for name in self._chosen(names):
+        for name in self._resolve(names):
             self._programs[name].kill()
 
     def pause(self, names: Iterable[str]) -> None:
@@ -271,7 +271,7 @@ class ProcessCluster(DeprecatedMethods, Cluster):
         self._signal(names, signal.SIGCONT)
 
     def replace_disk(self, node: str) -> None:
-        """The old one stays in the node's data folder."""
+        """The archive stays in the node's data directory."""
         if self._program(node).running():
             raise ClusterError(f"{node} is running: its disk cannot be replaced; stop it first")
         try:
@@ -280,7 +280,7 @@ class ProcessCluster(DeprecatedMethods, Cluster):
             raise ClusterError(str(problem)) from problem
 
     def set_disk(self, node: str, fault: DiskFault | None) -> None:
-        """Through a file that the node's store looks at (node/storage/faults.py)."""
+        """Writes the fault file that the node's store polls (node/storage/faults.py)."""
         if Ability.DISK_FAULTS not in self.abilities:
             self._lacks(Ability.DISK_FAULTS)
         file = self._folder.disk_fault(self._node(node))
@@ -290,7 +290,7 @@ class ProcessCluster(DeprecatedMethods, Cluster):
             self._folder.write(file, msgspec.json.encode(fault))
 
     def set_clock(self, node: str, offset_s: int) -> None:
-        """Through a file that libfaketime looks at, within two seconds."""
+        """Writes libfaketime's offset file. Takes effect within two seconds."""
         if Ability.CLOCK not in self.abilities:
             self._lacks(Ability.CLOCK)
         self._folder.write(self._folder.clock(self._node(node)), faketime.moved_by(offset_s))
@@ -308,7 +308,7 @@ class ProcessCluster(DeprecatedMethods, Cluster):
     def clock_is_offset(self, node: str, offset_s: int) -> bool:
         return observe.clock_is_offset(self._status_poll(), node, offset_s)
 
-    # How ----------------------------------------------------------------------------------------
+    # Internals ----------------------------------------------------------------------------------
 
     @cached_property
     def _etcd_binary(self) -> Path:
@@ -322,15 +322,15 @@ class ProcessCluster(DeprecatedMethods, Cluster):
         return Program(name, self.root)
 
     def _program(self, name: str) -> Program:
-        return self._programs[self._chosen([name])[0]]
+        return self._programs[self._resolve([name])[0]]
 
     def _node(self, name: str) -> str:
         if name not in self._nodes:
             raise ClusterError(f"{name!r} is not a node; expected one of {', '.join(self._nodes)}")
         return name
 
-    def _chosen(self, names: Iterable[str]) -> list[str]:
-        """The programs of these names, "site:a" being all that stands there."""
+    def _resolve(self, names: Iterable[str]) -> list[str]:
+        """Validates process names and expands selectors such as "site:a"."""
         found: dict[str, None] = {}
         for name in names:
             place = name.removeprefix(SITE)
@@ -344,7 +344,7 @@ class ProcessCluster(DeprecatedMethods, Cluster):
         return list(found)
 
     def _signal(self, names: Iterable[str], number: signal.Signals) -> None:
-        chosen = self._chosen(names)
+        chosen = self._resolve(names)
         hit = [name for name in chosen if self._programs[name].signal(number)]
         if not hit:
             raise ClusterError(f"not running: {', '.join(chosen)}")
@@ -362,7 +362,7 @@ class ProcessCluster(DeprecatedMethods, Cluster):
                 self._etcd_binary, self.topology, member, data, join=join
             )
         elif name in self._coordinators:
-            command = self._watcher(settings)
+            command = self._coordinator_command(settings)
         else:
             command = self._command(settings)
             if Ability.CLOCK in self.abilities:
@@ -378,7 +378,7 @@ class ProcessCluster(DeprecatedMethods, Cluster):
         program.start(self.command_on(name, command), folder, environment)
 
     def _launch_all(self, what: str, names: Sequence[str], *, bootstrap: bool = False) -> None:
-        """Those that do not run."""
+        """Launches those of `names` that are not running."""
         missing = [name for name in names if not self._programs[name].running()]
         if missing:
             self._say(f"starting {what}: {', '.join(missing)}")
@@ -403,10 +403,12 @@ class ProcessCluster(DeprecatedMethods, Cluster):
 
     def _await_nodes(self, names: Sequence[str], wait_s: float) -> None:
         endpoints = {name: self.topology.control_endpoints[name] for name in names}
-        what = ", ".join(f"{name} to answer at {at}" for name, at in endpoints.items())
-        self._await(what, names, wait_s, lambda: all(self._ask(0.5, names).values()))
+        what = ", ".join(f"{name} to respond at {at}" for name, at in endpoints.items())
+        self._await(what, names, wait_s, lambda: all(self._poll_statuses(0.5, names).values()))
 
-    def _ask(self, timeout_s: float, names: Iterable[str] = ()) -> dict[str, NodeStatus | None]:
+    def _poll_statuses(
+        self, timeout_s: float, names: Iterable[str] = ()
+    ) -> dict[str, NodeStatus | None]:
         return self._status_poll().ask(timeout_s, names)
 
     def _status_poll(self) -> StatusPoll:
@@ -415,18 +417,17 @@ class ProcessCluster(DeprecatedMethods, Cluster):
         return self._poll
 
     def _await(
-        self, what: str, names: Iterable[str], wait_s: float, there: Callable[[], bool]
+        self, what: str, names: Iterable[str], wait_s: float, condition: Callable[[], bool]
     ) -> None:
-        """Wait until `there()`. Raises `ProgramFailed`, with the end of its log, as soon as one of
-        these programs is gone."""
+        """Waits for `condition`. Raises `ProgramFailed` on timeout or if a named process exits."""
         needed = [self._programs[name] for name in names]
         deadline = time.monotonic() + wait_s
-        while not there():
+        while not condition():
             for program in needed:
                 if not program.running():
                     raise ProgramFailed(
-                        f"{program.name} ended while waiting for {what}; the end of {program.log}:"
-                        f"\n{program.last_words()}"
+                        f"{program.name} exited while waiting for {what}; the end of {program.log}:"
+                        f"\n{program.log_tail()}"
                     )
             if time.monotonic() >= deadline:
                 logs = ", ".join(str(program.log) for program in needed)
@@ -434,13 +435,13 @@ class ProcessCluster(DeprecatedMethods, Cluster):
                     f"timed out after {wait_s:.0f} s waiting for {what}; "
                     f"see {logs or self.root / 'log'}"
                 )
-            time.sleep(_LOOK_EVERY_S)
+            time.sleep(_POLL_INTERVAL_S)
 
     def _stop(self, names: Iterable[str], grace_s: float) -> None:
-        """All at once, in one grace."""
+        """Stops the processes concurrently, with one shared grace period."""
         programs = [self._programs[name] for name in names]
         for program in programs:
-            program.ask_to_stop()
+            program.terminate()
         deadline = time.monotonic() + grace_s
         for program in programs:
             if not program.wait(max(0.0, deadline - time.monotonic())):
@@ -449,7 +450,7 @@ class ProcessCluster(DeprecatedMethods, Cluster):
             program.forget()
 
     def _addresses(self, running: Collection[str]) -> Iterator[tuple[str, str]]:
-        """The addresses of what does not run yet."""
+        """The listen addresses of processes that are not running."""
         for node in self.topology.nodes:
             if node.name not in running:
                 yield from node.addresses()
@@ -458,8 +459,8 @@ class ProcessCluster(DeprecatedMethods, Cluster):
                 yield from member.addresses()
 
     @contextmanager
-    def _alone(self, why: str) -> Iterator[None]:
-        """Under the cluster's lock; an owned cluster keeps it until it is stopped."""
+    def _locked(self, why: str) -> Iterator[None]:
+        """Holds the cluster's lock. An owned cluster keeps it until stopped."""
         if self._lock is not None:
             yield
             return

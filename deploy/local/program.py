@@ -1,13 +1,10 @@
-"""One program that we started: its record on disk, its signals, its end.
+"""Starts, signals and tracks child processes through pid files that outlive the command.
 
-A process is known by its number *and* the moment it started (and the machine's boot), so that a
-number the kernel has since given to somebody else is never signalled. The record outlives us: a
-later command finds the same process again.
+A process is identified by its pid, start time and boot id, so a reused pid is never signalled.
 
-`python -m deploy.local.program FOLDER` waits for the end of its input, a pipe that only the
-owner of a cluster holds open: it closes when the owner is done, crashes or is killed. Then it kills
-every program that has a record in FOLDER. A process of its own, because one that gets SIGKILL can
-clean up nothing.
+`python -m deploy.local.program FOLDER` is the watchdog. It waits for EOF on a pipe that only the
+cluster's owner holds open, then kills every process recorded in FOLDER. It is a separate process
+because an owner that receives SIGKILL cannot clean up.
 """
 
 from __future__ import annotations
@@ -30,13 +27,13 @@ from deploy.clusters import ClusterError
 from deploy.state import PROJECT
 
 _BOOT: Final = Path("/proc/sys/kernel/random/boot_id")
-_LOOK_EVERY_S: Final = 0.005
+_POLL_INTERVAL_S: Final = 0.005
 
 _Handler = Callable[[int, FrameType | None], Any] | int | signal.Handlers | None
 
 
-class Record(msgspec.Struct, frozen=True):
-    """Which process it is: `started` is in clock ticks since the boot named by `boot`."""
+class ProcessRecord(msgspec.Struct, frozen=True):
+    """The content of a pid file. `started` is in clock ticks since the boot with id `boot`."""
 
     pid: int
     started: int
@@ -45,11 +42,11 @@ class Record(msgspec.Struct, frozen=True):
 
 
 class ProgramFailed(ClusterError):
-    """A program that did not start, or ended when it should not; says where its log is."""
+    """A cluster process failed to start, exited unexpectedly or could not be stopped."""
 
 
 class Program:
-    """A named program with a record (`run/<name>.json`) and a log (`log/<name>.log`)."""
+    """A managed process with a pid file (`run/<name>.json`) and a log (`log/<name>.log`)."""
 
     def __init__(self, name: str, root: Path) -> None:
         self.name = name
@@ -58,21 +55,21 @@ class Program:
         self._child: subprocess.Popen[bytes] | None = None
 
     def start(self, command: Sequence[str], folder: Path, environment: Mapping[str, str]) -> None:
-        """Start `command` in `folder`, its output going to the end of the log.
+        """Starts `command` in `folder` unless it is running, and appends its output to the log.
 
-        Does nothing if it runs already. It gets a session of its own: a Ctrl-C on our terminal is
-        ours to handle. Raises `ProgramFailed` if the command cannot be run at all.
+        It runs in a new session, so Ctrl-C does not reach it. Raises `ProgramFailed` if the command
+        cannot be executed.
         """
         if self.running():
             return
         for path in (self.log, self._record):
             path.parent.mkdir(parents=True, exist_ok=True)
-        # An interrupt between the start and the record would leave a process nobody knows.
+        # An interrupt before the pid file is written would leak the process.
         with _interrupts_held():
-            self._remember(self._run(command, folder, environment), command)
+            self._write_pid_file(self._run(command, folder, environment), command)
 
     def _run(self, command: Sequence[str], folder: Path, environment: Mapping[str, str]) -> int:
-        """The number of its process."""
+        """Spawns the process and returns its pid."""
         try:
             with self.log.open("ab") as log:
                 self._child = subprocess.Popen(
@@ -90,34 +87,34 @@ class Program:
             ) from problem
         return self._child.pid
 
-    def _remember(self, pid: int, command: Sequence[str]) -> None:
+    def _write_pid_file(self, pid: int, command: Sequence[str]) -> None:
         started = _started(pid)
         if started is not None:
-            record = Record(pid, started, _boot(), tuple(command))
+            record = ProcessRecord(pid, started, _boot_id(), tuple(command))
             incomplete = self._record.with_suffix(".incomplete")
             incomplete.write_bytes(msgspec.json.encode(record))
             incomplete.rename(self._record)
 
     def running(self) -> bool:
-        """Is the process we started there (also when paused)? Reaps it if it was our child."""
+        """Whether the process exists, even if suspended. Reaps an exited child."""
         return self.pid() is not None
 
     def pid(self) -> int | None:
-        """Its process number, or None when it is not running."""
+        """The pid, or None if the process is not running."""
         if self._child is not None:
             self._child.poll()
         record = self._read()
-        return record.pid if record is not None and _is(record) else None
+        return record.pid if record is not None and _is_alive(record) else None
 
     def signal(self, number: signal.Signals) -> bool:
-        """Send a signal to it and to nobody else; False if it was not running."""
+        """Sends a signal. Returns False if the process was not running."""
         record = self._read()
         if record is None:
             return False
         try:
             # psutil refuses to signal a pid that was reused after this object was created.
             process = psutil.Process(record.pid)
-            if not _is(record):
+            if not _is_alive(record):
                 return False
             process.send_signal(number)
         except psutil.NoSuchProcess:
@@ -130,12 +127,12 @@ class Program:
         return True
 
     def wait(self, timeout_s: float) -> bool:
-        """Wait until it is gone; False if it is still there after `timeout_s`."""
+        """Waits for the process to exit. Returns False on timeout."""
         deadline = time.monotonic() + timeout_s
         while self.running():
             if time.monotonic() >= deadline:
                 return False
-            time.sleep(_LOOK_EVERY_S)
+            time.sleep(_POLL_INTERVAL_S)
         return True
 
     def kill(self) -> bool:
@@ -146,18 +143,18 @@ class Program:
         self.forget()
         return was
 
-    def ask_to_stop(self) -> None:
-        """SIGTERM; a paused one is woken first, or it could not hear."""
+    def terminate(self) -> None:
+        """Sends SIGCONT, in case the process is suspended, then SIGTERM."""
         if self.signal(signal.SIGCONT):
             self.signal(signal.SIGTERM)
 
     def forget(self) -> None:
-        """Remove the record of a process that is gone."""
+        """Removes the pid file if the process has exited."""
         if not self.running():
             self._record.unlink(missing_ok=True)
 
-    def last_words(self) -> str:
-        """The end of its log."""
+    def log_tail(self) -> str:
+        """The last lines of the log, indented for an error message."""
         try:
             with self.log.open("rb") as log:
                 log.seek(max(0, log.seek(0, os.SEEK_END) - 8192))
@@ -166,15 +163,15 @@ class Program:
             return "  (no log)"
         return "\n".join(f"  {line}" for line in tail) or "  (an empty log)"
 
-    def _read(self) -> Record | None:
+    def _read(self) -> ProcessRecord | None:
         try:
-            return msgspec.json.decode(self._record.read_bytes(), type=Record)
+            return msgspec.json.decode(self._record.read_bytes(), type=ProcessRecord)
         except (FileNotFoundError, msgspec.MsgspecError):
-            return None  # a record is renamed into place whole, so this one is not ours
+            return None  # pid files are written atomically, so a malformed one is not ours
 
 
 def recorded(root: Path) -> list[Program]:
-    """Every program with a record below `root`, by name, whether it still runs or not."""
+    """Every process with a pid file under `root`, running or not, sorted by name."""
     return [Program(path.stem, root) for path in sorted((root / "run").glob("*.json"))]
 
 
@@ -187,8 +184,8 @@ def end_all(root: Path) -> None:
         program.kill()
 
 
-class Guardian:
-    """Sees to it that a cluster ends with us, however we end; started with it, dismissed after."""
+class ClusterWatchdog:
+    """Stops the cluster when the parent process exits, including on SIGKILL."""
 
     def __init__(self, root: Path) -> None:
         self._process = subprocess.Popen(
@@ -199,16 +196,16 @@ class Guardian:
         )
 
     def dismiss(self) -> None:
-        """Close its input and wait until it has ended what is left."""
+        """Closes the pipe and waits until the remaining processes have been killed."""
         self._process.communicate()
 
 
-def _boot() -> str:
+def _boot_id() -> str:
     return _BOOT.read_text().strip()
 
 
-def _is(record: Record) -> bool:
-    return record.boot == _boot() and _started(record.pid) == record.started
+def _is_alive(record: ProcessRecord) -> bool:
+    return record.boot == _boot_id() and _started(record.pid) == record.started
 
 
 def _started(pid: int) -> int | None:
@@ -219,14 +216,14 @@ def _started(pid: int) -> int | None:
         return None
     # The name, in parentheses, may itself hold spaces and parentheses. Fields: man 5 proc.
     fields = stat[stat.rindex(")") + 2 :].split()
-    # A zombie with other threads still ends: until the last one is gone, its files are in use.
+    # A zombie keeps its files open until its last thread has exited.
     gone = fields[0] in "ZX" and int(fields[17]) <= 1
     return None if gone else int(fields[19])
 
 
 @contextmanager
 def _interrupts_held() -> Iterator[None]:
-    """SIGINT and SIGTERM wait until the block is left. Only the main thread gets them at all."""
+    """Defers SIGINT and SIGTERM until the block exits. A no-op outside the main thread."""
     caught: list[tuple[int, FrameType | None]] = []
     before: dict[signal.Signals, _Handler] = {}
     with suppress(ValueError):  # not the main thread: nothing to hold
@@ -242,7 +239,7 @@ def _interrupts_held() -> Iterator[None]:
 
 
 if __name__ == "__main__":
-    # The terminal's Ctrl-C is for the owner, which may still want to stop the cluster in order.
+    # Leave Ctrl-C to the owner, which may still stop the cluster gracefully.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     sys.stdin.buffer.read()
     end_all(Path(sys.argv[1]))

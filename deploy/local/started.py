@@ -1,6 +1,6 @@
-"""Which clusters are up: those that `kessai up` has started and `kessai down` has not stopped.
+"""Tracks which clusters are up: started by `kessai up` and not stopped by `kessai down`.
 
-A cluster whose programs have all died is still up in this sense: it is the one to look at.
+A cluster whose processes have all crashed is still up, so commands still default to it.
 """
 
 from __future__ import annotations
@@ -19,8 +19,7 @@ _UP: Final = "up"
 _DOWN: Final = "down"
 
 CUT_OVER: Final = "cut-over"
-"""A file in the folder of a cluster that a cutover has changed: its first topology is not its own
-any more."""
+"""A marker file: a cutover has replaced the cluster's original topology."""
 
 
 def mark_up(root: Path) -> None:
@@ -41,20 +40,22 @@ def started(clusters: Path = CLUSTERS) -> list[Path]:
 
 
 def is_down(root: Path, topology: Topology) -> bool:
-    """Was the cluster in `root` stopped, or never made? One that has its certificates elsewhere, or
-    none, may have been started by others."""
+    """Whether the cluster was stopped or never created.
+
+    A cluster with external certificates, or without TLS, may have been started by other means.
+    """
     never_made = not topology.tls and not (root / "certificates").exists()
     return never_made or (root / _DOWN).exists()
 
 
-def forget_the_dead(clusters: Path, but: str) -> None:
-    """Clusters of which nothing runs any more, after a reboot say, are not up; `but` this one."""
+def mark_dead_clusters_down(clusters: Path, but: str) -> None:
+    """Marks clusters with no running process, as after a reboot, as down. Skips `but`."""
     for root in started(clusters):
         if root.name != but and not any(program.running() for program in recorded(root)):
             mark_down(root)
 
 
-def the_one(clusters: Path = CLUSTERS) -> Topology | None:
+def default_topology(clusters: Path = CLUSTERS) -> Topology | None:
     """The topology of the cluster that is up; None if there is none.
 
     Raises `ClusterError` naming them if there are several.
@@ -63,7 +64,6 @@ def the_one(clusters: Path = CLUSTERS) -> Topology | None:
     if len(found) > 1:
         names = ", ".join(root.name for root in found)
         raise ClusterError(
-            f"{len(found)} clusters are up: {names}; say which one, as in "
-            f"--topology {found[0].name}"
+            f"{len(found)} clusters are up: {names}; select one, as in --topology {found[0].name}"
         )
     return Folder(found[0]).topology() if found else None

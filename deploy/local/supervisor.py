@@ -1,11 +1,9 @@
-"""Runs a command, and when it has ended, however it did, ends all that it started.
+"""Runs a command and kills all its descendants when it exits.
 
-`python -m deploy.local.supervisor COMMAND...` gives the command a folder for temporary files,
-TMPDIR, and removes it at the end. Signals sent here reach the command, which may then stop what it
-started in order; what is left after that is killed.
+`python -m deploy.local.supervisor COMMAND...` gives the command a private TMPDIR and removes it
+afterwards. Signals are forwarded, so the command can shut down gracefully.
 
-One that gets SIGKILL can clean up nothing. So the command is run by a second supervisor below the
-first: whichever is left cleans up.
+Two supervisors are nested, so that if either receives SIGKILL, the other cleans up.
 """
 
 from __future__ import annotations
@@ -24,24 +22,23 @@ from typing import Final
 import psutil
 
 _SECOND: Final = "--second"
-_ADOPT_ORPHANS: Final = 36  # PR_SET_CHILD_SUBREAPER: whatever was started stays below us
+_ADOPT_ORPHANS: Final = 36  # PR_SET_CHILD_SUBREAPER: orphans are reparented to this process
 
 
 def main(command: Sequence[str]) -> int:
-    """Run `command`; its exit status, 128 and the signal's number if one ended it."""
+    """Runs `command` and returns its exit status, or 128 plus the signal that killed it."""
     if command[0] == _SECOND:
         return supervise(command[2:], command[1])
     folder = tempfile.mkdtemp(prefix="kessai-")
-    Path(folder).chmod(0o711)  # a command may go on as another user, who must get to its files
+    Path(folder).chmod(0o711)  # the command may switch to another user
     second = [sys.executable, "-m", "deploy.local.supervisor", _SECOND, folder]
     return supervise([*second, *command], folder)
 
 
 def supervise(command: Sequence[str], folder: str) -> int:
-    """Run it with `folder` for its temporary files. In a session of its own it hears each signal
-    once: from us, or when we are gone."""
+    """Runs `command` with `folder` as TMPDIR, in a new session so it gets each signal once."""
     if ctypes.CDLL(None).prctl(_ADOPT_ORPHANS, 1, 0, 0, 0):
-        raise OSError("orphans cannot be adopted")
+        raise OSError("prctl(PR_SET_CHILD_SUBREAPER) failed")
     signals = {signal.SIGHUP, signal.SIGINT, signal.SIGTERM}
     signal.pthread_sigmask(signal.SIG_BLOCK, signals)
     child = os.posix_spawnp(
@@ -54,7 +51,7 @@ def supervise(command: Sequence[str], folder: str) -> int:
     )
     for number in signals:
         if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # nohup
-            signal.signal(number, lambda heard, _: os.kill(child, heard))
+            signal.signal(number, lambda received, _: os.kill(child, received))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, signals)
     ended, status = os.wait()
     while ended != child:  # an orphan

@@ -14,7 +14,7 @@ import msgspec
 
 from deploy.cli import params
 from deploy.cli.json_output import json_option
-from deploy.signals import both_interrupt
+from deploy.signals import interrupt_on_signals
 from deploy.state import STATE
 from loadtest.bench.audit import measure
 from node.storage import AuditFailed, StoreFailed, StoreRefused
@@ -49,7 +49,10 @@ def bench_audit(
         runs.mkdir(parents=True, exist_ok=True)
         if shutil.disk_usage(runs).free < needed:
             raise click.ClickException(f"these ledgers need {needed / 1e9:,.1f} GB free in {runs}")
-        with both_interrupt(), tempfile.TemporaryDirectory(prefix="audit-", dir=runs) as folder:
+        with (
+            interrupt_on_signals(),
+            tempfile.TemporaryDirectory(prefix="audit-", dir=runs) as folder,
+        ):
             found = measure(Path(folder), sizes, changes=changes, rounds=rounds, full=full, say=say)
     except (AuditFailed, StoreFailed, StoreRefused, OSError) as problem:
         raise click.ClickException(str(problem)) from problem

@@ -117,9 +117,9 @@ def test_the_first_run_installs_and_hands_over(checkout: Checkout) -> None:
     status, out, err = checkout.run("status", "--json", "two words")
     assert (status, out) == (0, "ran: status --json two words\n")
     assert [line.partition(" (")[0] for line in err.splitlines()] == [
-        "kessai: making .venv with Python 3.11.2",
+        "kessai: creating .venv with Python 3.11.2",
         "kessai: installing 1 locked packages",
-        "kessai: generating the stubs of proto/ and installing kessai itself",
+        "kessai: generating gRPC stubs and installing kessai",
         "kessai: ready",
     ]
     assert "--require-hashes" in checkout.calls()
@@ -163,7 +163,7 @@ def test_a_failed_step_shows_its_output_and_is_done_again(checkout: Checkout) ->
     status, out, err = checkout.run("up")
     assert (status, out) == (1, "")
     assert "pip at work" in err
-    assert "that failed; all of its output is in " in err
+    assert "this step failed; the full output is in " in err
     (checkout.fake / "broken-network").unlink()
     checkout.calls()
     status, out, err = checkout.run("up")
@@ -189,7 +189,7 @@ def test_two_at_once_install_once(checkout: Checkout) -> None:
     checkout.await_pip()
     second = checkout.start("second")
     assert second.stderr is not None
-    assert second.stderr.readline() == ("kessai: another install is under way; waiting for it\n")
+    assert second.stderr.readline() == ("kessai: another install is in progress; waiting for it\n")
     hold.unlink()
     assert first.communicate(timeout=60)[0] == "ran: first\n"
     assert second.communicate(timeout=60)[0] == "ran: second\n"
@@ -262,4 +262,4 @@ def test_every_check_runs_and_one_that_finds_something_fails_them_all(installed:
         "mypy --strict",
         "lint-imports ",
     ]
-    assert err.splitlines()[-1] == "kessai: found something: ruff format --check"
+    assert err.splitlines()[-1] == "kessai: failed checks: ruff format --check"

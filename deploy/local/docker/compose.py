@@ -1,4 +1,4 @@
-"""A cluster as a compose file: JSON, which is YAML too. `kessai compose` prints it."""
+"""Generates the Compose file that `kessai compose` prints, as JSON (a subset of YAML)."""
 
 from __future__ import annotations
 
@@ -21,17 +21,16 @@ from deploy.topology import Topology, readdressed
 
 ETCD: Final = Path("/usr/bin/etcd")
 PYTHON: Final = "python3"
-"""Where the image has them."""
+"""The interpreter inside the image."""
 
 INIT: Final = "init"
 
 USER: Final = (os.getuid() or 10001, os.getgid() or 10001)
-"""Whose containers are: never root's, nor anybody else's."""
+"""The containers' uid and gid: the caller's, or 10001 instead of root."""
 
 
 def mounts(root: Path, name: str) -> dict[Path, str]:
-    """What the container of a program sees of its cluster's folder, under the same path, and
-    whether it may write there: its own settings, key and data, and no other one's."""
+    """A container's bind mounts and their modes: only its own settings, key and data."""
     folder = Folder(root)
     own = {
         folder.settings(name): "ro",
@@ -42,7 +41,7 @@ def mounts(root: Path, name: str) -> dict[Path, str]:
 
 
 def subnet(cluster: str) -> str:
-    """The same for a cluster whenever its file is made: etcd knows its members by address."""
+    """A subnet derived from the name. It must be stable, because etcd stores member addresses."""
     return f"198.18.{96 + crc32(cluster.encode()) % 31}"
 
 
@@ -53,8 +52,7 @@ def addresses(topology: Topology, subnet: str) -> dict[str, str]:
 
 
 def document(topology: Topology, root: Path, image: str) -> dict[str, Any]:
-    """The compose file of a cluster kept below `root`, which is made ready for it: settings,
-    certificates, folders for data."""
+    """Prepares settings, certificates and data directories, and returns the Compose file."""
     root = root.resolve()
     hosts = addresses(topology, subnet(topology.cluster))
     topology = readdressed(topology, {name: (address,) for name, address in hosts.items()})
@@ -99,9 +97,9 @@ def document(topology: Topology, root: Path, image: str) -> dict[str, Any]:
         test = _escape(f'at=$(stat -c %Y {alive}) && [ "$(date +%s)" -lt $((at + 10)) ]')
         services[node.name]["healthcheck"] = {"test": ["CMD-SHELL", test], "interval": "10s"}
     make = [PYTHON, "-m", "coordinator.bootstrap", str(folder.settings(INIT))]
-    patiently = ["sh", "-c", 'until "$@"; do sleep 1; done', "sh", *make]
-    services[INIT] = _service(root, INIT, image, patiently) | {"networks": ["centre"]}
-    for each in topology.coordinators:  # they would take a cluster without a leader for a lost site
+    with_retries = ["sh", "-c", 'until "$@"; do sleep 1; done', "sh", *make]
+    services[INIT] = _service(root, INIT, image, with_retries) | {"networks": ["centre"]}
+    for each in topology.coordinators:  # before initialisation they would see a failed site
         services[each.name]["depends_on"] = {INIT: {"condition": "service_completed_successfully"}}
     return {
         "name": f"kessai-{topology.cluster}",
@@ -117,7 +115,7 @@ def _service(root: Path, name: str, image: str, command: Sequence[str]) -> dict[
     if os.getuid() == 0:
         for path in seen:
             for each in (path, *path.glob("*.pem")):
-                os.chown(each, *USER, follow_symlinks=False)  # a program may have put one there
+                os.chown(each, *USER, follow_symlinks=False)  # a container could plant a symlink
     return {
         "image": image,
         "command": [_escape(each) for each in command],

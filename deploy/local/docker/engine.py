@@ -1,8 +1,8 @@
-"""A Docker engine to speak to: this machine's own, or one that runs as long as a command of ours.
+"""Connects to the host's Docker engine, or starts a private one.
 
-Ours comes from Debian's packages, unpacked and not installed. It has a network of its own, which is
-where the command runs, too: the machine's network and services never hear of it. It goes on as long
-as a command uses it or containers run; one that a killed command has left ends with the next one.
+The private engine is unpacked from Debian's packages. It and the commands that use it run in a
+separate network namespace, so the host's network is untouched. It stops when no command or
+container uses it; one left by a killed command is stopped by the next.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ FOLDER: Final = STATE / "docker"
 SUBNETS: Final = "198.18.128.0/17"
 _SOCKET: Final = FOLDER / "engine.sock"
 _PID: Final = FOLDER / "engine.pid"
-_LOCK: Final = FOLDER / "engine.lock"  # held while it is started or ended
-_USED: Final = FOLDER / "engine.used"  # locked by everybody who uses it
-_PATIENCE_S: Final = 120.0
+_LOCK: Final = FOLDER / "engine.lock"  # held while the engine starts or stops
+_USED: Final = FOLDER / "engine.used"  # every user holds a shared lock
+_TIMEOUT_S: Final = 120.0
 
 
 _compose: Final = Tool(
@@ -79,20 +79,20 @@ def check_local(client: docker.DockerClient) -> None:
 
 
 def connect(environment: Mapping[str, str] = os.environ) -> docker.DockerClient:
-    """The engine that answers where `environment` says. Raises `ClusterError` where none does."""
+    """Connects to the engine that `environment` selects. Raises `ClusterError`."""
     try:
         client = docker.from_env(timeout=300, environment=environment)
         client.ping()
     except (DockerException, OSError) as problem:
         raise ClusterError(
-            f"no Docker engine answers ({problem}): use `kessai docker`"
+            f"cannot connect to a Docker engine ({problem}): use `kessai docker`"
         ) from problem
     return client
 
 
 @dataclass(frozen=True, slots=True)
 class Engine:
-    """An engine that answers. `inside` goes before a command that is to reach its containers."""
+    """A connected Docker engine. `inside` is the command prefix that enters its network."""
 
     client: docker.DockerClient
     environment: Mapping[str, str]
@@ -100,7 +100,7 @@ class Engine:
 
     def run(self, command: Sequence[str]) -> int:
         """Run `command` there and return its exit status."""
-        # In a session of its own, so that it hears each signal once: from us.
+        # A new session, so that it receives each signal once, forwarded from here.
         try:
             process = subprocess.Popen(
                 [*self.inside, *command], env=self.environment, start_new_session=True
@@ -108,14 +108,13 @@ class Engine:
         except OSError as problem:
             raise ClusterError(f"cannot run {problem.filename}: {problem.strerror}") from problem
         for number in (signal.SIGINT, signal.SIGTERM):
-            signal.signal(number, lambda heard, _: process.send_signal(heard))
+            signal.signal(number, lambda received, _: process.send_signal(received))
         return process.wait()
 
 
 @contextmanager
 def running(say: Callable[[str], None]) -> Iterator[Engine]:
-    """This machine's engine, or one of ours, which is started unless it runs. Raises
-    `ClusterError`."""
+    """Yields the host's engine, or the private one, started on demand. Raises `ClusterError`."""
     try:
         existing = connect(os.environ)
     except ClusterError as problem:
@@ -136,19 +135,19 @@ def running(say: Callable[[str], None]) -> Iterator[Engine]:
     environment["DOCKER_HOST"] = f"unix://{_SOCKET}"
     with _USED.open("a") as used:
         with _locked():
-            client = _found(environment)
+            client = _try_connect(environment)
             if client is None:
-                say("starting a Docker engine of our own")
+                say("starting a private Docker engine")
                 client = _start(dockerd, environment)
             fcntl.flock(used, fcntl.LOCK_SH)
         pid = int(_PID.read_text())
-        # Who runs there ends with us, however we end: it could not go on without us.
+        # Commands in the engine's namespace are killed when this process exits.
         inside = ("setpriv", "--pdeathsig", "KILL", "nsenter", f"--net=/proc/{pid}/ns/net", "--")
         try:
             yield Engine(client, environment, inside)
         finally:
             with _locked():
-                _end_unless_used(client, used, pid, say)
+                _stop_if_unused(client, used, pid, say)
             client.close()
 
 
@@ -159,7 +158,7 @@ def _locked() -> Iterator[None]:
         yield
 
 
-def _end_unless_used(
+def _stop_if_unused(
     client: docker.DockerClient, used: IO[str], pid: int, say: Callable[[str], None]
 ) -> None:
     try:
@@ -167,12 +166,12 @@ def _end_unless_used(
     except BlockingIOError:
         return
     if client.containers.list(sparse=True):
-        say("our Docker engine goes on as long as containers run")
+        say("leaving the private Docker engine running, because it has running containers")
         return
     os.kill(pid, signal.SIGTERM)
     with suppress(ChildProcessError):  # an earlier command's
         os.waitpid(pid, 0)
-    _await(lambda: not Path(f"/proc/{pid}").exists(), "end")
+    _await(lambda: not Path(f"/proc/{pid}").exists(), "stop")
 
 
 def _start(dockerd: Path, environment: Mapping[str, str]) -> docker.DockerClient:
@@ -193,23 +192,23 @@ def _start(dockerd: Path, environment: Mapping[str, str]) -> docker.DockerClient
             stderr=log,
             start_new_session=True,
         )
-    _await(lambda: engine.poll() is not None or _found(environment) is not None, "start")
-    client = _found(environment)
+    _await(lambda: engine.poll() is not None or _try_connect(environment) is not None, "start")
+    client = _try_connect(environment)
     if client is None:
         raise ClusterError(f"the Docker engine did not start: see {FOLDER / 'engine.log'}")
     return client
 
 
-def _found(environment: Mapping[str, str]) -> docker.DockerClient | None:
+def _try_connect(environment: Mapping[str, str]) -> docker.DockerClient | None:
     try:
         return connect(environment)
     except ClusterError:
         return None
 
 
-def _await(there: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + _PATIENCE_S
-    while not there():
+def _await(condition: Callable[[], bool], what: str) -> None:
+    deadline = time.monotonic() + _TIMEOUT_S
+    while not condition():
         if time.monotonic() > deadline:
-            raise ClusterError(f"the Docker engine does not {what}: see {FOLDER / 'engine.log'}")
+            raise ClusterError(f"the Docker engine did not {what}: see {FOLDER / 'engine.log'}")
         time.sleep(0.05)

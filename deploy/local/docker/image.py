@@ -1,4 +1,4 @@
-"""The image of all programs of a cluster, made without a registry where need be."""
+"""Builds the container image for nodes, coordinators and etcd. No registry is required."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ PACKAGES: Final = frozenset(
     | {"prometheus-client", "protobuf", "pycparser", "sortedcontainers", "typing-extensions"}
     | {"uvloop"}
 )
-"""What nodes and coordinators need of deploy/requirements.lock, in the versions named there."""
+"""The packages in deploy/requirements.lock that nodes and coordinators need."""
 
 BASE_IMAGE: Final = "KESSAI_BASE_IMAGE"
 """Names an image with glibc and a supported `python3`, to use instead of bootstrapping one."""
@@ -45,7 +45,7 @@ _mmdebstrap: Final = Tool(
 
 
 def build(client: docker.DockerClient, say: Callable[[str], None]) -> str:
-    """Its name. An image of the same content is not made again. Raises `ClusterError`."""
+    """Builds the image unless it is cached, and returns its tag. Raises `ClusterError`."""
     binary = etcd.find(say=say)
     name = f"kessai:{_digest(binary)}"
     try:
@@ -83,7 +83,7 @@ def _suite() -> str:
 
 
 def _fill(context: Path, python: str, etcd: Path) -> None:
-    """The files of the image, and the Dockerfile that puts them there."""
+    """Populates the build context."""
     library = context / "usr" / "lib" / "kessai"
     wanted = context / "requirements.txt"
     wanted.write_text("\n".join(_locked()))
@@ -97,7 +97,7 @@ def _fill(context: Path, python: str, etcd: Path) -> None:
     ]
     done = subprocess.run(install, capture_output=True, text=True, check=False)
     if done.returncode:
-        raise ClusterError(f"the packages for the image cannot be had: {done.stderr.strip()}")
+        raise ClusterError(f"cannot install the image's packages: {done.stderr.strip()}")
     for package in _packages():
         shutil.copytree(
             package, library / package.name, ignore=shutil.ignore_patterns("__pycache__")
@@ -116,7 +116,7 @@ def _locked() -> Iterator[str]:
 
 
 def _digest(etcd: Path) -> str:
-    """Changes with whatever goes into the image."""
+    """A hash of the image's inputs."""
     found = hashlib.sha256(f"{os.environ.get(BASE_IMAGE) or _suite()} {etcd}\n".encode())
     files = [Path(__file__).with_name("Dockerfile"), PROJECT / "deploy" / "requirements.lock"]
     for file in files:
@@ -128,14 +128,14 @@ def _digest(etcd: Path) -> str:
 
 
 def _debian(client: docker.DockerClient, say: Callable[[str], None]) -> str:
-    """Debian with Python and nothing else, from the packages of this machine's own mirror."""
+    """Bootstraps a minimal base image with Python from apt packages."""
     suite = _suite()
     name = f"kessai-debian:{suite}"
     try:
         client.images.get(name)
         return name
     except ImageNotFound:
-        say(f"making a base image of {suite}'s packages")
+        say(f"building a base image from {suite}'s packages")
     with tempfile.TemporaryDirectory(dir=FOLDER) as work:
         archive = Path(work) / "base.tar"
         make = [str(_mmdebstrap(say=say)), "--variant=minbase", "--include=python3", suite]

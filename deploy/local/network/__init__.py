@@ -1,6 +1,6 @@
-"""A cluster on a network of its own: every host a network namespace, every site two switches.
+"""A virtual network for drills: one network namespace per host, and two switches per site.
 
-      a1   a2   a3   e1   ca           each of them wired to both switches, and to the room
+      a1   a2   a3   e1   ca           each wired to both switches and the management host
        |\\  //|\\  //|\\  //|\\  /|
       [sa1] ------------- [sa2]        two switches, a cable between them
           `------. .------'
@@ -8,13 +8,12 @@
                  | `- ra-rw -[rw]- rb-rw -' |     [rw]: the witness, with e3 and cw
                  `--- ra-rt -[rt]- rb-rt ---'     [rt]: the terminals' side, with `terminals`
 
-The topology decides what there is. Addresses are from 198.18.0.0/15 only. Routes are fixed: nothing
-passes through the witness, the terminals' side or the room, so a cut between the sites really
-separates them. A host prefers its first switch, and takes the second one as soon as its cable to
-the first is down; what a switch cannot hand to a host itself, it hands to the other switch. Besides
-its own address, a host has one for each switch number, to which nothing finds a way but over the
-switches of that number: two connections to one host can tell which switch is well.
+The layout follows the topology, with addresses from 198.18.0.0/15. Routes are static and never
+transit the witness, the terminals' side or the management host, so cutting the inter-site link
+partitions the sites. A host prefers its first switch and uses the second when that link is down. A
+switch that cannot reach a host forwards to the other switch. Each host also has one address per
+switch number, routed only through those switches, so two connections reveal which switch works.
 
-The room is where whoever made the network stands: it has a cable to each host, by which all of them
-can be reached whatever fails between them. It forwards nothing.
+The management host runs the process that built the network. It has a direct link to every host,
+which faults do not affect, and it forwards nothing.
 """

@@ -1,8 +1,8 @@
-"""Lets packets wait before they leave by an interface. Not every kernel has netem for that.
+"""Delays an interface's outgoing packets in user space, since not every kernel has netem.
 
-`python -m deploy.local.network.delay INTERFACE MILLISECONDS`, run on its host, says "ready" and
-goes on until its input ends; what waits then is still sent on in time. nftables hands the packets
-to a cable that ends here, and lets those pass that we have marked.
+`python -m deploy.local.network.delay INTERFACE MILLISECONDS` prints "ready" and runs until EOF on
+stdin, then drains its queue. nftables redirects packets to a veth pair that this process reads.
+They are resent with a mark that exempts them from the redirect.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from typing import Final
 from deploy.local.tools import nft
 
 READY: Final = "ready"
-"""What the program says when packets wait."""
+"""Printed once the delay is in effect."""
 
 _MARK: Final = 75
 _BUFFER_BYTES: Final = 16 << 20
-_LARGEST: Final = 1 << 17
+_MAX_PACKET_BYTES: Final = 1 << 17
 _ALL: Final = 3  # ETH_P_ALL
 _OUTGOING: Final = 4  # PACKET_OUTGOING
 
@@ -34,8 +34,8 @@ _SO_MARK, _SO_RCVBUFFORCE = 36, 33
 
 
 def main(interface: str, delay_ms: str) -> None:
-    """Until the end of the input."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the terminal's Ctrl-C is for who started us
+    """Delays packets until EOF on stdin."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C
     into, out = f"w{interface}", f"v{interface}"
     _ip("link", "add", into, "up", "type", "veth", "peer", "name", out)
     try:
@@ -47,13 +47,15 @@ def main(interface: str, delay_ms: str) -> None:
                 f"meta mark != {_MARK} counter fwd to {into}\n}}\n}}"
             )
             print(READY, flush=True)
-            pass_on(source, target, float(delay_ms) / 1000, sys.stdin.fileno())
+            forward_delayed(source, target, float(delay_ms) / 1000, sys.stdin.fileno())
     finally:
         _ip("link", "delete", into)
 
 
-def pass_on(source: socket.socket, target: socket.socket, wait_s: float, until: int) -> None:
-    """Let packets wait, until the file `until` ends and none is left."""
+def forward_delayed(
+    source: socket.socket, target: socket.socket, wait_s: float, until: int
+) -> None:
+    """Forwards packets after `wait_s`, until EOF on descriptor `until` and an empty queue."""
     waiting: deque[tuple[float, bytes]] = deque()
     files: list[socket.socket | int] = [source, until]
     while waiting or until in files:
@@ -63,7 +65,7 @@ def pass_on(source: socket.socket, target: socket.socket, wait_s: float, until: 
             files.remove(until)
             _nft(f"delete table netdev w{target.getsockname()[0]}")
         if source in ready:
-            packet, sender = source.recvfrom(_LARGEST)
+            packet, sender = source.recvfrom(_MAX_PACKET_BYTES)
             if sender[2] != _OUTGOING:
                 waiting.append((time.monotonic() + wait_s, packet))
         while waiting and waiting[0][0] <= time.monotonic():
@@ -72,7 +74,7 @@ def pass_on(source: socket.socket, target: socket.socket, wait_s: float, until: 
 
 
 def _raw(interface: str, protocol: int) -> socket.socket:
-    """Takes and gives whole packets, also those that the kernel has not cut up or summed yet."""
+    """A packet socket that also carries packets with pending segmentation or checksum offload."""
     made = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(protocol))
     made.bind((interface, protocol))
     made.setsockopt(_SOL_PACKET, _PACKET_VNET_HDR, 1)

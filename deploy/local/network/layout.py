@@ -1,4 +1,4 @@
-"""The network of a topology before it is built: hosts, links, addresses and routes."""
+"""Computes a topology's virtual network: hosts, links, addresses and routes."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from deploy.clusters import ClusterError
 from deploy.clusters.interface import SITE, SWITCH, TERMINALS
 from deploy.topology import Topology, readdressed
 
-ROOM: Final = "room"
-"""The host of whoever made the network: the drill's runner, the operators."""
+MANAGEMENT: Final = "room"
+"""The management host, where the drill runner and operator commands run."""
 
 _EVERYWHERE: Final = "198.18.0.0/16"
 _PATHS_APART: Final = 64
@@ -23,8 +23,10 @@ _SHORT: Final = {"witness": "w", TERMINALS: "t"}
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """A network namespace. `paths` has an address more for each switch number, to which nothing
-    finds a way but over the switches of that number. A router or a switch `forwards`."""
+    """A server, switch or router of the virtual network, implemented as a network namespace.
+
+    `paths` has one extra address per switch number, routed only through switches of that number.
+    """
 
     name: str
     address: str
@@ -33,13 +35,13 @@ class Host:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """All of them."""
+        """The main address, then the per-switch addresses."""
         return (self.address, *self.paths)
 
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """A cable between two hosts; `number` is unique in the network."""
+    """A virtual cable (veth pair) between two hosts. `number` is unique in the network."""
 
     number: int
     ends: tuple[str, str]
@@ -54,18 +56,19 @@ class Link:
         return self.ends[1] if self.ends[0] == host else self.ends[0]
 
     def interface(self, host: str) -> int:
-        """The number of the interface at this end. Two ends differ: where they are of one number,
-        the kernel may take up to a second to notice that the other end is gone."""
+        """The interface index at this end.
+
+        The ends must differ, or the kernel may take up to a second to report carrier loss.
+        """
         return self.number + (_OTHER_END if host == self.ends[1] else 0)
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """What `host` sends to the addresses `to` goes over `link`; if that is None, there is no way.
-    Of several the lowest `metric` counts that is up.
+    """A routing table entry: `host` reaches the prefix `to` over `link` (None: unreachable).
 
-    `crossed`: only for what came over the cable between two switches. `source` is the address that
-    our own packets bear.
+    The lowest `metric` whose link is up wins. A `crossed` route applies only to packets from the
+    inter-switch link. `source` is the source address of locally generated packets.
     """
 
     host: str
@@ -77,16 +80,17 @@ class Route:
 
 
 class Layout:
-    """The network for `topology`; its `topology` has the network's addresses.
+    """The hosts, links and routes of a topology's virtual network.
 
-    `routers` has the router of each place, `switches` those of each site, `places` the hosts that
-    stand there. Raises `ClusterError` where two hosts would have one name.
+    `topology` is readdressed for that network. `places` and `routers` give the hosts and router of
+    each failure domain, `switches` the switches of each site. Raises `ClusterError` on duplicate
+    host names.
     """
 
     def __init__(self, topology: Topology) -> None:
         self.places = {place: topology.at(place) for place in topology.places()}
         if TERMINALS in self.places:
-            raise ClusterError(f"a place cannot be called {TERMINALS!r}: the terminals are there")
+            raise ClusterError(f"a place cannot be called {TERMINALS!r}: the name is reserved")
         self.places[TERMINALS] = (TERMINALS,)
         self.routers = {place: f"r{_SHORT.get(place, place)}" for place in self.places}
         self.switches = {
@@ -128,7 +132,7 @@ class Layout:
         return tuple(link for link in self.links if host in link.ends)
 
     def place(self, name: str) -> str:
-        """The place that "site:a" means, or at which a host stands. Raises `ClusterError`."""
+        """The failure domain of a host or of a selector like "site:a". Raises `ClusterError`."""
         for place, names in self.places.items():
             if name == SITE + place or name in names:
                 return place
@@ -154,7 +158,7 @@ class Layout:
     # Hosts and links ----------------------------------------------------------------------------
 
     def _hosts(self) -> Iterator[Host]:
-        yield Host(ROOM, f"198.18.{len(self.places) + 1}.1")
+        yield Host(MANAGEMENT, f"198.18.{len(self.places) + 1}.1")
         for third, (place, names) in enumerate(self.places.items(), 1):
             for number, name in enumerate((self.routers[place], *self.switches.get(place, ()))):
                 yield Host(name, f"198.18.{third}.{254 - number}", forwards=True)
@@ -166,15 +170,18 @@ class Layout:
                 yield Host(name, main, tuple(paths))
 
     def _pairs(self) -> Iterator[tuple[str, str]]:
-        """Each host is wired to every switch of its site (to the router, where there is none) and
-        to the room; the switches to one another and to the router; any two places; each site and
-        the terminals."""
+        """The links to create.
+
+        Hosts connect to the management host and to each switch of their site, or to the router if
+        it has none. Switches connect to each other and to the router. Routers form a full mesh,
+        except that the terminals' router connects only to sites.
+        """
         for place, names in self.places.items():
             own, router = self.switches.get(place, ()), self.routers[place]
             yield from itertools.product(names, own or (router,))
             yield from itertools.combinations(own, 2)
             yield from ((switch, router) for switch in own)
-            yield from ((ROOM, name) for name in names)
+            yield from ((MANAGEMENT, name) for name in names)
         for one, other in itertools.combinations(self.places, 2):
             if other != TERMINALS or one in self.switches:
                 yield self.routers[one], self.routers[other]
@@ -185,17 +192,21 @@ class Layout:
         for place, names in self.places.items():
             router, own = self.routers[place], self.switches.get(place, ())
             for name in names:
-                link = self.link(ROOM, name)
-                yield Route(name, f"{self.hosts[ROOM].address}/32", link)
-                yield from (Route(ROOM, f"{each}/32", link) for each in self.hosts[name].addresses)
+                link = self.link(MANAGEMENT, name)
+                yield Route(name, f"{self.hosts[MANAGEMENT].address}/32", link)
+                yield from (
+                    Route(MANAGEMENT, f"{each}/32", link) for each in self.hosts[name].addresses
+                )
                 yield from self._from_host(name, own, router)
             yield from self._from_router(place)
             for number, switch in enumerate(own, 1):
                 yield from self._from_switch(place, number, switch)
 
     def _from_host(self, name: str, own: tuple[str, ...], router: str) -> Iterator[Route]:
-        """A host prefers its first switch. To an address that is bound to switches of one number
-        there is no second way: whoever has a connection over each finds out which one is well."""
+        """Routes that prefer the first switch.
+
+        Per-switch addresses have no fallback, so a connection to each reveals which switch works.
+        """
         for number, source in enumerate(self.hosts[name].paths, 1):
             link = self.link(name, own[number - 1] if own else router)
             if own or number == 1:
@@ -219,9 +230,11 @@ class Layout:
                     yield Route(router, self._net(other, path), self.link(router, there))
 
     def _from_switch(self, place: str, number: int, switch: str) -> Iterator[Route]:
-        """A switch sends to each host directly, and out by the router; where its own cable is down,
-        by the other switch. That one must not send it back: what crossed goes on directly or not at
-        all. Nor is a host of the site that is on no switch any more looked for outside."""
+        """Direct routes to each host and the router, with the other switch as fallback.
+
+        To prevent loops, packets from the other switch are never sent back, and packets for a
+        disconnected local host never go to the router.
+        """
         others = [each for each in self.switches[place] if each != switch]
         ways = [(f"{self.hosts[name].address}/32", name) for name in self.places[place]]
         for to, next_host in (*ways, (_EVERYWHERE, self.routers[place])):

@@ -1,7 +1,6 @@
-"""The way into a network of our own, where nothing that we do is seen by the machine.
+"""Re-executes the current command in private network and mount namespaces.
 
-Everything there ends with the last process in it. No root is needed where users may have namespaces
-of their own.
+They disappear with their last process. Root is not needed if user namespaces are allowed.
 """
 
 from __future__ import annotations
@@ -14,66 +13,64 @@ from typing import Final
 from deploy.clusters import ClusterError
 
 MARK: Final = "KESSAI_OUTSIDE"
-"""The environment variable that names the network from which we came."""
+"""The environment variable that identifies the original network namespace."""
 
-_WAYS: Final = (
+_UNSHARE_COMMANDS: Final = (
     ["unshare", "--net", "--mount"],
     ["unshare", "--net", "--mount", "--map-root-user"],
 )
-# `ip` keeps its namespaces below /run: here they are to have names for us alone.
+# `ip` names namespaces under /run, so mount a private one.
 _INSIDE: Final = ("sh", "-c", 'mount -t tmpfs tmpfs /run && exec "$@"', "sh")
-_TRIAL: Final = "netns add trial\nlink add trial type veth peer name trial netns trial\n"
+_PROBE: Final = "netns add trial\nlink add trial type veth peer name trial netns trial\n"
 _HELP: Final = (
     "run it as root, on Linux with network namespaces and veth, with iproute2 and util-linux; in a "
-    "container, give that --privileged; where users may have no namespaces, see `sysctl "
+    "container, use --privileged; if user namespaces are disabled, see `sysctl "
     "kernel.apparmor_restrict_unprivileged_userns kernel.unprivileged_userns_clone`"
 )
 
 
 def inside() -> bool:
-    """Are we in such a network?"""
-    return os.environ.get(MARK, _here()) != _here()
+    """Whether this process is in the private namespace."""
+    return os.environ.get(MARK, _namespace_id()) != _namespace_id()
 
 
 def enter() -> None:
-    """Go on in a network of our own: this process begins anew there, with its command line. Returns
-    at once if it is there already.
+    """Re-executes this command in a private namespace, unless it is already in one.
 
-    Call it first of all, before threads, connections or files that matter: none of them come along.
-    Raises `ClusterError`.
+    Call it before creating threads, connections or open files. Raises `ClusterError`.
     """
     if inside():
         return
-    way = [*_way(), *_INSIDE]
+    command = [*_unshare_command(), *_INSIDE]
     sys.stdout.flush()
     sys.stderr.flush()
-    os.environ[MARK] = _here()
-    os.execvp(way[0], [*way, sys.executable, *sys.orig_argv[1:]])
+    os.environ[MARK] = _namespace_id()
+    os.execvp(command[0], [*command, sys.executable, *sys.orig_argv[1:]])
 
 
-def _way() -> list[str]:
-    """The first one that works, tried in a fraction of a second."""
-    said = ""
-    for way in _WAYS:
+def _unshare_command() -> list[str]:
+    """The first `unshare` command that works on this machine."""
+    error = ""
+    for command in _UNSHARE_COMMANDS:
         try:
             tried = subprocess.run(
-                [*way, *_INSIDE, "ip", "-batch", "-"],
-                input=_TRIAL,
+                [*command, *_INSIDE, "ip", "-batch", "-"],
+                input=_PROBE,
                 capture_output=True,
                 text=True,
                 timeout=30,
                 check=False,
             )
         except (OSError, subprocess.TimeoutExpired) as problem:
-            said = str(problem)
+            error = str(problem)
             continue
         if tried.returncode == 0:
-            return way
-        said = (tried.stderr.strip().splitlines() or [f"status {tried.returncode}"])[-1]
-    raise ClusterError(f"no network namespace can be made here ({said}): {_HELP}")
+            return command
+        error = (tried.stderr.strip().splitlines() or [f"status {tried.returncode}"])[-1]
+    raise ClusterError(f"cannot create a network namespace ({error}): {_HELP}")
 
 
-def _here() -> str:
+def _namespace_id() -> str:
     try:
         return os.readlink("/proc/self/ns/net")
     except OSError:

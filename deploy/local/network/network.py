@@ -1,4 +1,4 @@
-"""A topology's network: built, harmed and mended while programs run in it."""
+"""Builds a virtual network with iproute2, and injects faults into it with nftables."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from typing import Final
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import SITE, Cut, Delay, Impairment, Loss, SwitchDown, SwitchLoss
 from deploy.local.network import delay
-from deploy.local.network.layout import ROOM, Layout, Link
+from deploy.local.network.layout import MANAGEMENT, Layout, Link
 from deploy.local.network.namespaces import inside
 from deploy.local.tools import nft
 from deploy.state import PROJECT
 from deploy.topology import Topology
 
-_END_S: Final = 10.0
+_STOP_TIMEOUT_S: Final = 10.0
 _CROSSED: Final = 10
-"""The routing table for what came over the cable between two switches."""
+"""The routing table for packets that arrive over the inter-switch link."""
 
-# A fresh namespace takes these over from the machine, so all of them are said. A way whose cable
-# has nobody at its other end is none: the next one is taken.
+# A new namespace inherits these sysctls, so set them all. Routes whose link has no carrier are
+# skipped in favour of the next one.
 _SETTINGS: Final = """
 cd /proc/sys/net/ipv4
 echo {forwards} > ip_forward
@@ -42,10 +42,12 @@ End = tuple[str, Link]
 
 
 @dataclass(frozen=True, slots=True)
-class Wrong:
-    """All that is wrong. `drops` has each host's rules, in nft's words; `down` the ends that are
-    switched off (who is at the other end sees that); `slow` by how many milliseconds packets leave
-    an end later."""
+class NetworkFaultState:
+    """The kernel state that implements a set of network faults.
+
+    `drops` has each host's nftables rules, `down` the disabled interfaces, and `slow` the egress
+    delay of each interface in milliseconds.
+    """
 
     drops: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     down: frozenset[End] = frozenset()
@@ -57,45 +59,44 @@ Script = tuple[str, Sequence[str], Iterable[str]]
 
 
 def command_on(host: str, command: Sequence[str]) -> list[str]:
-    """The command that runs `command` on a host of the network that is built, as the same
-    process."""
-    if host == ROOM:
+    """Wraps `command` so that it runs in a host's namespace, without an intermediate process."""
+    if host == MANAGEMENT:
         return list(command)
     return ["nsenter", f"--net=/run/netns/{host}", "--", *command]
 
 
 def check_dropping() -> None:
-    """Can packets be dropped here? Raises `ClusterError` that says what helps."""
+    """Raises `ClusterError` unless nftables can drop packets on this machine."""
     command = [*nft.command(nft.find()), "-f", "-"]
     try:
-        for rules in ([f"{part(0.5)} drop"], ()):
-            _run([(ROOM, command, [ruleset(rules)])])
+        for rules in ([f"{match_fraction(0.5)} drop"], ()):
+            _run([(MANAGEMENT, command, [ruleset(rules)])])
     except ClusterError as problem:
         raise ClusterError(
-            f"{problem}. This drill drops packets, which takes the kernel's module nf_tables: "
-            "`modprobe nf_tables` as root, or choose a drill that kills or pauses programs"
+            f"{problem}. This drill drops packets, which needs the kernel module nf_tables: "
+            "`modprobe nf_tables` as root, or choose a drill that kills or pauses processes"
         ) from problem
 
 
 class Network:
-    """The network of `topology`, as a context: it stands between enter and exit.
+    """Creates a topology's virtual network for a `with` block, and applies faults to it.
 
-    Only after `namespaces.enter`, and one at a time: the process that builds it is its room, from
-    which all hosts are reached whatever fails between them. Raises `ClusterError`.
+    Call `namespaces.enter` first, and build one network at a time. The calling process becomes the
+    management host, which reaches every host despite any fault. Raises `ClusterError`.
     """
 
     def __init__(self, topology: Topology) -> None:
         self.layout = Layout(topology)
-        self._wrong = Wrong()
-        self._delays: dict[End, _Delay] = {}
+        self._faults = NetworkFaultState()
+        self._delays: dict[End, _DelayProcess] = {}
         self._stack = ExitStack()
 
     def __enter__(self) -> Network:
         if not inside():
             raise ClusterError("a network is built in a namespace of its own: call `enter` first")
         with ExitStack() as stack:
-            stack.callback(self._take_away)
-            _run([(ROOM, _IP, self._cables())])
+            stack.callback(self._tear_down)
+            _run([(MANAGEMENT, _IP, self._cables())])
             _run(
                 [
                     (
@@ -113,11 +114,12 @@ class Network:
         self._stack.close()
 
     def set(self, impairments: Collection[Impairment]) -> None:
-        """Have exactly this wrong. Where that fails, the next call goes through all that may have
-        been touched."""
-        wanted, before = translated(self.layout, impairments), self._wrong
+        """Replaces the active faults. After a failure, the next call redoes all affected hosts."""
+        wanted, before = translated(self.layout, impairments), self._faults
         touched = {**before.drops, **wanted.drops}
-        self._wrong = Wrong(dict.fromkeys(touched, ("not known",)), before.down | wanted.down)
+        self._faults = NetworkFaultState(
+            dict.fromkeys(touched, ("not known",)), before.down | wanted.down
+        )
         self._set_delays(wanted)
         scripts: list[Script] = []
         if wanted.drops != before.drops:
@@ -134,13 +136,13 @@ class Network:
             up = [self._up(host, link) for link in links if (host, link) not in wanted.down]
             scripts.append((host, _IP, [*down, *(line for lines in up for line in lines)]))
         _run(scripts)
-        self._wrong = wanted
+        self._faults = wanted
 
     def hit(self, impairment: Impairment) -> bool:
         """Whether the kernel shows an effect of this impairment: links down, or packets counted."""
         own = translated(self.layout, [impairment])
         for host, rules in own.drops.items():
-            if has_dropped(command_on(host, ()), self._wrong.drops.get(host, ()), rules):
+            if has_dropped(command_on(host, ()), self._faults.drops.get(host, ()), rules):
                 return True
         for host, link in own.slow:
             if any(_packet_counts(command_on(host, ()), "netdev", f"w{link.label}")):
@@ -148,13 +150,13 @@ class Network:
         up = {host: _links_up(host) for host in {host for host, _ in own.down}}
         return bool(own.down) and not any(link.label in up[host] for host, link in own.down)
 
-    # How ----------------------------------------------------------------------------------------
+    # Internals ----------------------------------------------------------------------------------
 
     def _cables(self) -> Iterator[str]:
-        yield from (f"netns add {name}" for name in self.layout.hosts if name != ROOM)
+        yield from (f"netns add {name}" for name in self.layout.hosts if name != MANAGEMENT)
         for link in self.layout.links:
             near, far = (
-                f"{link.label} index {link.interface(end)}" + f" netns {end}" * (end != ROOM)
+                f"{link.label} index {link.interface(end)}" + f" netns {end}" * (end != MANAGEMENT)
                 for end in link.ends
             )
             yield f"link add {near} type veth peer name {far}"
@@ -174,7 +176,7 @@ class Network:
                 yield f"rule add priority 111 iif {link.label} unreachable"
 
     def _up(self, host: str, link: Link) -> Iterator[str]:
-        """Its routes go whenever an interface is switched off."""
+        """Brings a link up and restores its routes, which the kernel deletes when it goes down."""
         yield f"link set {link.label} up"
         via = self.layout.hosts[link.far(host)].address
         for route in self.layout.routes:
@@ -185,29 +187,29 @@ class Network:
                     f"metric {route.metric} table {_CROSSED if route.crossed else 'main'}"
                 )
 
-    def _set_delays(self, wanted: Wrong) -> None:
+    def _set_delays(self, wanted: NetworkFaultState) -> None:
         for end, running in list(self._delays.items()):
             if wanted.slow.get(end) != running.delay_ms:
                 self._delays.pop(end).stop()
         for end, delay_ms in wanted.slow.items():
             if end not in self._delays:
-                self._delays[end] = _Delay(end, delay_ms)
+                self._delays[end] = _DelayProcess(end, delay_ms)
 
-    def _take_away(self) -> None:
-        """The room stays, and is left as it was."""
-        self._set_delays(Wrong())
-        self._wrong = Wrong()
+    def _tear_down(self) -> None:
+        """Deletes the network and restores the management host's namespace."""
+        self._set_delays(NetworkFaultState())
+        self._faults = NetworkFaultState()
         hosts = self.layout.hosts
-        lines = [f"link delete {link.label}" for link in self.layout.at(ROOM)]
-        lines += [f"netns delete {name}" for name in hosts if name != ROOM]
-        lines += [f"address delete {hosts[ROOM].address}/32 dev lo"]
-        # What a network that could not be built does not have cannot be taken away.
+        lines = [f"link delete {link.label}" for link in self.layout.at(MANAGEMENT)]
+        lines += [f"netns delete {name}" for name in hosts if name != MANAGEMENT]
+        lines += [f"address delete {hosts[MANAGEMENT].address}/32 dev lo"]
+        # Ignore errors: the network may have been built only in part.
         command = ["ip", "-force", "-batch", "-"]
         subprocess.run(command, input="\n".join(lines), text=True, capture_output=True, check=False)
 
 
-class _Delay:
-    """Packets wait before they leave an end of a link, in a program (delay.py)."""
+class _DelayProcess:
+    """A helper process (delay.py) that delays the packets leaving one interface."""
 
     def __init__(self, end: End, delay_ms: float) -> None:
         self.delay_ms = delay_ms
@@ -226,16 +228,16 @@ class _Delay:
             raise ClusterError(f"packets cannot be delayed on {host}")
 
     def stop(self) -> None:
-        """What waits is still sent on in time."""
+        """Stops the helper after it has delivered its queued packets."""
         try:
-            self._program.communicate(timeout=self.delay_ms / 1000 + _END_S)
+            self._program.communicate(timeout=self.delay_ms / 1000 + _STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             self._program.kill()
             self._program.communicate()
 
 
 def _run(scripts: Sequence[Script]) -> None:
-    """All of them at one moment. Raises `ClusterError` with what the first one says that fails."""
+    """Runs the scripts on their hosts. Raises `ClusterError` with the first failure's output."""
     started = [
         subprocess.Popen(
             command_on(host, command),
@@ -248,9 +250,9 @@ def _run(scripts: Sequence[Script]) -> None:
     ]
     failed = []
     for program, (host, command, lines) in zip(started, scripts, strict=True):
-        said = program.communicate("\n".join(lines) + "\n")[1]
+        stderr = program.communicate("\n".join(lines) + "\n")[1]
         if program.returncode != 0:
-            failed.append(f"{host}: {command[0]}: {said.strip() or program.returncode}")
+            failed.append(f"{host}: {command[0]}: {stderr.strip() or program.returncode}")
     if failed:
         raise ClusterError(f"the network cannot be changed: {failed[0]}")
 
@@ -279,25 +281,27 @@ def _output(command: Sequence[str]) -> str:
     return done.stdout
 
 
-# What is wrong, as the kernel is told -------------------------------------------------------------
+# Translating faults to kernel rules - -------------------------------------------------------------
 
 
-def translated(layout: Layout, impairments: Iterable[Impairment]) -> Wrong:
-    """What these make together: several losses come one after the other, delays add up. Raises
-    `ClusterError` for names that are not there."""
+def translated(layout: Layout, impairments: Iterable[Impairment]) -> NetworkFaultState:
+    """Combines impairments into kernel state: losses apply in sequence, and delays add up.
+
+    Raises `ClusterError` for an unknown name.
+    """
     drops: dict[str, list[str]] = defaultdict(list)
     down: set[End] = set()
     slow: dict[End, float] = defaultdict(float)
     for each in impairments:
         match each:
             case Cut(src, dst):
-                for host in _gates(layout, src, dst):
-                    drops[host].append(f"{_from(layout, src)} drop")
+                for host in _filtering_hosts(layout, src, dst):
+                    drops[host].append(f"{_match_source(layout, src)} drop")
             case Loss(src, dst, share):
-                for host in _gates(layout, src, dst):
-                    drops[host].append(f"{_from(layout, src)} {part(share)} drop")
+                for host in _filtering_hosts(layout, src, dst):
+                    drops[host].append(f"{_match_source(layout, src)} {match_fraction(share)} drop")
             case SwitchLoss(switch, share):
-                drops[layout.switch(switch)].append(f"{part(share)} drop")
+                drops[layout.switch(switch)].append(f"{match_fraction(share)} drop")
             case SwitchDown(switch, host):
                 name = layout.switch(switch)
                 out = [layout.link(name, host)] if host else layout.at(name)
@@ -305,11 +309,13 @@ def translated(layout: Layout, impairments: Iterable[Impairment]) -> Wrong:
             case Delay(src, dst, delay_ms):
                 here, there = (layout.routers[layout.place(name)] for name in (src, dst))
                 slow[here, layout.link(here, there)] += delay_ms
-    return Wrong({host: tuple(rules) for host, rules in drops.items()}, frozenset(down), slow)
+    return NetworkFaultState(
+        {host: tuple(rules) for host, rules in drops.items()}, frozenset(down), slow
+    )
 
 
 def ruleset(drops: Iterable[str]) -> str:
-    """For `nft -f`: from one moment on a host loses what these rules say, and nothing else."""
+    """An `nft -f` script that atomically replaces a host's drop rules."""
     rules = "\n".join(f"{rule.removesuffix('drop')}counter drop" for rule in drops)
     return f"""
 table ip kessai
@@ -323,20 +329,20 @@ table ip kessai {{
 """
 
 
-def _gates(layout: Layout, src: str, dst: str) -> tuple[str, ...]:
-    """Where it is dropped: all that comes to a place from another one comes by its router."""
+def _filtering_hosts(layout: Layout, src: str, dst: str) -> tuple[str, ...]:
+    """The hosts that drop the packets. Traffic into a site is filtered at its router."""
     place = layout.place(dst)
     if dst == SITE + place and layout.place(src) != place:
         return (layout.routers[place],)
     return layout.members(dst)
 
 
-def _from(layout: Layout, src: str) -> str:
-    """Whatever way it takes: a host has an address for each."""
+def _match_source(layout: Layout, src: str) -> str:
+    """An nftables match for all source addresses of `src`."""
     addresses = (each for name in layout.members(src) for each in layout.hosts[name].addresses)
     return f"ip saddr {{ {', '.join(addresses)} }}"
 
 
-def part(share: float) -> str:
-    """In nft's words: a share of all packets."""
+def match_fraction(share: float) -> str:
+    """An nftables match for a random fraction of packets."""
     return f"numgen random mod 1000000 < {round(share * 1_000_000)}"

@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-# Suites newer than a machine's own that may be asked, the nearest first.
+# Newer suites to fall back to, oldest first.
 NEWER: Final[Mapping[str, tuple[str, ...]]] = {
     "debian": ("trixie", "forky", "sid"),
     "ubuntu": ("plucky", "questing", "resolute"),
@@ -26,11 +26,11 @@ _COMPONENTS: Final[Mapping[str, str]] = {"debian": "main", "ubuntu": "main unive
 
 
 class AptFailed(RuntimeError):
-    """The package cannot be had; the message says what was tried and what apt said."""
+    """A package could not be downloaded or unpacked with apt."""
 
 
 def release() -> tuple[str, str]:
-    """The distribution (`debian` or `ubuntu`, also for their children) and its suite's name.
+    """The distribution (`debian` or `ubuntu`, also for derivatives) and its suite's name.
 
     Raises `AptFailed` on anything else.
     """
@@ -67,7 +67,7 @@ def fetch(
     the first package. Raises `AptFailed`.
     """
     if not (shutil.which("apt-get") and shutil.which("dpkg-deb")):
-        raise AptFailed("apt-get and dpkg-deb are needed, and not here")
+        raise AptFailed("apt-get and dpkg-deb are required but not installed")
     distribution, own = release()
     sources = mirrors(own)
     if not sources:
@@ -82,12 +82,12 @@ def fetch(
         for mirror in sources:
             line = f"deb {signed}{mirror} {suite} {_COMPONENTS[distribution]}"
             with tempfile.TemporaryDirectory() as work:
-                private = _Private(Path(work), line)
+                private = _IsolatedApt(Path(work), line)
                 say(f"looking for {package} in {suite} at {mirror}")
-                trouble = private.update()
+                error = private.update()
                 version = private.candidate(package)
                 if version is None:
-                    tried.append(f"{suite}: {trouble or 'not there'}")
+                    tried.append(f"{suite}: {error or 'not found'}")
                 else:
                     say(f"downloading {package} {version} from {suite}")
                     private.unpack(packages, root)
@@ -95,8 +95,8 @@ def fetch(
     raise AptFailed("; ".join(tried))
 
 
-class _Private:
-    """apt with one source and every folder of its own."""
+class _IsolatedApt:
+    """An apt instance with a single source and its own state and cache directories."""
 
     def __init__(self, folder: Path, source: str) -> None:
         self._folder = folder.resolve()
@@ -124,11 +124,11 @@ class _Private:
         ]
 
     def update(self) -> str:
-        """Fetch the list of packages; returns what went wrong, or nothing."""
+        """Updates the package index. Returns the error message, or an empty string."""
         try:
             _run(["apt-get", *self._options, "-qq", "update"], cwd=self._folder)
         except AptFailed as problem:
-            # Hooks of the machine may fail for want of root; the list decides, not the status.
+            # System hooks may fail without root even though the index was updated.
             return str(problem)
         return ""
 

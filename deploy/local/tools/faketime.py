@@ -1,8 +1,7 @@
-"""libfaketime, under which a program's wall clock can be moved while the program runs.
+"""Uses libfaketime to offset the wall clock of a running process.
 
-Its monotonic clock stays right, as it does on a machine whose date is wrong: waits and deadlines
-are measured on that one. It has a price: a gRPC server takes several times the processor time, and
-Python's `time.sleep` fails under the version of Debian 12.
+The monotonic clock, and therefore every timeout, is unaffected. Under libfaketime a gRPC server
+uses several times more CPU, and Debian 12's version breaks Python's `time.sleep`.
 """
 
 from __future__ import annotations
@@ -50,9 +49,9 @@ def check(library: Path) -> None:
 
 
 def under(library: Path, clock: Path) -> Sequence[str]:
-    """What comes before the command of a program whose wall clock goes by the file `clock`.
+    """The command prefix that makes a process read its clock offset from the file `clock`.
 
-    It ends in an exec: the process is the program's. A change is seen within two seconds.
+    The prefix execs the command, so the pid is kept. Changes take effect within two seconds.
     """
     return (
         "/usr/bin/env",
@@ -66,7 +65,7 @@ def under(library: Path, clock: Path) -> Sequence[str]:
 
 
 def moved_by(offset_s: int) -> bytes:
-    """What stands in a clock file for a clock that is so many seconds ahead (below 0: behind)."""
+    """The content of a clock file for this offset (negative: behind)."""
     return f"{offset_s:+d}\n".encode()
 
 

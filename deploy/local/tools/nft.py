@@ -1,4 +1,4 @@
-"""nft, by which a network loses packets. Debian has it, but does not install it by itself."""
+"""Locates or downloads `nft`, which network faults use to drop packets."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from deploy.local.tools.tool import Tool, version_of
 
 
 def command(nft: Path) -> list[str]:
-    """How it is run: one that was fetched has its libraries beside it."""
+    """The command that runs `nft` with any libraries that were downloaded with it."""
     libraries = ":".join(str(each) for each in nft.parent.parent.parent.glob("usr/lib/*-linux-gnu"))
     return ["env", f"LD_LIBRARY_PATH={libraries}", str(nft)]
 

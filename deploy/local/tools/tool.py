@@ -1,4 +1,4 @@
-"""Programs and libraries that are not ours: those of this machine, or fetched with apt."""
+"""Finds external programs and libraries on this machine, or downloads them with apt."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ TOOLS: Final = STATE / "tools"
 
 
 class ToolMissing(ClusterError):
-    """There is none that may be used; the message says what was seen, and what helps."""
+    """No usable version of an external tool was found or could be downloaded."""
 
 
 def version_of(*command: str | Path, argument: str = "--version") -> str:
@@ -42,10 +42,10 @@ def version_of(*command: str | Path, argument: str = "--version") -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tool:
-    """One of them. `packages` has its own package first, then libraries that come with it; `inside`
-    is where it lies in there, and below / (a pattern).
+    """An external program or library, and how to find, validate and download it.
 
-    `check` raises `ToolMissing` for one that may not be used, as those of the suites in `too_old`.
+    `packages` lists its apt package, then its libraries. `inside` is a glob for its path in the
+    package. `check` raises `ToolMissing` for an unusable copy, and suites in `too_old` are skipped.
     `variable` names the environment variable that overrides the search. `requirement` tells the
     user what to install, if the package name is not enough.
     """
@@ -63,8 +63,10 @@ class Tool:
         say: Callable[[str], None] = lambda line: None,
         system: Path = Path("/"),
     ) -> Path:
-        """Its path: the first good one on PATH, below `system`, or in `tools`; else one that is
-        fetched now. `say` hears a line about each step that takes time. Raises `ToolMissing`."""
+        """The first usable copy on PATH, under `system` or in `tools`; otherwise downloads one.
+
+        `say` receives progress messages. Raises `ToolMissing`.
+        """
         if override := os.environ.get(self.variable):
             path = Path(shutil.which(override) or override).absolute()
             try:
@@ -82,7 +84,7 @@ class Tool:
                 return found
         fetched = self._fetched(tools)
         if fetched is None:
-            with _alone(tools):
+            with _install_lock(tools):
                 fetched = self._fetched(tools) or self._fetch(tools, say)
         return fetched
 
@@ -96,7 +98,7 @@ class Tool:
         return None
 
     def _fetch(self, tools: Path, say: Callable[[str], None]) -> Path:
-        """Put in place whole or not at all."""
+        """Downloads the tool and moves it into place atomically."""
         name = self.packages[0]
         say(f"no usable {name} found; fetching it with apt")
         with tempfile.TemporaryDirectory(prefix=".", dir=tools) as work:
@@ -120,7 +122,7 @@ class Tool:
 
 
 @contextmanager
-def _alone(tools: Path) -> Iterator[None]:
+def _install_lock(tools: Path) -> Iterator[None]:
     """One installation at a time; the second waits and then finds what the first one installed."""
     tools.mkdir(parents=True, exist_ok=True)
     with (tools / ".lock").open("w") as lock:

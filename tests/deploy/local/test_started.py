@@ -72,7 +72,7 @@ def test_with_several_up_one_has_to_be_named_and_its_name_will_do(clusters: Path
     put(clusters, "yours")
     unclear = asked()
     assert unclear.exit_code == 1
-    assert "2 clusters are up: mine, yours; say which one, as in --topology mine" in unclear.output
+    assert "2 clusters are up: mine, yours; select one, as in --topology mine" in unclear.output
     assert asked(topology_option, "--topology", "yours").output == "yours\n"
 
 
@@ -82,7 +82,7 @@ def test_a_cluster_that_died_is_up_until_another_is_started(clusters: Path) -> N
     program.start(SLEEP, clusters, {})
     try:
         assert started.started(clusters) == [alive, dead]
-        started.forget_the_dead(clusters, but="new")
+        started.mark_dead_clusters_down(clusters, but="new")
         assert started.started(clusters) == [alive]
     finally:
         program.kill()

@@ -59,7 +59,7 @@ def test_an_older_one_and_what_is_no_etcd_are_refused(tmp_path: Path) -> None:
         words = f"{path} is etcd {version}, .* needs 3.5.16 or later"
         with pytest.raises(ToolMissing, match=words):
             check(path)
-    with pytest.raises(ToolMissing, match="does not say which version"):
+    with pytest.raises(ToolMissing, match="does not report an etcd version"):
         check(fake(tmp_path, "hello"))
     with pytest.raises(ToolMissing, match="cannot be run"):
         check(tmp_path / "nothing")

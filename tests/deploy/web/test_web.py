@@ -87,8 +87,8 @@ def seen(*away: str) -> ConsoleSnapshot:
     [
         ((), "good", "a whole site", ""),
         (("a3",), "good", "a whole site", "a3 が応答しません"),
-        (("b1", "b2", "b3"), "amber", "one node", "縮退運転：サイト b は同期外"),
-        (("b1", "b2", "b3", "a3"), "amber", "nothing", "縮退運転：サイト b は同期外"),
+        (("b1", "b2", "b3"), "amber", "one node", "待機系サイト b が停止または孤立"),
+        (("b1", "b2", "b3", "a3"), "amber", "nothing", "待機系サイト b が停止または孤立"),
         (("e3",), "amber", "one node", "etcd e3 停止"),
         (("cw",), "amber", "one node", "監視役 cw が応答なし"),
         (("a1",), "bad", "nothing", "決済停止"),
