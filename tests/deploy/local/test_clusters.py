@@ -26,7 +26,7 @@ from deploy.local.network import namespaces
 from deploy.local.open import Kind, choose, enter
 from deploy.local.ports import PortBusy, check_free
 from deploy.local.processes import ProcessCluster
-from deploy.local.program import Program, ProgramFailed, Record
+from deploy.local.program import ProcessRecord, Program, ProgramFailed
 from deploy.topology.rules import split
 from node.storage.faults import DiskFault
 from tests.deploy import small
@@ -76,7 +76,7 @@ def test_a_later_process_finds_it_and_may_not_start_or_stop_it(cluster: ProcessC
     assert later.topology == cluster.topology
     assert later.pid("a2") == cluster.pid("a2")
     for attempt in (later.start, later.stop, later.clear):
-        with pytest.raises(ClusterError, match=f"in the hands of process {os.getpid()} "):
+        with pytest.raises(ClusterError, match=f"is locked by process {os.getpid()} "):
             attempt()
     assert cluster.running() == ALL
 
@@ -182,7 +182,7 @@ def test_a_node_that_does_not_start_shows_why_and_leaves_nothing(tmp_path: Path)
     cluster = small.stub_cluster(tmp_path, owned=False)
     (tmp_path / "data" / "a2").mkdir(parents=True)
     (tmp_path / "data" / "a2" / "refuse").touch()
-    with pytest.raises(ProgramFailed, match=r"a2 ended while .*\n.*chain hash of entry 12"):
+    with pytest.raises(ProgramFailed, match=r"a2 exited while .*\n.*chain hash of entry 12"):
         cluster.start()
     assert cluster.running() == ()
 
@@ -203,7 +203,7 @@ def test_another_topology_while_one_runs(tmp_path: Path) -> None:
     other = small.stub_cluster(tmp_path, changed, owned=False)
     try:
         first.start()
-        with pytest.raises(ClusterError, match="runs a cluster of another topology"):
+        with pytest.raises(ClusterError, match="is running with another topology"):
             other.start()
         assert first.running() == SMALL
     finally:
@@ -315,7 +315,7 @@ def program(tmp_path: Path) -> Iterator[Program]:
 
 def start(program: Program, command: list[str]) -> int:
     program.start(command, Path("/"), dict(os.environ))
-    while "here" not in program.last_words():
+    while "here" not in program.log_tail():
         assert program.running()
     pid = program.pid()
     assert pid is not None
@@ -324,7 +324,7 @@ def start(program: Program, command: list[str]) -> int:
 
 def test_a_stubborn_one_is_killed(program: Program) -> None:
     start(program, STUBBORN)
-    program.ask_to_stop()
+    program.terminate()
     assert not program.wait(0.1)
     assert program.kill()
     assert not program.running()
@@ -362,7 +362,7 @@ def test_a_paused_one_is_running_and_can_be_stopped(program: Program) -> None:
     start(program, SLEEPER)
     assert program.signal(signal.SIGSTOP)
     assert program.running()
-    program.ask_to_stop()
+    program.terminate()
     assert program.wait(30.0)
 
 
@@ -372,8 +372,8 @@ def test_a_process_that_only_has_our_number_is_left_alone(tmp_path: Path) -> Non
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         (tmp_path / "run").mkdir()
         for record in (
-            Record(stranger.pid, 1, boot, ()),  # started at another moment
-            Record(stranger.pid, started(stranger.pid), "another-boot", ()),
+            ProcessRecord(stranger.pid, 1, boot, ()),  # started at another moment
+            ProcessRecord(stranger.pid, started(stranger.pid), "another-boot", ()),
         ):
             (tmp_path / "run" / "a1.json").write_bytes(msgspec.json.encode(record))
             program = Program("a1", tmp_path)

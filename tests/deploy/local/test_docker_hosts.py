@@ -51,7 +51,9 @@ def test_an_installed_wheel_builds_its_first_image(client, tmp_path, monkeypatch
 
 def test_a_container_starts_without_root_and_without_a_proxy(client, tmp_path, monkeypatch):
     monkeypatch.setenv(IMAGE, "kessai:1")
-    monkeypatch.setattr(DockerCluster, "harm", lambda *_: pytest.fail("nft needs root"))
+    monkeypatch.setattr(
+        DockerCluster, "_apply_drop_rules", lambda *_: pytest.fail("nft needs root")
+    )
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
         client.containers.create.return_value.attrs = {"State": {"Pid": process.pid}}
         cluster = DockerCluster(find("one-site-3node"), tmp_path)
