@@ -173,10 +173,6 @@ class Drill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Capabilities required of the cluster."""
         return frozenset().union(*(step.needs for step in self.steps))
 
-    @property
-    def titles(self) -> str:
-        """The title in both languages, or in the only one that it has."""
-        return " / ".join(dict.fromkeys((self.title, self.title_ja)))
 
     @property
     def greatest_load(self) -> float:
