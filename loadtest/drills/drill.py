@@ -173,7 +173,6 @@ class Drill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Capabilities required of the cluster."""
         return frozenset().union(*(step.needs for step in self.steps))
 
-
     @property
     def greatest_load(self) -> float:
         """The highest multiple of the base rate that any step sets."""
