@@ -1,6 +1,6 @@
-"""The house rules that import-linter's contracts (pyproject.toml) cannot say.
+"""Code layout rules that import-linter's contracts (pyproject.toml) cannot express.
 
-Every test collects what breaks its rule and shows all of it at once, as `file:line: what`.
+Each test reports all of its violations at once, as `file:line: problem`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ ROOT: Final = Path(__file__).resolve().parent.parent
 PACKAGES: Final = ("proto", "node", "coordinator", "deploy", "loadtest")
 LONGEST: Final = 500
 
-# Only these modules, or modules of these packages, may import what stands on the left.
+# Each library may be imported only by the listed modules and packages.
 IMPORTERS: Final[dict[str, tuple[str, ...]]] = {
     "aetcd": ("coordinator.etcd",),
     "apsw": ("node.storage",),
@@ -29,10 +29,10 @@ IMPORTERS: Final[dict[str, tuple[str, ...]]] = {
     "gevent": ("loadtest",),
     "click": ("kessai", "deploy.cli", "loadtest"),
 }
-# On the node, only this package knows the messages of terminals.
+# The only node package that may import the payment API's protobuf messages.
 FRONT: Final = ("node.api",)
 
-# What a pure module must not reach for; the contract in pyproject.toml has the rest.
+# Forbidden in pure modules, in addition to the contract in pyproject.toml.
 IMPURE_IMPORTS: Final = frozenset(
     {"concurrent", "multiprocessing", "secrets", "socket", "subprocess", "tempfile", "threading"}
 )
@@ -46,7 +46,7 @@ SHAPELESS: Final = frozenset({"utils", "util", "helpers", "misc", "common", "sha
 
 
 def sources() -> Iterator[Path]:
-    """Our own Python files: not what protoc made."""
+    """Yield the project's Python files, excluding generated stubs."""
     yield ROOT / "kessai.py"
     for package in (*PACKAGES, "tests"):
         for path in sorted((ROOT / package).rglob("*.py")):
@@ -56,7 +56,7 @@ def sources() -> Iterator[Path]:
 
 @cache
 def parsed(path: Path) -> ast.Module:
-    """Its syntax tree, which several rules look at."""
+    """Return the file's syntax tree."""
     return ast.parse(path.read_bytes())
 
 
@@ -72,7 +72,7 @@ def within(name: str, packages: tuple[str, ...]) -> bool:
 
 
 def imports(path: Path) -> Iterator[tuple[int, str]]:
-    """Every imported module (and `from` name) with its line, wherever in the file it stands."""
+    """Yield every imported name with its line number, including nested imports."""
     for node in ast.walk(parsed(path)):
         if isinstance(node, ast.Import):
             for alias in node.names:
@@ -94,7 +94,7 @@ def pure_modules() -> tuple[str, ...]:
 
 
 def place(path: Path, line: int) -> str:
-    """`file:line`, as an editor understands it."""
+    """Format a location as `file:line`."""
     return f"{path.relative_to(ROOT)}:{line}"
 
 
@@ -151,7 +151,7 @@ def test_pure_modules_take_time_and_chance_as_arguments() -> None:
             if isinstance(node, ast.Call):
                 called = node.func
                 name = called.id if isinstance(called, ast.Name) else getattr(called, "attr", "")
-                # A method of that name is its object's affair, but for the clock's.
+                # Methods may share a builtin's name; only clock methods are forbidden.
                 clock = name in ("now", "utcnow", "today")
                 if name in IMPURE_CALLS and (clock or isinstance(called, ast.Name)):
                     found.append(f"{place(path, node.lineno)}: calls {name}()")

@@ -1,8 +1,7 @@
-"""`./kessai soak --minutes N`: what takes too long for every change, until time is up.
+"""Run long tests until the time limit.
 
-In turns: the tests marked `soak`, days of the simulator from seeds that nobody has played, and
-random walks through the protocol. It ends with what it covered, or with the first thing that it
-found and the command that shows it again.
+Alternates between tests marked `soak`, simulations with random seeds and stateful property tests of
+the protocol. Prints a summary, or the first failure and the command that reproduces it.
 """
 
 from __future__ import annotations
@@ -26,25 +25,25 @@ _DAYS: Final = 40
 
 
 Job = tuple[str, tuple[str, ...]]
-"""What it covers if it ends well, and the command."""
+"""A label for the summary, and the command to run."""
 
 
 def days(first: int) -> Iterator[Job]:
-    """Simulated days, always new ones."""
+    """Yield simulator jobs for consecutive seeds from `first`."""
     kessai = (sys.executable, str(PROJECT / "kessai.py"), "sim", "--seeds", str(_DAYS))
     for seed in itertools.count(first, _DAYS):
         yield "simulated days", (*kessai, "--from", str(seed))
 
 
 def walks(first: int) -> Iterator[Job]:
-    """Random walks, each time others."""
+    """Yield stateful property test jobs, each with a new seed."""
     for seed in itertools.count(first):
         tests = ("tests/node/replication/test_stateful.py", f"--hypothesis-seed={seed}")
         yield "kinds of random walk", ("env", "KESSAI_WALK=100", *_PYTEST, *tests)
 
 
 def long_tests(first: int) -> Iterator[Job]:
-    """The files with tests marked `soak`, one after the other, each night from another one on."""
+    """Cycle through the files with `soak` tests, starting at an offset derived from `first`."""
     marked = [
         str(path.relative_to(PROJECT))
         for path in sorted((PROJECT / "tests").rglob("test_*.py"))
@@ -56,7 +55,7 @@ def long_tests(first: int) -> Iterator[Job]:
 
 
 def main() -> int:
-    """Begin no job after the time is up."""
+    """Run jobs until one fails or time is up. The last job is allowed to finish."""
     parser = argparse.ArgumentParser(prog="kessai soak", description=__doc__)
     parser.add_argument("--minutes", type=float, default=20.0)
     minutes = parser.parse_args().minutes

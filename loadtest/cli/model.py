@@ -14,8 +14,8 @@ from deploy.cli.json_output import json_option, print_json
 from deploy.local.tools.tool import ToolMissing
 from loadtest.cli.output import show_markdown
 from loadtest.model import spin as spin_binary
-from loadtest.model.instances import INSTANCES, PLANTED, Instance, find
-from loadtest.model.spin import Explored, SpinFailed, explore
+from loadtest.model.instances import INSTANCES, MODEL_MUTANTS, Instance, find
+from loadtest.model.spin import SpinFailed, SpinResult, explore
 from loadtest.reports.markdown import markdown
 
 _Results = tuple[list[dict[str, object]], list[str]]
@@ -54,7 +54,7 @@ def model(quick: bool, planted: bool, names: Sequence[str], as_json: bool) -> No
     sys.exit(0 if all(each["good"] for each in results) else 1)
 
 
-def verdict(instance: Instance, found: Explored) -> str:
+def verdict(instance: Instance, found: SpinResult) -> str:
     """An instance's result as text. Only `holds` is a pass."""
     if found.violated:
         return f"violated: {found.violated}"
@@ -84,7 +84,7 @@ def _instances(spin: Path, quick: bool, names: Sequence[str]) -> _Results:
 
 def _planted(spin: Path, quick: bool, names: Sequence[str]) -> _Results:
     rows, results = [], []
-    for bug in PLANTED:
+    for bug in MODEL_MUTANTS:
         if (quick and not bug.quick) or (names and bug.instance.name not in names):
             continue
         _say(f"{bug.rule}: {bug.about}")

@@ -60,7 +60,7 @@ def mutants(
     Exit status 0: all were detected (with --drills: by the expected check, and unmodified nodes
     passed); 1: one was missed; 2: usage error.
     """
-    known = catalogue.CONVICTED if drills else catalogue.SIMULATED
+    known = catalogue.DRILLED if drills else catalogue.SIMULATED
     unknown = sorted(set(names) - {each.name for each in known})
     if unknown:
         there = ", ".join(each.name for each in known)
@@ -91,7 +91,7 @@ def _run_simulations(
 
 def _run_drills(chosen: Sequence[Mutant], seed: int, *, write: bool, as_json: bool) -> int:
     say = progress_printer(as_json)
-    court = trials.Court(
+    options = trials.TrialSettings(
         STATE / "runs" / "mutants",
         STATE / "mutants",
         seed,
@@ -101,7 +101,7 @@ def _run_drills(chosen: Sequence[Mutant], seed: int, *, write: bool, as_json: bo
     rows = []
     for number, trial in enumerate(held, start=1):
         say(f"\n{trial.name} in {trial.drill}  ({number} of {len(held)})")
-        rows.append(trials.hold(trial, court))
+        rows.append(trials.run_trial(trial, options))
         say(f"{rows[-1].ruling}: {rows[-1].words or 'nothing was found'}")
     if as_json:
         print_json(
@@ -111,7 +111,7 @@ def _run_drills(chosen: Sequence[Mutant], seed: int, *, write: bool, as_json: bo
                     "drill": trial.drill,
                     "ruling": row.ruling,
                     "findings": row.words,
-                    "ok": row.just,
+                    "ok": row.as_expected,
                 }
                 for trial, row in zip(held, rows, strict=True)
             ]
@@ -121,7 +121,7 @@ def _run_drills(chosen: Sequence[Mutant], seed: int, *, write: bool, as_json: bo
     if write:
         played = f"Run on {datetime.date.today():%d %B %Y}, with seed {seed}."
         _write(EVIDENCE, trials.MARKERS, [played, "", *trials.table(rows)])
-    return 0 if all(row.just for row in rows) else 1
+    return 0 if all(row.as_expected for row in rows) else 1
 
 
 def _write(document: Path, markers: Markers, lines: Sequence[str]) -> None:

@@ -18,13 +18,13 @@ from deploy.cli import params
 from deploy.cli.json_output import json_option, print_json
 from loadtest.cli.deprecated import planted_simulations
 from loadtest.simulator import run
-from loadtest.simulator.events import Moment
-from loadtest.simulator.generator import draw
-from loadtest.simulator.nemesis import Met
-from loadtest.simulator.plan import tell_plan
-from loadtest.simulator.run import Outcome, play
-from loadtest.simulator.shrink import smaller
-from loadtest.simulator.story import story
+from loadtest.simulator.events import ProtocolPoint
+from loadtest.simulator.generator import generate_plan
+from loadtest.simulator.nemesis import CoveragePair
+from loadtest.simulator.plan import describe_plan
+from loadtest.simulator.run import RunResult, run_plan
+from loadtest.simulator.run_log import run_log
+from loadtest.simulator.shrink import minimise
 
 _SHRINK_MAX_RUNS: Final = 60
 _EVERY_S: Final = 5.0
@@ -84,12 +84,12 @@ def _run_many(
 ) -> int:
     """Returns the exit status."""
     counts: Counter[str] = Counter()
-    injected: Counter[Met] = Counter()
+    injected: Counter[CoveragePair] = Counter()
     virtual_ms = 0.0
     runs = excused = events = 0
-    bad: list[Outcome] = []
+    bad: list[RunResult] = []
     began_s = said_s = time.monotonic()
-    for outcome in run.play_many(seeds, jobs=jobs, minutes=minutes):
+    for outcome in run.run_many(seeds, jobs=jobs, minutes=minutes):
         runs += 1
         excused += bool(outcome.excused)
         events += outcome.events
@@ -134,39 +134,39 @@ def _run_many(
     return 1 if bad else 0
 
 
-def _by_phase(injected: Counter[Met]) -> dict[str, Counter[str]]:
-    phases: dict[str, Counter[str]] = {moment.name.lower(): Counter() for moment in Moment}
-    for (moment, fault), count in injected.items():
-        phases[moment.name.lower()][fault.name.lower()] = count
+def _by_phase(injected: Counter[CoveragePair]) -> dict[str, Counter[str]]:
+    phases: dict[str, Counter[str]] = {point.name.lower(): Counter() for point in ProtocolPoint}
+    for (point, fault), count in injected.items():
+        phases[point.name.lower()][fault.name.lower()] = count
     return phases
 
 
-def _violation(outcome: Outcome) -> dict[str, object]:
+def _violation(outcome: RunResult) -> dict[str, object]:
     assert outcome.violation is not None
     return {
         "seed": outcome.plan.seed,
         **asdict(outcome.violation),
-        "plan": list(tell_plan(outcome.plan)),
+        "plan": list(describe_plan(outcome.plan)),
         "again": _replay_command(outcome),
     }
 
 
-def _replay_command(outcome: Outcome) -> str:
+def _replay_command(outcome: RunResult) -> str:
     return f"kessai sim --seed {outcome.plan.seed} --shrink"
 
 
 def _run_one(seed: int, *, shrink: bool, as_json: bool) -> int:
     """Returns the exit status."""
-    plan = draw(seed)
-    if shrink and (violation := play(plan).violation):
-        plan = smaller(plan, violation.invariant, _SHRINK_MAX_RUNS)
+    plan = generate_plan(seed)
+    if shrink and (violation := run_plan(plan).violation):
+        plan = minimise(plan, violation.invariant, _SHRINK_MAX_RUNS)
     log: list[str] = []
-    outcome = play(plan, [lambda told: log.extend(story(told))])
+    outcome = run_plan(plan, [lambda told: log.extend(run_log(told))])
     if as_json:
         print_json(
             {
                 "seed": seed,
-                "plan": list(tell_plan(plan)),
+                "plan": list(describe_plan(plan)),
                 "trace": outcome.trace,
                 "violation": outcome.violation,
                 "excused": outcome.excused,
@@ -176,7 +176,7 @@ def _run_one(seed: int, *, shrink: bool, as_json: bool) -> int:
             }
         )
         return 1 if outcome.violation is not None else 0
-    for line in (*tell_plan(plan), *log, _sums(outcome.counts)):
+    for line in (*describe_plan(plan), *log, _sums(outcome.counts)):
         click.echo(line)
     click.echo(
         f"{outcome.events:,} events, {outcome.virtual_ms / 1000:.1f} s of virtual time, "
@@ -185,7 +185,7 @@ def _run_one(seed: int, *, shrink: bool, as_json: bool) -> int:
     return 1 if outcome.violation is not None else 0
 
 
-def _end(outcome: Outcome) -> str:
+def _end(outcome: RunResult) -> str:
     """The result of one run."""
     bad = outcome.violation
     if bad is not None:

@@ -1,6 +1,6 @@
-"""A second opinion on the protocol: an explicit-state model that Spin explores exhaustively.
+"""An explicit-state model of the replication protocol, checked exhaustively by Spin.
 
-`protocol.pml` is written from docs/protocol.md alone; it shares no code with node/replication.
-`kessai model` explores the bounded worlds of `instances`, and shows that rules which are broken
-there on purpose would be noticed. What is covered, and what is not, stands in docs/protocol.md.
+`protocol.pml` is written from docs/protocol.md alone and shares no code with node/replication.
+`kessai model` checks the bounded configurations in `instances`. docs/protocol.md lists what the
+model covers.
 """

@@ -1,5 +1,4 @@
-"""What is explored: bounded worlds for `protocol.pml`, small enough to visit every state, and rules
-that are broken there on purpose, to see that the model would notice."""
+"""Bounded instances of `protocol.pml`, and mutants that show its assertions can fail."""
 
 from __future__ import annotations
 
@@ -10,13 +9,16 @@ from typing import Final
 
 @dataclass(frozen=True, slots=True)
 class Instance:
-    """A bounded world. `witnesses` are what must happen in it somewhere, or it proves nothing.
+    """A cluster configuration with bounds small enough for exhaustive model checking.
 
-    `constants` are the model's: N replicas, E leaders (epochs), LEN entries in a log, CRASHES,
-    CHANGES of the configuration, READS; masks of replicas: SITE_A, SITE_B, START (who counts at
-    first), AFTER (who begins like the one before it), TOGGLED (who may be evicted and admitted).
-    `flags` turn parts of the model on: a new disk REPLACES another, DROPS of a whole standby,
-    SWITCH of site, PROMOTION with loss.
+    `witnesses` are events that must be reachable; otherwise a pass is vacuous.
+
+    `constants` holds the bounds: N replicas, E epochs, LEN log entries, CRASHES, configuration
+    CHANGES and READS. It also holds replica bit masks: SITE_A, SITE_B, START (initially in sync),
+    AFTER (symmetric to the previous replica) and TOGGLED (may be evicted and admitted).
+
+    `flags` enable optional actions: REPLACES (disk replacement), DROPS (eviction of the whole
+    standby), SWITCH (site switchover) and PROMOTION (promotion with loss).
     """
 
     name: str
@@ -27,11 +29,11 @@ class Instance:
     quick: bool = False
 
     def bounded(self, **constants: int) -> Instance:
-        """The same world with other bounds."""
+        """Return a copy with different bounds."""
         return replace(self, constants={**self.constants, **constants})
 
     def definitions(self, *bugs: str) -> tuple[str, ...]:
-        """What the preprocessor is told."""
+        """Return the preprocessor's -D options, with the macros in `bugs` enabled."""
         constants = (f"-D{name}={value}" for name, value in self.constants.items())
         return (*constants, *(f"-D{flag}" for flag in (*self.flags, *bugs)))
 
@@ -51,7 +53,7 @@ _FROM_B: Final = "a commit led from the other site"
 _TAKEOVER: Final = (_SECOND, _FENCED, _TAKEN, _DROPPED)
 _SETS: Final = (*_TAKEOVER, _JOINT, _CHANGED)
 
-# Worlds, with their smallest useful bounds.
+# Base configurations with their smallest useful bounds.
 _ONE_SITE: Final = {
     "N": 3,
     "E": 2,
@@ -214,9 +216,10 @@ def find(name: str) -> Instance:
 
 
 @dataclass(frozen=True, slots=True)
-class Planted:
-    """One rule of docs/protocol.md read loosely (`macro` of `protocol.pml`), and the assertion that
-    must fail in `instance` because of it. Were it not found, the model would be blind to that rule.
+class ModelMutant:
+    """A deliberate protocol bug in the model, and the assertion that must detect it.
+
+    `macro` enables the bug in `protocol.pml`; `caught_by` must then fail in `instance`.
     """
 
     macro: str
@@ -245,33 +248,41 @@ _SWITCH: Final = SWITCH.bounded(E=2, CHANGES=1)
 _PROMOTE: Final = PROMOTION.bounded(LEN=2)
 _READ: Final = READS.bounded(CHANGES=0)
 
-PLANTED: Final = (
-    Planted("BUG_D2", "acknowledges before the fsync", _CRASH, "agreement", quick=True),
-    Planted("BUG_D3", "promises before it is on disk", _CRASH, "fenced_acks"),
-    Planted("BUG_D4", "the leader counts itself before its fsync", _CRASH, "durability"),
-    Planted("BUG_D6", "a lost disk comes back under its old id", _CRASH, "agreement"),
-    Planted(
+MODEL_MUTANTS: Final = (
+    ModelMutant("BUG_D2", "acknowledges before the fsync", _CRASH, "agreement", quick=True),
+    ModelMutant("BUG_D3", "promises before it is on disk", _CRASH, "fenced_acks"),
+    ModelMutant("BUG_D4", "the leader counts itself before its fsync", _CRASH, "durability"),
+    ModelMutant("BUG_D6", "a lost disk comes back under its old id", _CRASH, "agreement"),
+    ModelMutant(
         "BUG_M1", "acknowledges its own last index, not the match", _THREE, "durability", quick=True
     ),
-    Planted("BUG_M1_COMMIT", "commits beyond what matched", _THREE, "agreement"),
-    Planted("BUG_M2", "an Append that ends earlier cuts what agrees", _TWO, "truncation"),
-    Planted("BUG_T4_SMALL", "a takeover quorum one too small", _TWO, "agreement", quick=True),
-    Planted("BUG_T4_OUTSIDE", "promises from outside the set count", _NEW_DISK, "agreement"),
-    Planted("BUG_T5", "the longest log is chosen, not the newest", _FOUR, "durability"),
-    Planted("BUG_T6", "answers before EpochStart is committed", _READ, "current_read"),
-    Planted("BUG_T7", "counts older epochs (Raft's figure 8)", _SHORT, "durability", quick=True),
-    Planted("BUG_T8", "a restarted leader resumes its epoch", _CRASH, "truncation"),
-    Planted("BUG_E2", "wins, and goes on, by an old configuration", _EVICT, "fenced_acks"),
-    Planted("BUG_E4", "a set is changed whoever holds the leader key", _EVICT, "durability"),
-    Planted("BUG_E4_REVISION", "a set is changed at an old revision", _EVICT_AGAIN, "durability"),
-    Planted("BUG_E5", "a site is switched, whatever the configuration", SWITCH, "durability"),
-    Planted("BUG_S1", "a new set counts before etcd has agreed", _ADMIT, "agreement"),
-    Planted("BUG_S2", "a set changes before it holds all", _EVICT_FEW, "durability"),
-    Planted("BUG_S4", "takes unknown outcomes for failures", _EVICT_FEW, "durability", quick=True),
-    Planted("BUG_S4_SEEN", "takes another leader's change for its own", _ADMIT, "agreement"),
-    Planted("BUG_X1", "the active site's majority is enough", _SWITCH, "durability"),
-    Planted("BUG_X4_FENCE", "promoted without fencing the old site", _PROMOTE, "loss_listed"),
-    Planted("BUG_X4_KEY", "promoted whoever holds the leader key", _PROMOTE, "loss_listed"),
-    Planted("BUG_R1", "an answer from before the inquiry proves a read", _READ, "current_read"),
-    Planted("BUG_R1_JOINT", "as a set changes the old quorum proves a read", READS, "current_read"),
+    ModelMutant("BUG_M1_COMMIT", "commits beyond what matched", _THREE, "agreement"),
+    ModelMutant("BUG_M2", "an Append that ends earlier cuts what agrees", _TWO, "truncation"),
+    ModelMutant("BUG_T4_SMALL", "a takeover quorum one too small", _TWO, "agreement", quick=True),
+    ModelMutant("BUG_T4_OUTSIDE", "promises from outside the set count", _NEW_DISK, "agreement"),
+    ModelMutant("BUG_T5", "the longest log is chosen, not the newest", _FOUR, "durability"),
+    ModelMutant("BUG_T6", "answers before EpochStart is committed", _READ, "current_read"),
+    ModelMutant(
+        "BUG_T7", "counts older epochs (Raft's figure 8)", _SHORT, "durability", quick=True
+    ),
+    ModelMutant("BUG_T8", "a restarted leader resumes its epoch", _CRASH, "truncation"),
+    ModelMutant("BUG_E2", "wins, and goes on, by an old configuration", _EVICT, "fenced_acks"),
+    ModelMutant("BUG_E4", "a set is changed whoever holds the leader key", _EVICT, "durability"),
+    ModelMutant(
+        "BUG_E4_REVISION", "a set is changed at an old revision", _EVICT_AGAIN, "durability"
+    ),
+    ModelMutant("BUG_E5", "a site is switched, whatever the configuration", SWITCH, "durability"),
+    ModelMutant("BUG_S1", "a new set counts before etcd has agreed", _ADMIT, "agreement"),
+    ModelMutant("BUG_S2", "a set changes before it holds all", _EVICT_FEW, "durability"),
+    ModelMutant(
+        "BUG_S4", "takes unknown outcomes for failures", _EVICT_FEW, "durability", quick=True
+    ),
+    ModelMutant("BUG_S4_SEEN", "takes another leader's change for its own", _ADMIT, "agreement"),
+    ModelMutant("BUG_X1", "the active site's majority is enough", _SWITCH, "durability"),
+    ModelMutant("BUG_X4_FENCE", "promoted without fencing the old site", _PROMOTE, "loss_listed"),
+    ModelMutant("BUG_X4_KEY", "promoted whoever holds the leader key", _PROMOTE, "loss_listed"),
+    ModelMutant("BUG_R1", "an answer from before the inquiry proves a read", _READ, "current_read"),
+    ModelMutant(
+        "BUG_R1_JOINT", "as a set changes the old quorum proves a read", READS, "current_read"
+    ),
 )

@@ -25,7 +25,7 @@ def compiler() -> str:
 
 
 def version(spin: Path) -> str | None:
-    """What `spin` calls its version; None if it is no Spin, or does not run here."""
+    """Return Spin's version, or None if `spin` is not a working Spin binary."""
     try:
         answer = subprocess.run(
             [spin, "-V"], capture_output=True, text=True, timeout=20, check=False
@@ -49,9 +49,9 @@ find: Final = Tool(
 MODEL: Final = Path(__file__).with_name("protocol.pml")
 
 MEMORY_MB: Final = 3500
-PATIENCE_S: Final = 1800.0
-_DEEPEST: Final = 1_000_000
-"""Steps of the longest run; a deeper one would be told as not finished."""
+TIMEOUT_S: Final = 1800.0
+_MAX_DEPTH: Final = 1_000_000
+"""Maximum search depth. A search that reaches it is reported as incomplete."""
 
 # Only assertions matter, and every step is of one process: there is nothing to reduce.
 _OPTIONS: Final = ("-w", "-DSAFETY", "-DNOREDUCE", f"-DMEMLIM={MEMORY_MB}")
@@ -65,15 +65,15 @@ _CUT_SHORT: Final = (
 
 
 class SpinFailed(RuntimeError):
-    """Spin or the compiler did not do its work; the message has its last words."""
+    """Spin or the C compiler failed; the message includes the end of its output."""
 
 
 @dataclass(frozen=True, slots=True)
-class Explored:
-    """What came of a search. `violated` names the assertion that failed, "" if none did.
+class SpinResult:
+    """The result and statistics of one Spin search.
 
-    `depth` is the longest run in steps; `complete`: every state was visited, or a violation ended
-    it. `trail` are the steps to the violation, in sentences.
+    `violated` names the failed assertion ("" if none) and `trail` is its counterexample. `complete`
+    means that the search visited every state or stopped at a violation.
     """
 
     states: int
@@ -87,29 +87,29 @@ class Explored:
     trail: tuple[str, ...] = ()
 
 
-def explore(instance: Instance, spin: Path, *bugs: str) -> Explored:
-    """Visit every state of `instance`, with the rules of `bugs` broken, until one is wrong.
+def explore(instance: Instance, spin: Path, *bugs: str) -> SpinResult:
+    """Search `instance` with the macros in `bugs` enabled, stopping at the first violation.
 
     Takes seconds to minutes and up to `MEMORY_MB`. Raises `SpinFailed`, `ToolMissing`.
     """
-    # What is broken is found at once, so there the compiler's time counts more than the search's.
+    # Mutants fail early, so compile time dominates search time.
     effort = "-O0" if bugs else "-O1"
     with tempfile.TemporaryDirectory(prefix="kessai-model-") as folder:
         work = Path(folder)
         _run([str(spin), "-a", *instance.definitions(*bugs), str(MODEL)], work)
         _run([compiler(), effort, *_OPTIONS, "-o", "pan", "pan.c"], work)
         began = time.monotonic()
-        said = _run([str(work / "pan"), "-E", "-n", f"-m{_DEEPEST}"], work)
-        found = parse(said, time.monotonic() - began)
+        output = _run([str(work / "pan"), "-E", "-n", f"-m{_MAX_DEPTH}"], work)
+        found = parse(output, time.monotonic() - began)
         if not found.violated:
             return found
-        told = _run([str(work / "pan"), "-r", "-S", f"{MODEL.name}.trail"], work)
-        return parse(said, found.seconds, trail(told))
+        replay = _run([str(work / "pan"), "-r", "-S", f"{MODEL.name}.trail"], work)
+        return parse(output, found.seconds, trail(replay))
 
 
-def parse(said: str, seconds: float, trail: tuple[str, ...] = ()) -> Explored:
-    """The figures in what the verifier printed. Raises `SpinFailed` where they are missing."""
-    numbers = {  # from a hundred million on they are written 1.6226953e+08
+def parse(output: str, seconds: float, trail: tuple[str, ...] = ()) -> SpinResult:
+    """Parse the verifier's output. Raises `SpinFailed` if statistics are missing."""
+    numbers = {  # large counts are printed like 1.6226953e+08
         "states": r"^\s*([\d.e+]+) states, stored",
         "transitions": r"^\s*([\d.e+]+) transitions",
         "depth": r"depth reached (\d+)",
@@ -118,31 +118,31 @@ def parse(said: str, seconds: float, trail: tuple[str, ...] = ()) -> Explored:
     }
     found: dict[str, str] = {}
     for name, pattern in numbers.items():
-        match = re.search(pattern, said, re.MULTILINE)
+        match = re.search(pattern, output, re.MULTILINE)
         if match is None:
-            raise SpinFailed(f"the verifier did not say its {name}: {_last_words(said)}")
+            raise SpinFailed(f"the verifier did not say its {name}: {_tail(output)}")
         found[name] = match.group(1)
-    failed = re.search(r"assertion violated \(?(\w+)", said)
+    failed = re.search(r"assertion violated \(?(\w+)", output)
     if int(found["errors"]) and failed is None:
-        raise SpinFailed(f"an error that is no assertion: {_last_words(said)}")
+        raise SpinFailed(f"an error that is no assertion: {_tail(output)}")
     violated = failed.group(1) if failed else ""
-    return Explored(
+    return SpinResult(
         states=int(float(found["states"])),
         transitions=int(float(found["transitions"])),
         depth=int(found["depth"]),
         memory_mb=float(found["memory"]),
         seconds=seconds,
-        complete=bool(violated) or not any(words in said for words in _CUT_SHORT),
+        complete=bool(violated) or not any(words in output for words in _CUT_SHORT),
         violated=violated,
-        witnesses=tuple(re.findall(r"^witness: (.+)$", said, re.MULTILINE)),
+        witnesses=tuple(re.findall(r"^witness: (.+)$", output, re.MULTILINE)),
         trail=trail,
     )
 
 
-def trail(told: str) -> tuple[str, ...]:
+def trail(replay: str) -> tuple[str, ...]:
     """The steps of a replayed run, one sentence each."""
     steps: list[str] = []
-    for line in told.splitlines():
+    for line in replay.splitlines():
         if line.startswith(("pan:", "spin:")):
             break
         if line.strip() and not line.startswith("witness: "):
@@ -152,7 +152,7 @@ def trail(told: str) -> tuple[str, ...]:
 
 
 def _log(digits: str) -> str:
-    """A log as the epochs of its entries, the first one first; the model keeps that one lowest."""
+    """Format a packed log as its entries' epochs. The model stores the first entry lowest."""
     return f"[{' '.join(reversed(digits.lstrip('0')))}]"
 
 
@@ -168,7 +168,7 @@ def _run(command: list[str], work: Path) -> str:
             env={**os.environ, "LC_ALL": "C"},
             capture_output=True,
             text=True,
-            timeout=PATIENCE_S,
+            timeout=TIMEOUT_S,
             check=False,
         )
     except (OSError, subprocess.TimeoutExpired) as problem:
@@ -176,10 +176,10 @@ def _run(command: list[str], work: Path) -> str:
     if done.returncode != 0:
         raise SpinFailed(
             f"{Path(command[0]).name} ended with status {done.returncode}: "
-            f"{_last_words(done.stdout + done.stderr)}"
+            f"{_tail(done.stdout + done.stderr)}"
         )
     return done.stdout + done.stderr
 
 
-def _last_words(text: str) -> str:
+def _tail(text: str) -> str:
     return " / ".join(line.strip() for line in text.splitlines()[-5:] if line.strip())

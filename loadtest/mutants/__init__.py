@@ -1,6 +1,5 @@
-"""Mutants: the product with one bug put in on purpose. Who finds nothing there proves nothing.
+"""Mutation testing: deliberate bugs that the simulator and the drills must detect.
 
-Each is a few lines that break a rule of docs/protocol.md, as somebody might have written them who
-took it loosely, put in from outside. `catalogue` has all: `seeds` looks for them in the simulator,
-`trials` has nodes with one of them convicted by a drill.
+Each mutant patches product code to break one rule of docs/protocol.md. `catalogue` lists them,
+`seeds` runs them in the simulator, and `trials` runs them in drills on real processes.
 """

@@ -1,4 +1,4 @@
-"""All mutants."""
+"""The list of all mutants, with lookup by name."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ MUTANTS: Final = tuple(
     if isinstance(each, Mutant)
 )
 SIMULATED: Final = tuple(each for each in MUTANTS if each.simulated)
-CONVICTED: Final = tuple(each for each in MUTANTS if each.drill)
-"""Those that the simulator finds, and those that a drill convicts."""
+DRILLED: Final = tuple(each for each in MUTANTS if each.drill)
+"""The mutants that a drill must detect."""
 
 
 def find(name: str) -> Mutant:

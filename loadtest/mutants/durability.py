@@ -1,4 +1,4 @@
-"""Bugs in what a replica vouches for: vows, fsyncs, and the log they are about."""
+"""Mutants that break the durability of promises, acknowledgements and the log."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ _install: Final = State.install
 _verify: Final = recovery.verify
 
 DROPPED: Final = 16
-"""Entries. Of the last few nobody may have been told: no more than that many batches are under way
-at once (node.settings.Limits). With fewer dropped, a loss would be a matter of luck."""
+"""Log entries to drop. Clients may not have seen responses for the batches still in flight
+(node.settings.Limits), so dropping fewer would not reliably lose an acknowledged payment."""
 
 
 @mutant("D3", "send_promise", takeover)
 def promise_before_fsync(state: State, leader: str) -> None:
-    """A fence is answered with a promise that is not on disk yet."""
+    """A replica sends its promise before the promise is on disk."""
     if state.promised > state.writes_promised:
         state.write()
     log = state.log
@@ -36,7 +36,7 @@ def promise_before_fsync(state: State, leader: str) -> None:
 
 @mutant("D2", "vow", State)
 def ack_before_fsync(state: State, node: str, message: Promise | Ack | Mismatch) -> None:
-    """An acknowledgement leaves before its entries are on disk."""
+    """A follower acknowledges entries before they are on disk."""
     if isinstance(message, Ack):
         state.send(node, message)
     else:
@@ -45,7 +45,7 @@ def ack_before_fsync(state: State, node: str, message: Promise | Ack | Mismatch)
 
 @mutant("M1", "vow", State)
 def ack_of_the_last_index(state: State, node: str, message: Promise | Ack | Mismatch) -> None:
-    """A follower acknowledges its own last index, not what was matched."""
+    """A follower acknowledges its last index instead of the matched index."""
     if isinstance(message, Ack):
         message = replace(message, index=state.log.last_index)
     _vow(state, node, message)
@@ -53,7 +53,7 @@ def ack_of_the_last_index(state: State, node: str, message: Promise | Ack | Mism
 
 @mutant("M2", "accept", follower)
 def truncation_below_commit(state: State, leader: str, append: Append) -> None:
-    """An Append drops whatever the follower has after it, be it committed."""
+    """An Append truncates all later entries on the follower, even committed ones."""
     log = state.log
     end = append.prev_index + len(append.entries)
     if log.matches(append.prev_index, append.prev_epoch, append.prev_hash) and end < log.last_index:
@@ -64,7 +64,7 @@ def truncation_below_commit(state: State, leader: str, append: Append) -> None:
 
 @mutant("X4", "on_fence_asked", takeover)
 def fence_in_words(state: State, asked: FenceAsked) -> None:
-    """A replica says that it is fenced, and goes on."""
+    """A replica confirms a fence without recording the promise."""
     log = state.log
     promise = Promise(asked.epoch, log.last.epoch, log.last_index, state.commit, state.pruned)
     state.vow_answer(Fenced(asked.ticket, promise))
@@ -72,14 +72,14 @@ def fence_in_words(state: State, asked: FenceAsked) -> None:
 
 @mutant("M4", "install", State)
 def promise_out_of_a_snapshot(state: State, offer: Offer) -> None:
-    """Whoever installs a snapshot takes its epoch for the own promise."""
+    """Installing a snapshot overwrites the promised epoch with the snapshot's epoch."""
     state.promised = offer.entry_epoch
     _install(state, offer)
 
 
 @mutant("M5", "prune", State)
 def pruned_by_the_own_view(state: State, floor: int) -> None:
-    """A replica prunes what it has applied, whoever else lacks it."""
+    """A replica prunes applied entries that other replicas still need."""
     upto = state.applied - state.timings.log_keep_entries
     if upto > state.pruned:
         state.pruned = upto
@@ -90,8 +90,7 @@ def pruned_by_the_own_view(state: State, floor: int) -> None:
     "D5", "verify", recovery, drill="power-lost-early", checker="lost_approval", simulated=False
 )
 def loses_its_tail(database: Database, in_memory: int) -> Recovered:
-    """A log comes back from a restart without its last entries, and its high-water record says
-    that they never were."""
+    """A restart drops the log's last entries and rewinds the high-water record to match."""
     meta, high_water = database.meta, database.high_water
     last = high_water.mark.index
     kept = max(meta.prune_index, meta.applied_index, last - DROPPED)

@@ -1,4 +1,4 @@
-"""Bugs in what is changed in etcd: the in-sync sets, the active site, and who leads."""
+"""Mutants that break changes to the in-sync sets, the active site and the leader key."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ _send: Final = site_switch._send
 def change_not_covered(
     change: membership.Change, durable: Mapping[ReplicaId, int], cover: int, now: float
 ) -> None:
-    """An eviction or admission is sent before the new set has what is committed."""
+    """An eviction or admission is sent before the new set stores all committed entries."""
     if change.sent_at is None:
         change._send(now)
 
 
-@mutant("E4", "transaction", transactions, seasons=("handovers", "etcd"))
+@mutant("E4", "transaction", transactions, profiles=("handovers", "etcd"))
 def change_not_guarded(keys: Keys, request: Request) -> Transaction:
-    """An eviction or admission does not compare the leader's epoch, the revision alone."""
+    """An eviction or admission compares only the revision, not the leader's epoch."""
     guards, then, otherwise = _transaction(keys, request)
     if isinstance(request, ChangeConfiguration):
         guards = tuple(guard for guard in guards if guard.key != keys.leader)
@@ -54,7 +54,7 @@ def change_not_guarded(keys: Keys, request: Request) -> Transaction:
 def standby_back_too_early(
     state: State, seen: membership.Standing, peer: Progress, now: float
 ) -> Configuration | None:
-    """A standby counts again as soon as it answers, without what is committed."""
+    """A standby is readmitted as soon as it responds, before it has caught up."""
     if peer.replica is None or peer.is_silent(peer.replica, now):
         return None
     former = [m for m in seen.configuration.members if m.node == peer.node]
@@ -76,7 +76,7 @@ def _cover_the_active_site(
 
 @mutant("S4", "_on_etcd", Replica)
 def unknown_taken_for_failure(replica: Replica, input: Input, now: float) -> None:
-    """A set change of unknown outcome is given up as if it had failed."""
+    """A set change with an unknown outcome is treated as failed."""
     role = replica.role
     if isinstance(input, GuardUnknown) and isinstance(role, Leader) and role.change is not None:
         role.change = None
@@ -86,7 +86,7 @@ def unknown_taken_for_failure(replica: Replica, input: Input, now: float) -> Non
 
 @mutant("T8", "_on_etcd", Replica)
 def epoch_resumed(replica: Replica, input: Input, now: float) -> None:
-    """A restarted process that finds the key in its own name leads on in that epoch."""
+    """A restarted node that finds its name in the leader key resumes that epoch."""
     _hear(replica, input, now)
     state, role = replica.state, replica.role
     if (
@@ -101,7 +101,7 @@ def epoch_resumed(replica: Replica, input: Input, now: float) -> None:
         leader.begin(now)
 
 
-@mutant("X4", "_send", site_switch, seasons=("promotion",))
+@mutant("X4", "_send", site_switch, profiles=("promotion",))
 async def promotion_not_guarded(
     registry: Registry,
     keys: Keys,
@@ -111,5 +111,5 @@ async def promotion_not_guarded(
     stamp: Stamp,
     *more: Unchanged,
 ) -> Switched:
-    """A promotion with loss does not look whether the leader key changed hands since the fence."""
+    """A promotion with loss does not check that the leader key is unchanged since the fence."""
     return await _send(registry, keys, revision, planned, event, stamp)

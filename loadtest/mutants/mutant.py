@@ -1,4 +1,4 @@
-"""What a mutant is, and how its bug is put in: attributes of modules and classes are replaced."""
+"""Defines mutants and applies them by patching module and class attributes."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
-    """`name` of `owner`, a module or a class, becomes `into`."""
+class Patch:
+    """Replaces attribute `name` of a module or class (`owner`) with `into`."""
 
     owner: object
     name: str
@@ -19,19 +19,18 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """One bug: the `rule` of docs/protocol.md that it breaks, and in a sentence what is wrong.
+    """A deliberate bug that breaks one `rule` of docs/protocol.md; `wrong` describes it.
 
-    `seasons`: the simulated days on which it can do harm, where most are in vain; none: any day.
-    `drill`: the stem of a file in loadtest/mutants/drills, where `checker` must convict nodes that
-    have it: a conviction for another reason is none. `simulated`: is it in a part that the
-    simulator plays, too? Real disks are not.
+    `profiles` limits the seed search to those fault profiles (empty: all). `drill` names a file in
+    loadtest/mutants/drills in which `checker` must fail; failing another check is not enough.
+    `simulated` is False for code that the simulator does not run, such as SQLite storage.
     """
 
     name: str
     rule: str
     wrong: str
-    changes: list[Change]
-    seasons: tuple[str, ...] = ()
+    changes: list[Patch]
+    profiles: tuple[str, ...] = ()
     drill: str = ""
     checker: str = ""
     simulated: bool = True
@@ -40,7 +39,7 @@ class Mutant:
         """The decorated function replaces `name` of `owners` as well."""
 
         def put(into: object) -> object:
-            self.changes.extend(Change(owner, name, into) for owner in owners)
+            self.changes.extend(Patch(owner, name, into) for owner in owners)
             return into
 
         return put
@@ -50,19 +49,21 @@ def mutant(
     rule: str,
     name: str,
     *owners: object,
-    seasons: tuple[str, ...] = (),
+    profiles: tuple[str, ...] = (),
     drill: str = "",
     checker: str = "",
     simulated: bool = True,
 ) -> Callable[[object], Mutant]:
-    """The decorated function is a bug, which replaces `name` of `owners`: the mutant has its name,
-    and its docstring says what is wrong."""
+    """Turn the decorated function into a mutant that replaces `name` on each of `owners`.
+
+    The function's name and docstring become the mutant's name and description.
+    """
 
     def make(into: object) -> Mutant:
         called = getattr(into, "__name__", "").replace("_", "-")
         wrong = " ".join((inspect.getdoc(into) or "").split()).rstrip(".")
         wrong = wrong[:1].lower() + wrong[1:]
-        made = Mutant(called, rule, wrong, [], seasons, drill, checker, simulated)
+        made = Mutant(called, rule, wrong, [], profiles, drill, checker, simulated)
         made.also(name, *owners)(into)
         return made
 
@@ -70,10 +71,10 @@ def mutant(
 
 
 @contextmanager
-def planted(mutant: Mutant) -> Iterator[None]:
-    """The bug is in for the time of the block. One at a time, in this process.
+def applied(mutant: Mutant) -> Iterator[None]:
+    """Apply a mutant to this process for the duration of the block. Apply one at a time.
 
-    Raises `KeyError` where there is nothing to replace: the product has changed.
+    Raises `KeyError` if a patched attribute no longer exists.
     """
     kept = [(each, vars(each.owner)[each.name]) for each in mutant.changes]
     try:

@@ -1,4 +1,4 @@
-"""Bugs in counting: what is committed, who may lead, and with which log."""
+"""Mutants that break the commit and takeover quorums."""
 
 from __future__ import annotations
 
@@ -47,24 +47,23 @@ def own_fsync_not_waited_for(role: Leader) -> dict[ReplicaId, int]:
 
 @mutant("X1", "quorum_index", leader, drill="site-lost-unheard", checker="lost_approval")
 def standby_not_counted(configuration: Configuration, durable: Mapping[ReplicaId, int]) -> int:
-    """A commit asks for a majority of the active site alone."""
+    """A commit requires a majority of the active site only."""
     ranked = sorted((durable.get(each, 0) for each in configuration.active_set), reverse=True)
     return ranked[majority(len(ranked)) - 1]
 
 
 @mutant("T7", "quorum_index", leader, drill="leader-lost-unheard", checker="lost_approval")
 def answers_before_quorum(configuration: Configuration, durable: Mapping[ReplicaId, int]) -> int:
-    """A settlement is answered as soon as one disk has it, the leader's own."""
+    """A payment is acknowledged as soon as one disk stores it."""
     return max(durable.values(), default=0)
 
 
 @mutant("D3", "_on_message", Replica, drill="two-leaders-paused", checker="lost_approval")
 def ignores_fences(replica: Replica, sender: ReplicaId, message: Message, now: float) -> None:
-    """A leader that was deposed leads on, and replicas acknowledge it in spite of their
-    promise."""
+    """A deposed leader keeps leading, and replicas acknowledge it despite their promise."""
     state = replica.state
     if isinstance(replica.role, Leader) and isinstance(message, Append | Fence | Refuse):
-        return  # whoever leads now: this one leads on
+        return  # ignore the new leader
     if isinstance(message, Append) and message.epoch < state.promised:
         index = message.prev_index + len(message.entries)
         state.send(sender.node, Ack(message.epoch, message.round, index))
@@ -83,7 +82,7 @@ def _hear_no_end(replica: Replica, input: Input, now: float) -> None:
 def takeover_quorum_too_small(
     configuration: Configuration, site: str, replicas: Collection[ReplicaId]
 ) -> bool:
-    """A takeover begins with one promise less than it needs."""
+    """A takeover proceeds with one promise too few."""
     members = configuration.in_sync[site]
     needed = takeover_size(len(members)) or 1
     return len(members & frozenset(replicas)) >= max(1, needed - 1)
@@ -91,7 +90,7 @@ def takeover_quorum_too_small(
 
 @mutant("T5", "_choose", Takeover)
 def own_log_kept(role: Takeover, now: float) -> None:
-    """The winner leads with its own log, whatever the others have."""
+    """A new leader keeps its own log even if another replica's is newer."""
     site = role.state.identity.site
     if role.state.me in role.promises:
         role.ready = is_takeover_quorum(role.configuration, site, role.promises)
@@ -99,13 +98,13 @@ def own_log_kept(role: Takeover, now: float) -> None:
 
 @mutant("S1", "_configurations", Leader)
 def new_set_counts_early(role: Leader) -> Iterable[Configuration]:
-    """The new in-sync set counts before etcd has agreed to it."""
+    """A new in-sync set takes effect before etcd has stored it."""
     return (role.configuration if role.change is None else role.change.target,)
 
 
 @mutant("D6", "_hear", Progress)
 def lost_disk_counted(peer: Progress, sender: ReplicaId, now: float) -> None:
-    """A node that comes back with another disk counts with what the former one had."""
+    """A node that returns with a new disk is credited with the old disk's entries."""
     peer.heard_at = now
     if peer.replica is None:
         peer.replica, peer.replica_since = sender, now

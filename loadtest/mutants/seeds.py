@@ -1,4 +1,4 @@
-"""How many seeds the simulator takes to find each mutant, and by what."""
+"""Searches for the first simulation seed that detects each mutant."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from itertools import count, islice
 from typing import Final
 
 from loadtest.mutants import catalogue
-from loadtest.mutants.mutant import Mutant, planted
+from loadtest.mutants.mutant import Mutant, applied
 from loadtest.reports.markdown import Markers, markdown
 from loadtest.simulator import run
-from loadtest.simulator.generator import season_of
+from loadtest.simulator.generator import profile_of
 
 MARKERS: Final = Markers(
     "<!-- mutants: made by `kessai mutants --write` -->",
@@ -31,9 +31,12 @@ _HEADS: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
-    """One bug: found on the last of `days`, the one of `seed`, by `invariant` at `at_ms`; or not
-    found, and then `invariant` is ""."""
+class SearchResult:
+    """The result of searching simulation seeds for one mutant.
+
+    `days` is the number of runs. In the last one, `seed` violated `invariant` at `at_ms` with the
+    message `words`. `invariant` is "" if the mutant survived. The field names are JSON keys.
+    """
 
     name: str
     rule: str
@@ -46,7 +49,7 @@ class Row:
 
     @property
     def cells(self) -> tuple[str, ...]:
-        """As in the table."""
+        """The cells of this result's table row."""
         found = f"more than {self.days}", "NOBODY", "", ""
         if self.invariant:
             after = f"{self.at_ms / 1000:.1f} s"
@@ -54,37 +57,37 @@ class Row:
         return (f"`{self.name}`", self.rule, self.wrong, *found)
 
 
-def seek(name: str, first: int, budget: int) -> Row:
-    """Play days with this bug planted until it is found, `budget` at most: those of the seeds from
-    `first` on, but for those of other seasons than the mutant's.
+def seek(name: str, first: int, budget: int) -> SearchResult:
+    """Simulate the mutant until it is detected, trying at most `budget` seeds from `first`.
 
-    A day that also goes wrong without the bug does not count as finding it.
+    Skips seeds outside the mutant's fault profiles. A seed that also fails without the mutant is
+    not a detection.
     """
     mutant = catalogue.find(name)
     for days, seed in enumerate(_seeds(mutant, first, budget), 1):
-        with planted(mutant):
-            violation = run.play_seed(seed).violation
-        if violation is not None and run.play_seed(seed).violation is None:
+        with applied(mutant):
+            violation = run.run_seed(seed).violation
+        if violation is not None and run.run_seed(seed).violation is None:
             found = violation.invariant, violation.at_ms, violation.words
-            return Row(name, mutant.rule, mutant.wrong, days, seed, *found)
-    return Row(name, mutant.rule, mutant.wrong, budget)
+            return SearchResult(name, mutant.rule, mutant.wrong, days, seed, *found)
+    return SearchResult(name, mutant.rule, mutant.wrong, budget)
 
 
 def _seeds(mutant: Mutant, first: int, budget: int) -> Iterable[int]:
-    fits = mutant.seasons
-    return islice((s for s in count(first) if not fits or season_of(s).name in fits), budget)
+    fits = mutant.profiles
+    return islice((s for s in count(first) if not fits or profile_of(s).name in fits), budget)
 
 
-def search(names: Iterable[str], *, first: int, budget: int, jobs: int) -> Iterator[Row]:
+def search(names: Iterable[str], *, first: int, budget: int, jobs: int) -> Iterator[SearchResult]:
     """One row for each mutant named, in that order; `budget` seeds at most for each."""
     one = partial(seek, first=first, budget=budget)
     if jobs == 1:
         yield from map(one, names)
     else:
-        with run.processes(jobs) as pool:
+        with run.worker_pool(jobs) as pool:
             yield from pool.map(one, names)
 
 
-def table(rows: Sequence[Row]) -> list[str]:
-    """In Markdown."""
+def table(rows: Sequence[SearchResult]) -> list[str]:
+    """Format the results as a Markdown table."""
     return markdown(_HEADS, [row.cells for row in rows])

@@ -1,4 +1,4 @@
-"""Bugs in what is settled and told: keys and their effects, ledgers, reads, and when to serve."""
+"""Mutants that break idempotency, ledger totals, timestamps and reads."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final, cast
 import msgspec
 
 from coordinator.clocks import wall_ms
-from loadtest.mutants.mutant import Change, Mutant, mutant
+from loadtest.mutants.mutant import Mutant, Patch, mutant
 from loadtest.simulator.disk import SimDisk
 from loadtest.simulator.store import SimStore
 from node import batcher
@@ -46,14 +46,14 @@ _answer_again: Final = answer_again
 
 @mutant("D1", "write", WorkingSet)
 def key_without_effect(sheet: WorkingSet, storage: LedgerStorage) -> None:
-    """A payment moves the totals, and its key is not kept beside them."""
+    """A payment updates the totals, but its idempotency key is not stored."""
     sheet._changed_records.clear()
     _write(sheet, storage)
 
 
 @mutant("C1", "_admit", admission, drill="leader-replaced", checker="double_effect")
 def replay_applied_twice(command: Command, records: dict[str, bytes]) -> Receipt | Refusal | None:
-    """Only commands under way are known again: what a former leader settled is settled twice."""
+    """Only in-flight commands are deduplicated, so a later retry is applied twice."""
     return _admit(command, {key: row for key, row in records.items() if key != command.key})
 
 
@@ -64,7 +64,7 @@ def _settle_again(sheet: WorkingSet, command: Command, known: Record) -> Receipt
 
 @mutant("C1", "answer_again", admission, apply, drill="business", checker="wrong_replay")
 def replays_in_other_words(record: Record, fingerprint: bytes) -> Receipt | None:
-    """The answer to a repeated command bears another approval code than the first one."""
+    """A retry returns a different approval code from the first response."""
     first = _answer_again(record, fingerprint)
     if first is None or not first.approval_code:
         return first
@@ -73,7 +73,7 @@ def replays_in_other_words(record: Record, fingerprint: bytes) -> Receipt | None
 
 @mutant("C1", "submit", ReplicatedLedger)
 def repeat_answered_early(engine: ReplicatedLedger, command: Command) -> asyncio.Future[Answer]:
-    """A repeated command is answered from what only the leader has."""
+    """A retry is answered from an uncommitted entry on the leader."""
     answer = _submit(engine, command)
     for index, batch in engine.batcher._placed.items():
         keys = [pending.command.key for pending in batch.pending]
@@ -85,13 +85,13 @@ def repeat_answered_early(engine: ReplicatedLedger, command: Command) -> asyncio
 
 @mutant("C5", "_may_change", Batcher)
 def void_refused_too_soon(batcher: Batcher, pending: Pending, answer: Refusal) -> bool:
-    """A void is refused for want of its sale while that is being settled."""
+    """A void is rejected as having no sale while that sale is in flight."""
     return False
 
 
 @mutant("C6", "_goes_alone", Batcher)
 def orders_not_waited_for(batcher: Batcher) -> bool:
-    """Payments are judged by the service windows of before an order that is under way."""
+    """Payments are checked against the old service windows while a change is in flight."""
     return False
 
 
@@ -99,13 +99,13 @@ any_clock_believed: Final = Mutant(
     "any-clock-believed",
     "C3",
     "a leader stamps entries with its wall clock, however far that has jumped ahead",
-    [Change(batcher, "AHEAD_MS", float("inf"))],
+    [Patch(batcher, "AHEAD_MS", float("inf"))],
 )
 
 
 @mutant("M4", "install", SimDisk)
 def snapshot_without_totals(disk: SimDisk, install: Install, file: Path) -> None:
-    """What comes of a snapshot lacks the totals that terminals have not closed yet."""
+    """An installed snapshot lacks the terminals' open totals."""
     contents, rows = disk.parts[file], MemoryStorage()
     for table in Table:
         if table is not Table.TOTAL:
@@ -116,7 +116,7 @@ def snapshot_without_totals(disk: SimDisk, install: Install, file: Path) -> None
 
 @mutant("R1", "inquire", Leader)
 def read_without_proof(role: Leader, read: int, now: float) -> None:
-    """A leader answers a read without asking anybody whether it was fenced meanwhile."""
+    """A leader serves a read without confirming its leadership with a quorum."""
     if role.serving:
         role.reads.append(Read(read, 0, role.state.commit))
         role._answer_reads()
@@ -133,14 +133,14 @@ def served_too_soon(leader: Leader, now: float) -> None:
 
 @mutant("R1", "inquire", Storage, drill="business", checker="stale_read", simulated=False)
 def reads_the_disk_alone(store: Store, key: str) -> Record | None:
-    """An inquiry is answered without what is applied and not written yet."""
+    """An inquiry ignores records that are applied but not yet flushed."""
     with store._readers.borrow() as connection:
         return inquire(ReadRows(connection), key)
 
 
 @mutant("5", "keep_line", WorkingSet, drill="business", checker="conservation")
 def voids_not_summed(sheet: WorkingSet, terminal: str, line: Line) -> None:
-    """A void counts in its terminal's totals, but its amount is not added there."""
+    """A void is counted in its terminal's totals, but its amount is not added."""
     former = sheet.till(terminal).get(line.service)
     if former is not None and line.voided_minor > former.voided_minor:
         line = msgspec.structs.replace(line, voided_minor=former.voided_minor)
@@ -149,5 +149,5 @@ def voids_not_summed(sheet: WorkingSet, terminal: str, line: Line) -> None:
 
 @mutant("C3", "decode_batch", apply, drill="business", checker="divergence")
 def own_clock(payload: bytes) -> Batch:
-    """Each replica settles an entry at its own time, not at the leader's."""
+    """Each replica applies an entry with its own timestamp instead of the leader's."""
     return msgspec.structs.replace(decode_batch(payload), stamp_ms=wall_ms())

@@ -1,5 +1,4 @@
-"""Drills with a mutant's nodes, and with healthy ones: the guilty must be convicted, for what they
-are guilty of, and the others acquitted."""
+"""Runs drills on mutated nodes, which must fail, and on unmodified nodes, which must pass."""
 
 from __future__ import annotations
 
@@ -37,56 +36,55 @@ _HEADS: Final = (
     "in its words",
     "seconds",
 )
-_WORDS: Final = 160
+_MAX_MESSAGE_CHARS: Final = 160
 
 HEALTHY: Final = "healthy"
-"""The name of no mutant: the control."""
+"""The name shown for a control run, which has no mutant."""
 
 
 def drill_of(name: str) -> Drill:
-    """One of the mutants' own drills, which `kessai drill list` does not have. Raises
-    `DrillError`."""
+    """Load a mutant drill; these are not in `kessai drill list`. Raises `DrillError`."""
     return drills.load(Path(__file__).parent / "drills" / f"{name}.toml")
 
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """One drill played with one mutant; None: with healthy nodes, the control."""
+    """A drill to run with one mutant, or with unmodified nodes (None) as a control."""
 
     mutant: Mutant | None
     drill: str
 
     @property
     def name(self) -> str:
-        """Of the mutant, as on the command line."""
+        """The mutant's name, or `HEALTHY` for a control."""
         return self.mutant.name if self.mutant is not None else HEALTHY
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
-    """What came of one trial.
+class TrialResult:
+    """The result of running one drill against a mutant or a control.
 
-    `convicted_by`: the checkers that found a breach, in the panel's order. `words`: what the one
-    that had to find it says first (of a control: any), or why the drill could not be judged.
+    `detected_by` lists the checkers that failed. `words` is the first problem reported by the
+    expected checker (for a control, by any checker), or why the drill has no verdict.
     """
 
     trial: Trial
     ruling: Ruling
-    convicted_by: tuple[str, ...]
+    detected_by: tuple[str, ...]
     words: str
     seconds: float
 
     @property
-    def just(self) -> bool:
-        """Is the guilty convicted, for what it is guilty of, or the innocent acquitted?"""
+    def as_expected(self) -> bool:
+        """Whether a mutant failed its expected checker, or a control passed."""
         mutant = self.trial.mutant
         if mutant is None:
             return self.ruling is Ruling.PASS
-        return self.ruling is Ruling.FAIL and mutant.checker in self.convicted_by
+        return self.ruling is Ruling.FAIL and mutant.checker in self.detected_by
 
 
-def judged(trial: Trial, verdict: DrillVerdict, seconds: float) -> Row:
-    """The row of a trial that was played."""
+def evaluate(trial: Trial, verdict: DrillVerdict, seconds: float) -> TrialResult:
+    """Build a trial's result from the drill's verdict."""
     failed = {each.checker: each for each in verdict.findings if each.verdict is Verdict.FAIL}
     wanted = trial.mutant.checker if trial.mutant is not None else next(iter(failed), "")
     problems = (
@@ -95,15 +93,15 @@ def judged(trial: Trial, verdict: DrillVerdict, seconds: float) -> Row:
         else (verdict.course.broken, verdict.course.unplayed)
     )
     words = next(filter(None, problems), "")
-    return Row(trial, verdict.ruling, tuple(failed), words, seconds)
+    return TrialResult(trial, verdict.ruling, tuple(failed), words, seconds)
 
 
-def table(rows: Sequence[Row]) -> list[str]:
-    """In Markdown."""
+def table(rows: Sequence[TrialResult]) -> list[str]:
+    """Format the results as a Markdown table."""
     return markdown(_HEADS, [_cells(row) for row in rows])
 
 
-def _cells(row: Row) -> tuple[str, ...]:
+def _cells(row: TrialResult) -> tuple[str, ...]:
     mutant = row.trial.mutant
     rule, wrong = (mutant.rule, mutant.wrong) if mutant is not None else ("", "nothing")
     return (
@@ -111,9 +109,9 @@ def _cells(row: Row) -> tuple[str, ...]:
         rule,
         wrong,
         row.trial.drill,
-        row.ruling if row.just else f"{row.ruling} NOT JUST",
-        ", ".join(row.convicted_by) or "nobody",
-        row.words[:_WORDS],
+        row.ruling if row.as_expected else f"{row.ruling} NOT JUST",
+        ", ".join(row.detected_by) or "nobody",
+        row.words[:_MAX_MESSAGE_CHARS],
         f"{row.seconds:.0f}",
     )
 
@@ -122,10 +120,10 @@ COMMAND: Final = "kessai mutants --drills"
 
 
 @dataclass(frozen=True, slots=True)
-class Court:
-    """Where trials are held: the cluster in `root`, with a seed, and told to `teller`.
+class TrialSettings:
+    """The directories, seed and progress reporter shared by all mutant drills.
 
-    `topology` replaces the drills' own, where given.
+    `root` holds the cluster. `topology`, if given, overrides each drill's own.
     """
 
     root: Path
@@ -136,34 +134,34 @@ class Court:
 
 
 def trials(mutants: Iterable[Mutant]) -> Iterator[Trial]:
-    """Each mutant, then each drill of theirs with healthy nodes."""
-    accused = [Trial(each, each.drill) for each in mutants]
-    yield from accused
-    yield from (Trial(None, drill) for drill in dict.fromkeys(each.drill for each in accused))
+    """Yield one trial per mutant, then one control per drill used."""
+    mutated = [Trial(each, each.drill) for each in mutants]
+    yield from mutated
+    yield from (Trial(None, drill) for drill in dict.fromkeys(each.drill for each in mutated))
 
 
-def guilty(mutant: Mutant) -> Callable[[Path], Sequence[str]]:
-    """How the program of a node with this bug is started, as a cluster asks for it."""
+def mutant_command(mutant: Mutant) -> Callable[[Path], Sequence[str]]:
+    """Return a function that builds a mutated node's command line from its settings file."""
     program = [sys.executable, "-m", "loadtest.mutants.node", "--mutant", mutant.name]
     return lambda settings: [*program, str(settings)]
 
 
-def hold(trial: Trial, court: Court) -> Row:
-    """Play it, and say what came of it. What cannot be played convicts and acquits nobody."""
+def run_trial(trial: Trial, options: TrialSettings) -> TrialResult:
+    """Run one trial. A drill that cannot run is inconclusive."""
     began = time.monotonic()
     drill = drill_of(trial.drill)
-    topology = drill.changed(court.topology or find(drill.topology))
+    topology = drill.changed(options.topology or find(drill.topology))
     wanted = RunOptions(
-        seed=court.seed,
-        evidence=court.evidence,
+        seed=options.seed,
+        evidence=options.evidence,
         command=COMMAND if trial.mutant is None else f"{COMMAND} {trial.name}",
     )
-    command = node_command if trial.mutant is None else guilty(trial.mutant)
+    command = node_command if trial.mutant is None else mutant_command(trial.mutant)
     try:
         verdict = run_drill(
-            drill, topology, court.root, wanted, court.teller, command=command
+            drill, topology, options.root, wanted, options.teller, command=command
         ).verdict
     except (ClusterError, GeneratorFailed) as problem:
         elapsed_s = time.monotonic() - began
-        return Row(trial, Ruling.INCONCLUSIVE, (), str(problem), elapsed_s)
-    return judged(trial, verdict, time.monotonic() - began)
+        return TrialResult(trial, Ruling.INCONCLUSIVE, (), str(problem), elapsed_s)
+    return evaluate(trial, verdict, time.monotonic() - began)

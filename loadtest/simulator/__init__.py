@@ -1,13 +1,10 @@
-"""Bad days in virtual time, each from one seed: the programs that serve payments in a world that
-loses, delays, repeats, crashes, tears and forgets.
+"""Deterministic simulation testing: runs the real code in virtual time with injected faults.
 
-What runs is the real thing: core, ledger, driver, batcher, engine and front of a node; election,
-session, switching and monitor of the coordinator; the terminals' exchange and the judges of the
-drills. What is replaced is what they stand on: the event loop and its clock (`loop`),
-the wires (`network`, `grpc`), the disks (`disk`, `store`), etcd (`etcd_server`).
+Node, coordinator, client retry and checker code run unchanged. The simulator replaces the event
+loop and clock (`loop`), the network (`network`, `grpc`), disks (`disk`, `store`) and etcd
+(`etcd_server`).
 
-From the outside in: `run` plays seeds. `generator` draws what a day is like and what goes wrong,
-`world` puts it together (`node`, `terminals`, `coordinators`, `operators`), `nemesis` strikes,
-`invariants` are looked at after every step, and the `judge` has the last word; `story` is the log
-of it. `cluster` and `drill` play the drills' own files here.
+Start at `run`. `generator` turns a seed into a `plan`, and `world` builds its hosts. `nemesis`
+schedules the faults and `injector` applies them. `invariants` are checked after every replica step
+and `final_checks` at the end. `cluster` and `drill` run drill files on the simulator.
 """

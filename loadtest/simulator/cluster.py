@@ -1,8 +1,7 @@
-"""A cluster in virtual time, behind the interface of one of real processes: a drill plays on it as
-it is written, and the invariants are looked at after every step of every replica.
+"""Implements the `Cluster` interface on the simulator, so that drills run unchanged.
 
-Its etcd is one simulated server. It is away while no majority of the topology's members is there
-and connected, and as long as they elect another leader.
+One simulated server represents all etcd members. It is unavailable while they lack a connected
+majority and during their leader elections.
 """
 
 from __future__ import annotations
@@ -35,11 +34,11 @@ from deploy.clusters.node_client import NodeStatus, leader_of, node_status
 from deploy.topology import Topology
 from kessai_wire.control_pb2 import MoveReply
 from loadtest.evidence.events import Entry
-from loadtest.simulator.coordinators import SimWatch
+from loadtest.simulator.coordinators import SimCoordinator
 from loadtest.simulator.loop import VirtualLoop
-from loadtest.simulator.network import Manners
-from loadtest.simulator.node import Life, SimNode
-from loadtest.simulator.plan import CLUSTER, ETCD, DiskManners, EtcdManners, Setup
+from loadtest.simulator.network import LinkProfile
+from loadtest.simulator.node import NodeIncarnation, SimNode
+from loadtest.simulator.plan import CLUSTER, ETCD, DiskProfile, EtcdProfile, Setup
 from loadtest.simulator.world import World
 from node.storage.faults import DiskFault
 
@@ -48,23 +47,23 @@ T = TypeVar("T")
 _ELECTION_MS: Final = 700.0
 """How long etcd's members take to elect another leader."""
 
-_LOOK_S: Final = 0.01
-_ANSWER_S: Final = 5.0
+_POLL_S: Final = 0.01
+_RESPONSE_TIMEOUT_S: Final = 5.0
 
 
 class SimulatedCluster(Cluster):
-    """Made of `topology`; so many `terminals` are there from the beginning, and have `rate`
-    customers a second together.
+    """A cluster that runs `topology` in virtual time, checking invariants after every step.
 
-    Whatever lets time pass raises `Violation` as soon as something is that must not be.
+    It includes `terminals` that together send `rate` payments per second. Any method that advances
+    time may raise `Violation`.
     """
 
-    abilities = frozenset(Ability) - {Ability.LOSS}  # TCP sends lost packets again; here are none
+    abilities = frozenset(Ability) - {Ability.LOSS}  # TCP retransmission is not simulated
 
     def __init__(self, topology: Topology, seed: int, *, terminals: int, rate: float) -> None:
         self.topology = topology
         self.world = world = World(seed, _setup(topology, terminals, rate))
-        self._programs: dict[str, SimNode | SimWatch] = dict(world.nodes)
+        self._programs: dict[str, SimNode | SimCoordinator] = dict(world.nodes)
         self._programs |= {each.name: world.watches[each.place] for each in topology.coordinators}
         self._etcd = [member.name for member in topology.etcd]
         self._etcd_up = set(self._etcd)
@@ -73,7 +72,7 @@ class SimulatedCluster(Cluster):
         self._commits_before: dict[str, int] = {}
         self._wrong: tuple[Impairment, ...] = ()
         self._cut: set[tuple[str, str]] = set()
-        """Which hosts of the topology are not heard by which others."""
+        """Blocked (source, destination) pairs of topology hosts."""
 
     # Time ---------------------------------------------------------------------------------------
 
@@ -84,7 +83,7 @@ class SimulatedCluster(Cluster):
         self.world.run(self.world.timeline.now + seconds * 1000)
 
     def _await(self, what: str, there: Callable[[], object], within_s: float) -> None:
-        if not self.wait(there, within_s, _LOOK_S):
+        if not self.wait(there, within_s, _POLL_S):
             raise ClusterError(f"waited {within_s:g} s in vain for {what}")
 
     # Starting and stopping ----------------------------------------------------------------------
@@ -96,7 +95,7 @@ class SimulatedCluster(Cluster):
             return
         chosen = self._chosen(names)
         self._etcd_up |= chosen & set(self._etcd)
-        self._look_at_etcd()
+        self._update_etcd()
         programs = [self._programs[name] for name in sorted(chosen - set(self._etcd))]
         for program in programs:
             program.start()
@@ -111,7 +110,7 @@ class SimulatedCluster(Cluster):
         nodes = [self.world.nodes[name] for name in self._chosen(names) & set(self.world.nodes)]
         for node in nodes:
             node.stop()
-        self.wait(lambda: not any(node.up for node in nodes), grace_s, _LOOK_S)
+        self.wait(lambda: not any(node.up for node in nodes), grace_s, _POLL_S)
         self._end(self._chosen(names))
 
     def kill(self, names: Iterable[str]) -> None:
@@ -123,7 +122,7 @@ class SimulatedCluster(Cluster):
                 self._programs[name].crash()
         self._etcd_up -= set(names)
         self._etcd_paused &= self._etcd_up
-        self._look_at_etcd()
+        self._update_etcd()
 
     def pause(self, names: Iterable[str]) -> None:
         for name in sorted(self._running(names)):
@@ -131,21 +130,21 @@ class SimulatedCluster(Cluster):
                 self._programs[name].pause()
             else:
                 self._etcd_paused.add(name)
-        self._look_at_etcd()
+        self._update_etcd()
 
     def resume(self, names: Iterable[str]) -> None:
         for name in sorted(self._running(names)):
             if name in self._programs:
                 self._programs[name].wake()
         self._etcd_paused -= self._chosen(names)
-        self._look_at_etcd()
+        self._update_etcd()
 
     def running(self) -> tuple[str, ...]:
         programs = (name for name, program in self._programs.items() if program.up)
         return (*sorted(self._etcd_up), *programs)
 
     def _chosen(self, names: Iterable[str]) -> set[str]:
-        """The programs of these names, "site:a" being all that stands there."""
+        """Resolve process names; "site:a" expands to every process in that site."""
         found: set[str] = set()
         for name in names:
             place = name.removeprefix(SITE)
@@ -163,7 +162,7 @@ class SimulatedCluster(Cluster):
             raise ClusterError(f"not running: {', '.join(names)}")
         return found
 
-    # Looking at it, past the simulated network --------------------------------------------------
+    # Inspection, bypassing the simulated network --------------------------------------------------
 
     def statuses(self, timeout_s: float = 1.0) -> dict[str, NodeStatus | None]:
         return {name: self._status(name) for name in self.world.nodes}
@@ -177,13 +176,13 @@ class SimulatedCluster(Cluster):
 
     def view(self) -> ClusterStatus:
         world, written, problem = self.world, None, ""
-        loop = world.desk.loop
-        registry = world.registry(world.desk.name, loop)
+        loop = world.operator.loop
+        registry = world.registry(world.operator.name, loop)
         try:
             written = self._ask(loop, lambda: read_records(registry, CLUSTER))
         except RegistryError as caught:
             problem = str(caught)
-        healthy = {name: name in self._well() for name in self._etcd}
+        healthy = {name: name in self._healthy_members() for name in self._etcd}
         at_ms = world.wall_ms()
         return ClusterStatus(self.topology, self.statuses(), written, healthy, problem, at_ms)
 
@@ -204,21 +203,21 @@ class SimulatedCluster(Cluster):
     def switch_site(self, leader: str, site: str) -> MoveReply:
         return self._move(leader, lambda life: life.engine.switch_site(site))
 
-    def _move(self, node: str, ask: Callable[[Life], Awaitable[MoveReply]]) -> MoveReply:
+    def _move(self, node: str, ask: Callable[[NodeIncarnation], Awaitable[MoveReply]]) -> MoveReply:
         loop, life = self.world.nodes[node].loop, self.world.nodes[node].running
         if loop is None or life is None:
             raise ClusterError(f"{node} does not run")
         return self._ask(loop, lambda: ask(life))
 
     def _ask(self, loop: VirtualLoop, question: Callable[[], Awaitable[T]]) -> T:
-        """Have this done on a process's loop, while time passes."""
+        """Run `question` on a process's loop and advance time until it returns."""
         asked: list[asyncio.Task[T]] = []
 
         async def ask() -> T:
             return await question()
 
         loop.enter(lambda: asked.append(loop.create_task(ask())))
-        self._await("an answer", lambda: asked and asked[0].done(), _ANSWER_S)
+        self._await("an answer", lambda: asked and asked[0].done(), _RESPONSE_TIMEOUT_S)
         return asked[0].result()
 
     # Machines -----------------------------------------------------------------------------------
@@ -229,8 +228,7 @@ class SimulatedCluster(Cluster):
         self.world.nodes[node].lose_disk()
 
     def set_disk(self, node: str, fault: DiskFault | None) -> None:
-        """A simulated disk meets an error once, and somebody begins its node again: a disk that
-        fails for good there is not."""
+        """Set or clear a disk fault. Permanent I/O errors are not supported."""
         disk = self.world.nodes[node].disk
         if fault is None:
             disk.repair()
@@ -263,7 +261,7 @@ class SimulatedCluster(Cluster):
     # The network --------------------------------------------------------------------------------
 
     def set_network(self, wrong: Collection[Impairment]) -> None:
-        """Whoever is wired to a switch that is left takes that one at once."""
+        """Replace the active impairments. Hosts fail over to a surviving switch instantly."""
         for each in wrong:
             if each.needs not in self.abilities or isinstance(each, SwitchLoss):
                 self._lacks(Ability.LOSS)
@@ -277,13 +275,13 @@ class SimulatedCluster(Cluster):
         everybody = {TERMINALS, *self._etcd, *self._programs}
         for host in filter(self._is_unplugged, everybody):
             self._cut |= {pair for each in everybody for pair in ((host, each), (each, host))}
-        self._look_at_etcd()
+        self._update_etcd()
         network = self.world.network
         network.recover()
         for each in wrong:
             if isinstance(each, Delay):
                 links = self._links(product(self._at(each.src), self._at(each.dst)))
-                network.worsen(links, least_ms=each.delay_ms, most_ms=each.delay_ms + 2)
+                network.degrade(links, min_ms=each.delay_ms, max_ms=each.delay_ms + 2)
 
     def impairment_hit(self, impairment: Impairment) -> bool | None:
         """Switches and the links to single etcd members are not simulated, so cannot be seen."""
@@ -323,7 +321,7 @@ class SimulatedCluster(Cluster):
     def _hear(self, one: str, other: str) -> bool:
         return not {(one, other), (other, one)} & self._cut
 
-    def _well(self) -> list[str]:
+    def _healthy_members(self) -> list[str]:
         """The etcd members that have a majority."""
         there = [name for name in self._etcd if name in self._etcd_up - self._etcd_paused]
         return [
@@ -333,9 +331,9 @@ class SimulatedCluster(Cluster):
             >= majority(len(self._etcd))
         ]
 
-    def _look_at_etcd(self) -> None:
-        """Who may reach it, and does anybody lead it? To be called after every change."""
-        well, etcd, network = self._well(), self.world.etcd, self.world.network
+    def _update_etcd(self) -> None:
+        """Recompute etcd's leader and reachability. Call after any process or network change."""
+        well, etcd, network = self._healthy_members(), self.world.etcd, self.world.network
         if self._etcd_leader not in well:
             self._etcd_leader = ""
             etcd.away(refusing=not self._etcd_up)
@@ -346,19 +344,19 @@ class SimulatedCluster(Cluster):
             if well and not any(self._hear(name, member) for member in well):
                 cut |= {(program.name, ETCD), (ETCD, program.name)}
         if gone := network.cut - cut:
-            network.mend(gone, "the network")
+            network.restore_links(gone, "the network")
         if new := cut - network.cut:
-            network.swallow(new, "the network")
+            network.cut_links(new, "the network")
 
     def _elect(self) -> None:
-        well = self._well()
+        well = self._healthy_members()
         if well and not self._etcd_leader:
             self._etcd_leader = well[0]
             self.world.etcd.back()
 
 
 def _setup(topology: Topology, terminals: int, rate: float) -> Setup:
-    """The topology, with links, disks and an etcd that do nothing out of the ordinary."""
+    """Convert a topology to a `Setup` without background network, disk or etcd faults."""
     if any(site.batch_every_ms or site.services for site in topology.sites):
         raise NotAble(f"{topology.cluster}: a simulated site settles all, in real time")
     other_places = topology.places()[len(topology.sites) :]
@@ -370,10 +368,10 @@ def _setup(topology: Topology, terminals: int, rate: float) -> Setup:
         limits=topology.limits,
         witness=next(iter(other_places), ""),
         switching=topology.switching,
-        manners=Manners(late=0.0),
-        disk=DiskManners(stall=0.0),
-        etcd=EtcdManners(answer_lost=0.0, late=0.0),
+        profile=LinkProfile(late=0.0),
+        disk=DiskProfile(stall=0.0),
+        etcd=EtcdProfile(answer_lost=0.0, late=0.0),
         terminals=terminals,
         rate=rate,
-        queue=1_000,  # whoever is not served must be seen
+        queue=1_000,  # queue arrivals so that downtime shows up as latency
     )

@@ -7,17 +7,17 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from loadtest.simulator.disk import SimDisk
-from loadtest.simulator.etcd_client import SimRegistry
+from loadtest.simulator.etcd_client import SimEtcdClient
 from loadtest.simulator.etcd_server import SimEtcd
-from loadtest.simulator.events import Happened, Kind, Listener
-from loadtest.simulator.invariants import Violation, Witness
-from loadtest.simulator.loop import Dice, Timeline, VirtualLoop
+from loadtest.simulator.events import EventKind, Listener, SimEvent
+from loadtest.simulator.invariants import InvariantChecker, Violation
+from loadtest.simulator.loop import SeededRandom, Timeline, VirtualLoop
 from loadtest.simulator.network import Network
 from loadtest.simulator.plan import CLUSTER, ETCD, Setup
 from node.settings import Peer, Settings
 
 UNIX_AT_ZERO_MS: Final = 1_900_000_000_000
-"""What honest wall clocks show when a day begins."""
+"""The Unix time at the start of every run."""
 
 
 @dataclass(slots=True)
@@ -28,10 +28,10 @@ class SimContext:
     """
 
     setup: Setup
-    dice: Dice
+    rngs: SeededRandom
     listeners: Sequence[Listener]
     timeline: Timeline = field(default_factory=Timeline)
-    witness: Witness = field(default_factory=Witness)
+    witness: InvariantChecker = field(default_factory=InvariantChecker)
     disks: dict[str, list[SimDisk]] = field(default_factory=dict)  # by node, the current one last
     violation: Violation | None = None
     promoted_ms: float = -1.0  # when a site was last promoted with loss
@@ -40,33 +40,33 @@ class SimContext:
 
     def __post_init__(self) -> None:
         setup = self.setup
-        self.network = Network(self.timeline, self.dice, self.happened, setup.manners)
-        self.etcd = SimEtcd(self.timeline, self.dice, self.happened, setup.etcd)
+        self.network = Network(self.timeline, self.rngs, self.emit, setup.profile)
+        self.etcd = SimEtcd(self.timeline, self.rngs, self.emit, setup.etcd)
         self.network.attach(self.etcd)
 
-    def happened(self, kind: Kind, who: str, detail: str = "") -> None:
-        """Tell everybody who listens of something that happens now."""
+    def emit(self, kind: EventKind, who: str, detail: str = "") -> None:
+        """Add an event to the trace and send it to all listeners."""
         self.timeline.note(f"{kind} {who} {detail}")
-        if kind is Kind.PROMOTED:
+        if kind is EventKind.PROMOTED:
             self.promoted_ms = self.timeline.now
-        told = Happened(self.timeline.now, kind, who, detail)
+        observed = SimEvent(self.timeline.now, kind, who, detail)
         for listener in self.listeners:
-            listener(told)
+            listener(observed)
 
-    def broken(self, invariant: str, words: str) -> None:
-        """Something is that must not be: the day ends here."""
+    def report_violation(self, invariant: str, words: str) -> None:
+        """Record the first invariant violation and halt the run."""
         if self.violation is None:
             self.violation = Violation(invariant, words)
             self.timeline.halt()
 
     def wall_ms(self, error_ms: float = 0.0) -> int:
-        """What a wall clock shows that is wrong by so much."""
+        """Return the Unix time on a wall clock that is off by `error_ms`."""
         return UNIX_AT_ZERO_MS + int(self.timeline.now + error_ms)
 
-    def registry(self, host: str, loop: VirtualLoop) -> SimRegistry:
-        """The way to etcd for a process of `host` that runs on `loop`."""
+    def registry(self, host: str, loop: VirtualLoop) -> SimEtcdClient:
+        """Create an etcd client for the process of `host` that runs on `loop`."""
         deadline_ms = self.setup.timings.etcd_deadline_ms
-        return SimRegistry(self.etcd, self.network, host, loop, deadline_ms)
+        return SimEtcdClient(self.etcd, self.network, host, loop, deadline_ms)
 
     def settings(self, node: str) -> Settings:
         """A node's settings; a host's name is its address."""

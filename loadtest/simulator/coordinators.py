@@ -1,4 +1,4 @@
-"""The coordinators, one in each place (X5): the real monitor and recorder, on simulated wires."""
+"""Runs the real coordinator code on the simulated network, one per failure domain (X5)."""
 
 from __future__ import annotations
 
@@ -17,34 +17,34 @@ from coordinator.records import Keys, Reach
 from kessai_client.wire import METHODS
 from kessai_wire import settlement_pb2
 from loadtest.client.request import Call
-from loadtest.simulator.events import Kind
-from loadtest.simulator.grpc import NO_LISTENER, Attempt, Status, result, settlement
+from loadtest.simulator.events import EventKind
+from loadtest.simulator.grpc import NO_LISTENER, Attempt, Status, raise_if_failed, settlement
 from loadtest.simulator.grpc import Answer as Told
 from loadtest.simulator.loop import VirtualLoop
-from loadtest.simulator.node import ClusterContext, Life, Process
+from loadtest.simulator.node import ClusterContext, NodeIncarnation, RestartableHost
 from loadtest.simulator.plan import CLUSTER, ETCD
 
 
-class SimWatch(Process):
-    """The coordinator of one place: a host, with one process after another.
+class SimCoordinator(RestartableHost):
+    """A simulated host that runs the coordinator of one failure domain.
 
-    It looks at the nodes as terminals do, over the links from its own name.
+    It probes the nodes through the payment API, as a terminal would.
     """
 
-    def __init__(self, place: str, ground: ClusterContext) -> None:
-        super().__init__(f"watch-{place}", place, ground)
+    def __init__(self, place: str, sim: ClusterContext) -> None:
+        super().__init__(f"watch-{place}", place, sim)
         self._stamps = 0
 
     def start(self) -> None:
-        """A new life, which knows nothing of the one before."""
+        """Start a fresh process, unless one is running."""
         if self.up:
             return
         loop = self._live()
-        self._ground.happened(Kind.RESTART, self.name, f"life {self.life}")
+        self._sim.emit(EventKind.RESTART, self.name, f"life {self.life}")
         loop.enter(partial(self._begin, loop))
 
     def _begin(self, loop: VirtualLoop) -> None:
-        ground, setup = self._ground, self._ground.setup
+        sim, setup = self._sim, self._sim.setup
         settings = CoordinatorSettings(
             cluster=CLUSTER,
             name=self.name,
@@ -54,33 +54,33 @@ class SimWatch(Process):
             switching=setup.switching,
             etcd_deadline_ms=setup.timings.etcd_deadline_ms,
         )
-        registry = ground.registry(self.name, loop)
+        registry = sim.registry(self.name, loop)
         recorder = Recorder(registry, Keys(CLUSTER), self.name, self.site, self.wall_ms)
-        dial = partial(SimLine, ground, self.name)
+        dial = partial(SimProbeChannel, sim, self.name)
         monitor = Monitor(settings, registry, recorder, self.say, dial, self._stamp)
         for work in (recorder.run(), monitor.run()):
-            loop.create_task(work).add_done_callback(result)
+            loop.create_task(work).add_done_callback(raise_if_failed)
 
     def say(self, kind: str, detail: str, facts: Mapping[str, int | str] = NO_FACTS) -> None:
-        """What its process writes into its log."""
-        self._ground.happened(Kind.SAID, self.name, f"{kind}: {detail}")
+        """Emit one of the coordinator's log lines as an event."""
+        self._sim.emit(EventKind.SAID, self.name, f"{kind}: {detail}")
 
     def _stamp(self) -> Stamp:
         self._stamps += 1
         return Stamp(self.wall_ms(), f"{self._stamps:08d}")
 
 
-class SimLine:
-    """The probe's `Line` from address `caller` to `node`."""
+class SimProbeChannel:
+    """A simulated connection over which a coordinator probes one node."""
 
-    def __init__(self, ground: ClusterContext, caller: str, node: str) -> None:
-        self._ground = ground
+    def __init__(self, sim: ClusterContext, caller: str, node: str) -> None:
+        self._sim = sim
         self._caller = caller
         self._node = node
         self._waiting: dict[asyncio.Future[Answer], None] = {}
 
     async def inquire(self, key: str, within_s: float) -> Answer:
-        """The node's real front answers."""
+        """Send an inquiry to the node's real API handler."""
         loop = asyncio.get_running_loop()
         heard: asyncio.Future[Answer] = loop.create_future()
         self._waiting[heard] = None
@@ -91,10 +91,10 @@ class SimLine:
 
         question = settlement_pb2.InquireRequest(idempotency_key=key).SerializeToString()
         path = METHODS[Call.INQUIRE].path
-        attempt: Attempt[Life] = Attempt(
+        attempt: Attempt[NodeIncarnation] = Attempt(
             self._caller, settlement(path, question), within_s * 1000, hear
         )
-        self._ground.nodes[self._node].front.call(attempt, "probe")
+        self._sim.nodes[self._node].front.call(attempt, "probe")
         timer = loop.call_later(within_s, hear, NO_LISTENER)
         try:
             return await heard
@@ -103,12 +103,12 @@ class SimLine:
             del self._waiting[heard]
 
     async def is_there(self, within_s: float) -> bool:
-        """A host's kernel answers also for a process that stands still."""
+        """Whether a TCP connect would succeed, as it does even for a paused process."""
         both = {(self._caller, self._node), (self._node, self._caller)}
-        if both & self._ground.network.cut:
+        if both & self._sim.network.cut:
             await asyncio.sleep(within_s)
             return False
-        return self._ground.nodes[self._node].loop is not None
+        return self._sim.nodes[self._node].loop is not None
 
     async def anew(self) -> None:
         for heard in list(self._waiting):

@@ -1,4 +1,4 @@
-"""A simulated disk: what is synced stays, what is not may vanish; it fills, hangs, fails, lies."""
+"""A simulated disk that can lose unsynced writes, fill up, hang, fail or ignore fsync."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from pathlib import Path
 
 import msgspec
 
-from loadtest.simulator.events import Kind, Teller
+from loadtest.simulator.events import EventKind, EventSink
 from loadtest.simulator.loop import Timeline
-from loadtest.simulator.plan import DiskManners
+from loadtest.simulator.plan import DiskProfile
 from node.ledger.tables import MemoryStorage
 from node.replication.interface import Install
 from node.replication.log import BEGINNING, GENESIS_HASH, Entry
@@ -27,10 +27,10 @@ from node.storage.snapshot import becoming
 
 
 @dataclass(frozen=True, slots=True)
-class Contents:
-    """What is in a snapshot's file: its meta row and the ledger's rows.
+class SnapshotContents:
+    """The metadata and ledger rows in a simulated snapshot file.
 
-    `entries` is in no real file: the log up to the snapshot, for the witness alone.
+    `entries`, the log up to the snapshot, exists only for the invariant checker.
     """
 
     meta: Meta
@@ -39,21 +39,21 @@ class Contents:
 
 
 class SimSnapshot(SnapshotFile, frozen=True):
-    """A snapshot made on a simulated disk, with what is in the file at its path."""
+    """A snapshot file on a simulated disk, with its contents held in memory."""
 
-    contents: Contents
+    contents: SnapshotContents
 
 
 class SimDisk:
-    """The disk of one node's replica `disk_id`; it outlives processes. All of it is durable.
+    """A simulated disk: one replica's durable state, which survives process restarts.
 
-    `entries` is the log from index 1 on: those up to `meta.prune_index` are kept for the witness,
-    and the program is not shown them. `rows` is the ledger as of `meta.applied_index`, `mark` the
-    high-water record, `parts` the snapshots fetched.
+    `entries` is the log from index 1. Pruned entries are kept for the invariant checker but hidden
+    from the node. `rows` is the ledger at `meta.applied_index`, `mark` the high-water record, and
+    `parts` the downloaded snapshots.
     """
 
     def __init__(
-        self, name: str, disk_id: str, timeline: Timeline, draw: random.Random, happened: Teller
+        self, name: str, disk_id: str, timeline: Timeline, rng: random.Random, emit: EventSink
     ) -> None:
         self.name = name
         self.disk_id = disk_id
@@ -61,7 +61,7 @@ class SimDisk:
         self.entries: list[Entry] = []
         self.rows = MemoryStorage()
         self.mark = Mark(disk_id, 0, 0, GENESIS_HASH)
-        self.parts: dict[Path, Contents] = {}
+        self.parts: dict[Path, SnapshotContents] = {}
         self.commits = 0
         self.commit_seconds = 0.0
         self.is_full = False
@@ -69,26 +69,28 @@ class SimDisk:
         """How much longer each sync takes."""
         self._hanging = False
         self.lied = False
-        """Was it ever made to lie?"""
+        """Whether this disk has ever ignored fsync."""
         self.asked = 0
-        """The number of the last write asked for; up to `landed` they are on the disk, up to
-        `vouched` the high-water record covers them."""
+        """The number of the last requested write. Writes up to `landed` are on disk, and those up
+        to `vouched` are covered by the high-water record."""
         self.landed = self.vouched = 0
         self.began_ms = timeline.now
-        self._draw = draw
-        self._happened = happened
+        self._rng = rng
+        self._emit = emit
         self._syncing: Callable[[], None] | None = None
         self._failing = False
         self._unreadable = False
         self._calm = False
-        self._before: tuple[Meta, list[Entry], MemoryStorage, dict[Path, Contents]] | None = None
-        """What will be left of a disk that lies."""
+        self._before: (
+            tuple[Meta, list[Entry], MemoryStorage, dict[Path, SnapshotContents]] | None
+        ) = None
+        """The state that a crash reverts to while fsync is being ignored."""
 
-    # -- looking at it ---------------------------------------------------------------------------
+    # -- inspection --------------------------------------------------------------------------------
 
     @property
     def promised(self) -> int:
-        """The epoch that it has promised to obey."""
+        """The highest durably promised epoch."""
         return self.meta.promised
 
     @property
@@ -99,7 +101,7 @@ class SimDisk:
         return self.entries[index - 1] if index else BEGINNING
 
     def log_after(self, index: int) -> Iterator[Entry]:
-        # The program is not shown what was pruned.
+        # Hide pruned entries from the node.
         return iter(self.entries[max(index, self.meta.prune_index) :])
 
     def check_readable(self) -> None:
@@ -108,29 +110,29 @@ class SimDisk:
             self._unreadable = False
             raise self._error()
 
-    # -- writing to it ---------------------------------------------------------------------------
+    # -- writes ------------------------------------------------------------------------------------
 
-    def begin(self, effect: Callable[[], None], manners: DiskManners) -> float:
-        """A step is being synced: `effect` is what it does to this disk. The seconds it takes."""
+    def begin(self, effect: Callable[[], None], profile: DiskProfile) -> float:
+        """Start a sync that will apply `effect`, and return its duration in seconds."""
         self._syncing = effect
-        draw = self._draw
-        if draw.random() < manners.stall and not self._calm:
-            ms = draw.uniform(manners.most_ms, manners.stall_ms)
+        rng = self._rng
+        if rng.random() < profile.stall and not self._calm:
+            ms = rng.uniform(profile.max_ms, profile.stall_ms)
         else:
-            ms = draw.uniform(manners.least_ms, manners.most_ms)
+            ms = rng.uniform(profile.min_ms, profile.max_ms)
         seconds = (ms + self.slow_ms) / 1000
         self.commits += 1
         self.commit_seconds += seconds
         return seconds
 
     def finish(self) -> None:
-        """It is on the disk. Raises `OSError`: then it may be there at the next start, or not."""
+        """Complete the sync. Raises `OSError`, after which the write may or may not be durable."""
         effect, self._syncing = self._syncing, None
         assert effect is not None, "something was begun"
         try:
             self._check_writable()
         except OSError as problem:
-            if problem.errno == errno.EIO and self._draw.random() < 0.5:
+            if problem.errno == errno.EIO and self._rng.random() < 0.5:
                 effect()
             raise
         effect()
@@ -163,78 +165,80 @@ class SimDisk:
         self.rows = MemoryStorage(contents.rows)
         self.landed = install.number
         del self.parts[file]
-        self._happened(Kind.INSTALLED, self.name, f"index {install.offer.index}")
+        self._emit(EventKind.INSTALLED, self.name, f"index {install.offer.index}")
 
     def stamp_at(self, index: int) -> int:
-        """The time in the newest entry up to `index` that has one (C3), as the program knows it."""
+        """Return the newest timestamp in the log up to `index` (C3)."""
         known = self.entries[self.meta.prune_index : index]
         return newest_stamp(reversed(known), self.meta.prune_stamp_ms)
 
-    # -- what may befall it ----------------------------------------------------------------------
+    # -- faults ------------------------------------------------------------------------------------
 
     def crash(self) -> None:
-        """The process is dead, the power was off: what was not synced is gone, or happens to be
-        there as a whole. Of what a disk synced while it lied, nothing is left."""
+        """Simulate power loss: the write being synced is either lost or applied in full.
+
+        All writes since `lie` are lost.
+        """
         effect, self._syncing = self._syncing, None
         if self._before is not None:
             self.meta, self.entries, self.rows, self.parts = self._before
             self._before = None
             self.landed = self.vouched
-            self._happened(Kind.VANISHED, self.name, "what it said was synced")
-        elif effect is not None and self._draw.random() < 0.5:
+            self._emit(EventKind.VANISHED, self.name, "what it said was synced")
+        elif effect is not None and self._rng.random() < 0.5:
             effect()
         asked, landed = self.asked - self.vouched, self.landed - self.vouched
         if asked and not landed:
-            self._happened(Kind.VANISHED, self.name, f"{asked} writes")
+            self._emit(EventKind.VANISHED, self.name, f"{asked} writes")
         elif landed < asked or not self._covered():
-            self._happened(Kind.TORN, self.name, f"{landed} of {asked} writes came back")
+            self._emit(EventKind.TORN, self.name, f"{landed} of {asked} writes came back")
         self.asked = self.landed = self.vouched = 0
 
     def fail(self) -> None:
-        """The next sync meets an error."""
+        """Fail the next sync with EIO."""
         self._failing = True
 
     def unreadable(self) -> None:
-        """The next read of the log meets an error."""
+        """Fail the next log read with EIO."""
         self._unreadable = True
 
     def fill(self, full: bool) -> None:
-        """There is no room left on it, or some again."""
+        """Set whether the disk is full."""
         self.is_full = full
         if full:
-            self._happened(Kind.DISK_FULL, self.name, "")
+            self._emit(EventKind.DISK_FULL, self.name, "")
 
     def slow(self, ms: float) -> None:
-        """Each sync takes so much longer; 0: no more."""
+        """Add `ms` to every sync; 0 clears the fault."""
         self.slow_ms = ms
         if ms:
-            self._happened(Kind.DISK_SLOW, self.name, f"{ms:.0f} ms")
+            self._emit(EventKind.DISK_SLOW, self.name, f"{ms:.0f} ms")
 
     def hang(self, hanging: bool) -> None:
-        """No sync returns any more, and none fails; or they return again."""
+        """Set whether syncs block indefinitely."""
         self._hanging = hanging
         if hanging:
-            self._happened(Kind.DISK_SLOW, self.name, "it hangs")
+            self._emit(EventKind.DISK_SLOW, self.name, "it hangs")
 
     @property
     def is_syncing(self) -> bool:
-        """Is a step under way?"""
+        """Whether a sync is in progress."""
         return self._syncing is not None
 
     @property
     def is_stuck(self) -> bool:
-        """Is there a sync under way that does not return?"""
+        """Whether a sync is in progress and blocked."""
         return self._hanging and self.is_syncing
 
     def lie(self) -> None:
-        """From now on it only says that it syncs, but for the high-water record; until a crash."""
+        """Ignore fsync until the next crash, except for the high-water record."""
         if self._before is None:
             self.lied = True
             rows = MemoryStorage(self.rows)
             self._before = self.meta, list(self.entries), rows, dict(self.parts)
 
     def repair(self) -> None:
-        """Nothing is wrong with it any more, and it stalls no more; what it said was synced, is."""
+        """Clear all faults, stop random stalls and make all acknowledged writes durable."""
         self._calm = True
         self.is_full = self._failing = self._unreadable = self._hanging = False
         self.slow_ms = 0.0
@@ -251,5 +255,5 @@ class SimDisk:
         return self.mark.index >= len(self.entries) and self.mark.promised >= self.promised
 
     def _error(self) -> OSError:
-        self._happened(Kind.DISK_FAILED, self.name, "")
+        self._emit(EventKind.DISK_FAILED, self.name, "")
         return OSError(errno.EIO, "input/output error", self.name)

@@ -1,4 +1,4 @@
-"""A drill in virtual time: its own file, steps, operators and verdict, on a simulated cluster."""
+"""Runs a drill file on a simulated cluster."""
 
 from __future__ import annotations
 
@@ -22,26 +22,26 @@ from loadtest.drills.watch import ClusterObserver
 from loadtest.evidence.events import EventLog, ServicesProbed
 from loadtest.evidence.metrics import quantile
 from loadtest.load.plan import Progress
-from loadtest.simulator import judge
+from loadtest.simulator import final_checks
 from loadtest.simulator.cluster import SimulatedCluster
 from loadtest.simulator.terminals import BUSINESS_DATE
 
 _TERMINALS: Final = 20
 _RATE: Final = 25.0
-_TO_REST_S: Final = 20.0
+_DRAIN_TIMEOUT_S: Final = 20.0
 
 
 def play_drill(drill: Drill, seed: int, keep: Path) -> tuple[DrillVerdict, EventLog]:
-    """The verdict, and what happened; `keep` is the folder for what operators leave.
+    """Run a drill and return its verdict and event log. Operator output goes in `keep`.
 
-    Raises `Violation` where something is, after any step, that must not be.
+    Raises `Violation` if an invariant is violated.
     """
     topology = drill.changed(find(drill.topology))
     with SimulatedCluster(topology, seed, terminals=_TERMINALS, rate=_RATE) as cluster:
         cluster.start()
         log = EventLog(clock=cluster.now_ms)
         load = LoadControl(cluster, _RATE, _TERMINALS, BUSINESS_DATE, log, fitted=True)
-        shops = load.generator = Shops(cluster, load)
+        shops = load.generator = SimLoadGenerator(cluster, load)
         observer = ClusterObserver(cluster, log)
         nemesis = Nemesis(cluster, observer, log)
         operators = ScriptedOperator(cluster, observer, log, keep)
@@ -51,11 +51,11 @@ def play_drill(drill: Drill, seed: int, keep: Path) -> tuple[DrillVerdict, Event
         course = summarise_events(log.events)
         offered = [len(each.offered) for each in log.events if isinstance(each, ServicesProbed)]
         course = replace(course, services=min(offered, default=None))
-        return judge_evidence(drill.thresholds, course, judge.evidence(cluster.world)), log
+        return judge_evidence(drill.thresholds, course, final_checks.evidence(cluster.world)), log
 
 
-class Shops:
-    """The cluster's terminals, as `load` wants them: see `loadtest.drills.load_control.Load`."""
+class SimLoadGenerator:
+    """Presents the simulated terminals to a drill as its load generator."""
 
     def __init__(self, cluster: SimulatedCluster, load: LoadControl) -> None:
         self._cluster = cluster
@@ -67,10 +67,10 @@ class Shops:
         self._look_later()
 
     def check(self) -> None:
-        """They never end by themselves."""
+        """Do nothing: simulated terminals cannot exit unexpectedly."""
 
     def change_rate(self, times: float) -> None:
-        """Raises `ClusterError` for any other than theirs."""
+        """Raises `ClusterError` unless `times` is 1: the rate is fixed."""
         if times != 1:
             raise ClusterError("simulated terminals have one rate")
 
@@ -79,7 +79,7 @@ class Shops:
         raise ClusterError("simulated terminals have one business date")
 
     def survey(self, within_s: float) -> ServicesProbed:
-        """Customers with one payment of each service come to a terminal each."""
+        """Send one payment per service, each from its own terminal, to see which are available."""
         self._rounds += 1
         requests = one_of_each(self._rounds, BUSINESS_DATE)
         for terminal, request in zip(self._world.terminals, requests, strict=False):
@@ -93,15 +93,15 @@ class Shops:
         return surveyed(requests, heard())
 
     def close(self) -> None:
-        """No more customers; until all are served, and every replica is at rest."""
+        """Stop arrivals, then wait for terminals to drain and replicas to converge."""
         self._mark("arrivals stopped")
         for terminal in self._world.terminals:
             terminal.stop()
-        self._cluster.wait(self._at_rest, _TO_REST_S, 0.25)
+        self._cluster.wait(self._at_rest, _DRAIN_TIMEOUT_S, 0.25)
 
     def _at_rest(self) -> bool:
         idle = all(terminal.idle for terminal in self._world.terminals)
-        return idle and not judge.converged(self._world)
+        return idle and not final_checks.why_not_converged(self._world)
 
     def _mark(self, name: str) -> None:
         self._world.lines.append(Mark(name, self._cluster.now_ms()))
@@ -110,7 +110,7 @@ class Shops:
         self._world.timeline.after(1_000.0, self._look)
 
     def _look(self) -> None:
-        """Tell of the last second, as the load generator does."""
+        """Report the last second's progress, as the real load generator does."""
         self._look_later()
         lines, self._heard = self._world.lines[self._heard :], len(self._world.lines)
         heard = [each for each in lines if isinstance(each, ResultRecord)]

@@ -1,4 +1,4 @@
-"""A process's way to the simulated etcd: connecting, asking, and what silence means."""
+"""The client for the simulated etcd: connections, requests, watches and timeouts."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from coordinator.keyvalue import (
     Unchanged,
 )
 from loadtest.simulator.etcd_server import SimEtcd
-from loadtest.simulator.etcd_state import News, Watch
+from loadtest.simulator.etcd_state import Watch, WatchResponse
 from loadtest.simulator.loop import VirtualLoop
 from loadtest.simulator.network import Network
 
 T = TypeVar("T")
 
 
-class SimRenewing:
-    """Renewals of one lease: `coordinator.keyvalue.Renewing`."""
+class SimLeaseKeepAlive:
+    """Renews one lease on the simulated etcd."""
 
-    def __init__(self, registry: SimRegistry, lease: int) -> None:
+    def __init__(self, registry: SimEtcdClient, lease: int) -> None:
         self._registry = registry
         self._lease = lease
 
@@ -42,17 +42,17 @@ class SimRenewing:
             raise Unavailable("etcd: no answer to a renewal in time") from None
 
     def close(self) -> None:
-        """Nothing is under way between renewals."""
+        """Do nothing: no stream stays open between renewals."""
 
 
-class SimWatching:
-    """One watch: `coordinator.keyvalue.Watching`. `ended` is called when it is closed.
+class SimWatchStream:
+    """The client side of a watch on the simulated etcd.
 
-    It knows everything up to a revision, and asks again where something before its news is missing.
+    Tracks the last revision received and requests a resend after a gap. Calls `ended` on close.
     """
 
     def __init__(
-        self, registry: SimRegistry, prefix: str, start: int, ended: Callable[[], object]
+        self, registry: SimEtcdClient, prefix: str, start: int, ended: Callable[[], object]
     ) -> None:
         self._registry = registry
         self._ended = ended
@@ -61,20 +61,20 @@ class SimWatching:
         self._watch = Watch(registry.host, prefix, self._have, self._deliver)
         self._changes: tuple[Changed, ...] = ()
         self._sign = False
-        self._trouble: RegistryError | None = None
+        self._error: RegistryError | None = None
         self._news: asyncio.Future[None] | None = None
         self._closed = False
         registry.send("watch", lambda: self._watches.follow(self._watch))
 
     async def read(self, within_s: float) -> tuple[Changed, ...] | None:
-        if not (self._sign or self._trouble):
+        if not (self._sign or self._error):
             self._news = self._registry.loop.create_future()
             await asyncio.wait({self._news}, timeout=within_s)
         if self._sign:
             changes, self._changes, self._sign = self._changes, (), False
             return changes
-        if self._trouble is not None:
-            raise self._trouble
+        if self._error is not None:
+            raise self._error
         return None
 
     async def ask_progress(self, within_s: float) -> None:
@@ -87,23 +87,23 @@ class SimWatching:
         if not self._closed:
             self._closed = True
             self._ended()
-            # What is left of a dead process sends nothing when it is swept up.
+            # A dead process must not send while it is garbage-collected.
             if self._registry.loop.alive:
                 self._forget()
 
-    def _deliver(self, news: News) -> None:
-        """As etcd: send it."""
+    def _deliver(self, news: WatchResponse) -> None:
+        """Send a response from etcd to this client."""
         self._registry.send_back("watched changes", lambda: self._hear(news))
 
-    def _hear(self, news: News) -> None:
-        """As the host, though perhaps in a later life: that one knows of no such watch."""
+    def _hear(self, news: WatchResponse) -> None:
+        """Handle a response. If the process has since restarted, cancel the watch."""
         if self._closed or not self._registry.loop.alive:
             self._forget()
             return
-        if news.trouble is not None:
-            self._trouble = news.trouble
+        if news.error is not None:
+            self._error = news.error
         elif news.after > self._have:
-            self._ask()  # something before it was lost, or comes later
+            self._ask()  # an earlier response was lost or reordered
             return
         else:
             self._changes += tuple(c for c in news.changes if c.mod_revision > self._have)
@@ -120,15 +120,15 @@ class SimWatching:
         self._registry.send("end of a watch", lambda: self._watches.forget(self._watch))
 
 
-_CONNECTING: Final = 1 / 3
-"""The share of a request's deadline that connecting may take before it."""
+_CONNECT_SHARE: Final = 1 / 3
+"""The connect timeout as a fraction of the request deadline."""
 
 
-class SimRegistry:
-    """One life's way from `host` to etcd, used on `loop`; `deadline_ms` bounds one request.
+class SimEtcdClient:
+    """One process's client for the simulated etcd, with a deadline per request.
 
-    A connection is made before anything is asked, so that what fails then was definitely not done,
-    and made anew after every silence.
+    It connects before the first request and after every timeout. A request that fails to connect
+    has definitely not been applied.
     """
 
     def __init__(
@@ -140,23 +140,23 @@ class SimRegistry:
         self._network = network
         self._deadline_s = deadline_ms / 1000
         self._connected = False
-        # In the order they were begun.
-        self._open: dict[SimWatching, None] = {}
+        # An insertion-ordered set, for determinism.
+        self._open: dict[SimWatchStream, None] = {}
 
     @property
     def endpoint(self) -> str:
-        """Its name."""
+        """The simulated server's address."""
         return self.etcd.name
 
     def watch_closely(self, closely: bool) -> None:
-        """One address stands for all members: there is no other to turn to."""
+        """Do nothing: there is no other endpoint to fail over to."""
 
     async def tend(self) -> None:
         """See `watch_closely`."""
         await self.loop.create_future()
 
     async def check_versions(self) -> None:
-        """This one is new enough."""
+        """Do nothing: the simulated server is always supported."""
 
     async def transact(
         self,
@@ -185,23 +185,23 @@ class SimRegistry:
         revoke = partial(self.etcd.revoke, self.host, lease)
         await self._ask("revocation of a lease", revoke, write=True)
 
-    async def watch(self, prefix: str, start: int) -> SimWatching:
+    async def watch(self, prefix: str, start: int) -> SimWatchStream:
         await self._connect()
-        watching = SimWatching(self, prefix, start, lambda: self._open.pop(watching, None))
+        watching = SimWatchStream(self, prefix, start, lambda: self._open.pop(watching, None))
         self._open[watching] = None
         return watching
 
-    async def renewals(self, lease: int) -> SimRenewing:
+    async def renewals(self, lease: int) -> SimLeaseKeepAlive:
         await self._connect()
-        return SimRenewing(self, lease)
+        return SimLeaseKeepAlive(self, lease)
 
     async def close(self) -> None:
-        """End the watches; whoever waits for an answer has been cancelled."""
+        """Close all watches. Pending requests must already be cancelled."""
         for watching in list(self._open):
             watching.close()
 
     def _words(self, keys: Sequence[str]) -> str:
-        """What is written, for the story: each kind of key once."""
+        """Describe the kinds of key written, for the run log."""
         prefix = self.etcd.keys.prefix
         kinds = dict.fromkeys(key.removeprefix(prefix).partition("/")[0] for key in keys)
         return " and ".join(kinds)
@@ -209,22 +209,22 @@ class SimRegistry:
     # -- the connection --------------------------------------------------------------------------
 
     def send(self, what: str, receive: Callable[[], None]) -> None:
-        """Carry something to etcd, if it arrives."""
+        """Send a message to etcd; delivery is not guaranteed."""
         self._network.send(self.host, self.etcd.name, receive, what, stream=True)
 
     def send_back(self, what: str, receive: Callable[[], None]) -> None:
-        """Carry something from etcd to the host, if it arrives: in whatever life it is then."""
+        """Send a message from etcd to whichever process the host runs when it arrives."""
         self._network.send(self.etcd.name, self.host, receive, what, stream=True)
 
     def doubt(self) -> None:
-        """Nothing was heard where something should have been."""
+        """Drop the connection, so that the next request reconnects."""
         self._connected = False
 
     async def _connect(self) -> None:
         if self._connected:
             return
         try:
-            await self.request("greeting", bool, self._deadline_s * _CONNECTING)
+            await self.request("greeting", bool, self._deadline_s * _CONNECT_SHARE)
         except TimeoutError:
             raise Unavailable("etcd does not take connections") from None
         self._connected = True
@@ -240,9 +240,9 @@ class SimRegistry:
     async def request(
         self, what: str, work: Callable[[], T], within_s: float, *, write: bool = False
     ) -> T:
-        """Have etcd do `work`; returns or raises what came of it.
+        """Run `work` on the server and return its result or raise its error.
 
-        Raises `TimeoutError` for silence, `Unavailable` where the connection was refused.
+        Raises `TimeoutError` without a response and `Unavailable` if the connection is refused.
         """
         answer: asyncio.Future[T | RegistryError] = self.loop.create_future()
 

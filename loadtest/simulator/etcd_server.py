@@ -1,8 +1,7 @@
-"""An etcd in virtual time: linearizable, with leases and watches, and with the habits that hurt.
+"""A linearizable etcd in virtual time, with leases, watches and realistic failures.
 
-An answer may be lost after its request took effect; a request may take effect when its sender has
-long given it up; a lease ends at any moment etcd may end it, and lives on when etcd was away; a
-watch lags, and finds its history compacted. What is never in doubt is what etcd holds.
+A response may be lost after its request was applied, and a request may be applied after the client
+timed out. Leases may expire late and are extended by an outage. Watches may lag or hit compaction.
 """
 
 from __future__ import annotations
@@ -24,25 +23,28 @@ from coordinator.keyvalue import (
 from coordinator.records import Keys, LeaderRecord
 from coordinator.transactions import LeaderChanged, seen_in_change
 from loadtest.simulator.etcd_state import Keyspace, Lease, Lessor, Watches
-from loadtest.simulator.events import Kind, Teller
-from loadtest.simulator.loop import Dice, Timeline, VirtualLoop
-from loadtest.simulator.plan import CLUSTER, ETCD, EtcdManners
+from loadtest.simulator.events import EventKind, EventSink
+from loadtest.simulator.loop import SeededRandom, Timeline, VirtualLoop
+from loadtest.simulator.plan import CLUSTER, ETCD, EtcdProfile
 
 T = TypeVar("T")
 
 _COMPACTING_MS: Final = (3_000.0, 12_000.0)
-"""How long until the history is compacted again: least and most."""
+"""Min and max interval between compactions."""
 
 _REFUSING: Final = 0.4
-"""The share of absences in which connections are refused; else etcd just says nothing."""
+"""The fraction of outages that refuse connections; the others time out."""
 
 _STRANDED: Final = 0.3
-"""The share of writes, on their way when etcd went, that take effect when it is back."""
+"""The fraction of writes caught by an outage that are applied after it."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Request:
-    """`perform` does it and says what came of it; `fate` and `spare` are by lot, below 1."""
+    """A pending etcd request, with the random numbers that decide its delay or loss.
+
+    `perform` applies it and returns a function that sends the response.
+    """
 
     who: str
     what: str
@@ -53,60 +55,60 @@ class _Request:
 
 
 class SimEtcd:
-    """One etcd; a `network.Host`. The first part is for the world, the second for registries.
+    """A simulated etcd server attached to the simulated network.
 
-    `manners` may be changed at any time. `configuration` was made at `revision`; `leader` holds the
-    leader key since `epoch`, and 0 is nobody.
+    `profile` may be changed at any time. `configuration` was written at `revision`. `leader` has
+    held the leader key since `epoch`, which is 0 while the key is absent.
     """
 
     def __init__(
         self,
         timeline: Timeline,
-        dice: Dice,
-        happened: Teller,
-        manners: EtcdManners,
+        rngs: SeededRandom,
+        emit: EventSink,
+        profile: EtcdProfile,
     ) -> None:
         self.name = ETCD
-        self.manners = manners
+        self.profile = profile
         self.keys = Keys(CLUSTER)
         self.present = True
-        """Is it there? `away` and `back` change that."""
+        """False during an outage, between `away` and `back`."""
         self._timeline = timeline
-        self._dice = dice
-        self._draw = dice.of("etcd")
-        self._happened = happened
-        self._process = VirtualLoop(self.name, timeline, self._draw)
+        self._rngs = rngs
+        self._rng = rngs.of("etcd")
+        self._emit = emit
+        self._process = VirtualLoop(self.name, timeline, self._rng)
         self.loop: VirtualLoop | None = self._process
         self.leases = Lessor(
-            timeline, dice.of("leases"), lambda: self.manners.slack_ms, self._ended
+            timeline, rngs.of("leases"), lambda: self.profile.slack_ms, self._ended
         )
         self.keyspace = Keyspace(self.leases)
-        self.watches = Watches(timeline, dice, self.keyspace, lambda: self.manners.watch_ms)
+        self.watches = Watches(timeline, rngs, self.keyspace, lambda: self.profile.watch_ms)
         self._stranded: list[_Request] = []
         self.configuration: Configuration | None = None
         self.leader: LeaderRecord | None = None
         self.revision = self.epoch = 0
         self._compact_later()
 
-    # -- for the world ---------------------------------------------------------------------------
+    # -- faults ------------------------------------------------------------------------------------
 
     def away(self, *, refusing: bool | None = None) -> None:
-        """Nothing takes effect and nobody is answered, until `back`.
+        """Start an outage that lasts until `back`.
 
-        `refusing`: are connections refused, or does it just say nothing? None: by lot.
+        `refusing` selects refused connections over timeouts; None chooses at random.
         """
         if not self.present:
             return
-        by_lot = self._draw.random() < _REFUSING
+        by_lot = self._rng.random() < _REFUSING
         self.present = False
         self.watches.end()
         self.leases.rest()
         if by_lot if refusing is None else refusing:
             self.loop = None
-        self._happened(Kind.ETCD_AWAY, ETCD, "silent" if self.loop else "refuses connections")
+        self._emit(EventKind.ETCD_AWAY, ETCD, "silent" if self.loop else "refuses connections")
 
     def back(self) -> None:
-        """It is there again: every lease has its full time, and a few old requests take effect."""
+        """End the outage: reset every lease's TTL and apply some delayed writes."""
         if self.present:
             return
         self.present = True
@@ -115,12 +117,12 @@ class SimEtcd:
         self.leases.resume()
         stranded, self._stranded = self._stranded, []
         for request in stranded:
-            wait = self._draw.uniform(0, self.manners.late_ms)
+            wait = self._rng.uniform(0, self.profile.late_ms)
             self._later(wait, request, late=True)
-        self._happened(Kind.ETCD_BACK, ETCD, "")
+        self._emit(EventKind.ETCD_BACK, ETCD, "")
 
     def expire(self, owner: str) -> None:
-        """The leases of host `owner` end now, renewed or not: etcd was slow to hear of it."""
+        """Expire the leases of host `owner` now, as if its renewals had been delayed."""
         if self.present:
             self.leases.expire(lambda lease: lease.owner == owner)
 
@@ -135,11 +137,13 @@ class SimEtcd:
         *,
         write: bool,
     ) -> None:
-        """A request of host `who` has arrived: do `work` soon and give `reply` what came of it, or
-        do one of them only, or neither."""
-        draw = self._dice.of(f"etcd {who}")
-        manners = self.manners
-        soon = draw.uniform(manners.least_ms, manners.most_ms)
+        """Schedule `work` for host `who` and pass its result to `reply`.
+
+        The request or its response may be lost.
+        """
+        rng = self._rngs.of(f"etcd {who}")
+        profile = self.profile
+        soon = rng.uniform(profile.min_ms, profile.max_ms)
 
         def perform() -> Callable[[], None]:
             try:
@@ -148,10 +152,10 @@ class SimEtcd:
                 result = problem
             return lambda: reply(result)
 
-        request = _Request(who, what, write, perform, draw.random(), draw.random())
-        late = write and request.fate < manners.late
+        request = _Request(who, what, write, perform, rng.random(), rng.random())
+        late = write and request.fate < profile.late
         if late:
-            soon += request.spare * manners.late_ms
+            soon += request.spare * profile.late_ms
         self._later(soon, request, late=late)
 
     def transact(
@@ -161,7 +165,7 @@ class SimEtcd:
         then: Sequence[Operation],
         otherwise: Sequence[Operation] = (),
     ) -> Outcome:
-        """One transaction of host `who`, there and then. Raises `LeaseGone`."""
+        """Apply a transaction from host `who` immediately. Raises `LeaseGone`."""
         before = self.keyspace.revision
         outcome = self.keyspace.transact(guards, then, otherwise)
         if outcome.revision > before:
@@ -173,25 +177,25 @@ class SimEtcd:
         self.leases.revoke(number)
         self._unbind(who, number)
 
-    # -- what becomes of requests ----------------------------------------------------------------
+    # -- request execution -------------------------------------------------------------------------
 
     def _later(self, ms: float, request: _Request, *, late: bool) -> None:
         self._timeline.after(ms, lambda: self._do(request, late=late))
 
     def _do(self, request: _Request, *, late: bool) -> None:
-        """`late`: nobody waits for it any more."""
+        """Apply a request. `late` means that its client has already timed out."""
         if not self.present:
             if request.write and request.spare < _STRANDED:
                 self._stranded.append(request)
             return
         before = self.keyspace.revision
         reply = request.perform()
-        if not late and request.fate >= self.manners.late + self.manners.answer_lost:
+        if not late and request.fate >= self.profile.late + self.profile.answer_lost:
             reply()
         elif self.keyspace.revision > before:
-            self._happened(Kind.LATE if late else Kind.ANSWER_LOST, request.who, request.what)
+            self._emit(EventKind.LATE if late else EventKind.ANSWER_LOST, request.who, request.what)
 
-    # -- what changes ----------------------------------------------------------------------------
+    # -- change tracking ---------------------------------------------------------------------------
 
     def _changed(self, who: str, changes: tuple[Changed, ...]) -> None:
         for change in changes:
@@ -208,20 +212,20 @@ class SimEtcd:
         if former is not None and former.active_site != now.active_site:
             lossy = bool(now.given_up - former.given_up)
             what = f"site {now.active_site} instead of {former.active_site}, revision {revision}"
-            self._happened(Kind.PROMOTED if lossy else Kind.SITE_SWITCHED, who, what)
+            self._emit(EventKind.PROMOTED if lossy else EventKind.SITE_SWITCHED, who, what)
 
     def _ended(self, number: int, lease: Lease) -> None:
         self._unbind(lease.owner, number)
-        self._happened(Kind.LEASE_EXPIRED, lease.owner, f"lease {number}")
+        self._emit(EventKind.LEASE_EXPIRED, lease.owner, f"lease {number}")
 
     def _unbind(self, who: str, number: int) -> None:
         self.transact(who, (), [Delete(key) for key in self.keyspace.bound(number)])
 
-    # -- the rest --------------------------------------------------------------------------------
+    # -- compaction --------------------------------------------------------------------------------
 
     def _compact_later(self) -> None:
         def now() -> None:
             self.keyspace.compact()
             self._compact_later()
 
-        self._timeline.after(self._draw.uniform(*_COMPACTING_MS), now)
+        self._timeline.after(self._rng.uniform(*_COMPACTING_MS), now)

@@ -1,7 +1,6 @@
-"""What an etcd holds: keys with the revision of their last change, and the history of all changes.
+"""The simulated etcd's state: keys, revision history, leases and watches.
 
-Every change makes a revision, however many keys it touches; guards compare revisions, as etcd's
-do. Leases are known here by number only.
+As in etcd, a transaction creates one revision however many keys it changes.
 """
 
 from __future__ import annotations
@@ -26,18 +25,18 @@ from coordinator.keyvalue import (
     Unavailable,
     Unchanged,
 )
-from loadtest.simulator.loop import Dice, Event, Timeline
+from loadtest.simulator.loop import Event, SeededRandom, Timeline
 
 
 class Keyspace:
-    """The keys of one etcd. `leases`: those that exist, by number."""
+    """An in-memory etcd key-value store with revisions. `leases` holds the valid lease IDs."""
 
     def __init__(self, leases: Container[int]) -> None:
         self._leases = leases
         self._pairs: dict[str, KeyValue] = {}
         self._history: list[tuple[int, tuple[Changed, ...]]] = []
         self.revision = 1
-        """That of the last change; an empty etcd is at 1."""
+        """The latest revision; an empty store is at 1."""
         self.compacted = 0
         """The history begins at this revision."""
 
@@ -52,7 +51,7 @@ class Keyspace:
         return Listing(self.revision, tuple(self._pairs[key] for key in keys))
 
     def bound(self, lease: int) -> Sequence[str]:
-        """The keys that go when `lease` goes, in the order they go in."""
+        """Return the keys attached to `lease`, in deletion order."""
         return sorted(key for key, pair in self._pairs.items() if pair.lease == lease)
 
     def transact(
@@ -61,8 +60,7 @@ class Keyspace:
         then: Sequence[Operation],
         otherwise: Sequence[Operation] = (),
     ) -> Outcome:
-        """One transaction. Raises `LeaseGone`, and has done nothing, where it would bind a key to a
-        lease there is not."""
+        """Apply a transaction. Raises `LeaseGone`, changing nothing, for an unknown lease."""
         holds = all(self._unchanged(guard) for guard in guards)
         chosen = then if holds else otherwise
         for operation in chosen:
@@ -114,7 +112,7 @@ class Keyspace:
 
 @dataclass(slots=True)
 class Lease:
-    """A lease of host `owner`, for `ttl_ms` milliseconds at a time."""
+    """A simulated etcd lease: its owning host, TTL and scheduled expiry."""
 
     owner: str
     ttl_ms: float
@@ -122,18 +120,20 @@ class Lease:
 
 
 class Lessor:
-    """All leases, by number. `ended` hears of each that ran out; `slack_ms` says by how much a
-    lease may outlive its time."""
+    """Grants, renews and expires simulated etcd leases.
+
+    Calls `ended` on each expiry, which may be up to `slack_ms` late.
+    """
 
     def __init__(
         self,
         timeline: Timeline,
-        draw: random.Random,
+        rng: random.Random,
         slack_ms: Callable[[], float],
         ended: Callable[[int, Lease], None],
     ) -> None:
         self._timeline = timeline
-        self._draw = draw
+        self._rng = rng
         self._slack_ms = slack_ms
         self._ended = ended
         self._leases: dict[int, Lease] = {}
@@ -143,14 +143,14 @@ class Lessor:
         return number in self._leases
 
     def grant(self, owner: str, ttl_s: int) -> int:
-        """A new lease; its number."""
+        """Create a lease and return its ID."""
         self._last += 1
         lease = self._leases[self._last] = Lease(owner, ttl_s * 1000.0)
         self._extend(self._last, lease)
         return self._last
 
     def renew(self, number: int) -> float:
-        """The seconds the lease has from now on, 0 if there is none."""
+        """Renew a lease and return its TTL in seconds, or 0 if it does not exist."""
         lease = self._leases.get(number)
         if lease is None:
             return 0.0
@@ -158,31 +158,31 @@ class Lessor:
         return lease.ttl_ms / 1000
 
     def revoke(self, number: int) -> None:
-        """End a lease; nobody hears of it. Raises `LeaseGone`."""
+        """Remove a lease without calling `ended`. Raises `LeaseGone`."""
         if number not in self._leases:
             raise LeaseGone("etcdserver: requested lease not found")
         self._stop(self._leases.pop(number))
 
     def expire(self, which: Callable[[Lease], bool]) -> None:
-        """End each of `which`, now."""
+        """Expire every lease that matches `which`."""
         for number, lease in list(self._leases.items()):
-            # Whoever hears of one may end another.
+            # An expiry callback may remove another lease.
             if number in self._leases and which(lease):
                 self._end(number)
 
     def rest(self) -> None:
-        """etcd is away: no lease ends."""
+        """Suspend expiry during an outage."""
         for lease in self._leases.values():
             self._stop(lease)
 
     def resume(self) -> None:
-        """etcd has a new leader, which gives every lease its full time again."""
+        """Reset every lease's TTL, as a new etcd leader does."""
         for number, lease in self._leases.items():
             self._extend(number, lease)
 
     def _extend(self, number: int, lease: Lease) -> None:
         self._stop(lease)
-        lasts = lease.ttl_ms + self._draw.uniform(0, self._slack_ms())
+        lasts = lease.ttl_ms + self._rng.uniform(0, self._slack_ms())
         lease.end = self._timeline.after(lasts, lambda: self._end(number))
 
     def _end(self, number: int) -> None:
@@ -197,78 +197,82 @@ class Lessor:
 
 
 @dataclass(frozen=True, slots=True)
-class News:
-    """All changes under a watch's prefix after one revision and up to another.
+class WatchResponse:
+    """The changes under a watched prefix in the revisions (`after`, `upto`].
 
-    `trouble`: nothing more will come, because of this.
+    An `error` ends the watch.
     """
 
     after: int
     upto: int
     changes: tuple[Changed, ...] = ()
-    trouble: RegistryError | None = None
+    error: RegistryError | None = None
 
 
 @dataclass(slots=True, eq=False)
 class Watch:
-    """A watch of `prefix` by host `who`; it has been told everything up to the revision `sent`."""
+    """Server-side state of one etcd watch; changes up to revision `sent` have been sent."""
 
     who: str
     prefix: str
     sent: int
-    deliver: Callable[[News], None]
+    deliver: Callable[[WatchResponse], None]
     due: bool = False
 
 
 class Watches:
-    """All watches of the etcd that holds `keyspace`; `lag_ms` says how late they may be told."""
+    """Delivers the simulated etcd's changes to its watchers, up to `lag_ms` late."""
 
     def __init__(
-        self, timeline: Timeline, dice: Dice, keyspace: Keyspace, lag_ms: Callable[[], float]
+        self,
+        timeline: Timeline,
+        rngs: SeededRandom,
+        keyspace: Keyspace,
+        lag_ms: Callable[[], float],
     ) -> None:
         self._timeline = timeline
-        self._dice = dice
+        self._rngs = rngs
         self._keyspace = keyspace
         self._lag_ms = lag_ms
         self._present = True
-        # In the order they came; a set would have none.
+        # An insertion-ordered set, for determinism.
         self._watches: dict[Watch, None] = {}
 
     def follow(self, watch: Watch) -> None:
-        """Tell `watch` what changed since it was last told, and whatever changes from now on."""
+        """Register `watch` and send the changes that it has missed."""
         if self._present:
             self._watches[watch] = None
             self._pump(watch)
 
     def progress(self, watch: Watch, have: int) -> None:
-        """Tell `watch`, which knows everything up to `have`, the rest, or that this is all."""
+        """Resend the changes after revision `have`, or an empty response if there are none."""
         if not self._present:
             return
         if watch in self._watches:
             watch.sent = have
             self._pump(watch)
         else:
-            watch.deliver(News(have, have, trouble=Unavailable("etcd knows no such watch")))
+            watch.deliver(WatchResponse(have, have, error=Unavailable("etcd knows no such watch")))
 
     def forget(self, watch: Watch) -> None:
-        """Tell it nothing more."""
+        """Unregister `watch`."""
         self._watches.pop(watch, None)
 
     def changed(self, changes: tuple[Changed, ...]) -> None:
-        """A revision was made: tell everybody whom it concerns."""
+        """Schedule delivery to every watch whose prefix matches a change."""
         for watch in self._watches:
             if not watch.due and any(change.key.startswith(watch.prefix) for change in changes):
                 watch.due = True
-                lag = self._dice.of(f"etcd tells {watch.who}").uniform(0, self._lag_ms())
+                lag = self._rngs.of(f"etcd tells {watch.who}").uniform(0, self._lag_ms())
                 self._timeline.after(lag, partial(self._pump, watch))
 
     def end(self) -> None:
-        """etcd is away: members without a leader end their watches, and take no new ones."""
+        """Drop all watches and reject new ones, as an etcd member without a leader does."""
         self._present = False
         self._watches.clear()
 
     def begin(self) -> None:
-        """etcd is back."""
+        """Accept watches again."""
         self._present = True
 
     def _pump(self, watch: Watch) -> None:
@@ -280,7 +284,7 @@ class Watches:
             changes = self._keyspace.since(after, watch.prefix)
         except Compacted as problem:
             self.forget(watch)
-            watch.deliver(News(after, upto, trouble=problem))
+            watch.deliver(WatchResponse(after, upto, error=problem))
         else:
             watch.sent = upto
-            watch.deliver(News(after, upto, changes))
+            watch.deliver(WatchResponse(after, upto, changes))

@@ -1,9 +1,8 @@
-"""What is told of a day as it passes: for its log, for its sums, and for troubles that wait.
+"""Events observed during a run, used for its log, statistics and fault triggers.
 
-A fault at a random time strikes a cluster that just serves. So a trouble may wait for a `Moment`
-where a protocol breaks, if it breaks anywhere, and which lasts a millisecond: a promise that is on
-no disk yet, a set change that etcd has and its leader does not know of. Each is recognised from
-what is told of one step, and nothing else.
+A randomly timed fault usually hits a cluster in steady state. Faults can therefore wait for a
+`ProtocolPoint`: a brief, vulnerable state, such as a promise that is not yet on disk. Each point is
+recognised from a single step or event.
 """
 
 from __future__ import annotations
@@ -31,8 +30,8 @@ from node.replication.messages import Handover, Offer, Promise, Refuse
 from node.replication.takeover import Takeover
 
 
-class Kind(StrEnum):
-    """What may happen, beside the steps of replicas. The words are those of the sums."""
+class EventKind(StrEnum):
+    """The kinds of simulation event other than replica steps. Values label the statistics."""
 
     # processes
     CRASH = "crash"
@@ -41,10 +40,10 @@ class Kind(StrEnum):
     WAKE = "wake"
     CLOCK = "clock"
     # disks
-    TORN = "torn write"  # unsynced, and only a part of it came back
-    VANISHED = "vanished write"  # unsynced, and nothing of it came back
+    TORN = "torn write"  # some unsynced writes survived
+    VANISHED = "vanished write"  # no unsynced write survived
     DISK_LOST = "disk lost"
-    DISK_REFUSED = "disk refused"  # rolled back: found at the start, put aside (D5, D6)
+    DISK_REFUSED = "disk refused"  # rollback detected at startup (D5, D6)
     DISK_FAILED = "disk error"
     DISK_FULL = "disk full"
     DISK_SLOW = "disk slow"
@@ -58,11 +57,11 @@ class Kind(StrEnum):
     ETCD_AWAY = "etcd away"
     ETCD_BACK = "etcd back"
     ANSWER_LOST = "etcd answer lost"  # after it took effect
-    LATE = "etcd request late"  # took effect after its sender had given it up
+    LATE = "etcd request late"  # applied after the client timed out
     LEASE_EXPIRED = "lease expired"
     SITE_SWITCHED = "site switch"
     PROMOTED = "promotion with loss"
-    # people and places
+    # operators
     ASKED = "asked by an operator"
     REFUSED = "refused to an operator"
     HALTED = "halted replica"
@@ -73,8 +72,8 @@ class Kind(StrEnum):
     SAID = "said by a coordinator"  # a line of its log
 
 
-class Moment(StrEnum):
-    """What passes. The words complete "when ..."."""
+class ProtocolPoint(StrEnum):
+    """A point in the protocol at which a fault can be triggered. Values complete "when ..."."""
 
     # taking over
     CAMPAIGN = "a campaign is on its way to etcd"
@@ -122,26 +121,28 @@ class Moment(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Happened:
-    """Something happened to `who`; `detail` in words."""
+class SimEvent:
+    """A timestamped simulation event, such as a crash or lost message, on host `who`."""
 
     at_ms: float
-    kind: Kind
+    kind: EventKind
     who: str
     detail: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Glance:
-    """A replica before or after a step: its role, and what it is in the middle of as the moment at
-    which that began: in taking over or leading (`phase`), in a set change, in a planned move.
+class ReplicaSummary:
+    """A replica's role, log positions and operations in progress, before or after a step.
+
+    `phase` (takeover or leadership), `change` (set change) and `move` (handover or switchover) each
+    hold the last protocol point that the operation reached.
     """
 
     role: str
     epoch: int
-    phase: Moment | None
-    change: Moment | None
-    move: Moment | None
+    phase: ProtocolPoint | None
+    change: ProtocolPoint | None
+    move: ProtocolPoint | None
     promised: int
     commit: int
     applied: int
@@ -150,137 +151,145 @@ class Glance:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One step of one life of a node's replica."""
+    """One step of a replica's state machine: input, output, and state before and after."""
 
     at_ms: float
     node: str
     life: int
     input: Input
-    before: Glance
-    after: Glance
+    before: ReplicaSummary
+    after: ReplicaSummary
     output: Output
 
 
-Told = Happened | Step
-Listener = Callable[[Told], None]
-Teller = Callable[[Kind, str, str], None]
-"""Tells of something that happens now: what, to whom, and the details."""
+Observation = SimEvent | Step
+Listener = Callable[[Observation], None]
+EventSink = Callable[[EventKind, str, str], None]
+"""Emits an event, given its kind, host and detail."""
 
 
-def glance(replica: Replica) -> Glance:
-    """The replica now."""
+def summarise(replica: Replica) -> ReplicaSummary:
+    """Summarise the replica's current state."""
     role, state = replica.role, replica.state
     epoch, phase, change, move = 0, None, None, None
     if isinstance(role, Takeover):
         epoch = role.epoch
-        phase = Moment.WON if role.donor is None else Moment.FETCHING
+        phase = ProtocolPoint.WON if role.donor is None else ProtocolPoint.FETCHING
     elif isinstance(role, Leader):
         epoch = role.epoch
-        phase = Moment.SERVING if role.serving else Moment.STARTING
+        phase = ProtocolPoint.SERVING if role.serving else ProtocolPoint.STARTING
         if role.change is not None:
-            change = Moment.COVERING if role.change.sent_at is None else Moment.SENT
+            change = ProtocolPoint.COVERING if role.change.sent_at is None else ProtocolPoint.SENT
         if role.move is not None:
             sent = role.move.asked_at is not None
-            switch = Moment.SWITCH_SENT if sent else Moment.SWITCH_DRAINING
-            move = switch if role.move.site else Moment.DRAINING
+            switch = ProtocolPoint.SWITCH_SENT if sent else ProtocolPoint.SWITCH_DRAINING
+            move = switch if role.move.site else ProtocolPoint.DRAINING
     ends = state.promised, state.commit, state.applied, state.log.last_index
-    return Glance(role.role, epoch, phase, change, move, *ends)
+    return ReplicaSummary(role.role, epoch, phase, change, move, *ends)
 
 
-_HAPPENED: Final = {
-    Kind.CRASH: Moment.DOWN,
-    Kind.RESTART: Moment.RESTARTED,
-    Kind.WAKE: Moment.WOKEN,
-    Kind.ETCD_BACK: Moment.ETCD_BACK,
-    Kind.LEASE_EXPIRED: Moment.LEASE_GONE,
-    Kind.SITE_SWITCHED: Moment.SWITCHED,
-    Kind.PROMOTED: Moment.PROMOTED,
-    Kind.INSTALLED: Moment.SNAPSHOT_INSTALLED,
+_POINT_BY_EVENT: Final = {
+    EventKind.CRASH: ProtocolPoint.DOWN,
+    EventKind.RESTART: ProtocolPoint.RESTARTED,
+    EventKind.WAKE: ProtocolPoint.WOKEN,
+    EventKind.ETCD_BACK: ProtocolPoint.ETCD_BACK,
+    EventKind.LEASE_EXPIRED: ProtocolPoint.LEASE_GONE,
+    EventKind.SITE_SWITCHED: ProtocolPoint.SWITCHED,
+    EventKind.PROMOTED: ProtocolPoint.PROMOTED,
+    EventKind.INSTALLED: ProtocolPoint.SNAPSHOT_INSTALLED,
 }
 
 
-def moments(told: Told) -> tuple[Moment, ...]:
-    """Which moments this is, in no particular order; mostly none.
+def points_reached(observed: Observation) -> tuple[ProtocolPoint, ...]:
+    """Return the protocol points that a step or event reaches, usually none.
 
-    They pass with the *end* of the step: what it sends has left, what it writes is on no disk.
+    A point is reached at the end of the step: messages are sent, but writes are not yet durable.
     """
-    if isinstance(told, Happened):
-        moment = _HAPPENED.get(told.kind)
-        return () if moment is None else (moment,)
-    found: list[Moment] = []
-    if told.before != told.after:
-        _turn(told.before, told.after, found)
-    _ask(told, found)
-    _output(told, found)
+    if isinstance(observed, SimEvent):
+        point = _POINT_BY_EVENT.get(observed.kind)
+        return () if point is None else (point,)
+    found: list[ProtocolPoint] = []
+    if observed.before != observed.after:
+        _transition_points(observed.before, observed.after, found)
+    _input_points(observed, found)
+    _output_points(observed, found)
     return tuple(found)
 
 
-def place(told: Told) -> str:
-    """Whose moment it is: the node's name."""
-    return told.who if isinstance(told, Happened) else told.node
+def host_of(observed: Observation) -> str:
+    """Return the name of the host on which a step or event occurred."""
+    return observed.who if isinstance(observed, SimEvent) else observed.node
 
 
-def _turn(before: Glance, after: Glance, found: list[Moment]) -> None:
-    """What the replica is in the middle of now, and was not."""
+def _transition_points(
+    before: ReplicaSummary, after: ReplicaSummary, found: list[ProtocolPoint]
+) -> None:
+    """Add the points implied by the replica's state change."""
     if after.phase != before.phase or after.epoch != before.epoch:
         if after.phase:
             found.append(after.phase)
         if before.role == "leader" and after.role != "leader":
-            found.append(Moment.DEPOSED)
+            found.append(ProtocolPoint.DEPOSED)
     if after.change != before.change:
         if after.change:
             found.append(after.change)
-        elif before.change is Moment.SENT and after.role == "leader":
-            found.append(Moment.CHANGED)
+        elif before.change is ProtocolPoint.SENT and after.role == "leader":
+            found.append(ProtocolPoint.CHANGED)
     if after.move != before.move and after.move:
         found.append(after.move)
     if after.role == "leader" and after.commit > before.commit:
-        found.append(Moment.STARTED if after.phase is Moment.STARTING else Moment.COMMITTED)
+        found.append(
+            ProtocolPoint.STARTED
+            if after.phase is ProtocolPoint.STARTING
+            else ProtocolPoint.COMMITTED
+        )
 
 
-def _ask(step: Step, found: list[Moment]) -> None:
-    """What was asked of the replica."""
+def _input_points(step: Step, found: list[ProtocolPoint]) -> None:
+    """Add the points implied by the step's input."""
     match step.input:
         case Proposed() if step.output.persist:
-            found.append(Moment.PLACED)
-        case Inquired() if step.after.phase is Moment.SERVING and not _is_answered(step.output):
-            found.append(Moment.READING)
-        case GuardUnknown() if step.after.change is Moment.SENT:
-            found.append(Moment.UNKNOWN)
+            found.append(ProtocolPoint.PLACED)
+        case Inquired() if step.after.phase is ProtocolPoint.SERVING and not _is_answered(
+            step.output
+        ):
+            found.append(ProtocolPoint.READING)
+        case GuardUnknown() if step.after.change is ProtocolPoint.SENT:
+            found.append(ProtocolPoint.UNKNOWN)
         case FenceAsked() if step.after.promised > step.before.promised:
-            found.append(Moment.FENCING)
+            found.append(ProtocolPoint.FENCING)
 
 
 def _is_answered(output: Output) -> bool:
     return any(isinstance(answer, ReadReady) for answer in output.answer)
 
 
-def _output(step: Step, found: list[Moment]) -> None:
-    """What the replica has its driver do."""
+def _output_points(step: Step, found: list[ProtocolPoint]) -> None:
+    """Add the points implied by the step's output."""
     output = step.output
     for send in output.send:
         message = send.message
         if isinstance(message, Promise):
-            found.append(Moment.VOWED)
+            found.append(ProtocolPoint.VOWED)
         elif isinstance(message, Offer):
-            found.append(Moment.SNAPSHOT_OFFERED)
-        elif isinstance(message, Handover) and step.after.move is Moment.DRAINING:
-            found.append(Moment.HANDED)
+            found.append(ProtocolPoint.SNAPSHOT_OFFERED)
+        elif isinstance(message, Handover) and step.after.move is ProtocolPoint.DRAINING:
+            found.append(ProtocolPoint.HANDED)
         elif isinstance(message, Refuse) and message.promised < message.epoch:
-            found.append(Moment.OVERTAKEN)  # for its older configuration (W2)
+            found.append(ProtocolPoint.OVERTAKEN)  # for its older configuration (W2)
     for write in output.persist:
         if isinstance(write, Install):
-            found.append(Moment.SNAPSHOT_INSTALLING)
+            found.append(ProtocolPoint.SNAPSHOT_INSTALLING)
         elif isinstance(write, Write) and write.truncate_after is not None:
-            found.append(Moment.REPLACING)
+            found.append(ProtocolPoint.REPLACING)
     for answer in output.answer:
         if isinstance(answer, Fenced) and isinstance(answer.promise, Promise):
-            found.append(Moment.FENCED)
+            found.append(ProtocolPoint.FENCED)
     if output.make_snapshot:
-        found.append(Moment.SNAPSHOT_WANTED)
+        found.append(ProtocolPoint.SNAPSHOT_WANTED)
     if output.fetch_snapshot:
-        found.append(Moment.SNAPSHOT_FETCHING)
+        found.append(ProtocolPoint.SNAPSHOT_FETCHING)
     if output.prune:
-        found.append(Moment.PRUNING)
+        found.append(ProtocolPoint.PRUNING)
     if any(isinstance(request, Campaign) for request in output.ask_registry):
-        found.append(Moment.CAMPAIGN)
+        found.append(ProtocolPoint.CAMPAIGN)

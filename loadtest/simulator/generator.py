@@ -1,4 +1,4 @@
-"""A day, drawn from its seed: its cluster, and what goes wrong."""
+"""Generates a run's cluster configuration and faults from its seed."""
 
 from __future__ import annotations
 
@@ -8,285 +8,334 @@ from dataclasses import dataclass
 from typing import Final
 
 from coordinator.monitor.settings import Mode, Switching
-from loadtest.simulator.events import Moment
-from loadtest.simulator.network import Manners
-from loadtest.simulator.openings import about, openings
+from loadtest.simulator.events import ProtocolPoint
+from loadtest.simulator.network import LinkProfile
 from loadtest.simulator.plan import (
-    PATIENT,
+    SLOW_TIMINGS,
     At,
-    Cue,
-    DiskManners,
-    EtcdManners,
-    Part,
+    DiskProfile,
+    EtcdProfile,
+    Fault,
+    FaultKind,
     Plan,
     Setup,
-    Trouble,
-    What,
+    Target,
+    Trigger,
     When,
     in_order,
 )
+from loadtest.simulator.scenarios import duration_near, scenarios
 from node.settings import Limits, Timings
 
-QUICK: Final = Timings(
+FAST_TIMINGS: Final = Timings(
     suspicion_ms=200, eviction_ms=400, etcd_deadline_ms=200, lease_ms=2_000, retransmit_ms=100
 )
-"""Timers so short that a day sees many elections and many changes of the sets."""
+"""Short timeouts, so that one run has many elections and set changes."""
 
 _FIRST_MS: Final = 1_600.0
 """By then the cluster is initialised, and has a leader that serves."""
 _LAST_MS: Final = 1_400.0
-_SCENES: Final = 3
+_SCENARIOS: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Season:
-    """A kind of day: the moments at which something strikes, and what is `rough`, or worse than
-    usual: "links", "disks", "etcd", "load" for more payments, "log" for one that is pruned at every
-    turn. `gusts`: how many troubles come at any time besides, at most."""
+class FaultProfile:
+    """A category of simulation run: which protocol points and subsystems its faults target.
+
+    `stressed` may contain "links", "disks", "etcd", "load" (a higher payment rate) and "log"
+    (aggressive pruning). `max_random_faults` limits the additional, randomly timed faults.
+    """
 
     name: str
-    moments: tuple[Moment, ...] = ()
-    rough: tuple[str, ...] = ()
-    gusts: int = 1
+    points: tuple[ProtocolPoint, ...] = ()
+    stressed: tuple[str, ...] = ()
+    max_random_faults: int = 1
 
 
-_SWITCHING: Final = (Moment.SWITCH_DRAINING, Moment.SWITCH_SENT, Moment.SWITCHED, Moment.OVERTAKEN)
-_PROMOTION: Final = (Moment.FENCING, Moment.FENCED, Moment.PROMOTED)
+_SWITCHING: Final = (
+    ProtocolPoint.SWITCH_DRAINING,
+    ProtocolPoint.SWITCH_SENT,
+    ProtocolPoint.SWITCHED,
+    ProtocolPoint.OVERTAKEN,
+)
+_PROMOTION: Final = (ProtocolPoint.FENCING, ProtocolPoint.FENCED, ProtocolPoint.PROMOTED)
 
-SEASONS: Final = (
-    Season("calm", gusts=3),
-    Season(
+PROFILES: Final = (
+    FaultProfile("calm", max_random_faults=3),
+    FaultProfile(
         "takeover",
         (
-            Moment.CAMPAIGN,
-            Moment.WON,
-            Moment.VOWED,
-            Moment.FETCHING,
-            Moment.STARTING,
-            Moment.STARTED,
-            Moment.SERVING,
+            ProtocolPoint.CAMPAIGN,
+            ProtocolPoint.WON,
+            ProtocolPoint.VOWED,
+            ProtocolPoint.FETCHING,
+            ProtocolPoint.STARTING,
+            ProtocolPoint.STARTED,
+            ProtocolPoint.SERVING,
         ),
         ("load",),
     ),
-    Season("network", (Moment.COMMITTED, Moment.READING, Moment.REPLACING), ("links",)),
-    Season("disks", (Moment.PLACED, Moment.COMMITTED, Moment.DOWN, Moment.RESTARTED), ("disks",)),
-    Season(
-        "etcd", (Moment.CAMPAIGN, Moment.UNKNOWN, Moment.LEASE_GONE, Moment.ETCD_BACK), ("etcd",)
+    FaultProfile(
+        "network",
+        (ProtocolPoint.COMMITTED, ProtocolPoint.READING, ProtocolPoint.REPLACING),
+        ("links",),
     ),
-    Season("churn", (Moment.COVERING, Moment.SENT, Moment.UNKNOWN, Moment.CHANGED), ("load",)),
-    Season("handovers", (Moment.DRAINING, Moment.HANDED, Moment.DEPOSED, Moment.WOKEN), ("load",)),
-    Season("sites", _SWITCHING, ("load",)),
-    Season(
+    FaultProfile(
+        "disks",
+        (
+            ProtocolPoint.PLACED,
+            ProtocolPoint.COMMITTED,
+            ProtocolPoint.DOWN,
+            ProtocolPoint.RESTARTED,
+        ),
+        ("disks",),
+    ),
+    FaultProfile(
+        "etcd",
+        (
+            ProtocolPoint.CAMPAIGN,
+            ProtocolPoint.UNKNOWN,
+            ProtocolPoint.LEASE_GONE,
+            ProtocolPoint.ETCD_BACK,
+        ),
+        ("etcd",),
+    ),
+    FaultProfile(
+        "churn",
+        (ProtocolPoint.COVERING, ProtocolPoint.SENT, ProtocolPoint.UNKNOWN, ProtocolPoint.CHANGED),
+        ("load",),
+    ),
+    FaultProfile(
+        "handovers",
+        (ProtocolPoint.DRAINING, ProtocolPoint.HANDED, ProtocolPoint.DEPOSED, ProtocolPoint.WOKEN),
+        ("load",),
+    ),
+    FaultProfile("sites", _SWITCHING, ("load",)),
+    FaultProfile(
         "snapshots",
         (
-            Moment.SNAPSHOT_WANTED,
-            Moment.SNAPSHOT_OFFERED,
-            Moment.SNAPSHOT_FETCHING,
-            Moment.SNAPSHOT_INSTALLING,
-            Moment.SNAPSHOT_INSTALLED,
-            Moment.PRUNING,
+            ProtocolPoint.SNAPSHOT_WANTED,
+            ProtocolPoint.SNAPSHOT_OFFERED,
+            ProtocolPoint.SNAPSHOT_FETCHING,
+            ProtocolPoint.SNAPSHOT_INSTALLING,
+            ProtocolPoint.SNAPSHOT_INSTALLED,
+            ProtocolPoint.PRUNING,
         ),
         ("load", "log"),
     ),
-    Season("promotion", _PROMOTION),
-    Season("storm", tuple(Moment), ("links", "disks", "etcd", "log"), gusts=7),
-)
-"""In this order, one a seed, round and round."""
-
-STRIKES: Final[Mapping[What, tuple[Part, ...]]] = {
-    What.CRASH: (
-        *(Part.CUED, Part.FOLLOWER, Part.STANDBY, Part.COORDINATOR),
-        *(Part.ACTIVE_SITE, Part.STANDBY_SITE, Part.EVERYTHING),
+    FaultProfile("promotion", _PROMOTION),
+    FaultProfile(
+        "storm", tuple(ProtocolPoint), ("links", "disks", "etcd", "log"), max_random_faults=7
     ),
-    What.PAUSE: (Part.CUED, Part.FOLLOWER, Part.COORDINATOR),
-    What.STOP: (Part.CUED, Part.FOLLOWER),
-    What.BUSY: (Part.LEADER, Part.FOLLOWER, Part.COORDINATOR, Part.EVERYTHING),
-    What.LOSE_DISK: (Part.CUED, Part.FOLLOWER),
-    What.LIE: (Part.CUED,),
-    What.DISK_ERROR: (Part.CUED,),
-    What.DISK_FULL: (Part.CUED,),
-    What.DISK_SLOW: (Part.CUED, Part.FOLLOWER),
-    What.DISK_HANGS: (Part.LEADER,),
-    What.UNREADABLE: (Part.CUED,),
-    What.DEAF: (Part.CUED,),
-    What.DUMB: (Part.CUED,),
-    What.CUT_OFF: (Part.CUED, Part.ACTIVE_SITE),
-    What.CUT_ONE: (Part.CUED,),
-    What.CUT_ETCD: (Part.CUED, Part.COORDINATOR),
-    What.DEAF_TO_ETCD: (Part.CUED,),
-    What.CUT_TERMINALS: (Part.CUED,),
-    What.ISOLATE: (Part.ACTIVE_SITE,),
-    What.LOSSY: (Part.EVERYTHING,),
-    What.LAGGING: (Part.LEADER, Part.EVERYTHING),
-    What.REPEATING: (Part.EVERYTHING,),
-    What.ETCD_AWAY: (Part.ETCD,),
-    What.UNHEARD: (Part.ETCD,),
-    What.COMPACT: (Part.ETCD,),
-    What.LEASE_ENDS: (Part.CUED,),
-    What.CLOCK_JUMP: (Part.LEADER,),  # whose clock is the cluster's (C3)
-    What.CLOCK_DRIFT: (Part.CUED,),
-    What.HANDOVER: (Part.LEADER,),
-    What.SWITCH: (Part.STANDBY_SITE,),
-    What.SWITCH_OFF: (Part.TERMINAL,),
-}
-"""What may strike, and whom."""
-
-_BRIEF: Final = (
-    *(What.COMPACT, What.LEASE_ENDS, What.HANDOVER, What.SWITCH),
-    *(What.DISK_ERROR, What.UNREADABLE),
 )
-_SEVERAL: Final = (Part.FOLLOWER, Part.STANDBY, Part.COORDINATOR, Part.TERMINAL)
-_MUCH: Final[Mapping[What, tuple[float, ...]]] = {
-    What.CRASH: (0.0, 50.0, 400.0),
-    What.DISK_SLOW: (20.0, 100.0, 400.0, 900.0),
-    What.BUSY: (200.0, 700.0, 2_000.0),
-    What.LAGGING: (20.0, 80.0, 200.0),
-    What.LOSSY: (0.1, 0.3, 0.6),
-    What.REPEATING: (0.2, 0.6),
-    What.CLOCK_JUMP: (-3_600_000.0, 40 * 86_400_000.0, 2_000.0, 8 * 86_400_000.0),
-    What.CLOCK_DRIFT: (-0.2, -0.05, 0.05, 0.25),
+"""Consecutive seeds cycle through these profiles."""
+
+FAULT_TARGETS: Final[Mapping[FaultKind, tuple[Target, ...]]] = {
+    FaultKind.CRASH: (
+        *(Target.CUED, Target.FOLLOWER, Target.STANDBY, Target.COORDINATOR),
+        *(Target.ACTIVE_SITE, Target.STANDBY_SITE, Target.EVERYTHING),
+    ),
+    FaultKind.PAUSE: (Target.CUED, Target.FOLLOWER, Target.COORDINATOR),
+    FaultKind.STOP: (Target.CUED, Target.FOLLOWER),
+    FaultKind.BUSY: (Target.LEADER, Target.FOLLOWER, Target.COORDINATOR, Target.EVERYTHING),
+    FaultKind.LOSE_DISK: (Target.CUED, Target.FOLLOWER),
+    FaultKind.LIE: (Target.CUED,),
+    FaultKind.DISK_ERROR: (Target.CUED,),
+    FaultKind.DISK_FULL: (Target.CUED,),
+    FaultKind.DISK_SLOW: (Target.CUED, Target.FOLLOWER),
+    FaultKind.DISK_HANGS: (Target.LEADER,),
+    FaultKind.UNREADABLE: (Target.CUED,),
+    FaultKind.DEAF: (Target.CUED,),
+    FaultKind.DUMB: (Target.CUED,),
+    FaultKind.CUT_OFF: (Target.CUED, Target.ACTIVE_SITE),
+    FaultKind.CUT_ONE: (Target.CUED,),
+    FaultKind.CUT_ETCD: (Target.CUED, Target.COORDINATOR),
+    FaultKind.DEAF_TO_ETCD: (Target.CUED,),
+    FaultKind.CUT_TERMINALS: (Target.CUED,),
+    FaultKind.ISOLATE: (Target.ACTIVE_SITE,),
+    FaultKind.LOSSY: (Target.EVERYTHING,),
+    FaultKind.LAGGING: (Target.LEADER, Target.EVERYTHING),
+    FaultKind.REPEATING: (Target.EVERYTHING,),
+    FaultKind.ETCD_AWAY: (Target.ETCD,),
+    FaultKind.UNHEARD: (Target.ETCD,),
+    FaultKind.COMPACT: (Target.ETCD,),
+    FaultKind.LEASE_ENDS: (Target.CUED,),
+    FaultKind.CLOCK_JUMP: (Target.LEADER,),  # the leader's clock timestamps entries (C3)
+    FaultKind.CLOCK_DRIFT: (Target.CUED,),
+    FaultKind.HANDOVER: (Target.LEADER,),
+    FaultKind.SWITCH: (Target.STANDBY_SITE,),
+    FaultKind.SWITCH_OFF: (Target.TERMINAL,),
+}
+"""The possible targets of each kind of random fault."""
+
+_INSTANTANEOUS: Final = (
+    *(FaultKind.COMPACT, FaultKind.LEASE_ENDS, FaultKind.HANDOVER, FaultKind.SWITCH),
+    *(FaultKind.DISK_ERROR, FaultKind.UNREADABLE),
+)
+_SEVERAL: Final = (Target.FOLLOWER, Target.STANDBY, Target.COORDINATOR, Target.TERMINAL)
+_MAGNITUDES: Final[Mapping[FaultKind, tuple[float, ...]]] = {
+    FaultKind.CRASH: (0.0, 50.0, 400.0),
+    FaultKind.DISK_SLOW: (20.0, 100.0, 400.0, 900.0),
+    FaultKind.BUSY: (200.0, 700.0, 2_000.0),
+    FaultKind.LAGGING: (20.0, 80.0, 200.0),
+    FaultKind.LOSSY: (0.1, 0.3, 0.6),
+    FaultKind.REPEATING: (0.2, 0.6),
+    FaultKind.CLOCK_JUMP: (-3_600_000.0, 40 * 86_400_000.0, 2_000.0, 8 * 86_400_000.0),
+    FaultKind.CLOCK_DRIFT: (-0.2, -0.05, 0.05, 0.25),
 }
 
 
-def season_of(seed: int) -> Season:
-    """The season of this seed's day."""
-    return SEASONS[seed % len(SEASONS)]
+def profile_of(seed: int) -> FaultProfile:
+    """Return the fault profile that `seed` uses."""
+    return PROFILES[seed % len(PROFILES)]
 
 
-def draw(seed: int) -> Plan:
-    """The day of this seed: the same one each time, and nothing but the seed decides it."""
-    season, chance = season_of(seed), random.Random(seed)
-    moments = chance.choices(season.moments, k=_SCENES) if season.moments else []
-    # With more of it at once nobody is ever served, and little is tried.
-    rough = chance.sample(season.rough, min(2, len(season.rough)))
-    timings = chance.choice((QUICK, QUICK, QUICK, PATIENT))
-    troubles: list[Trouble] = []
-    now = _FIRST_MS + chance.uniform(0, 800)
-    for moment in moments:
-        troubles += _scene(chance, timings, moment, round(now))
-        slow = moment in (*_PROMOTION, Moment.OVERTAKEN, Moment.LEASE_GONE)
-        now += chance.uniform(1_200, 2_000) + 1.5 * timings.eviction_ms + 3_000 * slow
-    end = now if moments else now + 3_000
-    for _ in range(chance.randint(season.gusts // 2, season.gusts)):
-        troubles.append(strike(chance, timings, At(round(chance.uniform(_FIRST_MS, end)))))
+def generate_plan(seed: int) -> Plan:
+    """Generate the plan for a run. It depends only on `seed`."""
+    profile, rng = profile_of(seed), random.Random(seed)
+    points = rng.choices(profile.points, k=_SCENARIOS) if profile.points else []
+    # Stressing more subsystems at once stops all progress, which tests little.
+    stressed = rng.sample(profile.stressed, min(2, len(profile.stressed)))
+    timings = rng.choice((FAST_TIMINGS, FAST_TIMINGS, FAST_TIMINGS, SLOW_TIMINGS))
+    faults: list[Fault] = []
+    now = _FIRST_MS + rng.uniform(0, 800)
+    for point in points:
+        faults += _scenario(rng, timings, point, round(now))
+        slow = point in (*_PROMOTION, ProtocolPoint.OVERTAKEN, ProtocolPoint.LEASE_GONE)
+        now += rng.uniform(1_200, 2_000) + 1.5 * timings.eviction_ms + 3_000 * slow
+    end = now if points else now + 3_000
+    for _ in range(rng.randint(profile.max_random_faults // 2, profile.max_random_faults)):
+        faults.append(random_fault(rng, timings, At(round(rng.uniform(_FIRST_MS, end)))))
     if seed % 3 == 0:
-        troubles += _windows(chance, end)
-    sites = _sites(chance, moments)
-    setup = _setup(chance, sites, timings, rough, round(end + _LAST_MS))
-    return Plan(seed, season.name, setup, tuple(in_order(troubles)))
+        faults += _windows(rng, end)
+    sites = _sites(rng, points)
+    setup = _setup(rng, sites, timings, stressed, round(end + _LAST_MS))
+    return Plan(seed, profile.name, setup, tuple(in_order(faults)))
 
 
-def _scene(
-    chance: random.Random, timings: Timings, moment: Moment, from_ms: float
-) -> Iterable[Trouble]:
-    """What brings the moment about, what strikes then, and perhaps something on top: at the same
-    moment, or when the first one's victim is back, or when whoever takes over begins to serve."""
-    yield from chance.choice(openings(moment))(chance, timings, from_ms)
-    yield strike(chance, timings, _cue(chance, moment, from_ms))
-    if chance.random() < 0.35:
-        later = (moment, Moment.RESTARTED, Moment.WON, Moment.SERVING, Moment.DEPOSED)
-        yield strike(chance, timings, _cue(chance, chance.choice(later), from_ms))
+def _scenario(
+    rng: random.Random, timings: Timings, point: ProtocolPoint, from_ms: float
+) -> Iterable[Fault]:
+    """Yield faults that lead to `point`, one triggered there, and sometimes a follow-up."""
+    yield from rng.choice(scenarios(point))(rng, timings, from_ms)
+    yield random_fault(rng, timings, _trigger(rng, point, from_ms))
+    if rng.random() < 0.35:
+        later = (
+            point,
+            ProtocolPoint.RESTARTED,
+            ProtocolPoint.WON,
+            ProtocolPoint.SERVING,
+            ProtocolPoint.DEPOSED,
+        )
+        yield random_fault(rng, timings, _trigger(rng, rng.choice(later), from_ms))
 
 
-def _cue(chance: random.Random, moment: Moment, from_ms: float) -> Cue:
-    """Just then; or a little later, when the fsync is done or the message has arrived."""
-    after = chance.choice((0.0, 0.0, 0.0, *(chance.uniform(0, most) for most in (3, 30, 300))))
-    often = moment in (Moment.PLACED, Moment.COMMITTED, Moment.FENCED, Moment.VOWED)
-    return Cue(moment, chance.randint(1, 6) if often else 1, round(after, 1), from_ms)
+def _trigger(rng: random.Random, point: ProtocolPoint, from_ms: float) -> Trigger:
+    """Trigger at `point` or shortly after, when an fsync or message may have completed."""
+    after = rng.choice((0.0, 0.0, 0.0, *(rng.uniform(0, most) for most in (3, 30, 300))))
+    often = point in (
+        ProtocolPoint.PLACED,
+        ProtocolPoint.COMMITTED,
+        ProtocolPoint.FENCED,
+        ProtocolPoint.VOWED,
+    )
+    return Trigger(point, rng.randint(1, 6) if often else 1, round(after, 1), from_ms)
 
 
-def strike(chance: random.Random, timings: Timings, when: When) -> Trouble:
-    """Anything that may strike, as long and as bad as may be telling."""
-    what, part = chance.choice([(what, part) for what in STRIKES for part in STRIKES[what]])
+def random_fault(rng: random.Random, timings: Timings, when: When) -> Fault:
+    """Choose a fault, with a duration close to one of the protocol's timeouts."""
+    what, part = rng.choice(
+        [(what, part) for what in FAULT_TARGETS for part in FAULT_TARGETS[what]]
+    )
     times = (60, timings.suspicion_ms, timings.eviction_ms, timings.eviction_ms, timings.lease_ms)
-    return Trouble(
+    return Fault(
         when,
         what,
         part,
-        0.0 if what in _BRIEF else about(chance, chance.choice(times)),
-        chance.randint(0, 2) if part in _SEVERAL else 0,
-        chance.choice(_MUCH.get(what, (0.0,))),
+        0.0 if what in _INSTANTANEOUS else duration_near(rng, rng.choice(times)),
+        rng.randint(0, 2) if part in _SEVERAL else 0,
+        rng.choice(_MAGNITUDES.get(what, (0.0,))),
     )
 
 
-def _windows(chance: random.Random, end_ms: float) -> Iterable[Trouble]:
-    """Service windows, one after another or one in another."""
-    for _ in range(chance.randint(1, 3)):
-        at, lasts = round(chance.uniform(_FIRST_MS, end_ms)), round(chance.uniform(100, 2_500))
-        yield Trouble(At(at), What.WINDOW, Part.EVERYTHING, lasts)
+def _windows(rng: random.Random, end_ms: float) -> Iterable[Fault]:
+    """Yield one to three service windows, which may overlap."""
+    for _ in range(rng.randint(1, 3)):
+        at, lasts = round(rng.uniform(_FIRST_MS, end_ms)), round(rng.uniform(100, 2_500))
+        yield Fault(At(at), FaultKind.WINDOW, Target.EVERYTHING, lasts)
 
 
 # -- the cluster -----------------------------------------------------------------------------------
 
 
-def _sites(chance: random.Random, moments: Iterable[Moment]) -> Mapping[str, tuple[str, ...]]:
-    """Two sites where a moment needs them, and then either may be the active one."""
+def _sites(rng: random.Random, points: Iterable[ProtocolPoint]) -> Mapping[str, tuple[str, ...]]:
+    """Choose the site sizes. If a point needs two sites, both are large enough to be active."""
     sizes: list[tuple[int, ...]] = [(3, 3), (3, 3), (3, 3), (2, 2)]
-    if not {Moment.COVERING, *_SWITCHING, *_PROMOTION} & set(moments):
+    if not {ProtocolPoint.COVERING, *_SWITCHING, *_PROMOTION} & set(points):
         sizes += [(3,), (3, 1), (2, 1)]
     return {
         site: tuple(f"{site}{number}" for number in range(1, size + 1))
-        for site, size in zip("ab", chance.choice(sizes), strict=False)
+        for site, size in zip("ab", rng.choice(sizes), strict=False)
     }
 
 
 def _setup(
-    chance: random.Random,
+    rng: random.Random,
     sites: Mapping[str, tuple[str, ...]],
     timings: Timings,
-    rough: Iterable[str],
+    stressed: Iterable[str],
     safety_ms: float,
 ) -> Setup:
     links, disk, etcd = (
-        Manners(loss=0.01, repeat=0.02),
-        DiskManners(install_ms=3_000),
-        EtcdManners(),
+        LinkProfile(loss=0.01, repeat=0.02),
+        DiskProfile(install_ms=3_000),
+        EtcdProfile(),
     )
-    if "links" in rough:
-        links = Manners(
-            most_ms=chance.choice((2.0, 10.0, 30.0)),
-            late=chance.uniform(0.02, 0.2),
-            late_ms=chance.choice((60.0, 200.0, 500.0)),
-            loss=chance.uniform(0.0, 0.15),
-            repeat=chance.uniform(0.0, 0.2),
+    if "links" in stressed:
+        links = LinkProfile(
+            max_ms=rng.choice((2.0, 10.0, 30.0)),
+            late=rng.uniform(0.02, 0.2),
+            late_ms=rng.choice((60.0, 200.0, 500.0)),
+            loss=rng.uniform(0.0, 0.15),
+            repeat=rng.uniform(0.0, 0.2),
         )
-    if "disks" in rough:
-        disk = DiskManners(
-            most_ms=chance.choice((4.0, 20.0, 60.0)),
-            stall=chance.uniform(0.005, 0.08),
-            stall_ms=chance.choice((150.0, 400.0, 900.0)),
+    if "disks" in stressed:
+        disk = DiskProfile(
+            max_ms=rng.choice((4.0, 20.0, 60.0)),
+            stall=rng.uniform(0.005, 0.08),
+            stall_ms=rng.choice((150.0, 400.0, 900.0)),
             install_ms=3_000,
         )
-    if "etcd" in rough:
-        etcd = EtcdManners(
-            most_ms=chance.choice((6.0, 40.0, 120.0)),
-            answer_lost=chance.uniform(0.02, 0.25),
-            late=chance.uniform(0.02, 0.25),
-            watch_ms=chance.choice((5.0, 40.0, 300.0)),
+    if "etcd" in stressed:
+        etcd = EtcdProfile(
+            max_ms=rng.choice((6.0, 40.0, 120.0)),
+            answer_lost=rng.uniform(0.02, 0.25),
+            late=rng.uniform(0.02, 0.25),
+            watch_ms=rng.choice((5.0, 40.0, 300.0)),
         )
     small = {}
-    if "log" in rough or chance.random() < 0.5:
+    if "log" in stressed or rng.random() < 0.5:
         small = {
-            "append_bytes": chance.choice((1, 600, 4_000)),
-            "entries_in_memory": chance.choice((4, 12, 40)),
-            "log_keep_entries": chance.choice((2, 6, 20)),
+            "append_bytes": rng.choice((1, 600, 4_000)),
+            "entries_in_memory": rng.choice((4, 12, 40)),
+            "log_keep_entries": rng.choice((2, 6, 20)),
         }
     limits = Limits(
-        batch_commands=chance.choice((1, 4, 64)),
-        batches_under_way=chance.choice((1, 3, 8)),
-        batch_interval_ms=chance.choice((2.0, 20.0)),
+        batch_commands=rng.choice((1, 4, 64)),
+        batches_under_way=rng.choice((1, 3, 8)),
+        batch_interval_ms=rng.choice((2.0, 20.0)),
         **small,
     )
     return Setup(
         sites,
-        copies_min=chance.choice((1, 2, 2)),
+        copies_min=rng.choice((1, 2, 2)),
         timings=timings,
         limits=limits,
-        switching=Switching(chance.choice((Mode.AUTOMATIC, Mode.AUTOMATIC, Mode.MANUAL))),
-        manners=links,
+        switching=Switching(rng.choice((Mode.AUTOMATIC, Mode.AUTOMATIC, Mode.MANUAL))),
+        profile=links,
         disk=disk,
         etcd=etcd,
-        terminals=chance.randint(2, 8),
-        rate=chance.choice((20.0, 40.0) if "load" in rough else (8.0, 15.0, 25.0)),
+        terminals=rng.randint(2, 8),
+        rate=rng.choice((20.0, 40.0) if "load" in stressed else (8.0, 15.0, 25.0)),
         safety_ms=safety_ms,
     )

@@ -1,4 +1,4 @@
-"""Calls to a node's process without gRPC, and what may keep the answer away."""
+"""Simulated gRPC: calls to a node's real handlers over the simulated network."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any, Final, Generic, NoReturn, Protocol, TypeVar, cast
 import grpc
 
 from kessai_client.wire import DETAILS_KEY
-from loadtest.simulator.loop import Defect, VirtualLoop
+from loadtest.simulator.loop import UnhandledError, VirtualLoop
 from loadtest.simulator.network import Network
 from node.api.errors import UNFORESEEN
 from node.api.settlement import SettlementService
@@ -35,19 +35,19 @@ class SettlementProcess(Protocol):
     service: grpc.GenericRpcHandler
 
 
-class Unanswered(Exception):
-    """Nobody answered, or the node said why it does not; the message tells which."""
+class CallFailed(Exception):
+    """A simulated call timed out or returned an error; the message says which."""
 
 
-def result(task: asyncio.Task[None]) -> None:
-    """A task's done-callback: what it raised, and nobody caught, is a defect of this day."""
+def raise_if_failed(task: asyncio.Task[None]) -> None:
+    """Re-raise a finished task's exception so that it fails the run. Use as a done-callback."""
     if not task.cancelled():
         task.result()
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """How a call ended that got no reply. `details`: a google.rpc.Status, if somebody spoke."""
+    """The gRPC status of a failed call. `details` is a serialised google.rpc.Status or empty."""
 
     code: grpc.StatusCode
     message: str
@@ -62,8 +62,10 @@ Answer = bytes | Status
 
 @dataclass(frozen=True, slots=True)
 class Attempt(Generic[P]):
-    """One call on its way. `work`: what the node's process does for it; `timeout_ms`: how long
-    `caller` waits; `hear` takes the answer, or a `Status`, as the caller's process."""
+    """One in-flight simulated RPC.
+
+    `work` runs in the server's process. `hear` receives the response or a `Status` in the caller's.
+    """
 
     caller: str
     work: Callable[[P, _Context], Awaitable[Any]]
@@ -72,10 +74,10 @@ class Attempt(Generic[P]):
 
 
 def settlement(path: str, data: bytes) -> Callable[[SettlementProcess, _Context], Awaitable[bytes]]:
-    """A call of the settlement service, from bytes to bytes."""
+    """Return the server-side work for a serialised request to the settlement service."""
 
     async def work(life: SettlementProcess, context: _Context) -> bytes:
-        method = cast("Any", life.service.service(_Called(path)))
+        method = cast("Any", life.service.service(_CallDetails(path)))
         reply = await method.unary_unary(method.request_deserializer(data), context)
         return cast("bytes", method.response_serializer(reply))
 
@@ -83,12 +85,12 @@ def settlement(path: str, data: bytes) -> Callable[[SettlementProcess, _Context]
 
 
 def service(engine: Engine) -> grpc.GenericRpcHandler:
-    """The settlement service, as a server has it."""
+    """Build the real settlement service's gRPC handler."""
     return SettlementService(engine, _Observer()).handler()
 
 
-class Front(Generic[P]):
-    """One node's front; it outlives the node's processes as an address does."""
+class SimRpcServer(Generic[P]):
+    """Accepts simulated RPCs at one node's address and runs them in its current process."""
 
     def __init__(self, node: ServerHost[P], network: Network) -> None:
         self._node = node
@@ -97,7 +99,7 @@ class Front(Generic[P]):
         self._calls = 0
 
     def call(self, attempt: Attempt[P], what: str) -> None:
-        """Put a call on its way to here; to be called as the caller's process."""
+        """Send a call to this server. Call from the caller's process."""
         self._network.send(
             attempt.caller,
             self._node.name,
@@ -118,7 +120,7 @@ class Front(Generic[P]):
         task.add_done_callback(partial(self._over, self._calls))
 
     def reset(self) -> None:
-        """The process is gone: the connections of everybody who waits for an answer break."""
+        """Fail all open calls with a connection reset after the process exits."""
         waiting, self._open = self._open, {}
         for attempt in waiting.values():
             self._answer(attempt, RESET)
@@ -126,20 +128,20 @@ class Front(Generic[P]):
     async def _serve(self, loop: VirtualLoop, life: P, attempt: Attempt[P]) -> None:
         context = _Context(loop, loop.time() + attempt.timeout_ms / 1000)
         try:
-            # As grpc.aio does: when the time is over the handler is cancelled, and nobody listens.
+            # Like gRPC, cancel the handler at the deadline and send nothing.
             async with asyncio.timeout_at(context.deadline_s):
                 answer = await attempt.work(life, context)
         except TimeoutError:
             return
         except _Aborted as aborted:
             answer = aborted.status
-        except (EngineError, Unanswered) as problem:
+        except (EngineError, CallFailed) as problem:
             answer = Status(grpc.StatusCode.UNKNOWN, str(problem))
         self._answer(attempt, answer)
 
     def _over(self, number: int, task: asyncio.Task[None]) -> None:
         self._open.pop(number, None)
-        task.result()  # what nobody foresaw is a defect, and the loop is told of it
+        task.result()  # an unexpected exception fails the run
 
     def _answer(self, attempt: Attempt[P], answer: object) -> None:
         self._network.send(
@@ -151,8 +153,8 @@ class Front(Generic[P]):
         )
 
 
-class _Called(grpc.HandlerCallDetails):
-    """What a server knows of a call before it reads it."""
+class _CallDetails(grpc.HandlerCallDetails):
+    """The method name and metadata that gRPC uses to look up a handler."""
 
     def __init__(self, path: str) -> None:
         self.method = path
@@ -160,7 +162,7 @@ class _Called(grpc.HandlerCallDetails):
 
 
 class _Aborted(Exception):
-    """The service has refused the call."""
+    """Raised when a handler aborts its call with a gRPC status."""
 
     def __init__(self, status: Status) -> None:
         super().__init__(status.message)
@@ -168,14 +170,14 @@ class _Aborted(Exception):
 
 
 class _Context:
-    """Stands in for gRPC's context of one call, as far as the service uses it."""
+    """The subset of gRPC's servicer context that the settlement service uses."""
 
     def __init__(self, loop: VirtualLoop, deadline_s: float) -> None:
         self._loop = loop
         self.deadline_s = deadline_s
 
     def time_remaining(self) -> float:
-        """Seconds until the caller's time is over."""
+        """Seconds until the call's deadline."""
         return self.deadline_s - self._loop.time()
 
     async def abort(
@@ -186,12 +188,12 @@ class _Context:
 
 
 class _Observer:
-    """Counts nothing, and tells of what the service could not explain."""
+    """A metrics observer that records nothing, and fails the run on an unexpected API error."""
 
     def settled(self, service: int, outcome: int, seconds: float) -> None:
         """See `node.api.settlement.Observer`."""
 
     def refused(self, reason: str) -> None:
-        """See `node.api.settlement.Observer`. Raises `Defect`."""
+        """Raises `UnhandledError` if the service could not classify the error."""
         if reason == UNFORESEEN.reason:
-            raise Defect("the front was given an error that it has no name for")
+            raise UnhandledError("the front was given an error that it has no name for")

@@ -1,4 +1,4 @@
-"""What must always hold: inside one replica (`check`), and between all of them (`Witness`)."""
+"""Safety invariants within one replica (`check`) and across replicas (`InvariantChecker`)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from node.replication.takeover import Takeover
 
 
 class Violation(AssertionError):
-    """What must hold does not: `invariant` is its short name, `words` say what and by whom."""
+    """Raised when an invariant is violated. `invariant` is its name and `words` the details."""
 
     def __init__(self, invariant: str, words: str) -> None:
         super().__init__(invariant, words)
@@ -33,49 +33,53 @@ class Violation(AssertionError):
 
 
 def check(replica: Replica, *, chain: bool = True) -> None:
-    """Raise `Violation` unless the replica's own state makes sense. `chain`: also look at the
-    hashes at the end of the log, which costs most; needless where nothing was written."""
+    """Raise `Violation` if the replica's state is inconsistent.
+
+    `chain` also verifies the last log hashes, which is slow and only needed after a write.
+    """
     state, role, log = replica.state, replica.role, replica.state.log
-    _hold(
+    _require(
         state.applied <= state.apply_asked <= state.commit <= log.last_index,
         f"applied {state.applied} <= asked {state.apply_asked} <= commit {state.commit} "
         f"<= last {log.last_index}",
     )
-    _hold(log.base_index <= state.applied or log.base_index == 0, "the window starts above applied")
-    _hold(state.durable_index <= log.last_index, "durable beyond the log's end")
-    _hold(state.writes_persisted <= state.writes_issued, "persisted what was never issued")
-    _hold(log.last.epoch <= state.promised, f"log epoch {log.last.epoch} > promised")
+    _require(
+        log.base_index <= state.applied or log.base_index == 0, "the window starts above applied"
+    )
+    _require(state.durable_index <= log.last_index, "durable beyond the log's end")
+    _require(state.writes_persisted <= state.writes_issued, "persisted what was never issued")
+    _require(log.last.epoch <= state.promised, f"log epoch {log.last.epoch} > promised")
     if chain:
         tail = max(log.base_index, log.last_index - 4)
         end = log.between(tail + 1, log.last_index)
-        _hold(is_chain(tail, log.at(tail).hash, end), "the end of the log is not a chain")
+        _require(is_chain(tail, log.at(tail).hash, end), "the end of the log is not a chain")
     if isinstance(role, Leader):
-        _hold(role.epoch == state.promised, "a leader that promised another epoch")
+        _require(role.epoch == state.promised, "a leader that promised another epoch")
         if log.holds(role.start_index):
-            _hold(log.at(role.start_index).epoch == role.epoch, "EpochStart is of another epoch")
-        _hold(state.me in role.configuration.active_set, "a leader outside the active set")
+            _require(log.at(role.start_index).epoch == role.epoch, "EpochStart is of another epoch")
+        _require(state.me in role.configuration.active_set, "a leader outside the active set")
         if role.serving:
-            _hold(state.commit >= role.start_index, "serving before EpochStart is committed")
-        _hold(log.base_index <= state.durable_index, "memory begins above what is on disk")
+            _require(state.commit >= role.start_index, "serving before EpochStart is committed")
+        _require(log.base_index <= state.durable_index, "memory begins above what is on disk")
         for peer in role.peers.values():
-            _hold(peer.match <= log.last_index, f"{peer.node} matched beyond the log's end")
+            _require(peer.match <= log.last_index, f"{peer.node} matched beyond the log's end")
     if isinstance(role, Takeover):
-        _hold(role.epoch == state.promised, "a takeover that promised another epoch")
+        _require(role.epoch == state.promised, "a takeover that promised another epoch")
 
 
-def _hold(condition: bool, what: str) -> None:
+def _require(condition: bool, what: str) -> None:
     if not condition:
         raise Violation("replica", what)
 
 
-class OnDisk(Protocol):
-    """What the witness looks at of a disk: what is durable on it. `entries` begin at index 1."""
+class DurableState(Protocol):
+    """A replica's on-disk log (from index 1) and promise, as the invariant checker reads them."""
 
     entries: list[Entry]
 
     @property
     def promised(self) -> int:
-        """The highest epoch it has vowed to obey."""
+        """The highest durably promised epoch."""
         ...
 
 
@@ -83,23 +87,23 @@ Disks = Mapping[ReplicaId, Sequence[Entry]]
 """Every replica's durable log from index 1 on; those of lost disks as they were last."""
 
 
-class Witness:
-    """Remembers every commit, every leadership, every vow and every set change, and compares."""
+class InvariantChecker:
+    """Checks cluster-wide safety rules against the history of commits, leaders and promises."""
 
     def __init__(self) -> None:
         self.committed: dict[int, Entry] = {}
-        self.committed_by: dict[int, int] = {}  # the lowest epoch in which it was
-        self.highest = 0  # the highest index that ever was
+        self.committed_by: dict[int, int] = {}  # the lowest epoch that committed each index
+        self.highest = 0  # the highest index ever committed
         self.leaders: dict[int, tuple[str, int]] = {}
         self.start_logs: dict[int, dict[int, bytes]] = {}
         self.sent_hashes: dict[int, dict[int, bytes]] = {}
         self.changes: dict[int, ChangeConfiguration] = {}  # each epoch's last set change
         self.reads: dict[tuple[str, int, int], int] = {}
-        self.questions: dict[tuple[str, int, int], int] = {}  # the same reads: their numbers
-        self.acks: dict[int, dict[ReplicaId, int]] = {}  # by epoch: questions asked by then
-        self.given_up: dict[bytes, Entry] = {}  # what promotions with loss have listed, by hash
+        self.questions: dict[tuple[str, int, int], int] = {}  # each read's sequence number
+        self.acks: dict[int, dict[ReplicaId, int]] = {}  # by epoch: reads seen at the last Ack
+        self.given_up: dict[bytes, Entry] = {}  # entries listed as lost by promotions, by hash
         self.promoted_at = 0
-        self.configured_at = 0  # the newest configuration looked at: its revision in etcd
+        self.configured_at = 0  # the etcd revision of the last configuration checked
 
     @property
     def last_committed(self) -> int:
@@ -107,13 +111,12 @@ class Witness:
         return max(self.committed, default=0)
 
     def asked(self, name: str, life: int, read: int) -> None:
-        """A read came in: from now on its answer must hold all that is committed now, and wait for
-        acknowledgements that leave from now on (R1)."""
+        """Record a read. It must see all earlier commits and wait for later Acks (R1)."""
         self.reads[name, life, read] = self.last_committed
         self.questions[name, life, read] = len(self.questions) + 1
 
     def told(self, terminal: str, index: int) -> None:
-        """`terminal` has heard of a settlement: by then a leader has committed it (C1)."""
+        """Check that a response received by `terminal` refers to a committed entry (C1)."""
         if index > self.highest:
             raise Violation(
                 "C1", f"{terminal} is told of {index}, when {self.highest} is committed"
@@ -122,27 +125,26 @@ class Witness:
     def sent(
         self, sender: ReplicaId, message: Message, promised: int, entries: Sequence[Entry]
     ) -> None:
-        """A message left while `promised` and `entries` were on the sender's disk (D2, D3)."""
+        """Check an outgoing message against the sender's durable promise and log (D2, D3)."""
         match message:
             case Append():
                 self._fed(sender, message)
             case Promise():
                 self._promised(sender, message, promised, entries)
             case Ack(epoch, _, index):
-                self._vowed(sender, epoch, promised)
+                self._check_promise(sender, epoch, promised)
                 self.acks.setdefault(epoch, {})[sender] = len(self.questions)
                 if index > len(entries):
                     raise Violation("D2", f"{sender} acknowledged {index}, on disk: {len(entries)}")
                 if index and self.sent_hashes.get(epoch, {}).get(index) != entries[index - 1].hash:
                     raise Violation("M1", f"{sender} acknowledged {index}, its entry is another")
             case Mismatch(epoch):
-                self._vowed(sender, epoch, promised)
+                self._check_promise(sender, epoch, promised)
             case _:
                 pass
 
     def _fed(self, sender: ReplicaId, append: Append) -> None:
-        """A leader never changes its log: whatever it sends of an index, in whatever way it got at
-        it, is the entry it began with, or made, there (M3)."""
+        """Check that a leader sends only its own log's entry for each index (M3)."""
         began_with = self.start_logs.get(append.epoch, {})
         sent = self.sent_hashes.setdefault(append.epoch, {})
         told = [(append.prev_index, append.prev_hash)]
@@ -153,12 +155,12 @@ class Witness:
     def fenced(
         self, sender: ReplicaId, fenced: Fenced, promised: int, entries: Sequence[Entry]
     ) -> None:
-        """A replica has answered that it is fenced: a vow like any other (X4)."""
+        """Check a promotion's fence response like any other promise (X4)."""
         if isinstance(fenced.promise, Promise):
             self._promised(sender, fenced.promise, promised, entries)
 
     def pruned(self, replica: ReplicaId, index: int, members: Disks) -> None:
-        """`replica` will prune up to `index`; these are the disks of those who count."""
+        """Check that `index` is committed and on every in-sync disk before it is pruned."""
         for member, entries in members.items():
             if index not in self.committed:
                 raise Violation("pruning", f"{replica} prunes {index}, which is not committed")
@@ -166,33 +168,35 @@ class Witness:
                 raise Violation("pruning", f"{replica} prunes {index}, {member} does not have it")
 
     def counted(self, leader: str, index: int, configuration: Configuration, disks: Disks) -> None:
-        """`leader` commits `index` while it holds the key: then nobody else can have changed the
-        `configuration` that etcd holds, and the entry is on a write quorum of it (S1, S4, D4)."""
+        """Check that a committed entry is on a write quorum (S1, S4, D4).
+
+        `leader` must hold the leader key, so that no other node can have changed `configuration`.
+        """
         self._on_write_quorum(f"{leader} commits", index, configuration, disks)
 
     def won(
         self, name: str, epoch: int, configuration: Configuration, promised: Mapping[ReplicaId, int]
     ) -> None:
-        """`name` leads `epoch` from now on, by a takeover quorum of its site of those whose disks
-        say what they `promised` (T4)."""
+        """Check that a takeover quorum durably promised the new leader's epoch (T4)."""
         vowed = [replica for replica, vow in promised.items() if vow >= epoch]
         if not is_takeover_quorum(configuration, configuration.active_site, vowed):
-            raise Violation("T4", f"{name} leads {epoch}, promised on {_words(vowed)} only")
+            raise Violation(
+                "T4", f"{name} leads {epoch}, promised on {_format_replicas(vowed)} only"
+            )
 
     def changing(
         self, leader: str, cover: int, chain: bytes, change: ChangeConfiguration, disks: Disks
     ) -> None:
-        """`leader` asks etcd for a `change` while it holds the key: all up to `cover`, where its
-        log has the hash `chain`, must be on a write quorum of the new sets by then (S2)."""
+        """Check that entry `cover`, with hash `chain`, is on a write quorum of new sets (S2)."""
         there = _holders(cover, chain, disks)
         if cover and not is_write_quorum(change.configuration, there):
             raise Violation(
-                "S2", f"{leader} asks for new sets, and has {cover} on {_words(there)} only"
+                "S2",
+                f"{leader} asks for new sets, and has {cover} on {_format_replicas(there)} only",
             )
 
     def changed(self, held: int, revision: int, configuration: Configuration) -> None:
-        """etcd holds another `configuration` since `revision`, and the leader key of epoch `held`
-        has stood there all the while: then that leader has asked for it (E4)."""
+        """Check that a change made during epoch `held` was requested by its leader (E4)."""
         change = self.changes.get(held)
         if change is None or change.configuration != configuration:
             raise Violation(
@@ -200,8 +204,7 @@ class Witness:
             )
 
     def configured(self, configuration: Configuration, disks: Disks) -> None:
-        """etcd holds another `configuration` now: all that is committed is on a write quorum of it
-        (S2), after a promotion all that was kept."""
+        """Check that all committed entries are on a write quorum of a new configuration (S2)."""
         if self.committed:
             self._on_write_quorum("the sets change at", self.last_committed, configuration, disks)
 
@@ -210,10 +213,14 @@ class Witness:
     ) -> None:
         there = _holders(index, self.committed[index].hash, disks)
         if not is_write_quorum(configuration, there):
-            raise Violation("write quorum", f"{what} {index}, which is on {_words(there)} only")
+            raise Violation(
+                "write quorum", f"{what} {index}, which is on {_format_replicas(there)} only"
+            )
 
-    def installing(self, replica: ReplicaId, promised: int, offer: Offer, disk: OnDisk) -> None:
-        """`replica` makes its disk what `offer` names (M4)."""
+    def installing(
+        self, replica: ReplicaId, promised: int, offer: Offer, disk: DurableState
+    ) -> None:
+        """Check that a snapshot is committed and discards no promise or committed entry (M4)."""
         known = self.committed.get(offer.index)
         if known is None or (known.epoch, known.hash) != (offer.entry_epoch, offer.hash):
             raise Violation(
@@ -227,8 +234,7 @@ class Witness:
                 raise Violation("M4", f"{replica} would drop {entry.index}, which is committed")
 
     def promoted(self, kept: Set[bytes], listed: Iterable[Entry], revision: int) -> None:
-        """A promotion with loss was made (X4): only what was `listed` may go of what was not
-        `kept`, both by hash."""
+        """Check that a promotion with loss `listed` every committed entry not `kept` (X4)."""
         gone = {entry.hash: entry for entry in listed}
         lost = [index for index, entry in self.committed.items() if entry.hash not in kept]
         for index in lost:
@@ -248,7 +254,7 @@ class Witness:
         output: Output,
         promised: int = 0,
     ) -> None:
-        """A step has been taken, and `output` came of it; `promised` and `disk` are durable."""
+        """Record and check one replica step. `promised` and `disk` are its durable state."""
         role = replica.role
         for ask in output.ask_registry:
             if isinstance(ask, ChangeConfiguration) and not ask.switches:
@@ -265,7 +271,7 @@ class Witness:
         for entry in output.apply:
             if entry.hash in self.given_up:
                 if not isinstance(role, Leader) or role.epoch < self.promoted_at:
-                    continue  # on a disk that was given up, or not known to have survived
+                    continue  # on an abandoned disk, or not known to have survived
                 del self.given_up[entry.hash]  # a survivor had it after all
             known = self.committed.get(entry.index)
             if known is not None and known.hash != entry.hash:
@@ -293,7 +299,9 @@ class Witness:
             proven = {peer for peer, asked in acks.items() if asked >= number} | {replica.state.me}
             if not is_write_quorum(role.configuration, proven):
                 raise Violation(
-                    "R1", f"{name} answers a read, and since it was asked had {_words(proven)} only"
+                    "R1",
+                    f"{name} answers a read, and since it was asked had "
+                    f"{_format_replicas(proven)} only",
                 )
 
     def _begun(
@@ -311,12 +319,12 @@ class Witness:
         hashes |= {e.index: e.hash for e in log.between(log.base_index + 1, log.last_index)}
         self.start_logs[role.epoch] = hashes
         for index, entry in self.committed.items():
-            # A winner that was overtaken may still come to lead in name; it will commit nothing.
+            # A superseded candidate may still become leader, but cannot commit.
             if self.committed_by[index] < role.epoch and hashes.get(index) != entry.hash:
                 raise Violation("durability", f"{name} leads epoch {role.epoch} without {index}")
 
     def _joint(self, name: str, role: Leader) -> None:
-        """What was sent may still arrive, until etcd is known to hold something else (S4)."""
+        """Check that a leader keeps a sent set change until etcd's outcome is known (S4)."""
         sent, change = self.changes.get(role.epoch), role.change
         if sent is None or role.revision != sent.revision:
             return
@@ -339,19 +347,19 @@ class Witness:
     def _promised(
         self, sender: ReplicaId, promise: Promise, promised: int, entries: Sequence[Entry]
     ) -> None:
-        self._vowed(sender, promise.epoch, promised)
+        self._check_promise(sender, promise.epoch, promised)
         disk = (entries[-1].epoch, entries[-1].index) if entries else (0, 0)
         end = promise.last_epoch, promise.last_index
         if disk < end:
             raise Violation("D3", f"{sender} promised a log up to {end}, its disk ends at {disk}")
 
-    def _vowed(self, sender: ReplicaId, epoch: int, promised: int) -> None:
+    def _check_promise(self, sender: ReplicaId, epoch: int, promised: int) -> None:
         if promised < epoch:
             raise Violation("D3", f"{sender} vowed to {epoch}, its disk says {promised}")
 
 
 def _holders(index: int, chain: bytes, disks: Disks) -> list[ReplicaId]:
-    """Whose disk has the entry at `index` with this hash."""
+    """Return the replicas that store the entry at `index` with this hash."""
     return [
         replica
         for replica, entries in disks.items()
@@ -359,5 +367,5 @@ def _holders(index: int, chain: bytes, disks: Disks) -> list[ReplicaId]:
     ]
 
 
-def _words(replicas: Iterable[ReplicaId]) -> str:
+def _format_replicas(replicas: Iterable[ReplicaId]) -> str:
     return " ".join(sorted(map(str, replicas))) or "no disk"

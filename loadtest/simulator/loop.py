@@ -1,12 +1,10 @@
-"""Virtual time: one heap of events, one seed, and an event loop for each life of a process.
+"""Virtual time, seeded randomness and an asyncio event loop per simulated process.
 
-Nothing here or above it reads a clock or draws by lot but from `Dice`: the same seed makes the same
-day, event by event, and the hash of two runs shows it.
+All time comes from `Timeline` and all randomness from `SeededRandom`, so a seed determines every
+event. Equal trace hashes confirm that.
 
-`VirtualLoop` is a whole `asyncio` loop as far as the programs under test use one: callbacks,
-timers, futures, tasks, and work for threads, which is done after a short while on the same
-timeline. A process that was killed runs nothing any more; one that is paused finds everything it
-missed, in order, when it goes on. Its clock may run fast or slow.
+`VirtualLoop` supports callbacks, timers, futures, tasks and executors. A killed process runs
+nothing further. A paused one runs its backlog in order when it resumes.
 """
 
 from __future__ import annotations
@@ -28,7 +26,7 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 THREAD_MS = (0.05, 2.0)
-"""How long work given to a thread takes: least and most."""
+"""Min and max duration of an executor job."""
 
 
 _NEW = inspect.CORO_CREATED
@@ -36,7 +34,7 @@ _PACK: Final = struct.Struct("<d").pack
 
 
 class Event:
-    """Something that will happen. `cancel` it, and it does not."""
+    """A cancellable callback scheduled in virtual time."""
 
     __slots__ = ("cancelled", "run")
 
@@ -45,12 +43,12 @@ class Event:
         self.cancelled = False
 
     def cancel(self) -> None:
-        """It will not happen. Harmless afterwards."""
+        """Cancel the callback. Has no effect if it has already run."""
         self.cancelled = True
 
 
 class Timeline:
-    """All that will happen, in order; `now` is in milliseconds and only `run` moves it."""
+    """The simulation's event queue and virtual clock. Only `run` advances `now` (ms)."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -63,21 +61,20 @@ class Timeline:
         self._trace = hashlib.blake2b(digest_size=16)
 
     def at(self, when_ms: float, run: Callable[[], None]) -> Event:
-        """Have `run` called at `when_ms`, or now if that is past; after all that was said before
-        for the same moment."""
+        """Schedule `run` at `when_ms`, or now if that has passed. Ties run in FIFO order."""
         event = Event(run)
         self._order += 1
         heappush(self._heap, (max(when_ms, self.now), self._order, event))
         return event
 
     def after(self, ms: float, run: Callable[[], None]) -> Event:
-        """The same, `ms` from now."""
+        """Schedule `run` in `ms` milliseconds."""
         return self.at(self.now + ms, run)
 
     def run(self, until_ms: float) -> None:
-        """Let everything happen that is due up to `until_ms`; `now` is `until_ms` then.
+        """Run all events due by `until_ms` and advance `now` to that time.
 
-        An exception of an event ends it, and leaves `now` at that event; so do `halt` and `fail`.
+        An exception, `halt` or `fail` stops early and leaves `now` at the current event.
         """
         heap = self._heap
         while heap and heap[0][0] <= until_ms and not self._halted:
@@ -94,16 +91,16 @@ class Timeline:
             self.now = max(self.now, until_ms)
 
     def halt(self) -> None:
-        """Nothing happens any more: whoever watches has seen enough."""
+        """Stop running events permanently."""
         self._halted = True
 
     def fail(self, failure: Exception) -> None:
-        """The first failure halts the day, and `run` raises it, wherever it came up."""
+        """Halt, and make `run` raise the first reported failure."""
         self._failure = self._failure or failure
         self.halt()
 
     def note(self, what: str) -> None:
-        """Put something that came of an event into the trace as well."""
+        """Add `what` to the trace hash."""
         self._trace.update(what.encode())
 
     @property
@@ -112,11 +109,11 @@ class Timeline:
         return self._trace.hexdigest()
 
 
-class Dice:
-    """One seed, and a generator of its own for each purpose.
+class SeededRandom:
+    """Derives an independent random number generator per purpose from one seed.
 
-    So what is drawn for one purpose does not depend on how often another was drawn for: taking a
-    trouble out of a day leaves the rest of it as like as can be.
+    Removing a fault therefore changes the rest of a run as little as possible, which helps
+    shrinking.
     """
 
     def __init__(self, seed: int) -> None:
@@ -131,46 +128,49 @@ class Dice:
         return stream
 
 
-class Defect(Exception):
-    """A program under test raised what nobody caught: the message says who, and what."""
+class UnhandledError(Exception):
+    """The code under test raised an exception that nothing caught."""
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
-    """The loop of one life of the process `name`. `rate`: seconds of its clock a true second."""
+    """An asyncio event loop in virtual time for one process, which can be paused or killed.
+
+    `rate` is the speed of its clock relative to virtual time.
+    """
 
     def __init__(
-        self, name: str, timeline: Timeline, draw: random.Random, *, rate: float = 1.0
+        self, name: str, timeline: Timeline, rng: random.Random, *, rate: float = 1.0
     ) -> None:
         self.name = name
         self.alive = True
         self.paused = False
         self._timeline = timeline
-        self._draw = draw
+        self._rng = rng
         self._rate = rate
         self._held: list[Callable[[], object]] = []
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._began_ms = timeline.now
         # No two processes' monotonic clocks begin at the same number.
-        self._zero_s = draw.uniform(100.0, 10_000.0)
+        self._zero_s = rng.uniform(100.0, 10_000.0)
 
-    # -- for the world ---------------------------------------------------------------------------
+    # -- process control ---------------------------------------------------------------------------
 
     def kill(self) -> None:
-        """The process is gone: nothing of it runs any more."""
+        """Stop the process permanently."""
         self.alive = False
         self._held.clear()
         for task in self._tasks:
             coroutine = task.get_coro()
-            # One that never began is closed here: nobody will await it any more.
+            # Close unstarted coroutines to avoid "never awaited" warnings.
             if inspect.iscoroutine(coroutine) and inspect.getcoroutinestate(coroutine) == _NEW:
                 coroutine.close()
 
     def pause(self) -> None:
-        """The process stands still; its clock goes on."""
+        """Suspend the process, like SIGSTOP. Its clock keeps running."""
         self.paused = True
 
     def wake(self) -> None:
-        """The process goes on where it stopped, with everything that came meanwhile."""
+        """Resume the process and run the callbacks that became due while it was paused."""
         self.paused = False
         held, self._held = self._held, []
         for run in held:
@@ -190,7 +190,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         finally:
             asyncio._set_running_loop(outer)
 
-    # -- for the programs ------------------------------------------------------------------------
+    # -- asyncio interface -------------------------------------------------------------------------
 
     def time(self) -> float:
         """The process's monotonic clock, in seconds."""
@@ -251,7 +251,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         context: Context | None = None,
         **_: Any,
     ) -> asyncio.Task[T]:
-        """See asyncio; the loop keeps its tasks, whether or not anybody else does."""
+        """Create a task and keep a strong reference to it until it finishes."""
         words = None if name is None else str(name)
         task = asyncio.Task(coro, loop=self, name=words, context=context)
         self._tasks[task] = None
@@ -261,34 +261,34 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def run_in_executor(
         self, executor: object, func: Callable[[Unpack[Ts]], T], *args: *Ts
     ) -> asyncio.Future[T]:
-        """See asyncio: done in one go, a little later, as by a thread that was waiting."""
+        """Run `func` atomically after a short random delay."""
         return asyncio.wrap_future(self.threads.submit(func, *args), loop=self)
 
     @property
     def threads(self) -> Executor:
-        """What stands in for this process's threads."""
-        return _Threads(self, self._draw)
+        """An executor that replaces this process's thread pool."""
+        return _VirtualExecutor(self, self._rng)
 
     def get_debug(self) -> bool:
-        """Never: it would only cost time."""
+        """Debug mode is always off, for speed."""
         return False
 
     def is_running(self) -> bool:
-        """As long as the process lives."""
+        """Whether the process is alive."""
         return self.alive
 
     def is_closed(self) -> bool:
-        """When it is dead."""
+        """Whether the process has been killed."""
         return not self.alive
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Nobody caught it: a defect, unless the process is dead and its remains are swept up.
+        """Fail the run on an unhandled exception, unless the process is dead.
 
-        Nothing is raised here: whoever sweeps up would not hear of it.
+        Does not raise, because the caller may be a finaliser that would swallow the exception.
         """
         if self.alive:
             problem = context.get("exception")
-            defect = Defect(f"{self.name}: {context.get('message')}: {problem!r}")
+            defect = UnhandledError(f"{self.name}: {context.get('message')}: {problem!r}")
             defect.__cause__ = problem
             self._timeline.fail(defect)
 
@@ -299,16 +299,18 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
 
 class _Timer(asyncio.TimerHandle):
-    """A timer that knows its event, which goes when it is cancelled."""
+    """A timer handle linked to its timeline event, so that both are cancelled together."""
 
     __slots__ = ("event",)
     event: Event
 
 
-class _Threads(Executor):
-    def __init__(self, loop: VirtualLoop, draw: random.Random) -> None:
+class _VirtualExecutor(Executor):
+    """An executor that runs each job on the virtual loop after a short random delay."""
+
+    def __init__(self, loop: VirtualLoop, rng: random.Random) -> None:
         self._loop = loop
-        self._draw = draw
+        self._rng = rng
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """See `concurrent.futures`."""
@@ -322,5 +324,5 @@ class _Threads(Executor):
             except Exception as problem:
                 future.set_exception(problem)
 
-        self._loop.call_later(self._draw.uniform(*THREAD_MS) / 1000, work)
+        self._loop.call_later(self._rng.uniform(*THREAD_MS) / 1000, work)
         return future

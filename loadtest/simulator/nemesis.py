@@ -1,7 +1,7 @@
-"""When troubles strike: each waits for its moment, strikes, and is over after its time.
+"""Schedules a plan's faults by time or protocol point, and reverts them afterwards.
 
-Nothing strikes within a step: the step ends first, with all it sends and writes. When the calm
-begins nothing strikes any more; what still lasts then is put right by the world.
+Faults are injected only between steps. Injection stops at the liveness phase, when `World.heal`
+clears any fault that is still active.
 """
 
 from __future__ import annotations
@@ -10,106 +10,114 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
-from loadtest.simulator.effects import Blows, cast
-from loadtest.simulator.events import Happened, Kind, Moment, Told, moments, place
-from loadtest.simulator.plan import At, Cue, Trouble, What
-from loadtest.simulator.world import World, disks, forlorn
+from loadtest.simulator.events import (
+    EventKind,
+    Observation,
+    ProtocolPoint,
+    SimEvent,
+    host_of,
+    points_reached,
+)
+from loadtest.simulator.injector import FaultInjector, resolve_target
+from loadtest.simulator.plan import At, Fault, FaultKind, Trigger
+from loadtest.simulator.world import World, disks, why_unavailable
 
-Met = tuple[Moment, What]
-"""A fault that came when its moment had come."""
+CoveragePair = tuple[ProtocolPoint, FaultKind]
+"""A protocol point and the kind of fault injected there."""
 
 
 @dataclass(slots=True, eq=False)
-class _Waiting:
-    """A trouble that waits for its cue: `left` more such moments."""
+class _PendingFault:
+    """A fault that fires after its protocol point is reached `left` more times."""
 
-    trouble: Trouble
-    cue: Cue
+    fault: Fault
+    trigger: Trigger
     left: int
 
 
 @dataclass(frozen=True, slots=True)
-class Struck:
-    """A trouble that came: when, and whom it befell. Nobody, if nobody had the part, or if it would
-    have left the cluster without hope."""
+class InjectedFault:
+    """A record of when a fault fired and which hosts it affected.
+
+    `names` is empty if no host matched or the fault would have made recovery impossible.
+    """
 
     at_ms: float
-    trouble: Trouble
+    fault: Fault
     names: tuple[str, ...]
 
 
-class Striking:
-    """A plan's troubles on their way to `world`: it listens there from the beginning.
+class FaultScheduler:
+    """Injects each of a plan's faults when its time or trigger is reached.
 
-    `struck` has those that have come, in order.
+    `injected` lists the faults that have fired, in order.
     """
 
-    def __init__(self, world: World, troubles: Iterable[Trouble]) -> None:
-        self.struck: list[Struck] = []
+    def __init__(self, world: World, faults: Iterable[Fault]) -> None:
+        self.injected: list[InjectedFault] = []
         self._world = world
-        self._blows = Blows(world)
-        self._waiting: list[_Waiting] = []
+        self._injector = FaultInjector(world)
+        self._waiting: list[_PendingFault] = []
         self._over = False
-        for trouble in troubles:
-            when = trouble.when
+        for fault in faults:
+            when = fault.when
             if isinstance(when, At):
-                self._expect(when.ms, trouble)
+                self._expect(when.ms, fault)
             else:
-                self._waiting.append(_Waiting(trouble, when, when.nth))
+                self._waiting.append(_PendingFault(fault, when, when.nth))
         world.listeners = (*world.listeners, self.hear)
 
     @property
-    def met(self) -> Counter[Met]:
-        """Which faults came at which moments, and befell somebody."""
+    def met(self) -> Counter[CoveragePair]:
+        """Counts of triggered faults that affected a host, by protocol point and kind."""
         return Counter(
-            (each.trouble.when.moment, each.trouble.what)
-            for each in self.struck
-            if each.names and isinstance(each.trouble.when, Cue)
+            (each.fault.when.point, each.fault.what)
+            for each in self.injected
+            if each.names and isinstance(each.fault.when, Trigger)
         )
 
-    def hear(self, told: Told) -> None:
-        """A listener: cues are heard here, and the beginning of the calm."""
-        if isinstance(told, Happened) and told.kind is Kind.PHASE:
-            self._over = self._blows.over = True
+    def hear(self, observed: Observation) -> None:
+        """Fire matching triggers, or stop injecting when the liveness phase starts."""
+        if isinstance(observed, SimEvent) and observed.kind is EventKind.PHASE:
+            self._over = self._injector.over = True
             self._waiting.clear()
-        passing, now = moments(told) if self._waiting else (), self._world.timeline.now
-        for each in [each for each in self._waiting if each.cue.moment in passing]:
-            each.left -= now >= each.cue.since_ms
+        passing, now = points_reached(observed) if self._waiting else (), self._world.timeline.now
+        for each in [each for each in self._waiting if each.trigger.point in passing]:
+            each.left -= now >= each.trigger.since_ms
             if not each.left:
                 self._waiting.remove(each)
-                self._expect(now + each.cue.after_ms, each.trouble, place(told))
+                self._expect(now + each.trigger.after_ms, each.fault, host_of(observed))
 
-    def _expect(self, at_ms: float, trouble: Trouble, cued: str = "") -> None:
-        def strike() -> None:
+    def _expect(self, at_ms: float, fault: Fault, triggering: str = "") -> None:
+        def inject() -> None:
             if not self._over:
-                self._strike(trouble, cued)
+                self._inject(fault, triggering)
 
-        self._world.timeline.at(at_ms, strike)
+        self._world.timeline.at(at_ms, inject)
 
-    def _strike(self, trouble: Trouble, cued: str) -> None:
+    def _inject(self, fault: Fault, triggering: str) -> None:
         world, timeline = self._world, self._world.timeline
-        names = cast(world, trouble.victim, trouble.pick, cued)
-        if trouble.what in (What.LOSE_DISK, What.LIE) and self._is_fatal(names):
+        names = resolve_target(world, fault.target, fault.pick, triggering)
+        if fault.what in (FaultKind.LOSE_DISK, FaultKind.LIE) and self._is_fatal(names):
             names = ()
-        self.struck.append(Struck(timeline.now, trouble, names))
+        self.injected.append(InjectedFault(timeline.now, fault, names))
         if not names:
             return
-        heal = self._blows.strike(trouble, names)
+        heal = self._injector.inject(fault, names)
 
         def over() -> None:
             if not self._over:
                 heal()
 
-        if trouble.for_ms:
-            timeline.after(trouble.for_ms, over)
+        if fault.for_ms:
+            timeline.after(fault.for_ms, over)
 
     def _is_fatal(self, names: Collection[str]) -> bool:
-        """Would the loss of these nodes' disks leave the cluster without hope? What it must do then
-        is nothing, which no day is needed for."""
+        """Whether losing these disks would make recovery impossible and waste the run."""
         configuration = self._world.etcd.configuration
         there = {
             disk
             for disk in disks(self._world)
             if disk.node not in names and not self._world.nodes[disk.node].disk.lied
         }
-        return configuration is not None and bool(forlorn(configuration, there))
+        return configuration is not None and bool(why_unavailable(configuration, there))

@@ -1,7 +1,7 @@
-"""The wires: every message between two hosts, and what may become of it.
+"""A simulated network that can lose, delay, duplicate and reorder messages.
 
-A host is a node, a terminal, a coordinator, an operator, or etcd. A link is one direction from one
-host to another; each may lose, delay, repeat and reorder what it carries, or swallow everything.
+A host is a node, terminal, coordinator, operator or etcd. A link is one direction between two hosts
+and can be cut independently.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Final, Protocol
 
-from loadtest.simulator.events import Kind, Teller
-from loadtest.simulator.loop import Dice, Timeline, VirtualLoop
+from loadtest.simulator.events import EventKind, EventSink
+from loadtest.simulator.loop import SeededRandom, Timeline, VirtualLoop
 
 
 class Host(Protocol):
-    """Somebody with an address."""
+    """An addressable endpoint on the simulated network."""
 
     @property
     def name(self) -> str:
@@ -24,45 +24,48 @@ class Host(Protocol):
 
     @property
     def loop(self) -> VirtualLoop | None:
-        """That of its process; None while none runs."""
+        """The event loop of its process, or None while it is down."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
-class Manners:
-    """How a link treats what it carries: shares are of 1, times in milliseconds.
+class LinkProfile:
+    """A network link's latency range and its probabilities of loss and duplication.
 
-    A delay is drawn between `least_ms` and `most_ms`, now and then (`late`) up to `late_ms`:
-    whatever was sent afterwards may come first.
+    Latency is between `min_ms` and `max_ms`, or up to `late_ms` with probability `late`. Each
+    message is delayed independently, so messages can be reordered.
     """
 
-    least_ms: float = 0.2
-    most_ms: float = 2.0
+    min_ms: float = 0.2
+    max_ms: float = 2.0
     late: float = 0.01
     late_ms: float = 60.0
     loss: float = 0.0
     repeat: float = 0.0
 
 
-HELD: Final = 0.2
-"""The share of the messages sent over a cut link that its sender's machine keeps, and delivers once
-the link is mended, as TCP does; the rest goes with a connection that was given up."""
+BUFFERED_SHARE: Final = 0.2
+"""The fraction of messages on a cut link that are delivered once it is restored, as TCP would
+retransmit them. The rest are lost with their connection."""
 
-_HELD_MOST: Final = 12
+_MAX_BUFFERED: Final = 12
 
 
 @dataclass(slots=True)
 class Network:
-    """All links. `manners` is for those not named in `special`, `cut` are those that swallow, and
-    `held` is what they will carry once they are mended."""
+    """Delivers messages between simulated hosts, subject to link faults.
+
+    `special` overrides the default `profile` per link. `cut` lists the blocked links, and `held`
+    the messages buffered on them.
+    """
 
     timeline: Timeline
-    dice: Dice
-    happened: Teller
-    manners: Manners
+    rngs: SeededRandom
+    emit: EventSink
+    profile: LinkProfile
     hosts: dict[str, Host] = field(default_factory=dict)
     cut: set[tuple[str, str]] = field(default_factory=set)
-    special: dict[tuple[str, str], Manners] = field(default_factory=dict)
+    special: dict[tuple[str, str], LinkProfile] = field(default_factory=dict)
     held: dict[tuple[str, str], list[Callable[[], None]]] = field(default_factory=dict)
 
     def attach(self, host: Host) -> None:
@@ -79,29 +82,33 @@ class Network:
         stream: bool = False,
         refused: Callable[[], None] | None = None,
     ) -> None:
-        """Carry something: `receive` is called as the target's process, if it arrives.
+        """Send a message. If it arrives, `receive` runs in the target's process.
 
-        `stream`: a call over a connection of its own, which is never repeated. `refused` is called
-        as the source's process when the target's host is reached and no process listens there.
+        `stream` messages are never duplicated. `refused` runs in the source's process if the target
+        host is reachable but its process is down.
         """
         link = (source, target)
-        draw = self.dice.of(f"link {source}>{target}")
-        manners = self.special.get(link, self.manners)
-        # Drawn in any case, so that a cut link changes nothing of what comes after it is mended.
-        lost, late, repeated = draw.random(), draw.random(), draw.random()
-        delay = self._delay(draw.random(), late, manners)
+        rng = self.rngs.of(f"link {source}>{target}")
+        profile = self.special.get(link, self.profile)
+        # Always draw, so that cutting a link does not shift its random sequence.
+        lost, late, repeated = rng.random(), rng.random(), rng.random()
+        delay = self._delay(rng.random(), late, profile)
         arrive = self._arrival(source, target, receive, refused)
         if link in self.cut:
-            if not stream and late < HELD and len(self.held.setdefault(link, [])) < _HELD_MOST:
+            if (
+                not stream
+                and late < BUFFERED_SHARE
+                and len(self.held.setdefault(link, [])) < _MAX_BUFFERED
+            ):
                 self.held[link].append(arrive)
             return
-        if lost < manners.loss:
-            self.happened(Kind.LOST, f"{source}>{target}", what)
+        if lost < profile.loss:
+            self.emit(EventKind.LOST, f"{source}>{target}", what)
             return
         self.timeline.after(delay, arrive)
-        if not stream and repeated < manners.repeat:
-            again = self._delay(draw.random(), late, manners)
-            self.happened(Kind.REPEATED, f"{source}>{target}", what)
+        if not stream and repeated < profile.repeat:
+            again = self._delay(rng.random(), late, profile)
+            self.emit(EventKind.REPEATED, f"{source}>{target}", what)
             self.timeline.after(delay + again, arrive)
 
     def _arrival(
@@ -115,53 +122,55 @@ class Network:
 
         def arrive() -> None:
             if (source, target) in self.cut:
-                return  # it was on its way when the link went
+                return  # the link was cut while the message was in flight
             loop = self.hosts[target].loop
             if loop is not None:
                 loop.enter(receive)
             elif refused is not None and (target, source) not in self.cut:
-                self.timeline.after(self.manners.least_ms, back)
+                self.timeline.after(self.profile.min_ms, back)
 
         def back() -> None:
             sender = self.hosts[source].loop
             if sender is not asking or sender is None or refused is None:
-                return  # whoever asked is gone: its next life has another connection
+                return  # the sender has exited, and its connection with it
             if self.hosts[target].loop is None:
                 sender.enter(refused)
 
         return arrive
 
     @staticmethod
-    def _delay(share: float, late: float, manners: Manners) -> float:
-        most = manners.late_ms if late < manners.late else manners.most_ms
-        return manners.least_ms + share * (most - manners.least_ms)
+    def _delay(share: float, late: float, profile: LinkProfile) -> float:
+        most = profile.late_ms if late < profile.late else profile.max_ms
+        return profile.min_ms + share * (most - profile.min_ms)
 
-    # -- what may happen to links ----------------------------------------------------------------
+    # -- link faults -------------------------------------------------------------------------------
 
     def between(self, some: Iterable[str], others: Iterable[str]) -> set[tuple[str, str]]:
         """Every link from `some` to `others`, in that direction."""
         others = list(others)
         return {(one, other) for one in some for other in others if one != other}
 
-    def swallow(self, links: Iterable[tuple[str, str]], why: str) -> None:
-        """These links carry nothing any more."""
+    def cut_links(self, links: Iterable[tuple[str, str]], why: str) -> None:
+        """Block these links."""
         self.cut.update(links)
-        self.happened(Kind.CUT, why, "")
+        self.emit(EventKind.CUT, why, "")
 
-    def mend(self, links: Iterable[tuple[str, str]] | None = None, why: str = "all") -> None:
-        """These links, or all, carry again."""
+    def restore_links(
+        self, links: Iterable[tuple[str, str]] | None = None, why: str = "all"
+    ) -> None:
+        """Unblock these links (default: all) and deliver their buffered messages."""
         mended = sorted(self.cut if links is None else self.cut.intersection(links))
         self.cut.difference_update(mended)
         for link in mended:
             for arrive in self.held.pop(link, ()):
-                self.timeline.after(self.manners.most_ms, arrive)
-        self.happened(Kind.MENDED, why, "")
+                self.timeline.after(self.profile.max_ms, arrive)
+        self.emit(EventKind.MENDED, why, "")
 
-    def worsen(self, links: Iterable[tuple[str, str]], **manners: float) -> None:
-        """These links get other manners, until `recover`."""
+    def degrade(self, links: Iterable[tuple[str, str]], **profile: float) -> None:
+        """Override fields of these links' profiles until `recover`."""
         for link in links:
-            self.special[link] = replace(self.special.get(link, self.manners), **manners)
+            self.special[link] = replace(self.special.get(link, self.profile), **profile)
 
     def recover(self) -> None:
-        """Every link has the manners of all again."""
+        """Reset every link to the default profile."""
         self.special.clear()

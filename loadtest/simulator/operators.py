@@ -1,6 +1,4 @@
-"""The operators of a simulated cluster: they initialise it, hand over, switch sites, and promote a
-site with whatever that loses (X4).
-"""
+"""Simulated operator actions: initialisation, handover, switchover and promotion (X4)."""
 
 from __future__ import annotations
 
@@ -20,10 +18,10 @@ from coordinator.configuration import Configuration, ReplicaId, SwitchRefused, m
 from coordinator.keyvalue import RegistryError
 from deploy.operations.forced_promotion import NotFenced, PromotionResult, promote
 from kessai_wire.control_pb2 import FenceReply, MoveReply, NodeStatus, WindowsReply
-from loadtest.simulator.events import Happened, Kind, Told
-from loadtest.simulator.grpc import Unanswered, result
+from loadtest.simulator.events import EventKind, Observation, SimEvent
+from loadtest.simulator.grpc import CallFailed, raise_if_failed
 from loadtest.simulator.invariants import Violation
-from loadtest.simulator.node import ClusterContext, Life, Outsider, call
+from loadtest.simulator.node import ClusterContext, ExternalHost, NodeIncarnation, call
 from loadtest.simulator.plan import CLUSTER
 from node.ledger.commands import Service, decode_batch
 from node.ledger.windows import Act, Stop, Window, Windows, decode_windows, encode_windows
@@ -33,59 +31,62 @@ T = TypeVar("T")
 
 BY: Final = "desk"
 STOPPED: Final = (Service.CREDIT, Service.E_MONEY)
-"""What its windows stop."""
+"""The services that simulated service windows stop."""
 
 _CLUSTER_ID: Final = "sim-cluster"
 _NODES_MS: Final = 20_000
 _STATUS_S: Final = 1.0
-_ASK_S: Final = 5.0
+_CALL_TIMEOUT_S: Final = 5.0
 _FENCE_S: Final = 2.0
 _LIST_S: Final = 10.0
-_PATIENCE_S: Final = 2.0
-_LOOK_EVERY_S: Final = 0.05
+_LEADER_WAIT_S: Final = 2.0
+_POLL_S: Final = 0.05
 
-_AGAIN_S: Final = 0.3
-"""How soon an operator tries again what etcd did not answer."""
+_RETRY_DELAY_S: Final = 0.3
+"""Delay before retrying a failed etcd request."""
 
 
 @dataclass(slots=True)
-class Loss:
-    """One promotion with loss. `settled`: the keys that were committed and went then. `listed`: the
-    keys that the operator's list names; None as long as there is no list."""
+class PromotionLoss:
+    """The payments lost in one promotion, and those reported as lost.
+
+    `settled` holds the committed keys that were discarded. `listed` holds the keys in the
+    operator's loss report, or None until there is one.
+    """
 
     settled: frozenset[str]
     listed: frozenset[str] | None = None
 
 
-class Desk(Outsider):
-    """Where the operators sit.
+class SimOperator(ExternalHost):
+    """Runs operator commands against a simulated cluster, one at a time.
 
-    `losses` are those of the promotions that were made, in order.
+    `losses` records each promotion with loss, in order.
     """
 
-    def __init__(self, ground: ClusterContext) -> None:
-        super().__init__(BY, ground)
-        self.losses: list[Loss] = []
-        self._registry = ground.registry(BY, self.loop)
+    def __init__(self, sim: ClusterContext) -> None:
+        super().__init__(BY, sim)
+        self.losses: list[PromotionLoss] = []
+        self._registry = sim.registry(BY, self.loop)
         self._turn = asyncio.Lock()
         self._work: dict[asyncio.Task[None], None] = {}
         self._stamps = 0
-        self._logs: dict[ReplicaId, Sequence[Entry]] = {}  # of the promotion under way
-        ground.listeners = (*ground.listeners, self._hear)
+        self._logs: dict[ReplicaId, Sequence[Entry]] = {}  # for the promotion in progress
+        sim.listeners = (*sim.listeners, self._hear)
 
-    # -- what operators are asked for ------------------------------------------------------------
+    # -- commands ----------------------------------------------------------------------------------
 
     def initialise(self) -> None:
         """Make the first configuration, as soon as every node has published itself (E1)."""
-        setup = self._ground.setup
+        setup = self._sim.setup
         plan = Plan(setup.sites, next(iter(setup.sites)), setup.copies_min, _CLUSTER_ID)
 
         async def work() -> None:
-            while True:  # asking again with the same cluster id is harmless
+            while True:  # retrying with the same cluster ID is idempotent
                 with suppress(InitialiseError, RegistryError):
                     await initialise(self._registry, CLUSTER, plan, _NODES_MS)
                     return
-                await asyncio.sleep(_AGAIN_S)
+                await asyncio.sleep(_RETRY_DELAY_S)
 
         self._begin("the first configuration", work)
 
@@ -94,8 +95,7 @@ class Desk(Outsider):
         self._begin("handover", self._handover)
 
     def switch(self, to: str) -> None:
-        """Make `to` the active site without loss: through the leader (H2), or past one that is
-        gone (E5)."""
+        """Make `to` the active site without loss, through the leader (H2) or without one (E5)."""
         self._begin(f"switch to site {to}", partial(self._switch, to))
 
     def stop_services(self, for_ms: int) -> None:
@@ -103,16 +103,16 @@ class Desk(Outsider):
         self._begin(f"a service window of {for_ms} ms", partial(self._stop_services, for_ms))
 
     def promote(self, to: str) -> None:
-        """Make `to` the active site with whatever that loses (X4)."""
+        """Make `to` the active site, accepting data loss (X4)."""
         self._begin(f"promotion of site {to}", partial(self._promote, to))
 
     def _begin(self, what: str, work: Callable[[], Awaitable[None]]) -> None:
         def begin() -> None:
-            self._ground.happened(Kind.ASKED, self.name, what)
+            self._sim.emit(EventKind.ASKED, self.name, what)
             task = self.loop.create_task(self._do(what, work))
             self._work[task] = None
             task.add_done_callback(self._work.pop)
-            task.add_done_callback(result)
+            task.add_done_callback(raise_if_failed)
 
         self.loop.enter(begin)
 
@@ -120,8 +120,8 @@ class Desk(Outsider):
         async with self._turn:
             try:
                 await work()
-            except (SwitchRefused, InitialiseError, RegistryError, Unanswered) as problem:
-                self._ground.happened(Kind.REFUSED, self.name, f"{what}: {problem}")
+            except (SwitchRefused, InitialiseError, RegistryError, CallFailed) as problem:
+                self._sim.emit(EventKind.REFUSED, self.name, f"{what}: {problem}")
 
     # -- without loss ----------------------------------------------------------------------------
 
@@ -141,8 +141,10 @@ class Desk(Outsider):
         else:
             await self._move(leader, lambda life: life.engine.switch_site(to))
 
-    async def _move(self, leader: NodeStatus, ask: Callable[[Life], Awaitable[MoveReply]]) -> None:
-        begun = await self._call(leader.node, "planned move", ask, _ASK_S)
+    async def _move(
+        self, leader: NodeStatus, ask: Callable[[NodeIncarnation], Awaitable[MoveReply]]
+    ) -> None:
+        begun = await self._call(leader.node, "planned move", ask, _CALL_TIMEOUT_S)
         if not begun.started:
             raise SwitchRefused(f"{leader.node} refuses: {begun.reason}")
 
@@ -151,7 +153,7 @@ class Desk(Outsider):
         if leader is None:
             raise SwitchRefused("nobody leads")
 
-        async def ask(life: Life) -> WindowsReply:
+        async def ask(life: NodeIncarnation) -> WindowsReply:
             reply = await life.engine.read_windows()
             now = decode_windows(reply.windows)
             stops = (Stop(reply.now_ms, tuple(Act), STOPPED),)
@@ -160,31 +162,31 @@ class Desk(Outsider):
             wanted = Windows(revision, (*now.windows, window))
             return await life.engine.order_windows(encode_windows(wanted))
 
-        reply = await self._call(leader.node, "a service window", ask, _ASK_S)
+        reply = await self._call(leader.node, "a service window", ask, _CALL_TIMEOUT_S)
         if reply.refused:
             raise SwitchRefused(reply.refused)
 
     async def _leader(self) -> NodeStatus | None:
-        """Who leads and serves; a moment without anybody may be a handover."""
-        until = self.loop.time() + _PATIENCE_S
+        """Return the serving leader, waiting briefly in case a handover is in progress."""
+        until = self.loop.time() + _LEADER_WAIT_S
         while True:
             found = await self._everywhere("status", _status, _STATUS_S)
             leaders = [each for each in found.values() if each.role == "leader" and each.serving]
             if leaders or self.loop.time() > until:
                 return max(leaders, key=lambda each: each.epoch, default=None)
-            await asyncio.sleep(_LOOK_EVERY_S)
+            await asyncio.sleep(_POLL_S)
 
     # -- with loss -------------------------------------------------------------------------------
 
     async def _promote(self, to: str) -> None:
-        ground = self._ground
+        sim = self._sim
 
         def make(*, off: bool) -> Awaitable[PromotionResult]:
             return promote(
                 self._registry,
                 partial(self._fence, to, off),
                 CLUSTER,
-                ground.setup.nodes,
+                sim.setup.nodes,
                 to,
                 by=BY,
                 off=off,
@@ -194,87 +196,91 @@ class Desk(Outsider):
         try:
             promoted = await make(off=False)
         except NotFenced:
-            if any(node.up for node in ground.nodes.values() if node.site != to):
+            if any(node.up for node in sim.nodes.values() if node.site != to):
                 raise
             promoted = await make(off=True)
         await self._list(promoted)
 
     async def _fence(self, to: str, off: bool, epoch: int) -> dict[str, FenceReply]:
-        """A replica's log counts as it was when it vowed: whatever is settled later is on no list.
-        That of a site that is off counts as it is."""
+        """Fence all nodes and record each log as of its promise.
+
+        Later entries cannot be in the loss report. If the old site is `off`, its logs are read
+        directly.
+        """
         logs: dict[ReplicaId, Sequence[Entry]] = {}
         if off:
-            old = [node for node in self._ground.nodes.values() if node.site != to]
+            old = [node for node in self._sim.nodes.values() if node.site != to]
             logs = {ReplicaId(n.name, n.disk.disk_id): tuple(n.disk.entries) for n in old}
 
-        async def vow(life: Life) -> FenceReply:
+        async def vow(life: NodeIncarnation) -> FenceReply:
             answer = await life.engine.fence(epoch)
             if answer.promised:
-                disk = self._ground.nodes[life.me.node].disk
+                disk = self._sim.nodes[life.me.node].disk
                 logs[life.me] = tuple(disk.entries[: answer.last_index])
             return answer
 
         self._logs = logs
         return await self._everywhere("fence", vow, _FENCE_S)
 
-    def _hear(self, told: Told) -> None:
-        """Judge a promotion when it takes effect, which may be before its answer comes, or without
-        one."""
-        if not isinstance(told, Happened) or told.kind is not Kind.PROMOTED:
+    def _hear(self, observed: Observation) -> None:
+        """Check a promotion when etcd applies it, since the response may be late or lost."""
+        if not isinstance(observed, SimEvent) or observed.kind is not EventKind.PROMOTED:
             return
-        configuration, revision = self._ground.etcd.configuration, self._ground.etcd.revision
+        configuration, revision = self._sim.etcd.configuration, self._sim.etcd.revision
         assert configuration is not None, "a site was promoted"
         kept = self._kept(configuration)
         hashes = {entry.hash for entry in kept}
         gone = [
             entry
             for replica, log in self._logs.items()
-            if self._ground.setup.nodes[replica.node] != configuration.active_site
+            if self._sim.setup.nodes[replica.node] != configuration.active_site
             for entry in log
             if entry.hash not in hashes
         ]
-        witness = self._ground.witness
+        witness = self._sim.witness
         lost = [entry for entry in witness.committed.values() if entry.hash not in hashes]
-        self.losses.append(Loss(keys_of(lost) - keys_of(kept)))
+        self.losses.append(PromotionLoss(keys_of(lost) - keys_of(kept)))
         try:
             witness.promoted(hashes, gone, revision)
         except Violation as violation:
-            self._ground.broken(violation.invariant, violation.words)
+            self._sim.report_violation(violation.invariant, violation.words)
 
     def _kept(self, configuration: Configuration) -> Sequence[Entry]:
-        """The least that any takeover quorum of those that go on finds."""
+        """Return the log that every takeover quorum of the survivors is sure to recover."""
         logs = [self._logs.get(each, ()) for each in configuration.active_set]
         logs.sort(key=lambda log: (log[-1].epoch, len(log)) if log else (0, 0), reverse=True)
         return logs[majority(len(logs)) - 1]
 
     async def _list(self, promoted: PromotionResult) -> None:
-        """The list comes from the first that can be asked. If that is the best of all, and the old
-        site was fenced, it must name everything that was settled and went."""
+        """Fetch the loss report from the first reachable donor.
+
+        If that is the best donor and the old site was fenced, it must list every lost payment.
+        """
         loss, whole = self.losses[-1], promoted.fenced
         for donor in promoted.donors:
             since = partial(_since, donor.after_index, donor.disk_id)
             try:
                 lines = await self._call(donor.node, "list", since, _LIST_S)
-            except Unanswered:
+            except CallFailed:
                 whole = False
                 continue
             loss.listed = frozenset(msgspec.json.decode(line)["key"] for line in lines)
             missing = sorted(loss.settled - loss.listed) if whole else []
             if missing:
                 words = f"{', '.join(missing)}: settled, given up, and not listed"
-                self._ground.broken("X4", words)
+                self._sim.report_violation("X4", words)
             return
 
     # -- nodes -----------------------------------------------------------------------------------
 
     async def _everywhere(
-        self, what: str, work: Callable[[Life], Awaitable[T]], within_s: float
+        self, what: str, work: Callable[[NodeIncarnation], Awaitable[T]], within_s: float
     ) -> dict[str, T]:
-        """The answers of all nodes that answer, by name."""
-        nodes = list(self._ground.setup.nodes)
+        """Call every node and return the successful responses by node name."""
+        nodes = list(self._sim.setup.nodes)
 
         async def ask(node: str) -> T | None:
-            with suppress(Unanswered):
+            with suppress(CallFailed):
                 return await self._call(node, what, work, within_s)
             return None
 
@@ -284,13 +290,13 @@ class Desk(Outsider):
         }
 
     async def _call(
-        self, node: str, what: str, work: Callable[[Life], Awaitable[T]], within_s: float
+        self, node: str, what: str, work: Callable[[NodeIncarnation], Awaitable[T]], within_s: float
     ) -> T:
-        return await call(self._ground, self.name, node, what, work, within_s)
+        return await call(self._sim, self.name, node, what, work, within_s)
 
     def _stamp(self) -> Stamp:
         self._stamps += 1
-        return Stamp(self._ground.wall_ms(), f"{self._stamps:08d}")
+        return Stamp(self._sim.wall_ms(), f"{self._stamps:08d}")
 
 
 def keys_of(entries: Iterable[Entry]) -> frozenset[str]:
@@ -303,11 +309,11 @@ def keys_of(entries: Iterable[Entry]) -> frozenset[str]:
     )
 
 
-async def _status(life: Life) -> NodeStatus:
+async def _status(life: NodeIncarnation) -> NodeStatus:
     return life.engine.status()
 
 
-async def _since(after_index: int, disk_id: str, life: Life) -> list[str]:
+async def _since(after_index: int, disk_id: str, life: NodeIncarnation) -> list[str]:
     if life.me.disk != disk_id:
-        raise Unanswered("it is on another disk than it vowed on")
+        raise CallFailed("it is on another disk than it vowed on")
     return [line async for lines in life.engine.since(after_index) for line in lines]

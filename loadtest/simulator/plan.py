@@ -1,7 +1,6 @@
-"""A day as data: who stands where, how fast everything is, and what goes wrong when.
+"""The description of a simulation run: cluster, latencies and fault schedule.
 
-A victim is named by its part in the play, and found when the moment has come: the leader of then,
-the node whose moment it is.
+Faults name their targets by role, such as the leader. Roles are resolved at injection time.
 """
 
 from __future__ import annotations
@@ -12,36 +11,42 @@ from enum import StrEnum
 from typing import Final
 
 from coordinator.monitor.settings import Switching
-from loadtest.simulator.events import Moment
-from loadtest.simulator.network import Manners
+from loadtest.simulator.events import ProtocolPoint
+from loadtest.simulator.network import LinkProfile
 from node.settings import Limits, Timings
 
-PATIENT: Final = Timings(suspicion_ms=500, eviction_ms=1_500, lease_ms=3_000)
-FEW: Final = Limits(batch_commands=64)
+SLOW_TIMINGS: Final = Timings(suspicion_ms=500, eviction_ms=1_500, lease_ms=3_000)
+SMALL_BATCHES: Final = Limits(batch_commands=64)
 CLUSTER: Final = "sim"
 ETCD: Final = "etcd"
 
 
 @dataclass(frozen=True, slots=True)
-class DiskManners:
-    """How fast disks sync, in milliseconds; `stall`: the share of syncs that take up to
-    `stall_ms`. `install_ms`: how long it takes at most to install a snapshot."""
+class DiskProfile:
+    """The latency distribution of a simulated disk.
 
-    least_ms: float = 0.5
-    most_ms: float = 4.0
+    With probability `stall`, a sync takes up to `stall_ms`. Installing a snapshot takes up to
+    `install_ms` longer.
+    """
+
+    min_ms: float = 0.5
+    max_ms: float = 4.0
     stall: float = 0.005
     stall_ms: float = 150.0
     install_ms: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
-class EtcdManners:
-    """How etcd treats requests: `answer_lost` is the share of requests that take effect unheard,
-    `late` that of requests that take effect when their sender has long given them up. `slack_ms`:
-    a lease may outlive its time by so much, and a watch may lag by `watch_ms`."""
+class EtcdProfile:
+    """The latencies and failure probabilities of the simulated etcd.
 
-    least_ms: float = 0.5
-    most_ms: float = 6.0
+    `answer_lost` is the probability of losing a response, and `late` that of applying a write up to
+    `late_ms` later without responding. Leases expire up to `slack_ms` late; watches lag by up to
+    `watch_ms`.
+    """
+
+    min_ms: float = 0.5
+    max_ms: float = 6.0
     answer_lost: float = 0.01
     late: float = 0.01
     late_ms: float = 3_000.0
@@ -51,27 +56,27 @@ class EtcdManners:
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """One day's cluster, its terminals, and how long its two phases last (virtual milliseconds).
+    """A simulation run's cluster layout, load and phase durations.
 
-    `sites` maps each site to its nodes' names; the first site is active at the beginning. At the
-    `witness`, a third place (X5), a coordinator stands, and no node. In the
-    liveness phase (`calm_ms`) nothing goes wrong any more.
+    `sites` maps sites to node names; the first site starts active. `witness` is the third failure
+    domain (X5), with a coordinator but no node. Faults are injected for `safety_ms`; each recovery
+    step must then finish within `liveness_ms`.
     """
 
     sites: Mapping[str, tuple[str, ...]]
     copies_min: int
-    timings: Timings = PATIENT
-    limits: Limits = FEW
+    timings: Timings = SLOW_TIMINGS
+    limits: Limits = SMALL_BATCHES
     witness: str = "w"
     switching: Switching = field(default_factory=Switching)
-    manners: Manners = field(default_factory=Manners)
-    disk: DiskManners = field(default_factory=DiskManners)
-    etcd: EtcdManners = field(default_factory=EtcdManners)
+    profile: LinkProfile = field(default_factory=LinkProfile)
+    disk: DiskProfile = field(default_factory=DiskProfile)
+    etcd: EtcdProfile = field(default_factory=EtcdProfile)
     terminals: int = 6
-    rate: float = 12.0  # payments a second, of all terminals together
-    queue: int = 4  # so many customers wait at a terminal; others go elsewhere
+    rate: float = 12.0  # payments per second across all terminals
+    queue: int = 4  # max queued arrivals per terminal; the rest are dropped
     safety_ms: float = 20_000.0
-    calm_ms: float = 15_000.0
+    liveness_ms: float = 15_000.0
 
     @property
     def nodes(self) -> dict[str, str]:
@@ -80,18 +85,18 @@ class Setup:
 
     @property
     def places(self) -> tuple[str, ...]:
-        """Where coordinators stand; nowhere if there is but one site."""
+        """The failure domains that run a coordinator; none in a single-site cluster."""
         return (*self.sites, self.witness) if len(self.sites) > 1 else ()
 
 
-class What(StrEnum):
-    """Kinds of trouble. The words follow the victim's."""
+class FaultKind(StrEnum):
+    """The kinds of fault that the simulator injects. Values complete "<target> ..."."""
 
     # processes
-    CRASH = "is killed"  # as by a loss of power: every process of the victim's at once
+    CRASH = "is killed"  # like power loss: all targeted processes at once
     STOP = "is stopped as for maintenance"
     PAUSE = "stands still"
-    BUSY = "gets no processor, again and again"  # everything: coordinators, too
+    BUSY = "gets no processor, again and again"  # Target.EVERYTHING includes coordinators
     # disks
     LOSE_DISK = "is killed, and its disk is lost"
     LIE = "is killed, and its disk forgets what it had synced"
@@ -120,7 +125,7 @@ class What(StrEnum):
     # clocks
     CLOCK_JUMP = "has its wall clock set wrong"
     CLOCK_DRIFT = "begins again with a clock that runs wrong"
-    # people
+    # operator actions
     HANDOVER = "is asked to hand over"
     SWITCH = "is to become the active site"
     PROMOTE = "is promoted with whatever that loses"
@@ -128,12 +133,12 @@ class What(StrEnum):
     SWITCH_OFF = "is switched off with its questions open"
 
 
-class Part(StrEnum):
-    """Whom it befalls. Those that may be several are told apart by `Trouble.pick`."""
+class Target(StrEnum):
+    """The role of the hosts that a fault affects. `Fault.pick` chooses among several."""
 
     LEADER = "the leader"
     CUED = "the one whose moment it is"
-    FOLLOWER = "a follower"  # of the active site, and neither of the two before
+    FOLLOWER = "a follower"  # in the active site; neither LEADER nor CUED
     STANDBY = "a standby node"
     ACTIVE_SITE = "the active site"
     STANDBY_SITE = "the standby site"
@@ -145,87 +150,88 @@ class Part(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class At:
-    """At a time of the day, in milliseconds."""
+    """Schedules a fault at a fixed virtual time, in milliseconds."""
 
     ms: float
 
 
 @dataclass(frozen=True, slots=True)
-class Cue:
-    """`after_ms` after the `nth` such moment that passes from `since_ms` of the day on.
+class Trigger:
+    """Schedules a fault `after_ms` after a protocol point is reached for the `nth` time.
 
-    After 0 ms is: what the step has sent has left, and what it has written is on no disk.
+    Counting starts at `since_ms`. With no delay, the step's messages are sent but its writes are
+    not yet durable.
     """
 
-    moment: Moment
+    point: ProtocolPoint
     nth: int = 1
     after_ms: float = 0.0
     since_ms: float = 0.0
 
 
-When = At | Cue
+When = At | Trigger
 
 
 @dataclass(frozen=True, slots=True)
-class Trouble:
-    """One trouble. It ends after `for_ms`: the process begins again, the link carries again.
+class Fault:
+    """One planned fault: its schedule, kind, target and duration.
 
-    `pick` chooses among those who have the part, in order of their names. `much` is how bad it is:
-    milliseconds for slow disks, slow links, wall clocks and the longest time without a processor, a
-    share for links that lose or repeat and for clocks that drift.
+    `pick` chooses among matching hosts in name order. `magnitude` is in milliseconds for slow
+    disks, slow links, clock jumps and CPU stalls, and a fraction for loss, duplication and clock
+    drift.
     """
 
     when: When
-    what: What
-    victim: Part
+    what: FaultKind
+    target: Target
     for_ms: float = 0.0
     pick: int = 0
-    much: float = 0.0
+    magnitude: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A whole day, from one seed: `season` says what kind of day it is."""
+    """Everything that determines one simulation run: seed, cluster setup and faults."""
 
     seed: int
-    season: str
+    profile: str
     setup: Setup
-    troubles: tuple[Trouble, ...]
+    faults: tuple[Fault, ...]
 
 
-def tell_plan(plan: Plan) -> list[str]:
-    """The day in words, its cluster first, then a line for each trouble."""
+def describe_plan(plan: Plan) -> list[str]:
+    """Describe the cluster, then each fault on its own line."""
     setup = plan.setup
     sites = " + ".join(" ".join(nodes) for nodes in setup.sites.values())
     return [
-        f"seed {plan.seed}, a day of {plan.season}: {sites}; copies_min {setup.copies_min}; "
+        f"seed {plan.seed}, a day of {plan.profile}: {sites}; copies_min {setup.copies_min}; "
         f"coordinators {setup.switching.mode}; {setup.terminals} terminals, {setup.rate:g} "
         f"payments a second; {setup.safety_ms / 1000:g} s of trouble",
         f"{setup.timings} {setup.limits}",
-        *map(_tell, in_order(plan.troubles)),
+        *map(_describe, in_order(plan.faults)),
     ]
 
 
-def _tell(trouble: Trouble) -> str:
-    """When, who, what, how bad, for how long."""
-    when = trouble.when
+def _describe(fault: Fault) -> str:
+    """Describe a fault in one line."""
+    when = fault.when
     if isinstance(when, At):
         words = f"at {when.ms / 1000:.3f} s"
     else:
         after = f"{when.after_ms:g} ms after" if when.after_ms else "when"
         nth = f", for the {when.nth}. time" if when.nth > 1 else ""
-        words = f"{after} {when.moment}{nth} (from {when.since_ms / 1000:.3f} s on)"
-    which = f" (no. {trouble.pick})" if trouble.pick else ""
-    much = f" by {trouble.much:g}" if trouble.much else ""
-    lasting = f", for {trouble.for_ms:.0f} ms" if trouble.for_ms else ""
-    return f"{words}: {trouble.victim}{which} {trouble.what}{much}{lasting}"
+        words = f"{after} {when.point}{nth} (from {when.since_ms / 1000:.3f} s on)"
+    which = f" (no. {fault.pick})" if fault.pick else ""
+    magnitude = f" by {fault.magnitude:g}" if fault.magnitude else ""
+    lasting = f", for {fault.for_ms:.0f} ms" if fault.for_ms else ""
+    return f"{words}: {fault.target}{which} {fault.what}{magnitude}{lasting}"
 
 
-def in_order(troubles: Iterable[Trouble]) -> list[Trouble]:
-    """By the time from which each may come."""
-    return sorted(troubles, key=lambda trouble: earliest(trouble.when))
+def in_order(faults: Iterable[Fault]) -> list[Fault]:
+    """Sort faults by their earliest possible time."""
+    return sorted(faults, key=lambda fault: earliest(fault.when))
 
 
 def earliest(when: When) -> float:
-    """The first time of the day at which it may come."""
+    """Return the earliest virtual time at which a fault can fire."""
     return when.ms if isinstance(when, At) else when.since_ms

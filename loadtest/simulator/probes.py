@@ -1,4 +1,4 @@
-"""Hosts that ask what no terminal under load asks, to provoke an answer that must not be."""
+"""Clients that send requests normal traffic lacks, to expose incorrect responses."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from loadtest.client.history import Intent, Line, Result, ResultRecord
 from loadtest.client.request import CardWrite, Request, Type
 from loadtest.client.services import Service
 from loadtest.load.traffic import RequestBuilder
-from loadtest.simulator.grpc import Unanswered, result
-from loadtest.simulator.node import ClusterContext, Life, Outsider, call
+from loadtest.simulator.grpc import CallFailed, raise_if_failed
+from loadtest.simulator.node import ClusterContext, ExternalHost, NodeIncarnation, call
 from loadtest.simulator.terminals import BUSINESS_DATE
 from node.api import messages
 from node.engine import Current
@@ -23,60 +23,59 @@ from node.ledger.admission import Refusal
 from node.ledger.commands import Command, Outcome, Receipt
 
 
-class Probe(Outsider, ABC):
-    """Somebody who asks something of any node every so often.
+class Probe(ExternalHost, ABC):
+    """Base class for a simulated client that periodically sends a request to a random node.
 
-    `lines` is what terminals write down.
+    `lines` is the terminals' shared history.
     """
 
     def __init__(
         self,
         name: str,
-        chance: str,
+        rng: str,
         every_s: tuple[float, float],
-        ground: ClusterContext,
+        sim: ClusterContext,
         lines: Sequence[Line],
     ) -> None:
-        super().__init__(name, ground)
+        super().__init__(name, sim)
         self._every_s = every_s
         self._lines = lines
-        self._draw = ground.dice.of(chance)
+        self._rng = sim.rngs.of(rng)
 
     def start(self) -> None:
-        """Begin to ask."""
+        """Start sending requests."""
         self.loop.enter(self._ask_later)
 
     def _ask_later(self) -> None:
-        self.loop.call_later(self._draw.uniform(*self._every_s), self._ask)
+        self.loop.call_later(self._rng.uniform(*self._every_s), self._ask)
 
     def _ask(self) -> None:
         self._ask_later()
         question = self._question()
         if question is not None:
-            self.loop.create_task(self._hear(question)).add_done_callback(result)
+            self.loop.create_task(self._hear(question)).add_done_callback(raise_if_failed)
 
     async def _hear(self, question: Awaitable[object]) -> None:
-        with suppress(Unanswered):
+        with suppress(CallFailed):
             await question
 
     @abstractmethod
     def _question(self) -> Awaitable[object] | None:
-        """What to ask now, and what to make of the answer; None: nothing."""
+        """Return an awaitable that sends and checks one request, or None to skip this turn."""
 
     def _any_node(self) -> str:
-        return self._draw.choice(sorted(self._ground.setup.nodes))
+        return self._rng.choice(sorted(self._sim.setup.nodes))
 
 
 _NEWEST: Final = 12
-"""Headquarters ask after one of so many lines that terminals wrote last: what is new is soonest
-denied."""
+"""How many recent history records to sample. Recent payments are the likeliest stale reads."""
 
 
-class Headquarters(Probe):
-    """Any node must know what a terminal has heard of (R1)."""
+class StaleReadProbe(Probe):
+    """Checks that inquiries find every payment already acknowledged to a terminal (R1)."""
 
-    def __init__(self, ground: ClusterContext, lines: Sequence[Line]) -> None:
-        super().__init__("hq", "headquarters", (0.02, 0.2), ground, lines)
+    def __init__(self, sim: ClusterContext, lines: Sequence[Line]) -> None:
+        super().__init__("hq", "headquarters", (0.02, 0.2), sim, lines)
 
     def _question(self) -> Awaitable[object] | None:
         heard = [
@@ -84,34 +83,35 @@ class Headquarters(Probe):
             for line in self._lines[-_NEWEST:]
             if isinstance(line, ResultRecord) and line.result is Result.OK
         ]
-        return self._inquire(self._draw.choice(heard).key, self._any_node()) if heard else None
+        return self._inquire(self._rng.choice(heard).key, self._any_node()) if heard else None
 
     async def _inquire(self, key: str, node: str) -> None:
-        """What a promotion with loss gives up may be missing, so after one nothing is judged."""
+        """Check one key, unless a promotion with loss may have discarded it."""
 
-        def work(life: Life) -> Awaitable[Current]:
+        def work(life: NodeIncarnation) -> Awaitable[Current]:
             return life.engine.inquire(key)
 
-        current = await call(self._ground, self.name, node, "inquiry", work, 0.5)
-        if current.record is None and self._ground.promoted_ms < 0:
-            self._ground.broken("R1", f"{node} does not know {key}, which a terminal had heard of")
+        current = await call(self._sim, self.name, node, "inquiry", work, 0.5)
+        if current.record is None and self._sim.promoted_ms < 0:
+            self._sim.report_violation(
+                "R1", f"{node} does not know {key}, which a terminal had heard of"
+            )
 
 
 _OTHERS: Final = 40
-"""The second shop looks for others' sales among so many lines that terminals wrote last."""
+"""How many recent history records to search for other merchants' sales."""
 
 
-class SecondShop(Probe):
-    """A shop whose clerk does not wait, and which takes back what is not its own.
+class FollowUpProbe(Probe):
+    """A merchant that voids in-flight sales and tries to cancel other merchants' sales.
 
-    It sells and voids in one breath: the void arrives while the sale is being settled, and must not
-    be refused as if there were no sale (C5). And it says of other shops' e-money sales that the
-    card was not written: whether one was taken back so is for the checkers to find.
+    A void sent right behind its sale must not be rejected (C5). The probe also sends "card not
+    written" advices for other merchants' e-money sales; the checkers detect any that took effect.
     """
 
-    def __init__(self, ground: ClusterContext, lines: Sequence[Line]) -> None:
-        super().__init__("second-shop", "second-shop", (0.1, 0.6), ground, lines)
-        self._till = RequestBuilder("SHOP-SECOND", "TSECOND", BUSINESS_DATE, self._draw)
+    def __init__(self, sim: ClusterContext, lines: Sequence[Line]) -> None:
+        super().__init__("second-shop", "second-shop", (0.1, 0.6), sim, lines)
+        self._till = RequestBuilder("SHOP-SECOND", "TSECOND", BUSINESS_DATE, self._rng)
 
     def _question(self) -> Awaitable[object]:
         node = self._any_node()
@@ -121,8 +121,8 @@ class SecondShop(Probe):
             if isinstance(line, Intent)
             and (line.request.service, line.request.type) == (Service.E_MONEY, Type.SALE)
         ]
-        if others and self._draw.random() < 0.3:
-            sale = self._draw.choice(others)
+        if others and self._rng.random() < 0.3:
+            sale = self._rng.choice(others)
             advice = self._till.follow(sale, Type.ADVICE, 0, card_write=CardWrite.NOT_WRITTEN)
             return self._settle(node, advice)
         sale = self._till.request(Service.CREDIT, Type.SALE, 1200, "tok-second")
@@ -133,15 +133,15 @@ class SecondShop(Probe):
         approved = isinstance(sold, Receipt) and sold.outcome == Outcome.APPROVED
         if approved and isinstance(voided, Refusal):
             words = f"{node} settles {sale.key}, and refuses its void: {voided.message}"
-            self._ground.broken("C5", words)
+            self._sim.report_violation("C5", words)
 
     async def _settle(self, node: str, *requests: Request) -> list[Receipt | Refusal]:
-        """The answers to requests that arrive together, in this order."""
+        """Submit requests together, in order, and return their responses."""
 
-        async def work(life: Life) -> list[Receipt | Refusal]:
+        async def work(life: NodeIncarnation) -> list[Receipt | Refusal]:
             return await asyncio.gather(*[life.engine.submit(_command(each)) for each in requests])
 
-        return await call(self._ground, self.name, node, "settle", work, 2.0)
+        return await call(self._sim, self.name, node, "settle", work, 2.0)
 
 
 def _command(request: Request) -> Command:

@@ -1,13 +1,10 @@
-"""Days played, one or many: its troubles, then the calm in which everything must come right again.
+"""Runs simulations, singly or in parallel.
 
-First the safety phase, in which anything goes and only what must always hold is asked, after every
-step. Then the liveness phase: faults stop, and within a bounded time a payment must be settled,
-everybody must count again, and all replicas must hold one log (docs/protocol.md, "What must always
-hold"). At the end the judges of the drills read what the terminals heard and what the replicas
-hold.
+The safety phase injects faults and checks invariants after every step. The liveness phase clears
+the faults and requires, within a time limit, a successful payment, every node in sync and identical
+logs. Finally the drills' checkers compare the terminals' history with the ledgers.
 
-Each day is played in one process from its seed alone, so nothing depends on how many processes
-there are, nor on which of them plays what.
+A run depends only on its seed, not on the number of worker processes.
 """
 
 from __future__ import annotations
@@ -25,37 +22,37 @@ from typing import Final
 
 from loadtest.checkers import Finding, Verdict, ask_all
 from loadtest.client.history import SETTLED, ResultRecord
-from loadtest.simulator import judge
-from loadtest.simulator.effects import Blows
-from loadtest.simulator.events import Kind, Listener, Step, Told
-from loadtest.simulator.generator import draw
+from loadtest.simulator import final_checks
+from loadtest.simulator.events import EventKind, Listener, Observation, Step
+from loadtest.simulator.generator import generate_plan
+from loadtest.simulator.injector import FaultInjector
 from loadtest.simulator.invariants import Violation
-from loadtest.simulator.loop import Defect
-from loadtest.simulator.nemesis import Met, Striking
-from loadtest.simulator.plan import At, Part, Plan, Trouble, What
-from loadtest.simulator.world import World, disks, forlorn, must_recover
+from loadtest.simulator.loop import UnhandledError
+from loadtest.simulator.nemesis import CoveragePair, FaultScheduler
+from loadtest.simulator.plan import At, Fault, FaultKind, Plan, Target
+from loadtest.simulator.world import World, disks, why_unavailable, why_unrecoverable
 
-_LOOK_MS: Final = 250.0
+_POLL_MS: Final = 250.0
 
-FAULT: Final = "fault in the simulator"
-"""What is "violated" by a day that could not be played to its end."""
+SIMULATOR_ERROR: Final = "fault in the simulator"
+"""The invariant name reported when the simulator itself raises an exception."""
 
-_AT_ONCE: Final = 8
-"""Days handed out at a time, for each process."""
+_RUNS_PER_WORKER: Final = 8
+"""Seeds submitted to the pool at a time, per worker."""
 
-_WITHOUT_SOMEBODY: Final = 0.3
-"""The share of days on which somebody is missing in the calm."""
+_PARTIAL_OUTAGE_SHARE: Final = 0.3
+"""The fraction of runs whose liveness phase includes a partial outage."""
 
 LIVENESS: Final = "6 liveness"
-"""The name of the invariant that something comes right in time."""
+"""The name of the invariant that the cluster recovers in time."""
 
 _NEEDS_A_LEADER: Final = "lost_approval"
-"""This judge reads ledgers, which show what was settled only once somebody leads again."""
+"""This checker reads the ledgers, which are only up to date once there is a leader."""
 
 
 @dataclass(frozen=True, slots=True)
-class Violated:
-    """Which invariant was broken, when, and how."""
+class ViolationRecord:
+    """The invariant that a run violated, with the message and virtual time."""
 
     invariant: str
     words: str
@@ -63,44 +60,47 @@ class Violated:
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
-    """What came of a plan: `excused` says why it need not have come right again, if so. `trace`: a
-    hash over all its `events`. `counts`: how often what happened; `met`: which fault came when."""
+class RunResult:
+    """The result and statistics of one simulation run.
+
+    `excused` says why recovery was not required, if so. `trace` is a hash of all events. `counts`
+    tallies events by kind, and `met` injected faults by protocol point.
+    """
 
     plan: Plan
-    violation: Violated | None
+    violation: ViolationRecord | None
     excused: str = ""
     findings: tuple[Finding, ...] = ()
     trace: str = ""
     events: int = 0
     virtual_ms: float = 0.0
     counts: Counter[str] = field(default_factory=Counter)
-    met: Counter[Met] = field(default_factory=Counter)
+    met: Counter[CoveragePair] = field(default_factory=Counter)
 
 
-def play(plan: Plan, listeners: Sequence[Listener] = ()) -> Outcome:
-    """Play a day. What is violated is told in the outcome, not raised."""
+def run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
+    """Run one plan. A violation is returned in the result, not raised."""
     counts: Counter[str] = Counter()
-    world = World(plan.seed, plan.setup, (*listeners, lambda told: _count(told, counts)))
-    striking = Striking(world, plan.troubles)
+    world = World(plan.seed, plan.setup, (*listeners, lambda observed: _count(observed, counts)))
+    scheduler = FaultScheduler(world, plan.faults)
     findings: tuple[Finding, ...] = ()
     violated, excused = None, ""
     try:
         world.begin()
         world.run(plan.setup.safety_ms)
-        excused = must_recover(world)
-        _calm(world, excused)
-        if words := judge.out_of_hours(world):
+        excused = why_unrecoverable(world)
+        _check_liveness(world, excused)
+        if words := final_checks.window_violation(world):
             raise Violation("service windows", words)
-        findings = ask_all(judge.evidence(world))
-        _convict(findings, excused)
+        findings = ask_all(final_checks.evidence(world))
+        _raise_on_findings(findings, excused)
     except Violation as violation:
-        violated = Violated(violation.invariant, violation.words, world.timeline.now)
-    except Defect as defect:
-        violated = Violated("defect", str(defect), world.timeline.now)
+        violated = ViolationRecord(violation.invariant, violation.words, world.timeline.now)
+    except UnhandledError as defect:
+        violated = ViolationRecord("defect", str(defect), world.timeline.now)
     timeline = world.timeline
     world.close()
-    return Outcome(
+    return RunResult(
         plan,
         violated,
         excused,
@@ -109,57 +109,62 @@ def play(plan: Plan, listeners: Sequence[Listener] = ()) -> Outcome:
         timeline.events,
         timeline.now,
         counts,
-        striking.met,
+        scheduler.met,
     )
 
 
-def _count(told: Told, counts: Counter[str]) -> None:
-    """By its kind; what a terminal hears by its result, which is the first word."""
-    if isinstance(told, Step):
-        counts.update(event.kind for event in told.output.events)
+def _count(observed: Observation, counts: Counter[str]) -> None:
+    """Count events by kind, and responses by result (the first word of the detail)."""
+    if isinstance(observed, Step):
+        counts.update(event.kind for event in observed.output.events)
     else:
-        counts[told.detail.partition(":")[0] if told.kind is Kind.ANSWERED else told.kind] += 1
+        counts[
+            observed.detail.partition(":")[0]
+            if observed.kind is EventKind.ANSWERED
+            else observed.kind
+        ] += 1
 
 
-def _calm(world: World, excused: str) -> None:
-    """The liveness phase. Raises `Violation` where it does not come right in time (6).
+def _check_liveness(world: World, excused: str) -> None:
+    """Run the liveness phase. Raises `Violation` if the cluster does not recover in time.
 
-    First everybody is there again, then (on some days) a quorum only, then everybody.
+    Some runs also require progress with only a quorum available.
     """
     world.heal()
     try:
-        _await(world, lambda since: _served(world, since) or judge.uncounted(world))
-        if _send_away(world):
+        _await(world, lambda since: _served(world, since) or final_checks.why_not_in_sync(world))
+        if _inject_partial_outage(world):
             _await(world, lambda since: _served(world, since))
             world.heal()
-            _await(world, lambda since: judge.uncounted(world))
+            _await(world, lambda since: final_checks.why_not_in_sync(world))
         for terminal in world.terminals:
             terminal.stop()
-        _await(world, lambda since: _waiting(world) or judge.converged(world))
+        _await(world, lambda since: _waiting(world) or final_checks.why_not_converged(world))
     except Violation as violation:
         if not excused or violation.invariant != LIVENESS:
             raise
 
 
-def _send_away(world: World) -> bool:
-    """Liveness must not need everybody (6): on some days one node, or all of the standby site, is
-    killed, stands still, is cut off from everybody, or has a disk that hangs. Those that are left
-    could settle without it, in theory, so they must. Is this such a day?"""
-    chance = world.dice.of("absence")
-    if chance.random() >= _WITHOUT_SOMEBODY:
+def _inject_partial_outage(world: World) -> bool:
+    """In some runs, disable one node or the standby site. Return whether this run does.
+
+    The remaining nodes form a quorum, so they must keep serving payments (invariant 6).
+    """
+    rng = world.rngs.of("absence")
+    if rng.random() >= _PARTIAL_OUTAGE_SHARE:
         return False
-    spared = list(_spared(world))
+    spared = list(_expendable_groups(world))
     if not spared:
         return False
-    what = chance.choice((What.CRASH, What.PAUSE, What.ISOLATE, What.DISK_HANGS))
-    group, leader = chance.choice(spared), (world.leader(),)
-    if what is What.DISK_HANGS and leader in spared:
-        group = leader  # whose heartbeats go on: anybody else is merely silent
-    Blows(world).strike(Trouble(At(world.timeline.now), what, Part.CUED), group)
+    what = rng.choice((FaultKind.CRASH, FaultKind.PAUSE, FaultKind.ISOLATE, FaultKind.DISK_HANGS))
+    group, leader = rng.choice(spared), (world.leader(),)
+    if what is FaultKind.DISK_HANGS and leader in spared:
+        group = leader  # the hard case: it keeps sending heartbeats
+    FaultInjector(world).inject(Fault(At(world.timeline.now), what, Target.CUED), group)
     return True
 
 
-def _spared(world: World) -> Iterator[tuple[str, ...]]:
+def _expendable_groups(world: World) -> Iterator[tuple[str, ...]]:
     """Groups of nodes without which the others can settle."""
     configuration = world.etcd.configuration
     if configuration is None:
@@ -170,22 +175,22 @@ def _spared(world: World) -> Iterator[tuple[str, ...]]:
         groups.append(tuple(world.setup.sites[standby]))
     for group in groups:
         left = {replica for replica in disks(world) if replica.node not in group}
-        if not forlorn(configuration, left):
+        if not why_unavailable(configuration, left):
             yield group
 
 
 def _await(world: World, missing: Callable[[float], str]) -> None:
-    """Let time pass until nothing is missing since now. Raises `Violation`."""
+    """Advance time until `missing(start time)` returns "". Raises `Violation` on timeout."""
     began = world.timeline.now
-    end = began + world.setup.calm_ms
+    end = began + world.setup.liveness_ms
     while words := missing(began):
         if world.timeline.now >= end:
-            raise Violation(LIVENESS, f"{words} in {world.setup.calm_ms / 1000:.0f} s of calm")
-        world.run(min(end, world.timeline.now + _LOOK_MS))
+            raise Violation(LIVENESS, f"{words} in {world.setup.liveness_ms / 1000:.0f} s of calm")
+        world.run(min(end, world.timeline.now + _POLL_MS))
 
 
 def _served(world: World, since: float) -> str:
-    """Has a payment been settled that was begun since? The lines are in the order of time."""
+    """Return "" once a payment scheduled after `since` has been settled, else the reason."""
     for line in reversed(world.lines):
         if isinstance(line, ResultRecord):
             if line.heard_ms < since:
@@ -200,8 +205,8 @@ def _waiting(world: World) -> str:
     return f"{', '.join(busy)} still wait" if busy else ""
 
 
-def _convict(findings: Sequence[Finding], excused: str) -> None:
-    """What the judges of the drills found. Raises `Violation`."""
+def _raise_on_findings(findings: Sequence[Finding], excused: str) -> None:
+    """Raise `Violation` if a checker failed or was inconclusive."""
     for finding in findings:
         if excused and finding.checker == _NEEDS_A_LEADER:
             continue
@@ -212,40 +217,40 @@ def _convict(findings: Sequence[Finding], excused: str) -> None:
             raise Violation(finding.checker, f"cannot be told: {words}")
 
 
-def play_seed(seed: int) -> Outcome:
-    """Play one seed. Whatever the simulator itself raises is told as a violation, too."""
-    plan = draw(seed)
+def run_seed(seed: int) -> RunResult:
+    """Run one seed. An exception in the simulator itself is also reported as a violation."""
+    plan = generate_plan(seed)
     try:
-        return play(plan)
+        return run_plan(plan)
     except Exception as problem:
         words = "".join(traceback.format_exception(problem)[-3:])
-        return Outcome(plan, Violated(FAULT, words, 0.0))
+        return RunResult(plan, ViolationRecord(SIMULATOR_ERROR, words, 0.0))
 
 
-def play_many(
+def run_many(
     seeds: Iterable[int], *, jobs: int, minutes: float | None = None
-) -> Iterator[Outcome]:
-    """Play these with `jobs` processes, in order; after so many `minutes` no other is begun."""
+) -> Iterator[RunResult]:
+    """Run seeds on `jobs` processes, yielding results in order. Start none after `minutes`."""
     began = time.monotonic()
     wanted = takewhile(
         lambda seed: minutes is None or time.monotonic() - began < minutes * 60, seeds
     )
     if jobs == 1:
-        yield from map(play_seed, wanted)
+        yield from map(run_seed, wanted)
         return
-    with processes(jobs) as pool:
+    with worker_pool(jobs) as pool:
         try:
-            while days := list(islice(wanted, jobs * _AT_ONCE)):
-                yield from pool.map(play_seed, days)
+            while days := list(islice(wanted, jobs * _RUNS_PER_WORKER)):
+                yield from pool.map(run_seed, days)
         except BaseException:
             pool.shutdown(wait=False, cancel_futures=True)
             raise
 
 
-def processes(jobs: int) -> ProcessPoolExecutor:
-    """Fresh processes, which leave it to this one to be interrupted."""
-    return ProcessPoolExecutor(jobs, get_context("spawn"), _undisturbed)
+def worker_pool(jobs: int) -> ProcessPoolExecutor:
+    """Create a pool of spawned workers that leave SIGINT to the parent."""
+    return ProcessPoolExecutor(jobs, get_context("spawn"), _ignore_sigint)
 
 
-def _undisturbed() -> None:
+def _ignore_sigint() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)

@@ -1,6 +1,4 @@
-"""Making a bad day small: the fewest troubles, in the smallest and plainest cluster, that still
-break what was broken: delta debugging (Zeller and Hildebrandt 2002).
-"""
+"""Minimises a failing plan by delta debugging (Zeller and Hildebrandt 2002)."""
 
 from __future__ import annotations
 
@@ -9,21 +7,21 @@ from dataclasses import replace
 from typing import Final
 
 from coordinator.configuration import majority
-from loadtest.simulator.network import Manners
-from loadtest.simulator.plan import Cue, DiskManners, EtcdManners, Plan, earliest
-from loadtest.simulator.run import play
+from loadtest.simulator.network import LinkProfile
+from loadtest.simulator.plan import DiskProfile, EtcdProfile, Plan, Trigger, earliest
+from loadtest.simulator.run import run_plan
 
 _TAIL_MS: Final = 1_500.0
 _BRIEFEST_MS: Final = 20.0
 
 
-def smaller(plan: Plan, invariant: str, budget: int) -> Plan:
-    """A smaller plan that violates the same invariant, found with at most `budget` days."""
+def minimise(plan: Plan, invariant: str, budget: int) -> Plan:
+    """Return a smaller plan that violates the same invariant, using at most `budget` runs."""
 
     def fails(smaller: Plan) -> bool:
         try:
-            found = play(smaller).violation
-        except Exception:  # a day that cannot be played shows nothing
+            found = run_plan(smaller).violation
+        except Exception:  # a simulator error does not reproduce the violation
             return False
         return found is not None and found.invariant == invariant
 
@@ -31,9 +29,9 @@ def smaller(plan: Plan, invariant: str, budget: int) -> Plan:
 
 
 def shrink(plan: Plan, fails: Callable[[Plan], bool], budget: int) -> Plan:
-    """The smallest plan found with at most `budget` calls of `fails` that still fails.
+    """Return the smallest failing plan found in `budget` calls of `fails`.
 
-    `plan` itself fails, which is not asked.
+    Assumes that `plan` itself fails.
     """
     tried = [plan]
 
@@ -46,25 +44,24 @@ def shrink(plan: Plan, fails: Callable[[Plan], bool], budget: int) -> Plan:
     before = None
     while plan != before:
         before = plan
-        for step in (_fewer, _plainer, _gentler):
+        for step in (_fewer_faults, _simpler_setups, _milder_faults):
             while found := next(filter(holds, step(plan)), None):
                 plan = found
     return plan
 
 
-def _fewer(plan: Plan) -> Iterator[Plan]:
-    """Without all of the troubles, a half, a quarter, ... and each by itself."""
-    troubles = plan.troubles
-    size = len(troubles)
+def _fewer_faults(plan: Plan) -> Iterator[Plan]:
+    """Yield plans with all faults removed, then each half, each quarter, and so on."""
+    faults = plan.faults
+    size = len(faults)
     while size:
-        for at in range(0, len(troubles), size):
-            yield replace(plan, troubles=troubles[:at] + troubles[at + size :])
+        for at in range(0, len(faults), size):
+            yield replace(plan, faults=faults[:at] + faults[at + size :])
         size //= 2
 
 
-def _plainer(plan: Plan) -> Iterator[Plan]:
-    """In a smaller cluster, but never too small to settle; with less business, on a shorter day,
-    with links, disks and an etcd that do nothing out of the ordinary."""
+def _simpler_setups(plan: Plan) -> Iterator[Plan]:
+    """Yield plans with fewer nodes or terminals, no background faults, or a shorter duration."""
     setup = plan.setup
     sites = dict(setup.sites)
     clusters = [dict(list(sites.items())[:-1])] if len(sites) > 1 else []
@@ -75,26 +72,26 @@ def _plainer(plan: Plan) -> Iterator[Plan]:
         if sum(majority(len(nodes)) for nodes in each.values()) >= setup.copies_min
     ]
     setups += [
-        replace(setup, manners=Manners(late=0.0)),
-        replace(setup, disk=DiskManners(stall=0.0)),
-        replace(setup, etcd=EtcdManners(answer_lost=0.0, late=0.0)),
+        replace(setup, profile=LinkProfile(late=0.0)),
+        replace(setup, disk=DiskProfile(stall=0.0)),
+        replace(setup, etcd=EtcdProfile(answer_lost=0.0, late=0.0)),
         replace(setup, terminals=max(1, setup.terminals // 2)),
     ]
-    # The calm stays as long as it was: in a shorter one nothing comes right.
-    last_ms = max((earliest(trouble.when) for trouble in plan.troubles), default=0.0)
+    # Keep the liveness limit: shortening it would cause false violations.
+    last_ms = max((earliest(fault.when) for fault in plan.faults), default=0.0)
     setups.append(replace(setup, safety_ms=min(setup.safety_ms, last_ms + _TAIL_MS)))
     yield from (replace(plan, setup=each) for each in setups)
 
 
-def _gentler(plan: Plan) -> Iterator[Plan]:
-    """Each trouble at the first such moment itself, or shorter."""
-    troubles = plan.troubles
-    for number, trouble in enumerate(troubles):
-        when, easier = trouble.when, []
-        if isinstance(when, Cue):
-            plain = (Cue(when.moment), replace(when, after_ms=0.0))
-            easier = [replace(trouble, when=each) for each in plain]
-        if trouble.for_ms > _BRIEFEST_MS:
-            easier.append(replace(trouble, for_ms=float(round(trouble.for_ms / 2))))
+def _milder_faults(plan: Plan) -> Iterator[Plan]:
+    """Yield plans with one fault shortened or its trigger simplified."""
+    faults = plan.faults
+    for number, fault in enumerate(faults):
+        when, easier = fault.when, []
+        if isinstance(when, Trigger):
+            plain = (Trigger(when.point), replace(when, after_ms=0.0))
+            easier = [replace(fault, when=each) for each in plain]
+        if fault.for_ms > _BRIEFEST_MS:
+            easier.append(replace(fault, for_ms=float(round(fault.for_ms / 2))))
         for each in easier:
-            yield replace(plan, troubles=(*troubles[:number], each, *troubles[number + 1 :]))
+            yield replace(plan, faults=(*faults[:number], each, *faults[number + 1 :]))

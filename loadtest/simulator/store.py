@@ -1,4 +1,4 @@
-"""The node's store in virtual time: its rounds, its recovery and its checks on a simulated disk."""
+"""Runs the real store's write ordering, recovery and validation on a simulated disk."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from typing import Final
 
 import msgspec
 
-from loadtest.simulator.disk import Contents, SimDisk, SimSnapshot
+from loadtest.simulator.disk import SimDisk, SimSnapshot, SnapshotContents
 from loadtest.simulator.loop import VirtualLoop
-from loadtest.simulator.plan import DiskManners
+from loadtest.simulator.plan import DiskProfile
 from node.ledger.tables import LedgerStorage, MemoryStorage
 from node.replication.interface import Write
 from node.replication.log import Entry
@@ -40,35 +40,37 @@ from node.storage.rounds import InstallFile, Request, Rounds, Stop, turn_away
 from node.storage.snapshot import Frozen
 
 _WAKE_S: Final = 0.0001
-"""A thread that waits begins within this time."""
+"""Maximum wake-up latency of the writer thread."""
 _STUCK_S: Final = 0.01
-"""How often it is seen whether a sync that hangs has returned."""
+"""How often to check whether a hung sync has returned."""
 _EARLY: Final = 0.1
-"""How often it begins before all that is asked for in one go is there."""
+"""The probability that the writer takes only part of its queue."""
 _FLUSH_ROWS: Final = (4, 16, 64, 256)
 _PRUNE_ENTRIES: Final = (1, 4, 16, 64)
-"""Small beside the real ones: so few are settled in a day. Drawn for each life."""
+"""Chosen per incarnation. Far below production values, because a run has few payments."""
 
 _ASIDE_S: Final = (0.001, 0.05)
-"""How long a copy or an audit takes: least and most."""
+"""Min and max duration of a snapshot copy or an audit."""
 
 
 class SimStore(Storage):
-    """One life's store on `disk`: the real one's rounds in virtual time.
+    """A node's storage layer on a simulated disk, using the real write ordering.
 
-    Each step is on the disk a while after it was begun, or never, where a crash comes first.
+    Each write step becomes durable after a delay, unless the process crashes first.
     """
 
     def __init__(
         self,
         disk: SimDisk,
         loop: VirtualLoop,
-        draw: random.Random,
-        manners: DiskManners,
+        rng: random.Random,
+        profile: DiskProfile,
         entries_in_memory: int,
     ) -> None:
-        """Verifies the disk, and vouches for it. Raises `StoreRefused` or, where only room is
-        missing, `StoreFull`."""
+        """Verify the disk and update its high-water record.
+
+        Raises `StoreFull` if the disk is full and `StoreRefused` if it is unusable.
+        """
         file = Path(disk.disk_id)
         with errors.refusing(file, "cannot be read"):
             self.recovered = recovered = recovery.check_log(disk, entries_in_memory)
@@ -80,17 +82,17 @@ class SimStore(Storage):
         disk.cover(recovered.meta.promised, recovered.end.index, recovered.end.hash)
         self.disk = disk
         self._loop = loop
-        self._draw = draw
-        self._manners = manners
+        self._rng = rng
+        self._profile = profile
         rounds = Rounds(
             disk,
             recovered.end,
             recovered.stamp_ms,
             lambda: not self._asked,
-            flush_rows=draw.choice(_FLUSH_ROWS),
-            prune_entries=draw.choice(_PRUNE_ENTRIES),
+            flush_rows=rng.choice(_FLUSH_ROWS),
+            prune_entries=rng.choice(_PRUNE_ENTRIES),
         )
-        rounds.changing = nullcontext()  # one thread does it all
+        rounds.changing = nullcontext()  # single-threaded, so no lock
         super().__init__(disk.name, file, rounds)
         self._asked: deque[Request] = deque()
         self._steps: Iterator[partial[None]] = iter(())
@@ -116,18 +118,14 @@ class SimStore(Storage):
             self._wake()
 
     def _wake(self) -> None:
-        self._next = self._loop.call_later(self._draw.random() * _WAKE_S, self._go_on)
+        self._next = self._loop.call_later(self._rng.random() * _WAKE_S, self._go_on)
 
     def _go_on(self) -> None:
         seconds = _STUCK_S if self.disk.is_stuck else self._move()
         self._next = None if seconds is None else self._loop.call_later(seconds, self._go_on)
 
     def _move(self) -> float | None:
-        """Ends the sync under way and begins the next one: how long that takes; None: all is done.
-
-        A thread that waits begins at once, sometimes before all that is asked for in one go is
-        there.
-        """
+        """Finish the current sync and start the next. Return its duration, or None if idle."""
         try:
             if self.disk.is_syncing:
                 self.disk.finish()
@@ -141,19 +139,19 @@ class SimStore(Storage):
         except Exception as problem:
             self._fail(errors.reason(problem, self._file))
             return None
-        seconds = self.disk.begin(step, self._manners)
+        seconds = self.disk.begin(step, self._profile)
         if step.func == self.disk.install:
-            seconds += self._draw.uniform(0.0, self._manners.install_ms) / 1000
+            seconds += self._rng.uniform(0.0, self._profile.install_ms) / 1000
         return seconds
 
     def _take(self) -> list[Request]:
         count = len(self._asked)
-        if count > 1 and self._draw.random() < _EARLY:
-            count = self._draw.randrange(1, count)
+        if count > 1 and self._rng.random() < _EARLY:
+            count = self._rng.randrange(1, count)
         return [self._asked.popleft() for _ in range(count)]
 
     def _at_once(self) -> None:
-        """Does all that was asked for without a moment passing: the process waits for it."""
+        """Complete all queued requests without advancing time."""
         if self._next is not None:
             self._next.cancel()
             self._next = None
@@ -172,7 +170,7 @@ class SimStore(Storage):
     def close(self) -> None:
         """See `Storage.close`. No time passes."""
         if not self._closed:
-            if not self._failure:  # else the thread has ended, in the middle of its steps
+            if not self._failure:  # a failed writer has already stopped
                 self._ask(Stop())
                 self._at_once()
             self._closed = True
@@ -197,7 +195,7 @@ class SimStore(Storage):
             last.hash,
             self._file / f"{last.index}-{last.hash.hex()}.snapshot",
             sum(len(entry.payload) for entry in log),
-            Contents(meta, rows, log),
+            SnapshotContents(meta, rows, log),
         )
 
     def snapshot_part(self, index: int, chain: bytes) -> Path:
@@ -209,7 +207,7 @@ class SimStore(Storage):
         return mine
 
     def keep_part(self, part: Path, file: SnapshotFile) -> None:
-        """The file has been fetched whole: put it where `snapshot_part` says."""
+        """Store a fully downloaded snapshot under the path from `snapshot_part`."""
         assert isinstance(file, SimSnapshot), "made on a simulated disk"
         self.disk.parts[part] = file.contents
 
@@ -233,7 +231,7 @@ class SimStore(Storage):
             return first_of(self.disk.log_after(first - 1), first, max_bytes)
 
     def picture(self) -> Frozen:
-        """Log and ledger as they stand now, also of a store that has failed."""
+        """Return a copy of the current log and ledger, even if the store has failed."""
         applied = self._rounds.applied
         log = self.disk.entries[:applied]
         for entry in self._rounds.plan.entries:
@@ -254,4 +252,4 @@ class SimStore(Storage):
         return self.picture()
 
     def _aside(self, work: Callable[[], None]) -> None:
-        self._loop.call_later(self._draw.uniform(*_ASIDE_S), work)
+        self._loop.call_later(self._rng.uniform(*_ASIDE_S), work)

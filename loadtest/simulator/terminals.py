@@ -1,10 +1,11 @@
-"""The terminals of a simulated day: the real client contract, with a clerk who has a queue.
+"""Simulated payment terminals that use the real client retry logic.
 
-As under load (loadtest/load/terminals.py): slots follow their schedule, not the answers. A clerk
-serves one customer at a time, and is free again when an answer is there, or a fault slip and the
-customer's word. By card: the terminal goes on asking behind the clerk's back. Paid otherwise: it
-reverses instead. Unlike there, an answer may come before that word, and whoever finds too many
-waiting goes elsewhere: so the queue that an outage leaves is soon gone.
+Arrivals are open-loop, as in loadtest/load/terminals.py. A terminal serves one customer at a time,
+until it gets a response or prints a fault slip (outcome unknown). After a slip the customer either
+keeps the card payment, which is retried in the background, or pays another way, which reverses it.
+
+Unlike in a load test, the response may arrive before the customer decides, and the queue is bounded
+so that it drains quickly after an outage.
 """
 
 from __future__ import annotations
@@ -26,86 +27,86 @@ from loadtest.client.request import TYPE_NAMES, Request
 from loadtest.load.schedule import arrivals
 from loadtest.load.traffic import Action, TrafficGenerator
 from loadtest.simulator import observer
-from loadtest.simulator.events import Kind
+from loadtest.simulator.events import EventKind
 from loadtest.simulator.grpc import Answer, Attempt, Status, settlement
-from loadtest.simulator.node import ClusterContext, Life, Outsider
+from loadtest.simulator.node import ClusterContext, ExternalHost, NodeIncarnation
 
 TAG: Final = "SIM"
 BUSINESS_DATE: Final = 20300317
-"""The day that every wall clock shows at first."""
+"""The date on every wall clock at the start of a run."""
 
-_WORD_MS: Final = 3_000.0
-"""How long a customer may think after a fault slip."""
+_MAX_DECISION_MS: Final = 3_000.0
+"""Maximum time a customer takes to decide after a fault slip."""
 
-_TIME_IS_OVER: Final = Status(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer in time")
+_TIMED_OUT: Final = Status(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer in time")
 
 
 @dataclass(frozen=True, slots=True)
-class _Slot:
-    """Something to do, and when it was meant to be begun."""
+class _Arrival:
+    """A request queued at a terminal, with its scheduled start time."""
 
     intended_ms: float
     action: Action | None = None
-    """None: whatever the till has next."""
+    """None means the next request from the traffic generator."""
 
 
-class SimTerminal(Outsider):
-    """One terminal. `record` takes its history."""
+class SimTerminal(ExternalHost):
+    """A simulated payment terminal that sends and retries requests and records its history."""
 
-    def __init__(self, number: int, ground: ClusterContext, record: Callable[[Line], None]) -> None:
-        super().__init__(f"t{number:04d}", ground)
-        setup, dice = ground.setup, ground.dice
+    def __init__(self, number: int, sim: ClusterContext, record: Callable[[Line], None]) -> None:
+        super().__init__(f"t{number:04d}", sim)
+        setup, rngs = sim.setup, sim.rngs
         self.is_off = True
         self._number = number
         self._record = record
         self._call_context = CallContext(
-            lambda: ground.timeline.now, dice.of(f"terminal {self.name}").random, record
+            lambda: sim.timeline.now, rngs.of(f"terminal {self.name}").random, record
         )
         self._till = TrafficGenerator(
-            seed=dice.seed, number=number, tag=TAG, business_date=BUSINESS_DATE
+            seed=rngs.seed, number=number, tag=TAG, business_date=BUSINESS_DATE
         )
         self._policy = RetryPolicy()
         self._selector = self._new_selector()
         self._schedule = arrivals(
-            seed=dice.seed,
+            seed=rngs.seed,
             terminal=number,
             terminals=setup.terminals,
             rate=setup.rate,
         )
         self._began_ms = 0.0
         self._stopped = False
-        self._late: deque[_Slot] = deque()
+        self._late: deque[_Arrival] = deque()
         self._open: dict[str, RecordedCall] = {}
         self._told: dict[str, ResultRecord] = {}
-        self._clerk = ""  # what the clerk waits for
-        self._asks_customer = False  # whose word comes next, after a fault slip
-        self._unheard: list[Request] = []  # given up when it was switched off
+        self._clerk = ""  # the ID of the foreground call
+        self._asks_customer = False  # awaiting the customer's decision after a fault slip
+        self._unheard: list[Request] = []  # abandoned at power-off
         self._asked = 0
 
     @property
     def idle(self) -> bool:
-        """Is everything that was meant to be asked answered?"""
+        """Whether no request is queued or in flight."""
         return not (self._open or self._late or self._asks_customer)
 
-    # -- its day ---------------------------------------------------------------------------------
+    # -- lifecycle ---------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Open the shop: slots count from now."""
+        """Start the arrival schedule."""
         self.is_off = False
-        self._began_ms = self._ground.timeline.now
+        self._began_ms = self._sim.timeline.now
         self._expect()
 
     def stop(self) -> None:
-        """No new slots. What is late or under way goes on until it is heard."""
+        """Stop new arrivals. Queued and in-flight requests still complete."""
         self._stopped = True
 
     def ask(self, request: Request) -> None:
-        """A customer comes with this."""
-        self._late.append(_Slot(self._ground.timeline.now, Action(request)))
+        """Queue a specific request."""
+        self._late.append(_Arrival(self._sim.timeline.now, Action(request)))
         self._serve()
 
     def switch_off(self) -> None:
-        """Somebody pulls the plug: what is under way is given up, customers go elsewhere."""
+        """Power off, abandoning in-flight calls and dropping the queue."""
         if self.is_off:
             return
         self.is_off = True
@@ -119,38 +120,38 @@ class SimTerminal(Outsider):
             self._late.clear()
 
     def switch_on(self) -> None:
-        """It is there again, and first asks for what it never heard of, with the same keys."""
+        """Power on and retry the abandoned requests with the same idempotency keys."""
         if not self.is_off:
             return
         self.is_off = False
         self._selector = self._new_selector()
         unheard, self._unheard = self._unheard, []
-        now = self._ground.timeline.now
-        self._late.extend(_Slot(now, Action(request, again=True)) for request in unheard)
+        now = self._sim.timeline.now
+        self._late.extend(_Arrival(now, Action(request, again=True)) for request in unheard)
         self._serve()
 
     def _new_selector(self) -> EndpointSelector:
-        sites = self._ground.setup.nodes
+        sites = self._sim.setup.nodes
         return EndpointSelector.create(tuple(sites), self._number, sites)
 
     def _expect(self) -> None:
-        """Wait for the next customer."""
+        """Schedule the next arrival."""
         intended_ms = self._began_ms + next(self._schedule)
 
         def arrive() -> None:
             if self._stopped:
                 return
-            if len(self._late) >= self._ground.setup.queue:
+            if len(self._late) >= self._sim.setup.queue:
                 self._record(Unsent(self._till.terminal, 1))
             elif not self.is_off:
-                self._late.append(_Slot(intended_ms))
+                self._late.append(_Arrival(intended_ms))
                 self._serve()
             self._expect()
 
-        self._ground.timeline.at(intended_ms, arrive)
+        self._sim.timeline.at(intended_ms, arrive)
 
     def _serve(self) -> None:
-        """Begin with whoever has waited longest, if the clerk is free."""
+        """Start the oldest queued request, unless a foreground call is in progress."""
         if self._clerk or not self._late or self.is_off:
             return
         slot = self._late.popleft()
@@ -170,7 +171,7 @@ class SimTerminal(Outsider):
         self._do(call, call.begin())
 
     def _decide(self, call: RecordedCall) -> None:
-        """The customer says how to pay, whatever has been heard meanwhile."""
+        """Apply the customer's decision after a fault slip, even if a response has arrived."""
         if self._clerk != call.call_id:
             return  # it was switched off since
         self._clerk, self._asks_customer = "", False
@@ -179,21 +180,21 @@ class SimTerminal(Outsider):
         self._serve()
 
     def _reverse(self, call: RecordedCall, request: Request | None) -> None:
-        """Ask for this in place of `asking`, until it is answered."""
+        """Replace `call` with its reversal, if `request` is one."""
         if request is not None:
             self._open.pop(call.call_id, None)
             reversal = call.reversal(request)
             self._open[reversal.call_id] = reversal
             self._do(reversal, reversal.begin())
 
-    # -- one asking ------------------------------------------------------------------------------
+    # -- calls -------------------------------------------------------------------------------------
 
     def _do(self, call: RecordedCall, doing: Send | WaitUntil | None) -> None:
         self._heard(call)
         if isinstance(doing, Send):
             self._send(call, doing)
         elif isinstance(doing, WaitUntil):
-            self._ground.timeline.at(doing.at_ms, lambda: self._woke(call))
+            self._sim.timeline.at(doing.at_ms, lambda: self._woke(call))
         self._serve()
 
     def _woke(self, call: RecordedCall) -> None:
@@ -201,7 +202,7 @@ class SimTerminal(Outsider):
             self._do(call, call.on_timer())
 
     def _send(self, call: RecordedCall, send: Send) -> None:
-        """Exactly one of answer, refused connection and time-out is heard."""
+        """Send one attempt, which ends in exactly one response, error or timeout."""
         method = METHODS[call.request.call]
         waiting = True
 
@@ -210,19 +211,19 @@ class SimTerminal(Outsider):
             if waiting and not call.done:
                 waiting = False
                 alarm.cancel()
-                self._do(call, call.on_attempt(_word(call.request, answer)))
+                self._do(call, call.on_attempt(_decode_attempt(call.request, answer)))
 
-        alarm = self._ground.timeline.after(send.timeout_ms, lambda: hear(_TIME_IS_OVER))
+        alarm = self._sim.timeline.after(send.timeout_ms, lambda: hear(_TIMED_OUT))
         data = method.serialize(encode(call.request))
-        attempt: Attempt[Life] = Attempt(
+        attempt: Attempt[NodeIncarnation] = Attempt(
             self.name, settlement(method.path, data), send.timeout_ms, hear
         )
-        self._ground.nodes[send.endpoint].front.call(attempt, f"{call.call_id} #{send.attempt}")
+        self._sim.nodes[send.endpoint].front.call(attempt, f"{call.call_id} #{send.attempt}")
 
-    # -- what is told ----------------------------------------------------------------------------
+    # -- results -----------------------------------------------------------------------------------
 
     def _heard(self, call: RecordedCall) -> None:
-        """Tell of a new line about what was heard; either an answer or a slip frees the clerk."""
+        """Process a call's new result, if any: free the terminal or await the customer."""
         last = call.last
         if call.done:
             self._open.pop(call.call_id, None)
@@ -235,27 +236,31 @@ class SimTerminal(Outsider):
         if self._clerk == call.call_id and not self._asks_customer:
             self._asks_customer = not call.done
             if self._asks_customer:
-                word_ms = self._call_context.clock() + self._call_context.random() * _WORD_MS
-                self._ground.timeline.at(word_ms, lambda: self._decide(call))
+                word_ms = (
+                    self._call_context.clock() + self._call_context.random() * _MAX_DECISION_MS
+                )
+                self._sim.timeline.at(word_ms, lambda: self._decide(call))
             else:
                 self._clerk = ""
-        observer.hear(self._ground, self.name, last)
+        observer.check_response(self._sim, self.name, last)
         unknown = last.result is Result.UNKNOWN
-        self._ground.happened(
-            Kind.UNKNOWN if unknown else Kind.ANSWERED, self.name, _words(call.request, last)
+        self._sim.emit(
+            EventKind.UNKNOWN if unknown else EventKind.ANSWERED,
+            self.name,
+            _describe(call.request, last),
         )
         if call.needs_reversal:
             self._reverse(call, self._till.take_back(call.request))
 
 
-def _word(request: Request, answer: Answer) -> AttemptResult:
-    """What the real shells make of the same bytes or status."""
+def _decode_attempt(request: Request, answer: Answer) -> AttemptResult:
+    """Decode a response or status as the real client does."""
     if isinstance(answer, bytes):
         return decode(METHODS[request.call].parse(answer))
     return decode_status(answer.code, answer.message, answer.details)
 
 
-def _words(request: Request, heard: ResultRecord) -> str:
+def _describe(request: Request, heard: ResultRecord) -> str:
     """`ok: sale ¥1,200, from a2, attempt 2, settled before`; the first word is the result."""
     words = TYPE_NAMES[request.type][0] if request.type else str(request.call)
     if request.amount_minor:

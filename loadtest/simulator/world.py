@@ -1,4 +1,4 @@
-"""One day's world, put together, healed and looked at; and whether it must come right again."""
+"""Assembles the hosts of one simulation and decides whether the cluster can recover."""
 
 from __future__ import annotations
 
@@ -13,27 +13,27 @@ from coordinator.configuration import (
     is_write_quorum,
 )
 from loadtest.client.history import History, Line, gathered
-from loadtest.simulator.coordinators import SimWatch
-from loadtest.simulator.events import Happened, Kind, Listener, Told
-from loadtest.simulator.loop import Dice
+from loadtest.simulator.coordinators import SimCoordinator
+from loadtest.simulator.events import EventKind, Listener, Observation, SimEvent
+from loadtest.simulator.loop import SeededRandom
 from loadtest.simulator.node import ClusterContext, SimNode
-from loadtest.simulator.operators import Desk
+from loadtest.simulator.operators import SimOperator
 from loadtest.simulator.plan import Setup
-from loadtest.simulator.probes import Headquarters, SecondShop
+from loadtest.simulator.probes import FollowUpProbe, StaleReadProbe
 from loadtest.simulator.terminals import SimTerminal
 from node.storage import FULL
 
 
-def must_recover(world: World) -> str:
-    """Why the cluster need not come right again once faults stop, in words; "" where it must."""
+def why_unrecoverable(world: World) -> str:
+    """Return why the cluster cannot recover once faults stop, or "" if it must."""
     configuration = world.etcd.configuration
     if configuration is None:
         return ""
-    return forlorn(configuration, disks(world))
+    return why_unavailable(configuration, disks(world))
 
 
 def disks(world: World) -> set[ReplicaId]:
-    """The replicas whose disks are there, and will be accepted when their nodes begin again."""
+    """Return the replicas whose disks exist and will be accepted on restart."""
     return {
         ReplicaId(name, node.disk.disk_id)
         for name, node in world.nodes.items()
@@ -41,12 +41,11 @@ def disks(world: World) -> set[ReplicaId]:
     }
 
 
-def forlorn(configuration: Configuration, there: Collection[ReplicaId]) -> str:
-    """Why the replicas `there`, all of them running and connected, cannot be sure to settle
-    anything in `configuration`; "" where they can.
+def why_unavailable(configuration: Configuration, there: Collection[ReplicaId]) -> str:
+    """Return why the replicas in `there` cannot guarantee progress, or "" if they can.
 
-    They need a takeover quorum of the active site (T4), and then a write quorum, or the leave to
-    evict all that are not there (S5, S6).
+    They need a takeover quorum in the active site (T4), and either a write quorum or enough copies
+    to evict the missing replicas (S5, S6).
     """
     site = configuration.active_site
     left = {
@@ -69,55 +68,54 @@ def forlorn(configuration: Configuration, there: Collection[ReplicaId]) -> str:
     return ""
 
 
-_OPENING_MS: Final = 600.0
-"""When the terminals are switched on: the cluster is being initialised then."""
+_TERMINALS_START_MS: Final = 600.0
+"""When terminals start, which is while the cluster is still initialising."""
 
-_ATTENDED_MS: Final = (800.0, 4_000.0)
-"""How long it takes until somebody attends to a node that fell silent: least and most."""
+_OPERATOR_DELAY_MS: Final = (800.0, 4_000.0)
+"""Min and max time until an operator restarts a halted node."""
 
 
 class World(ClusterContext):
-    """One day's world, from one seed; `listeners` are told of everything that happens in it."""
+    """A complete simulated system: nodes, coordinators, etcd, terminals and an operator."""
 
     def __init__(self, seed: int, setup: Setup, listeners: Sequence[Listener] = ()) -> None:
-        super().__init__(setup, Dice(seed), (*listeners, self._attend))
+        super().__init__(setup, SeededRandom(seed), (*listeners, self._attend))
         for name in setup.nodes:
             self.nodes[name] = SimNode(name, self)
         self.lines: list[Line] = []
-        self.desk = Desk(self)
-        self.watches = {place: SimWatch(place, self) for place in setup.places}
+        self.operator = SimOperator(self)
+        self.watches = {place: SimCoordinator(place, self) for place in setup.places}
         self.terminals = [
             SimTerminal(number, self, self.lines.append) for number in range(setup.terminals)
         ]
-        self.probes = (Headquarters(self, self.lines), SecondShop(self, self.lines))
+        self.probes = (StaleReadProbe(self, self.lines), FollowUpProbe(self, self.lines))
 
-    # -- the day ---------------------------------------------------------------------------------
+    # -- lifecycle ---------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Switch everything on; somebody initialises the cluster (E1)."""
+        """Start all hosts and initialise the cluster (E1)."""
         for node in self.nodes.values():
             node.start()
-        self.desk.initialise()
+        self.operator.initialise()
         for watch in self.watches.values():
             watch.start()
         for probe in self.probes:
             probe.start()
         for terminal in self.terminals:
-            self.timeline.at(_OPENING_MS, terminal.start)
+            self.timeline.at(_TERMINALS_START_MS, terminal.start)
 
     def run(self, until_ms: float) -> None:
-        """Let the time pass. Raises `Violation` if something is that must not be, `Defect` if a
-        program raised what nobody caught."""
+        """Advance virtual time. Raises `Violation` or `UnhandledError` if the run fails."""
         self.timeline.run(until_ms)
         if self.violation is not None:
             raise self.violation
 
     def heal(self) -> None:
-        """Calm: nothing goes wrong any more, and everybody is there again."""
-        self.network.mend()
+        """Clear all faults and restart every stopped process."""
+        self.network.restore_links()
         self.network.recover()
-        self.network.manners = replace(self.network.manners, loss=0.0, repeat=0.0)
-        self.etcd.manners = replace(self.etcd.manners, answer_lost=0.0, late=0.0)
+        self.network.profile = replace(self.network.profile, loss=0.0, repeat=0.0)
+        self.etcd.profile = replace(self.etcd.profile, answer_lost=0.0, late=0.0)
         self.etcd.back()
         for node in self.nodes.values():
             node.clock_error_ms, node.clock_rate = 0.0, 1.0
@@ -128,35 +126,38 @@ class World(ClusterContext):
         for watch in self.watches.values():
             watch.wake()
             watch.start()
-        self.happened(Kind.PHASE, "the world", "calm")
+        self.emit(EventKind.PHASE, "the world", "calm")
 
     def close(self) -> None:
-        """The day is over: whatever still runs ends, and leaves nothing behind."""
+        """Kill all remaining processes."""
         for host in self.network.hosts.values():
             if host.loop is not None:
                 host.loop.kill()
 
-    # -- looking at it ---------------------------------------------------------------------------
+    # -- inspection --------------------------------------------------------------------------------
 
     @property
     def history(self) -> History:
-        """What the terminals intended and heard so far."""
+        """The terminals' requests and responses so far."""
         return gathered(self.lines)
 
     def leader(self) -> str:
-        """The node that holds the leader key, "" for nobody."""
+        """The node that holds the leader key, or ""."""
         record = self.etcd.leader
         return record.node if record is not None else ""
 
-    # -- attendants ------------------------------------------------------------------------------
+    # -- recovery of halted nodes ------------------------------------------------------------------
 
-    def _attend(self, told: Told) -> None:
-        """Somebody sees to a node whose replica has halted: a disk that was given up is put aside,
-        any other node is begun again."""
-        if not isinstance(told, Happened) or told.kind is not Kind.HALTED or FULL in told.detail:
+    def _attend(self, observed: Observation) -> None:
+        """Restart a halted node after a delay, on a new disk if a promotion abandoned its own."""
+        if (
+            not isinstance(observed, SimEvent)
+            or observed.kind is not EventKind.HALTED
+            or FULL in observed.detail
+        ):
             return
-        node, life = self.nodes[told.who], self.nodes[told.who].life
-        given_up = "discarded" in told.detail
+        node, life = self.nodes[observed.who], self.nodes[observed.who].life
+        given_up = "discarded" in observed.detail
 
         def put_right() -> None:
             if node.life != life or not node.up:
@@ -167,5 +168,5 @@ class World(ClusterContext):
                 node.crash("begun again by its operator")
             node.start()
 
-        wait = self.dice.of("attendants").uniform(*_ATTENDED_MS)
+        wait = self.rngs.of("attendants").uniform(*_OPERATOR_DELAY_MS)
         self.timeline.after(wait, put_right)

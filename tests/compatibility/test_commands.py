@@ -16,7 +16,7 @@ from deploy.operations.site_switch import SwitchoverResult
 from deploy.state import PROJECT
 from loadtest.cli.mutants import mutants
 from loadtest.model.instances import INSTANCES
-from loadtest.model.spin import Explored
+from loadtest.model.spin import SpinResult
 from tests.compatibility.command_line import kessai
 from tests.deploy.cli.test_site_cli import known, run
 from tests.deploy.fakes import two_sites
@@ -156,7 +156,7 @@ def test_conflicting_options_are_usage_errors(line, status):
 
 
 def test_model_json_reports_a_violation(monkeypatch):
-    found = Explored(9, 12, 3, 1.0, 0.1, True, "agreement", (), ("a1 commits",))
+    found = SpinResult(9, 12, 3, 1.0, 0.1, True, "agreement", (), ("a1 commits",))
     monkeypatch.setattr("loadtest.cli.model.spin_binary", Mock())
     monkeypatch.setattr("loadtest.cli.model.explore", lambda *arguments: found)
     result = kessai("model", "--instance", INSTANCES[0].name, "--json")

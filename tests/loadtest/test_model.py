@@ -10,8 +10,8 @@ from click.testing import CliRunner
 
 from loadtest.cli.model import model, verdict
 from loadtest.model import spin as spin_binary
-from loadtest.model.instances import INSTANCES, PLANTED, RIVALS, Instance, Planted
-from loadtest.model.spin import MODEL, Explored, SpinFailed, explore, parse
+from loadtest.model.instances import INSTANCES, MODEL_MUTANTS, RIVALS, Instance, ModelMutant
+from loadtest.model.spin import MODEL, SpinFailed, SpinResult, explore, parse
 
 SAID = """\
 witness: a second leader commits
@@ -36,13 +36,13 @@ def spin() -> Path:
 
 
 @pytest.fixture(scope="module")
-def rivals(spin: Path) -> Explored:
+def rivals(spin: Path) -> SpinResult:
     """The quick instance, in fewer epochs."""
     return explore(RIVALS.bounded(E=3), spin)
 
 
 @pytest.mark.soak
-def test_every_state_of_the_quick_instance_is_right(rivals: Explored) -> None:
+def test_every_state_of_the_quick_instance_is_right(rivals: SpinResult) -> None:
     assert verdict(RIVALS, rivals) == "holds"
     assert rivals.states > 10_000
     assert rivals.complete
@@ -50,8 +50,10 @@ def test_every_state_of_the_quick_instance_is_right(rivals: Explored) -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("bug", [each for each in PLANTED if each.quick], ids=lambda bug: bug.macro)
-def test_a_broken_rule_is_noticed(bug: Planted, spin: Path) -> None:
+@pytest.mark.parametrize(
+    "bug", [each for each in MODEL_MUTANTS if each.quick], ids=lambda bug: bug.macro
+)
+def test_a_broken_rule_is_noticed(bug: ModelMutant, spin: Path) -> None:
     found = explore(bug.instance, spin, bug.macro)
     assert found.violated == bug.caught_by
     assert found.trail[0] == "R0 wins epoch 1 in configuration 0 and promises it"
@@ -59,7 +61,7 @@ def test_a_broken_rule_is_noticed(bug: Planted, spin: Path) -> None:
 
 def test_what_the_verifier_says_is_read() -> None:
     found = parse(SAID, 1.5, ("a step",))
-    assert found == Explored(
+    assert found == SpinResult(
         states=96453,
         transitions=604666,
         depth=41,
@@ -104,7 +106,7 @@ def test_what_must_happen_and_does_not_is_told() -> None:
 
 def test_bugs_and_witnesses_are_those_of_the_model() -> None:
     text = MODEL.read_text()
-    assert set(re.findall(r"\bBUG_[A-Z0-9_]+", text)) == {each.macro for each in PLANTED}
+    assert set(re.findall(r"\bBUG_[A-Z0-9_]+", text)) == {each.macro for each in MODEL_MUTANTS}
     wanted = {witness for instance in INSTANCES for witness in instance.witnesses}
     assert wanted <= set(re.findall(r'milestone\(\d+, "(.*)"\)', text))
 

@@ -17,9 +17,9 @@ from loadtest.drills import drill as drills
 from loadtest.drills.runner import ProgressReporter
 from loadtest.drills.verdict import DrillVerdict, Ruling, RunSummary
 from loadtest.mutants import catalogue, seeds, trials
-from loadtest.mutants.mutant import Mutant, planted
-from loadtest.mutants.trials import Court, Trial
-from loadtest.simulator.generator import SEASONS
+from loadtest.mutants.mutant import Mutant, applied
+from loadtest.mutants.trials import Trial, TrialSettings
+from loadtest.simulator.generator import PROFILES
 from tests.deploy.small import topology
 
 ALL = pytest.mark.parametrize("mutant", catalogue.MUTANTS, ids=lambda mutant: mutant.name)
@@ -35,11 +35,11 @@ def test_every_mutant_breaks_a_rule_of_the_protocol() -> None:
 
 
 def test_somebody_is_there_to_find_it() -> None:
-    known = {season.name for season in SEASONS}
-    assert all(set(each.seasons) <= known for each in catalogue.MUTANTS)
+    known = {profile.name for profile in PROFILES}
+    assert all(set(each.profiles) <= known for each in catalogue.MUTANTS)
     assert all(each.simulated or each.drill for each in catalogue.MUTANTS)
-    assert {each.checker for each in catalogue.CONVICTED} == set(checkers())
-    of_ours = [trials.drill_of(each.drill) for each in catalogue.CONVICTED]
+    assert {each.checker for each in catalogue.DRILLED} == set(checkers())
+    of_ours = [trials.drill_of(each.drill) for each in catalogue.DRILLED]
     assert {choose(each.name, each.needs, each.on) for each in of_ours} == {Kind.PROCESSES}
     assert not {each.name for each in of_ours} & {each.name for each in drills.catalogue()}
 
@@ -50,7 +50,7 @@ def test_a_bug_goes_in_and_comes_out(mutant: Mutant) -> None:
         return [vars(each.owner)[each.name] for each in mutant.changes]
 
     def fail() -> None:
-        with planted(mutant):
+        with applied(mutant):
             assert there() == [each.into for each in mutant.changes]
             raise RuntimeError("in the middle")
 
@@ -63,8 +63,8 @@ def test_a_bug_goes_in_and_comes_out(mutant: Mutant) -> None:
 
 # --- found in the simulator -----------------------------------------------------------------------
 
-FOUND = seeds.Row("a", "T7", "it is wrong", 3, 25, "agreement", 1234.0)
-MISSED = seeds.Row("b", "D2", "it is wrong, too", 50)
+FOUND = seeds.SearchResult("a", "T7", "it is wrong", 3, 25, "agreement", 1234.0)
+MISSED = seeds.SearchResult("b", "D2", "it is wrong, too", 50)
 _FEW = 6
 
 
@@ -89,8 +89,8 @@ def test_the_simulator_finds_it(name: str, invariant: str) -> None:
 
 GUILTY = Mutant("a", "T7", "it is wrong", [], drill="some-drill", checker="lost_approval")
 ACCUSED, CONTROL = Trial(GUILTY, "some-drill"), Trial(None, "some-drill")
-CONVICTED = trials.Row(ACCUSED, Ruling.FAIL, ("lost_approval", "divergence"), "k", 21.4)
-ACQUITTED = trials.Row(CONTROL, Ruling.PASS, (), "", 20.0)
+CONVICTED = trials.TrialResult(ACCUSED, Ruling.FAIL, ("lost_approval", "divergence"), "k", 21.4)
+ACQUITTED = trials.TrialResult(CONTROL, Ruling.PASS, (), "", 20.0)
 
 
 def finding(checker: str, *problems: str) -> Finding:
@@ -101,25 +101,25 @@ def finding(checker: str, *problems: str) -> Finding:
 
 def test_a_conviction_must_be_for_what_the_mutant_is_guilty_of() -> None:
     both = (finding("lost_approval", "k is not there", "more"), finding("divergence", "differ"))
-    row = trials.judged(ACCUSED, DrillVerdict(Ruling.FAIL, (), both), 21.4)
-    assert row.just
-    assert (row.convicted_by, row.words) == (("lost_approval", "divergence"), "k is not there")
+    row = trials.evaluate(ACCUSED, DrillVerdict(Ruling.FAIL, (), both), 21.4)
+    assert row.as_expected
+    assert (row.detected_by, row.words) == (("lost_approval", "divergence"), "k is not there")
     other = (finding("lost_approval"), finding("divergence", "differ"))
-    assert not trials.judged(ACCUSED, DrillVerdict(Ruling.FAIL, (), other), 1.0).just
+    assert not trials.evaluate(ACCUSED, DrillVerdict(Ruling.FAIL, (), other), 1.0).as_expected
     slow = DrillVerdict(
         Ruling.FAIL, (), (finding("lost_approval"),), course=RunSummary(broken="too slow")
     )
-    row = trials.judged(ACCUSED, slow, 1.0)
-    assert not row.just
+    row = trials.evaluate(ACCUSED, slow, 1.0)
+    assert not row.as_expected
     assert row.words == "too slow"
 
 
 def test_the_innocent_must_be_acquitted_not_merely_unconvicted() -> None:
-    assert ACQUITTED.just
-    assert not replace(ACQUITTED, ruling=Ruling.INCONCLUSIVE).just
+    assert ACQUITTED.as_expected
+    assert not replace(ACQUITTED, ruling=Ruling.INCONCLUSIVE).as_expected
     found = (finding("stale_read", "denied"),)
-    row = trials.judged(CONTROL, DrillVerdict(Ruling.FAIL, (), found), 1.0)
-    assert not row.just
+    row = trials.evaluate(CONTROL, DrillVerdict(Ruling.FAIL, (), found), 1.0)
+    assert not row.as_expected
     assert row.words == "denied"
 
 
@@ -129,9 +129,9 @@ def test_real_nodes_that_answer_before_their_quorum_are_convicted(tmp_path: Path
     told: list[str] = []
     mutant = catalogue.find("answers-before-quorum")
     teller = ProgressReporter(told.append, lambda second: None)
-    court = Court(tmp_path / "cluster", tmp_path / "evidence", 1, teller, topology())
-    row = trials.hold(Trial(mutant, mutant.drill), court)
-    assert row.just, (row, told)
+    options = TrialSettings(tmp_path / "cluster", tmp_path / "evidence", 1, teller, topology())
+    row = trials.run_trial(Trial(mutant, mutant.drill), options)
+    assert row.as_expected, (row, told)
     assert "is missing" in row.words
 
 
@@ -144,7 +144,7 @@ def run(*arguments: str) -> Result:
 
 @pytest.mark.parametrize(("row", "status"), [(FOUND, 0), (MISSED, 1)])
 def test_a_bug_that_is_not_found_is_bad(
-    monkeypatch: pytest.MonkeyPatch, row: seeds.Row, status: int
+    monkeypatch: pytest.MonkeyPatch, row: seeds.SearchResult, status: int
 ) -> None:
     monkeypatch.setattr(seeds, "seek", lambda name, first, budget: row)
     assert run("own-log-kept", "--jobs", "1").exit_code == status
@@ -154,15 +154,15 @@ def test_a_bug_that_is_not_found_is_bad(
 def test_healthy_nodes_must_be_acquitted(
     monkeypatch: pytest.MonkeyPatch, ruling: Ruling, status: int
 ) -> None:
-    def hold(each: Trial, court: Court) -> trials.Row:
+    def hold(each: Trial, options: TrialSettings) -> trials.TrialResult:
         if each.mutant is None:
-            return trials.Row(each, ruling, (), "", 1.0)
-        return trials.Row(each, Ruling.FAIL, (each.mutant.checker,), "so it was", 1.0)
+            return trials.TrialResult(each, ruling, (), "", 1.0)
+        return trials.TrialResult(each, Ruling.FAIL, (each.mutant.checker,), "so it was", 1.0)
 
-    monkeypatch.setattr(trials, "hold", hold)
+    monkeypatch.setattr(trials, "run_trial", hold)
     done = run("--drills")
     assert done.exit_code == status
-    assert all(each.name in done.output for each in catalogue.CONVICTED)
+    assert all(each.name in done.output for each in catalogue.DRILLED)
 
 
 def documented(document: Path, begin: str) -> list[list[str]]:
@@ -181,5 +181,5 @@ def test_the_documents_have_all_of_them_and_each_was_found() -> None:
     assert {row[0] for row in found} == names(catalogue.SIMULATED)
     assert not any("NOBODY" in row for row in found)
     convicted = documented(mutants.EVIDENCE, trials.MARKERS.begin)
-    assert {row[0] for row in convicted} == names(catalogue.CONVICTED) | {"| `healthy`"}
+    assert {row[0] for row in convicted} == names(catalogue.DRILLED) | {"| `healthy`"}
     assert not any("NOT JUST" in cell for row in convicted for cell in row)

@@ -19,7 +19,7 @@ from coordinator.monitor.__main__ import main
 from coordinator.monitor.settings import CoordinatorSettings, Mode, Watched
 from coordinator.records import EventRecord, Keys, ReportRecord
 from coordinator.settings import dump
-from loadtest.simulator.events import Kind
+from loadtest.simulator.events import EventKind
 from loadtest.simulator.plan import CLUSTER
 from tests.coordinator.conftest import World, eventually
 from tests.loadtest.simulator.day import A, B, Day
@@ -131,7 +131,7 @@ def test_a_coordinator_without_processor_does_not_take_that_for_silence_of_a_sit
     day.go(100)
 
     def complained() -> bool:
-        return any(line.startswith("unserved: ") for line in day.said(Kind.SAID, watch.name))
+        return any(line.startswith("unserved: ") for line in day.said(EventKind.SAID, watch.name))
 
     assert not complained()
     day.go(3_000)

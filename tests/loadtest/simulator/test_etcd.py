@@ -31,36 +31,36 @@ from coordinator.keyvalue import (
     Unchanged,
 )
 from coordinator.watch import Watcher
-from loadtest.simulator.etcd_client import SimRegistry
+from loadtest.simulator.etcd_client import SimEtcdClient
 from loadtest.simulator.etcd_server import SimEtcd
-from loadtest.simulator.events import Kind
-from loadtest.simulator.loop import Dice, Timeline, VirtualLoop
-from loadtest.simulator.network import Manners, Network
-from loadtest.simulator.plan import EtcdManners
+from loadtest.simulator.events import EventKind
+from loadtest.simulator.loop import SeededRandom, Timeline, VirtualLoop
+from loadtest.simulator.network import LinkProfile, Network
+from loadtest.simulator.plan import EtcdProfile
 from tests.etcd_cluster import EtcdCluster
 
 T = TypeVar("T")
 
 DEADLINE_MS: Final = 600
-HONEST: Final = EtcdManners(answer_lost=0.0, late=0.0)
+HONEST: Final = EtcdProfile(answer_lost=0.0, late=0.0)
 
 
 @dataclass
 class Computer:
     name: str
     loop: VirtualLoop
-    registry: SimRegistry
+    registry: SimEtcdClient
 
 
 class Scene:
     """An honest etcd in virtual time, hosts, and all that was told of them."""
 
     def __init__(self) -> None:
-        self.told: list[tuple[Kind, str]] = []
+        self.told: list[tuple[EventKind, str]] = []
         self.timeline = Timeline()
-        self.dice = Dice(1)
-        self.network = Network(self.timeline, self.dice, self.hear, Manners(late=0.0))
-        self.etcd = SimEtcd(self.timeline, self.dice, self.hear, HONEST)
+        self.rngs = SeededRandom(1)
+        self.network = Network(self.timeline, self.rngs, self.hear, LinkProfile(late=0.0))
+        self.etcd = SimEtcd(self.timeline, self.rngs, self.hear, HONEST)
         self.network.attach(self.etcd)
         self.hosts: list[Computer] = []
         self.tasks: list[asyncio.Task[Any]] = []
@@ -70,7 +70,7 @@ class Scene:
         for host in self.hosts:
             host.loop.kill()
 
-    def hear(self, kind: Kind, who: str, detail: str) -> None:
+    def hear(self, kind: EventKind, who: str, detail: str) -> None:
         self.told.append((kind, who))
 
     def put(self, key: str, value: bytes) -> int:
@@ -81,8 +81,8 @@ class Scene:
 
     def host(self, name: str = "a1") -> Computer:
         """A host that has connected to etcd."""
-        loop = VirtualLoop(name, self.timeline, self.dice.of(name))
-        host = Computer(name, loop, SimRegistry(self.etcd, self.network, name, loop, DEADLINE_MS))
+        loop = VirtualLoop(name, self.timeline, self.rngs.of(name))
+        host = Computer(name, loop, SimEtcdClient(self.etcd, self.network, name, loop, DEADLINE_MS))
         self.network.attach(host)
         self.hosts.append(host)
         self.do(host, host.registry.list("k"))
@@ -123,16 +123,16 @@ def host(scene: Scene) -> Computer:
 
 
 @pytest.mark.parametrize(
-    ("manners", "kind"),
+    ("profile", "kind"),
     [
-        (replace(HONEST, answer_lost=1.0), Kind.ANSWER_LOST),
-        (replace(HONEST, late=1.0), Kind.LATE),
+        (replace(HONEST, answer_lost=1.0), EventKind.ANSWER_LOST),
+        (replace(HONEST, late=1.0), EventKind.LATE),
     ],
 )
 def test_a_write_whose_sender_gave_it_up_takes_effect(
-    scene: Scene, host: Computer, manners: EtcdManners, kind: Kind
+    scene: Scene, host: Computer, profile: EtcdProfile, kind: EventKind
 ) -> None:
-    scene.etcd.manners = manners
+    scene.etcd.profile = profile
     with pytest.raises(OutcomeUnknown):
         scene.do(host, host.registry.put("k", b"1"))
     scene.run(HONEST.late_ms + 100)
@@ -163,7 +163,11 @@ def test_nothing_takes_effect_while_etcd_says_nothing(scene: Scene) -> None:
     scene.etcd.back()
     scene.run(HONEST.late_ms + 100)
     assert 0 < len(scene.values("k/")) < 20  # some were on their way
-    assert {kind for kind, _ in scene.told} == {Kind.ETCD_AWAY, Kind.ETCD_BACK, Kind.LATE}
+    assert {kind for kind, _ in scene.told} == {
+        EventKind.ETCD_AWAY,
+        EventKind.ETCD_BACK,
+        EventKind.LATE,
+    }
 
 
 # --- leases ---------------------------------------------------------------------------------------
@@ -178,7 +182,7 @@ def test_a_lease_that_nobody_renews_takes_its_keys_with_it_in_its_own_time(
     assert scene.values()
     scene.run(HONEST.slack_ms + 200)
     assert not scene.values()
-    assert scene.told == [(Kind.LEASE_EXPIRED, host.name)]
+    assert scene.told == [(EventKind.LEASE_EXPIRED, host.name)]
 
 
 def test_leases_have_their_full_time_again_when_etcd_is_back(scene: Scene, host: Computer) -> None:
@@ -197,7 +201,7 @@ def test_leases_have_their_full_time_again_when_etcd_is_back(scene: Scene, host:
 def test_a_watcher_hears_everything_in_order_over_a_network_that_loses_and_overtakes(
     scene: Scene, host: Computer
 ) -> None:
-    scene.network.manners = Manners(late=0.3, late_ms=120.0, loss=0.1)
+    scene.network.profile = LinkProfile(late=0.3, late_ms=120.0, loss=0.1)
     listings: list[Listing] = []
     heard: list[Changed] = []
 

@@ -26,18 +26,18 @@ class Ground:
 
 
 def test_what_is_due_first_happens_first_and_ties_go_by_order() -> None:
-    ground = Ground()
-    ground.at(20, "late")
-    ground.at(10, "one")
-    ground.timeline.at(10, lambda: ground.at(0, "said for the past"))
-    ground.at(10, "two")
-    ground.timeline.at(12, lambda: pytest.fail("it was cancelled")).cancel()
-    ground.timeline.run(15)
-    assert ground.seen == [(10, "one"), (10, "two"), (10, "said for the past")]
-    assert ground.timeline.now == 15
-    ground.timeline.at(17, ground.timeline.halt)
-    ground.timeline.run(30)
-    assert (ground.timeline.now, len(ground.seen)) == (17, 3)
+    sim = Ground()
+    sim.at(20, "late")
+    sim.at(10, "one")
+    sim.timeline.at(10, lambda: sim.at(0, "said for the past"))
+    sim.at(10, "two")
+    sim.timeline.at(12, lambda: pytest.fail("it was cancelled")).cancel()
+    sim.timeline.run(15)
+    assert sim.seen == [(10, "one"), (10, "two"), (10, "said for the past")]
+    assert sim.timeline.now == 15
+    sim.timeline.at(17, sim.timeline.halt)
+    sim.timeline.run(30)
+    assert (sim.timeline.now, len(sim.seen)) == (17, 3)
 
 
 def test_the_trace_tells_two_days_apart_by_time_and_by_what_was_noted() -> None:
@@ -51,43 +51,43 @@ def test_the_trace_tells_two_days_apart_by_time_and_by_what_was_noted() -> None:
 
 
 def test_a_process_that_was_killed_runs_nothing_any_more() -> None:
-    ground = Ground()
+    sim = Ground()
 
     async def work() -> None:
         try:
             await asyncio.sleep(10)
         finally:
-            ground.see("a dead process cleans nothing up")
+            sim.see("a dead process cleans nothing up")
 
-    ground.loop.enter(lambda: ground.loop.create_task(work()))
-    ground.loop.call_later(1, ground.see, "timer")
-    ground.timeline.run(500)
-    ground.loop.kill()
-    ground.loop.enter(lambda: ground.see("entered"))
-    ground.timeline.run(20_000)
-    assert ground.seen == []
-    assert ground.loop.is_closed()
+    sim.loop.enter(lambda: sim.loop.create_task(work()))
+    sim.loop.call_later(1, sim.see, "timer")
+    sim.timeline.run(500)
+    sim.loop.kill()
+    sim.loop.enter(lambda: sim.see("entered"))
+    sim.timeline.run(20_000)
+    assert sim.seen == []
+    assert sim.loop.is_closed()
 
 
 def test_a_paused_process_finds_everything_it_missed_in_order() -> None:
-    ground = Ground()
-    ground.loop.call_later(1, ground.see, "timer")
-    ground.timeline.run(500)
-    before = ground.loop.time()
-    ground.loop.pause()
-    ground.timeline.at(1_500, lambda: ground.loop.enter(lambda: ground.see("message")))
-    ground.timeline.run(3_000)
-    assert ground.seen == []
-    ground.loop.wake()
-    ground.timeline.run(3_000)
-    assert ground.seen == [(3_000.0, "timer"), (3_000.0, "message")]
-    assert ground.loop.time() - before == pytest.approx(2.5)
+    sim = Ground()
+    sim.loop.call_later(1, sim.see, "timer")
+    sim.timeline.run(500)
+    before = sim.loop.time()
+    sim.loop.pause()
+    sim.timeline.at(1_500, lambda: sim.loop.enter(lambda: sim.see("message")))
+    sim.timeline.run(3_000)
+    assert sim.seen == []
+    sim.loop.wake()
+    sim.timeline.run(3_000)
+    assert sim.seen == [(3_000.0, "timer"), (3_000.0, "message")]
+    assert sim.loop.time() - before == pytest.approx(2.5)
 
 
 def test_a_clock_that_runs_fast_makes_timers_early() -> None:
-    ground = Ground(rate=2.0)
-    began = ground.loop.time()
-    ground.loop.call_later(1.0, ground.see, "timer")
-    ground.timeline.run(10_000)
-    assert ground.seen == [(500.0, "timer")]
-    assert ground.loop.time() - began == pytest.approx(20.0)
+    sim = Ground(rate=2.0)
+    began = sim.loop.time()
+    sim.loop.call_later(1.0, sim.see, "timer")
+    sim.timeline.run(10_000)
+    assert sim.seen == [(500.0, "timer")]
+    assert sim.loop.time() - began == pytest.approx(20.0)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 
-from loadtest.simulator.events import Kind
-from loadtest.simulator.loop import Dice, Timeline, VirtualLoop
-from loadtest.simulator.network import Manners, Network
+from loadtest.simulator.events import EventKind
+from loadtest.simulator.loop import SeededRandom, Timeline, VirtualLoop
+from loadtest.simulator.network import LinkProfile, Network
 
 THERE = {("one", "other")}
 
@@ -21,11 +21,11 @@ class Somebody:
 class Town:
     """Two hosts and the wires between them."""
 
-    def __init__(self, manners: Manners | None = None) -> None:
-        self.told: list[Kind] = []
+    def __init__(self, profile: LinkProfile | None = None) -> None:
+        self.told: list[EventKind] = []
         self.heard: list[str] = []
         self.timeline = Timeline()
-        self.network = Network(self.timeline, Dice(1), self.hear, manners or Manners())
+        self.network = Network(self.timeline, SeededRandom(1), self.hear, profile or LinkProfile())
         self.one, self.other = (
             Somebody(name, VirtualLoop(name, self.timeline, random.Random(1)))
             for name in ("one", "other")
@@ -33,7 +33,7 @@ class Town:
         for host in (self.one, self.other):
             self.network.attach(host)
 
-    def hear(self, kind: Kind, who: str, detail: str) -> None:
+    def hear(self, kind: EventKind, who: str, detail: str) -> None:
         self.told.append(kind)
 
     def send(self, *what: str, back: bool = False, stream: bool = False) -> None:
@@ -57,21 +57,21 @@ MANY = [f"{number:02}" for number in range(99)]
 
 
 def test_messages_may_overtake_each_other() -> None:
-    town = Town(Manners(late=0.3))
+    town = Town(LinkProfile(late=0.3))
     town.send(*MANY)
     assert town.after(1_000.0) != MANY
     assert sorted(town.heard) == MANY
 
 
 def test_some_are_lost_and_that_is_told() -> None:
-    town = Town(Manners(loss=0.5))
+    town = Town(LinkProfile(loss=0.5))
     town.send(*MANY)
     assert 20 < len(town.after(1_000.0)) < 80
-    assert town.told == [Kind.LOST] * (99 - len(town.heard))
+    assert town.told == [EventKind.LOST] * (99 - len(town.heard))
 
 
 def test_some_come_twice_but_never_on_a_connection_of_their_own() -> None:
-    town = Town(Manners(repeat=1.0))
+    town = Town(LinkProfile(repeat=1.0))
     town.send("message")
     town.send("call", stream=True)
     assert sorted(town.after(1_000.0)) == ["call", "message", "message"]
@@ -80,12 +80,12 @@ def test_some_come_twice_but_never_on_a_connection_of_their_own() -> None:
 def test_a_link_is_cut_in_one_direction_and_some_of_it_comes_when_it_is_mended() -> None:
     town = Town()
     town.send("under way")
-    town.network.swallow(THERE, "test")
+    town.network.cut_links(THERE, "test")
     town.send("call", stream=True)
     town.send(*MANY)
     town.send("back", back=True)
     assert town.after(5_000.0) == ["back"]
-    town.network.mend()
+    town.network.restore_links()
     assert 1 < len(town.after(1_000.0)) < 60
     assert not {"under way", "call"} & set(town.heard)
 
@@ -95,6 +95,6 @@ def test_a_host_without_a_process_refuses_and_one_behind_a_cut_says_nothing() ->
     town.other.loop = None
     town.send("a")
     assert town.after(100.0) == ["a refused"]
-    town.network.swallow({("other", "one")}, "the way back")
+    town.network.cut_links({("other", "one")}, "the way back")
     town.send("b")
     assert town.after(100.0) == ["a refused"]

@@ -10,9 +10,9 @@ import pytest
 from coordinator.monitor.site_health import Answer
 from coordinator.records import PROBE_KEY, Reach
 from kessai_wire.control_pb2 import FenceReply
-from loadtest.simulator.coordinators import SimLine
-from loadtest.simulator.events import Kind
-from loadtest.simulator.grpc import Unanswered
+from loadtest.simulator.coordinators import SimProbeChannel
+from loadtest.simulator.events import EventKind
+from loadtest.simulator.grpc import CallFailed
 from loadtest.simulator.node import call
 from tests.loadtest.simulator.day import A, B, Day
 
@@ -23,26 +23,26 @@ class Ruled(Day):
     def degrade(self) -> None:
         """The sites no longer hear each other, and site a goes on alone (S5)."""
         network = self.network
-        network.swallow(network.between(A, B) | network.between(B, A), "sites cut")
+        network.cut_links(network.between(A, B) | network.between(B, A), "sites cut")
         self.go(6_000)
         assert not self.configuration.in_sync["b"]
 
-    def fence(self, epoch: int) -> dict[str, FenceReply | Unanswered]:
+    def fence(self, epoch: int) -> dict[str, FenceReply | CallFailed]:
         """What every node says to an operator's fence at `epoch`."""
-        answers: dict[str, FenceReply | Unanswered] = {}
+        answers: dict[str, FenceReply | CallFailed] = {}
 
         async def ask(node: str) -> None:
             try:
                 answers[node] = await call(
                     self, "desk", node, "fence", lambda life: life.engine.fence(epoch), 5
                 )
-            except Unanswered as problem:
+            except CallFailed as problem:
                 answers[node] = problem
 
         async def ask_all() -> None:
             await asyncio.gather(*map(ask, self.nodes))
 
-        loop = self.desk.loop
+        loop = self.operator.loop
         assert loop is not None
         asking: list[asyncio.Task[None]] = []
         loop.enter(lambda: asking.append(loop.create_task(ask_all())))
@@ -60,46 +60,46 @@ def day() -> Iterator[Ruled]:
 
 
 def test_a_switch_goes_through_the_leader_or_past_one_that_is_gone(day: Ruled) -> None:
-    day.desk.switch("b")
+    day.operator.switch("b")
     day.go(2_000)
     assert day.configuration.active_site == "b"
-    day.desk.switch("b")
+    day.operator.switch("b")
     day.go(1_000)
-    assert "site b is already active" in day.said(Kind.REFUSED)[0]
+    assert "site b is already active" in day.said(EventKind.REFUSED)[0]
     day.lose(B)
-    day.desk.switch("a")
+    day.operator.switch("a")
     day.go(8_000)
     assert day.configuration.active_site == "a"
     assert day.leader() in A
 
 
 def test_a_promotion_fences_and_lists_what_it_gives_up(day: Ruled) -> None:
-    day.desk.promote("b")
+    day.operator.promote("b")
     day.go(2_000)
-    assert "nothing would be lost" in day.said(Kind.REFUSED)[0]
+    assert "nothing would be lost" in day.said(EventKind.REFUSED)[0]
     assert day.configuration.active_site == "a"
     day.degrade()
-    day.desk.promote("b")
-    day.desk.promote("b")  # they do one thing at a time
+    day.operator.promote("b")
+    day.operator.promote("b")  # they do one thing at a time
     day.go(8_000)
-    (loss,) = day.desk.losses
+    (loss,) = day.operator.losses
     assert day.configuration.active_site == "b"
     assert {replica.node for replica in day.configuration.given_up} == set(A)
     assert loss.listed is not None
     assert loss.settled
     assert loss.settled <= loss.listed
-    assert len(day.said(Kind.PROMOTED)) == 1
-    assert "site b is already active" in day.said(Kind.REFUSED)[1]
+    assert len(day.said(EventKind.PROMOTED)) == 1
+    assert "site b is already active" in day.said(EventKind.REFUSED)[1]
 
 
 def test_X4_an_epoch_that_no_promotion_has_taken_fences_nobody(day: Ruled) -> None:
     """Whoever vowed to obey nobody below 2^63 could never follow a leader again."""
     for epoch in (2**63, day.etcd.epoch + 1):
         answers = day.fence(epoch).values()
-        assert not any(isinstance(each, Unanswered) or each.promised for each in answers)
+        assert not any(isinstance(each, CallFailed) or each.promised for each in answers)
     day.lose([day.leader()])
     day.go(5_000)
-    line = SimLine(day, "watch-w", day.leader())
+    line = SimProbeChannel(day, "watch-w", day.leader())
     loop = day.watches["w"].loop
     assert loop is not None
     asked: list[asyncio.Task[Answer]] = []

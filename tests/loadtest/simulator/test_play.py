@@ -11,25 +11,25 @@ import pytest
 from coordinator.configuration import majority
 from coordinator.monitor.settings import Mode, Switching
 from loadtest.checkers import Finding, Verdict
-from loadtest.simulator import openings, run
-from loadtest.simulator.events import Happened, Kind, Moment, Step, Told
-from loadtest.simulator.generator import QUICK, SEASONS, draw, season_of
-from loadtest.simulator.network import Manners
-from loadtest.simulator.openings import Opening
+from loadtest.simulator import run, scenarios
+from loadtest.simulator.events import EventKind, Observation, ProtocolPoint, SimEvent, Step
+from loadtest.simulator.generator import FAST_TIMINGS, PROFILES, generate_plan, profile_of
+from loadtest.simulator.network import LinkProfile
 from loadtest.simulator.plan import (
-    PATIENT,
+    SLOW_TIMINGS,
     At,
-    Cue,
-    DiskManners,
-    EtcdManners,
-    Part,
+    DiskProfile,
+    EtcdProfile,
+    Fault,
+    FaultKind,
     Plan,
     Setup,
-    Trouble,
-    What,
+    Target,
+    Trigger,
     earliest,
 )
-from loadtest.simulator.run import Outcome, play
+from loadtest.simulator.run import RunResult, run_plan
+from loadtest.simulator.scenarios import Scenario
 from loadtest.simulator.world import World
 from node.settings import Limits
 
@@ -39,12 +39,12 @@ SITES = {"a": ("a1", "a2", "a3"), "b": ("b1", "b2", "b3")}
 @pytest.mark.parametrize(
     "seed",
     [
-        pytest.param(seed, id=season_of(seed).name, marks=pytest.mark.soak if seed > 2 else ())
-        for seed in range(len(SEASONS))
+        pytest.param(seed, id=profile_of(seed).name, marks=pytest.mark.soak if seed > 2 else ())
+        for seed in range(len(PROFILES))
     ],
 )
 def test_a_day_of_each_season_comes_right_again(seed: int) -> None:
-    outcome = play(draw(seed))
+    outcome = run_plan(generate_plan(seed))
     assert outcome.violation is None
     assert not outcome.excused
     assert {str(finding.verdict) for finding in outcome.findings} == {"pass"}
@@ -57,12 +57,12 @@ def test_a_cluster_that_never_comes_right_again_is_not_alive(
 ) -> None:
     def only_calls_it_calm(world: World) -> None:
         every = world.network.hosts
-        world.network.swallow(world.network.between(every, every), "for good")
-        world.happened(Kind.PHASE, "the world", "calm")
+        world.network.cut_links(world.network.between(every, every), "for good")
+        world.emit(EventKind.PHASE, "the world", "calm")
 
     monkeypatch.setattr(World, "heal", only_calls_it_calm)
-    plan = draw(0)
-    outcome = play(replace(plan, setup=replace(plan.setup, calm_ms=3_000.0)))
+    plan = generate_plan(0)
+    outcome = run_plan(replace(plan, setup=replace(plan.setup, liveness_ms=3_000.0)))
     assert outcome.violation is not None
     assert outcome.violation.invariant == "6 liveness"
     assert "no payment was settled" in outcome.violation.words
@@ -71,7 +71,7 @@ def test_a_cluster_that_never_comes_right_again_is_not_alive(
 def test_what_the_judges_find_ends_the_day_as_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     found = Finding("lost_approval", "?", Verdict.FAIL, 9, ("k1 is not there",))
     monkeypatch.setattr(run, "ask_all", lambda evidence: (found,))
-    violation = play(draw(0)).violation
+    violation = run_plan(generate_plan(0)).violation
     assert violation is not None
     assert (violation.invariant, violation.words) == ("lost_approval", "k1 is not there")
 
@@ -79,114 +79,125 @@ def test_what_the_judges_find_ends_the_day_as_a_violation(monkeypatch: pytest.Mo
 # --- one fault at one moment ----------------------------------------------------------------------
 
 
-def lived(opening: Opening, strike: Trouble) -> Outcome:
+def lived(opening: Scenario, inject: Fault) -> RunResult:
     """A day on which `opening` brings the strike's moment about."""
     setup = Setup(
         SITES,
         2,
-        QUICK,
+        FAST_TIMINGS,
         Limits(batch_commands=64, entries_in_memory=12, log_keep_entries=4),
         terminals=4,
         rate=40.0,
         safety_ms=7_000.0,
     )
-    assert isinstance(strike.when, Cue)
-    moment = strike.when.moment
-    scene = (*opening(random.Random(3), QUICK, 2_000.0), strike)
-    outcome = play(Plan(1, "one scene", setup, scene))
+    assert isinstance(inject.when, Trigger)
+    point = inject.when.point
+    scene = (*opening(random.Random(3), FAST_TIMINGS, 2_000.0), inject)
+    outcome = run_plan(Plan(1, "one scene", setup, scene))
     assert outcome.violation is None
-    assert outcome.met[moment, strike.what]
+    assert outcome.met[point, inject.what]
     return outcome
 
 
 def test_W2_a_winner_is_overtaken_by_a_switch_between_its_win_and_its_fences() -> None:
-    jump = Trouble(Cue(Moment.OVERTAKEN), What.CLOCK_JUMP, Part.CUED, 400, much=2_000)
-    outcome = lived(openings.overtaken, jump)
+    jump = Fault(
+        Trigger(ProtocolPoint.OVERTAKEN), FaultKind.CLOCK_JUMP, Target.CUED, 400, magnitude=2_000
+    )
+    outcome = lived(scenarios.overtaken, jump)
     assert outcome.counts["site switch"]
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize(
-    ("opening", "cue"),
+    ("opening", "trigger"),
     [
-        (openings.leader_gone, Cue(Moment.CAMPAIGN)),
-        (openings.site_to_drop, Cue(Moment.STARTING)),
-        (openings.handover_amid_eviction, Cue(Moment.DRAINING)),
-        (openings.bare_return, Cue(Moment.SNAPSHOT_WANTED)),
-        (openings.switch, Cue(Moment.SWITCH_SENT)),
+        (scenarios.leader_gone, Trigger(ProtocolPoint.CAMPAIGN)),
+        (scenarios.site_to_drop, Trigger(ProtocolPoint.STARTING)),
+        (scenarios.handover_amid_eviction, Trigger(ProtocolPoint.DRAINING)),
+        (scenarios.empty_rejoin, Trigger(ProtocolPoint.SNAPSHOT_WANTED)),
+        (scenarios.switch, Trigger(ProtocolPoint.SWITCH_SENT)),
     ],
 )
-def test_an_answer_of_etcd_is_lost_in_the_middle_of(opening: Opening, cue: Cue) -> None:
-    unheard = Trouble(cue, What.UNHEARD, Part.ETCD, 800)
+def test_an_answer_of_etcd_is_lost_in_the_middle_of(opening: Scenario, trigger: Trigger) -> None:
+    unheard = Fault(trigger, FaultKind.UNHEARD, Target.ETCD, 800)
     assert lived(opening, unheard).counts["etcd answer lost"]
 
 
 @pytest.mark.soak
 def test_X4_nobody_hears_that_a_promotion_was_made() -> None:
     """All have vowed, what etcd holds was read once more, and then the promotion is sent."""
-    unheard = Trouble(Cue(Moment.FENCED, nth=6, after_ms=24), What.UNHEARD, Part.ETCD, 800)
-    assert lived(openings.promotion, unheard).counts["promotion with loss"]
+    unheard = Fault(
+        Trigger(ProtocolPoint.FENCED, nth=6, after_ms=24), FaultKind.UNHEARD, Target.ETCD, 800
+    )
+    assert lived(scenarios.promotion, unheard).counts["promotion with loss"]
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize(
     "what",
-    [What.CRASH, What.PAUSE, What.CUT_OFF, What.LOSE_DISK, What.DISK_FULL, What.LEASE_ENDS],
+    [
+        FaultKind.CRASH,
+        FaultKind.PAUSE,
+        FaultKind.CUT_OFF,
+        FaultKind.LOSE_DISK,
+        FaultKind.DISK_FULL,
+        FaultKind.LEASE_ENDS,
+    ],
 )
-def test_a_snapshot_is_struck_while_it_is_being_installed(what: What) -> None:
-    strike = Trouble(Cue(Moment.SNAPSHOT_INSTALLING), what, Part.CUED, 400)
-    lived(openings.bare_return, strike)
+def test_a_snapshot_is_struck_while_it_is_being_installed(what: FaultKind) -> None:
+    inject = Fault(Trigger(ProtocolPoint.SNAPSHOT_INSTALLING), what, Target.CUED, 400)
+    lived(scenarios.empty_rejoin, inject)
 
 
 # --- a machine whose processor something else takes away, for 50 ms to 2 s, again and again -------
 
 
-def busy_day(seed: int, *troubles: Trouble) -> list[Told]:
+def busy_day(seed: int, *faults: Fault) -> list[Observation]:
     """What was told until the calm began, of a day on which nothing was lost."""
-    told: list[Told] = []
+    told: list[Observation] = []
     setup = Setup(SITES, 2, safety_ms=24_000)
-    busy = Trouble(At(3_000), What.BUSY, Part.EVERYTHING, 20_000, much=2_000)
-    outcome = play(Plan(seed, "a busy machine", setup, (busy, *troubles)), [told.append])
+    busy = Fault(At(3_000), FaultKind.BUSY, Target.EVERYTHING, 20_000, magnitude=2_000)
+    outcome = run_plan(Plan(seed, "a busy machine", setup, (busy, *faults)), [told.append])
     assert outcome.violation is None
     assert outcome.counts["ok"] > 0
     return [each for each in told if each.at_ms < setup.safety_ms]
 
 
-def serving(told: list[Told]) -> dict[int, Step]:
+def serving(told: list[Observation]) -> dict[int, Step]:
     """By epoch, the step with which its leader began to serve."""
     found: dict[int, Step] = {}
     for each in told:
-        if isinstance(each, Step) and each.after.phase is Moment.SERVING:
+        if isinstance(each, Step) and each.after.phase is ProtocolPoint.SERVING:
             found.setdefault(each.after.epoch, each)
     return found
 
 
-def happened(told: list[Told], *kinds: Kind) -> list[Happened]:
-    return [each for each in told if isinstance(each, Happened) and each.kind in kinds]
+def emit(told: list[Observation], *kinds: EventKind) -> list[SimEvent]:
+    return [each for each in told if isinstance(each, SimEvent) and each.kind in kinds]
 
 
 @pytest.mark.parametrize("seed", [3, 5])
 def test_T2_nobody_is_replaced_because_all_had_no_processor(seed: int) -> None:
     told = busy_day(seed)
-    assert len(happened(told, Kind.PAUSE)) > 9 * 10  # nine processes
+    assert len(emit(told, EventKind.PAUSE)) > 9 * 10  # nine processes
     assert len(serving(told)) == 1
-    assert happened(told, Kind.SITE_SWITCHED) == []
+    assert emit(told, EventKind.SITE_SWITCHED) == []
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", [3, 5])
 def test_a_leader_that_is_killed_meanwhile_is_replaced_in_the_usual_time(seed: int) -> None:
-    told = busy_day(seed, Trouble(At(8_000), What.CRASH, Part.LEADER, 10_000))
-    (killed,) = happened(told, Kind.CRASH)
+    told = busy_day(seed, Fault(At(8_000), FaultKind.CRASH, Target.LEADER, 10_000))
+    (killed,) = emit(told, EventKind.CRASH)
     _, heir = serving(told).values()
     had_ms = 0.0
-    turns = [each for each in happened(told, Kind.PAUSE, Kind.WAKE) if each.who == heir.node]
+    turns = [each for each in emit(told, EventKind.PAUSE, EventKind.WAKE) if each.who == heir.node]
     for wake, pause in pairwise(turns):
-        if wake.kind is Kind.WAKE:
+        if wake.kind is EventKind.WAKE:
             had_ms += max(0.0, min(pause.at_ms, heir.at_ms) - max(wake.at_ms, killed.at_ms))
     # Suspicion is stretched up to twice.
-    assert 0 < had_ms <= 2 * PATIENT.suspicion_ms + 200
-    assert happened(told, Kind.SITE_SWITCHED) == []
+    assert 0 < had_ms <= 2 * SLOW_TIMINGS.suspicion_ms + 200
+    assert emit(told, EventKind.SITE_SWITCHED) == []
 
 
 # --- a day that went wrong once: a seed means another day when the weather changes ----------------
@@ -198,21 +209,27 @@ def test_nobody_is_led_by_the_ghost_of_a_process() -> None:
     setup = Setup(
         {"a": ("a1", "a2")},
         copies_min=2,
-        timings=QUICK,
+        timings=FAST_TIMINGS,
         limits=Limits(batch_commands=4, batch_interval_ms=2.0),
         switching=Switching(
             mode=Mode.MANUAL, probe_ms=100, probe_deadline_ms=200, agree_ms=500, fresh_ms=700
         ),
-        manners=Manners(late=0.0),
-        disk=DiskManners(stall=0.0),
-        etcd=EtcdManners(answer_lost=0.0, late=0.0),
+        profile=LinkProfile(late=0.0),
+        disk=DiskProfile(stall=0.0),
+        etcd=EtcdProfile(answer_lost=0.0, late=0.0),
         terminals=1,
         rate=1.0,
         safety_ms=5900,
     )
-    drift = Trouble(Cue(Moment.STARTING, 1, 0, 4252), What.CLOCK_DRIFT, Part.CUED, 12, much=-0.05)
-    crash = Trouble(At(4400), What.CRASH, Part.LEADER, 1000)
-    outcome = play(Plan(20307, "takeover", setup, (drift, crash)))
+    drift = Fault(
+        Trigger(ProtocolPoint.STARTING, 1, 0, 4252),
+        FaultKind.CLOCK_DRIFT,
+        Target.CUED,
+        12,
+        magnitude=-0.05,
+    )
+    crash = Fault(At(4400), FaultKind.CRASH, Target.LEADER, 1000)
+    outcome = run_plan(Plan(20307, "takeover", setup, (drift, crash)))
     assert outcome.violation is None
     assert not outcome.excused
 
@@ -221,18 +238,18 @@ def test_nobody_is_led_by_the_ghost_of_a_process() -> None:
 
 
 def test_every_day_can_be_lived_and_a_thousand_have_everything() -> None:
-    days = [draw(seed) for seed in range(1_000)]
-    assert days[7] == draw(7)
+    days = [generate_plan(seed) for seed in range(1_000)]
+    assert days[7] == generate_plan(7)
     sizes = set()
     for day in days:
         setup = day.setup
         sizes.add(tuple(len(nodes) for nodes in setup.sites.values()))
         assert sum(majority(len(nodes)) for nodes in setup.sites.values()) >= setup.copies_min
         assert setup.safety_ms <= 30_000
-        assert all(1_400 <= earliest(each.when) < setup.safety_ms for each in day.troubles)
+        assert all(1_400 <= earliest(each.when) < setup.safety_ms for each in day.faults)
     assert sizes == {(3,), (3, 3), (2, 2), (3, 1), (2, 1)}
-    troubles = [trouble for day in days for trouble in day.troubles]
-    assert {trouble.what for trouble in troubles} == set(What)
-    assert {trouble.victim for trouble in troubles} == set(Part)
-    whens = [trouble.when for trouble in troubles]
-    assert {when.moment for when in whens if isinstance(when, Cue)} == set(Moment)
+    faults = [fault for day in days for fault in day.faults]
+    assert {fault.what for fault in faults} == set(FaultKind)
+    assert {fault.target for fault in faults} == set(Target)
+    whens = [fault.when for fault in faults]
+    assert {when.point for when in whens if isinstance(when, Trigger)} == set(ProtocolPoint)

@@ -13,55 +13,57 @@ from click.testing import CliRunner, Result
 
 from loadtest.cli import simulate
 from loadtest.simulator import run, shrink
-from loadtest.simulator.events import Listener, Moment
-from loadtest.simulator.generator import draw
-from loadtest.simulator.plan import At, Cue, EtcdManners, Part, Plan, Setup, Trouble, What
-from loadtest.simulator.run import FAULT, Outcome, Violated
-from loadtest.simulator.story import story
+from loadtest.simulator.events import Listener, ProtocolPoint
+from loadtest.simulator.generator import generate_plan
+from loadtest.simulator.plan import At, EtcdProfile, Fault, FaultKind, Plan, Setup, Target, Trigger
+from loadtest.simulator.run import SIMULATOR_ERROR, RunResult, ViolationRecord
+from loadtest.simulator.run_log import run_log
 from loadtest.simulator.world import World
 
-BAD = Violated("agreement", "a2 applies another entry 17", 1234.0)
+BAD = ViolationRecord("agreement", "a2 applies another entry 17", 1234.0)
 
 
-def made_up(seed: int) -> Outcome:
+def made_up(seed: int) -> RunResult:
     """Every tenth day is a bad one."""
     violation = BAD if seed % 10 == 0 else None
-    return Outcome(draw(seed), violation, counts=Counter(ok=seed))
+    return RunResult(generate_plan(seed), violation, counts=Counter(ok=seed))
 
 
 def test_after_its_minutes_no_day_is_begun(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = itertools.count(0.0, 10.0)
-    monkeypatch.setattr(run, "play_seed", made_up)
+    monkeypatch.setattr(run, "run_seed", made_up)
     monkeypatch.setattr("time.monotonic", lambda: next(clock))
-    assert len(list(run.play_many(itertools.count(1), jobs=1, minutes=1))) == 5
+    assert len(list(run.run_many(itertools.count(1), jobs=1, minutes=1))) == 5
 
 
 @pytest.mark.soak
 def test_several_processes_play_the_same_days() -> None:
-    one, two = (list(run.play_many(range(9), jobs=jobs)) for jobs in (1, 2))
+    one, two = (list(run.run_many(range(9), jobs=jobs)) for jobs in (1, 2))
     assert [day.trace for day in one] == [day.trace for day in two]
 
 
 def test_a_fault_of_the_simulator_is_told_and_not_raised(monkeypatch: pytest.MonkeyPatch) -> None:
-    def broken(plan: Plan, listeners: Sequence[Listener] = ()) -> Outcome:
+    def broken(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
         raise KeyError("a4")
 
-    monkeypatch.setattr(run, "play", broken)
-    violation = run.play_seed(3).violation
+    monkeypatch.setattr(run, "run_plan", broken)
+    violation = run.run_seed(3).violation
     assert violation is not None
-    assert violation.invariant == FAULT
+    assert violation.invariant == SIMULATOR_ERROR
     assert "KeyError: 'a4'" in violation.words
 
 
 def test_what_is_made_smaller_breaks_the_same_invariant(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without any trouble it goes wrong otherwise: that is not what was looked for."""
 
-    def play(plan: Plan, listeners: Sequence[Listener] = ()) -> Outcome:
-        return Outcome(plan, Violated("agreement" if plan.troubles else "6 liveness", "", 0.0))
+    def play(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
+        return RunResult(
+            plan, ViolationRecord("agreement" if plan.faults else "6 liveness", "", 0.0)
+        )
 
-    monkeypatch.setattr(shrink, "play", play)
-    plan = next(each for each in map(draw, itertools.count(1)) if len(each.troubles) > 2)
-    assert len(shrink.smaller(plan, "agreement", 200).troubles) == 1
+    monkeypatch.setattr(shrink, "run_plan", play)
+    plan = next(each for each in map(generate_plan, itertools.count(1)) if len(each.faults) > 2)
+    assert len(shrink.minimise(plan, "agreement", 200).faults) == 1
 
 
 # -- the command ----------------------------------------------------------------------------------
@@ -74,7 +76,7 @@ def sim(*arguments: str) -> Result:
 def test_days_are_summed_and_a_violation_comes_with_the_way_to_see_it_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(run, "play_seed", made_up)
+    monkeypatch.setattr(run, "run_seed", made_up)
     good = sim("--from", "1", "--seeds", "9", "--jobs", "1")
     assert good.exit_code == 0
     assert "ok 45\n" in good.output
@@ -88,47 +90,47 @@ def test_days_are_summed_and_a_violation_comes_with_the_way_to_see_it_again(
 
 
 def test_one_day_is_told_and_made_small(monkeypatch: pytest.MonkeyPatch) -> None:
-    def play(plan: Plan, listeners: Sequence[Listener] = ()) -> Outcome:
-        return Outcome(plan, BAD)
+    def play(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
+        return RunResult(plan, BAD)
 
-    monkeypatch.setattr(shrink, "play", play)
-    monkeypatch.setattr(simulate, "play", play)
+    monkeypatch.setattr(shrink, "run_plan", play)
+    monkeypatch.setattr(simulate, "run_plan", play)
     result = sim("--seed", "7", "--shrink")
     assert result.exit_code == 1
     assert result.output.startswith("seed 7, a day of ")
     assert "VIOLATION of agreement, seed 7" in result.output
-    monkeypatch.setattr(simulate, "play", lambda plan, listeners=(): Outcome(plan, None))
+    monkeypatch.setattr(simulate, "run_plan", lambda plan, listeners=(): RunResult(plan, None))
     assert sim("--seed", "7").exit_code == 0
 
 
 # --- the smallest day that still fails ------------------------------------------------------------
 
-CULPRIT = Trouble(Cue(Moment.WON, 2, 31.5, 4_000), What.CRASH, Part.CUED, 900)
-OTHER = Trouble(At(5_250), What.ETCD_AWAY, Part.ETCD, 400)
+CULPRIT = Fault(Trigger(ProtocolPoint.WON, 2, 31.5, 4_000), FaultKind.CRASH, Target.CUED, 900)
+OTHER = Fault(At(5_250), FaultKind.ETCD_AWAY, Target.ETCD, 400)
 
 
-def _plan(*troubles: Trouble) -> Plan:
-    day = draw(10)
-    assert len(day.troubles) > 4
-    return replace(day, troubles=(*day.troubles[:3], *troubles, *day.troubles[3:]))
+def _plan(*faults: Fault) -> Plan:
+    day = generate_plan(10)
+    assert len(day.faults) > 4
+    return replace(day, faults=(*day.faults[:3], *faults, *day.faults[3:]))
 
 
-def _has(plan: Plan, what: What, moment: Moment | None = None) -> bool:
+def _has(plan: Plan, what: FaultKind, point: ProtocolPoint | None = None) -> bool:
     return any(
-        trouble.what is what
-        and (moment is None or (isinstance(trouble.when, Cue) and trouble.when.moment is moment))
-        for trouble in plan.troubles
+        fault.what is what
+        and (point is None or (isinstance(fault.when, Trigger) and fault.when.point is point))
+        for fault in plan.faults
     )
 
 
 def test_only_what_is_needed_stays() -> None:
     def fails(plan: Plan) -> bool:
-        return _has(plan, What.CRASH, Moment.WON) and _has(plan, What.ETCD_AWAY)
+        return _has(plan, FaultKind.CRASH, ProtocolPoint.WON) and _has(plan, FaultKind.ETCD_AWAY)
 
     small = shrink.shrink(_plan(CULPRIT, OTHER), fails, 2_000)
-    left, other = small.troubles
-    assert left == Trouble(Cue(Moment.WON), What.CRASH, Part.CUED, left.for_ms)
-    assert other.what is What.ETCD_AWAY
+    left, other = small.faults
+    assert left == Fault(Trigger(ProtocolPoint.WON), FaultKind.CRASH, Target.CUED, left.for_ms)
+    assert other.what is FaultKind.ETCD_AWAY
     assert left.for_ms <= 20
     assert sum(len(nodes) for nodes in small.setup.sites.values()) == 1
     assert small.setup.terminals == 1
@@ -136,14 +138,14 @@ def test_only_what_is_needed_stays() -> None:
 
 def test_what_it_needs_of_the_cluster_stays() -> None:
     def fails(plan: Plan) -> bool:
-        return len(plan.setup.sites.get("b", ())) >= 1 and plan.setup.manners.loss > 0
+        return len(plan.setup.sites.get("b", ())) >= 1 and plan.setup.profile.loss > 0
 
     day = _plan(CULPRIT)
-    lossy = replace(day, setup=replace(day.setup, manners=replace(day.setup.manners, loss=0.1)))
+    lossy = replace(day, setup=replace(day.setup, profile=replace(day.setup.profile, loss=0.1)))
     small = shrink.shrink(lossy, fails, 2_000)
-    assert small.troubles == ()
+    assert small.faults == ()
     assert {site: len(nodes) for site, nodes in small.setup.sites.items()} == {"a": 1, "b": 1}
-    assert small.setup.manners.loss == 0.1
+    assert small.setup.profile.loss == 0.1
 
 
 def test_it_never_asks_more_often_than_it_may() -> None:
@@ -170,9 +172,11 @@ def test_a_cluster_never_gets_too_small_to_settle_anything() -> None:
 
 def test_an_election_and_a_failover_are_told_from_beginning_to_end() -> None:
     lines: list[str] = []
-    etcd = EtcdManners(answer_lost=0.0, late=0.0)
+    etcd = EtcdProfile(answer_lost=0.0, late=0.0)
     world = World(
-        7, Setup({"a": ("a1", "a2", "a3")}, 2, etcd=etcd), [lambda told: lines.extend(story(told))]
+        7,
+        Setup({"a": ("a1", "a2", "a3")}, 2, etcd=etcd),
+        [lambda told: lines.extend(run_log(told))],
     )
     world.begin()
     world.run(2_000)

@@ -14,9 +14,9 @@ import pytest
 from msgspec.structs import replace
 
 from loadtest.simulator.disk import SimDisk
-from loadtest.simulator.events import Kind
+from loadtest.simulator.events import EventKind
 from loadtest.simulator.loop import Timeline, VirtualLoop
-from loadtest.simulator.plan import DiskManners
+from loadtest.simulator.plan import DiskProfile
 from loadtest.simulator.store import SimStore
 from node.ledger.commands import Receipt
 from node.replication.interface import Install, Write
@@ -28,7 +28,7 @@ from tests.loadtest.small_town import live
 from tests.node.storage import parts
 from tests.node.storage.parts import log
 
-SLOWLY = DiskManners(least_ms=2.0, most_ms=2.0, stall=0.0)
+SLOWLY = DiskProfile(min_ms=2.0, max_ms=2.0, stall=0.0)
 
 
 class Bench:
@@ -37,14 +37,14 @@ class Bench:
     def __init__(self, seed: int = 1, *, name: str = "a1") -> None:
         self.timeline = Timeline()
         self.draw = random.Random(seed)
-        self.kinds: list[Kind] = []
+        self.kinds: list[EventKind] = []
         self.heard: list[str] = []
         self.receipts: list[tuple[int, tuple[Receipt, ...]]] = []
         self.disk = SimDisk(name, f"{name}-disk", self.timeline, self.draw, self.tell)
         self.restart()
         self.store.bind_cluster("sim")
 
-    def tell(self, kind: Kind, who: str, detail: str) -> None:
+    def tell(self, kind: EventKind, who: str, detail: str) -> None:
         self.kinds.append(kind)
 
     def restart(self) -> Recovered:
@@ -182,7 +182,7 @@ def test_a_picture_in_the_middle_of_a_round_has_what_is_written_in_the_place_of_
 
 def test_a_crash_leaves_a_prefix_with_all_that_was_vouched_for() -> None:
     entries = log(30, commands=1)
-    found: set[Kind] = set()
+    found: set[EventKind] = set()
     for at_ms, seed in ((0.5 * half, seed) for half in range(1, 60) for seed in range(6)):
         bench = Bench(seed)
 
@@ -207,7 +207,7 @@ def test_a_crash_leaves_a_prefix_with_all_that_was_vouched_for() -> None:
         report = bench.audit()
         assert (report.index, report.problem) == (last, "")
         found.update(bench.kinds)
-    assert found == {Kind.TORN, Kind.VANISHED}
+    assert found == {EventKind.TORN, EventKind.VANISHED}
 
 
 def test_a_crash_while_a_snapshot_is_installed_leaves_the_old_replica_or_the_new_one() -> None:
@@ -232,7 +232,7 @@ def test_a_crash_while_a_snapshot_is_installed_leaves_the_old_replica_or_the_new
                 3,
             )
             assert taker.disk.entries == donor.disk.entries
-            assert (Kind.INSTALLED in taker.kinds, taker.disk.parts) == (True, {})
+            assert (EventKind.INSTALLED in taker.kinds, taker.disk.parts) == (True, {})
         else:
             assert (taker.disk.entries, recovered.meta.promised) == (old, 2)
         outcomes.add(installed)
@@ -269,7 +269,7 @@ def test_a_disk_that_lied_is_found_out_at_the_start(repaired: bool) -> None:
         assert bench.restart().entries == tuple(entries)
         return
     assert bench.disk.entries == entries[:3]
-    assert bench.kinds == [Kind.VANISHED]
+    assert bench.kinds == [EventKind.VANISHED]
     with pytest.raises(StoreRefused, match="the log ends at 3, but was confirmed up to 6"):
         bench.restart()
 
@@ -285,7 +285,7 @@ def test_a_disk_error_stops_the_store_for_good() -> None:
     waiting = bench.store.audit(9)
     bench.settle(entries[2:], first_number=3)
     assert bench.heard[-1].startswith("failed: OSError")
-    assert bench.kinds == [Kind.DISK_FAILED]
+    assert bench.kinds == [EventKind.DISK_FAILED]
     assert isinstance(waiting.exception(0), StoreFailed)
     bench.crash()
     assert bench.restart().entries in (tuple(entries), tuple(entries[:2]))

@@ -19,11 +19,11 @@ from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
 from loadtest.drills.survey import one_of_each
 from loadtest.load.traffic import TrafficGenerator
-from loadtest.simulator import judge
-from loadtest.simulator.events import Kind
-from loadtest.simulator.grpc import Answer, Attempt, Front, Status, service, settlement
-from loadtest.simulator.loop import Defect, Dice, Timeline, VirtualLoop
-from loadtest.simulator.network import Manners, Network
+from loadtest.simulator import final_checks
+from loadtest.simulator.events import EventKind
+from loadtest.simulator.grpc import Answer, Attempt, SimRpcServer, Status, service, settlement
+from loadtest.simulator.loop import SeededRandom, Timeline, UnhandledError, VirtualLoop
+from loadtest.simulator.network import LinkProfile, Network
 from loadtest.simulator.plan import Setup
 from loadtest.simulator.terminals import BUSINESS_DATE, SimTerminal
 from loadtest.simulator.world import World
@@ -47,7 +47,7 @@ class Node:
     running: object = None
 
     def __post_init__(self) -> None:
-        self.front = Front(self, self.network)
+        self.front = SimRpcServer(self, self.network)
         self.network.attach(self)
         self.start()
 
@@ -67,33 +67,33 @@ class Town:
 
     def __init__(self, *, rate: float = 2.0) -> None:
         self.timeline = Timeline()
-        self.kinds: list[Kind] = []
+        self.kinds: list[EventKind] = []
         self.lines: list[Line] = []
         self.answers: list[Answer] = []
-        dice = Dice(1)
+        rngs = SeededRandom(1)
         self.network = Network(
-            self.timeline, dice, lambda kind, who, detail: None, Manners(late=0.0)
+            self.timeline, rngs, lambda kind, who, detail: None, LinkProfile(late=0.0)
         )
         self.nodes = {name: Node(name, self.network) for name in NODES}
         for name in NODES[1:]:
             engine = self.nodes[name].engine
             engine.raise_at_once = engine.read_error = NotLeader("a1")
-        ground: Any = SimpleNamespace(
+        sim: Any = SimpleNamespace(
             timeline=self.timeline,
-            dice=dice,
+            rngs=rngs,
             setup=Setup({"a": NODES}, 1, terminals=1, rate=rate),
             network=self.network,
             nodes=self.nodes,
             witness=SimpleNamespace(told=lambda terminal, index: None),
-            happened=lambda kind, who, detail="": self.kinds.append(kind),
+            emit=lambda kind, who, detail="": self.kinds.append(kind),
         )
-        self.terminal = SimTerminal(0, ground, self.lines.append)
+        self.terminal = SimTerminal(0, sim, self.lines.append)
 
     def run(self, ms: float) -> None:
         self.timeline.run(self.timeline.now + ms)
 
     def cut_off(self) -> None:
-        self.network.swallow({("t0000", name) for name in NODES}, "cut off")
+        self.network.cut_links({("t0000", name) for name in NODES}, "cut off")
 
     def of(self, kind: type[ResultRecord] | type[Intent]) -> list[Any]:
         """What the terminal wrote down of this kind."""
@@ -145,7 +145,7 @@ def test_an_error_without_a_name_is_a_defect(caplog: pytest.LogCaptureFixture) -
     town = Town()
     town.nodes["a1"].engine.submit = cast("Callable[..., Any]", fail)  # type: ignore[method-assign]
     town.call()
-    with pytest.raises(Defect):
+    with pytest.raises(UnhandledError):
         town.run(100)
     assert "unexpected error" in caplog.text
 
@@ -158,12 +158,12 @@ def test_after_a_slip_the_clerk_goes_on_and_the_terminal_asks_on_or_reverses() -
     town.cut_off()
     town.terminal.start()
     town.run(25_000)
-    assert town.kinds == [Kind.UNKNOWN] * 2
+    assert town.kinds == [EventKind.UNKNOWN] * 2
     assert len(gathered(town.lines).customers()) == 3, "two slips, and the next one's asking"
     assert {line.result for line in town.of(ResultRecord)} == {Result.UNKNOWN}
     assert not town.terminal.idle
     town.terminal.stop()
-    town.network.mend()
+    town.network.restore_links()
     town.run(10_000)
     assert town.terminal.idle
     history = gathered(town.lines)
@@ -188,7 +188,7 @@ def test_a_terminal_that_is_switched_off_gives_up_and_asks_again_when_it_is_back
     unsent = [line.slots for line in town.lines if isinstance(line, Unsent)]
     assert len(unsent) > 5
     assert unsent[-1] == 4  # who stood there when the plug was pulled
-    town.network.mend()
+    town.network.restore_links()
     town.run(5_000)
     assert town.of(Intent) == [intent]
     town.terminal.switch_on()
@@ -227,7 +227,7 @@ def test_a_sale_that_was_paid_otherwise_charges_nothing(world: World, settled: b
     (terminal,), network = world.terminals, world.network
     sale = cash_sale()
     ends = (world.nodes, [terminal.name]) if settled else ([terminal.name], world.nodes)
-    network.swallow(network.between(*ends), "the terminal hears nothing")
+    network.cut_links(network.between(*ends), "the terminal hears nothing")
     terminal.ask(sale)
     world.run(17_000)
     reversals = [
@@ -239,7 +239,7 @@ def test_a_sale_that_was_paid_otherwise_charges_nothing(world: World, settled: b
     terminal.switch_off()
     world.run(18_000)
     terminal.switch_on()
-    network.mend()
+    network.restore_links()
     world.run(25_000)
     assert terminal.idle
 
@@ -261,6 +261,6 @@ def test_a_sale_that_was_paid_otherwise_charges_nothing(world: World, settled: b
     assert found is not None
     assert found.state == State.REVERSED
     assert found.receipt.outcome == (Outcome.APPROVED if settled else Outcome.DECLINED)
-    assert {each.verdict for each in ask_all(judge.evidence(world))} == {Verdict.PASS}
+    assert {each.verdict for each in ask_all(final_checks.evidence(world))} == {Verdict.PASS}
     (last,) = (line for line in world.history.final().values() if line.key == sale.key)
     assert last.result is Result.REVERSED

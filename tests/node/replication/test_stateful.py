@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 from coordinator.configuration import majority, switch_refusal
-from loadtest.simulator.world import forlorn
+from loadtest.simulator.world import why_unavailable
 from node.replication import Timings
 from node.replication.interface import HandoverAsked, PeerRefused, SwitchAsked
 from tests.node.replication.world import Packet, Promotion, World, events
@@ -362,7 +362,7 @@ class Walk(RuleBasedStateMachine):
         leader = self._settle_one(world)
         # A quorum is enough: from now on the leader's disk does not answer any more.
         there = {node.id for name, node in world.nodes.items() if name != leader}
-        if not forlorn(world.registry.configuration, there):
+        if not why_unavailable(world.registry.configuration, there):
             world.slow_disks.add(leader)
             world.propose(leader)
             world.run_until(lambda: leader not in world.serving(), 60_000)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from coordinator.configuration import Configuration
 from coordinator.election_messages import ChangeConfiguration
-from loadtest.simulator.invariants import Violation, Witness
+from loadtest.simulator.invariants import InvariantChecker, Violation
 from node.replication.interface import Fenced, Output, Proposed, ReadReady
 from node.replication.leader import Leader
 from node.replication.log import Entry
@@ -18,15 +18,15 @@ from tests.node.replication.solo import A1, A2, A3, Solo, append, chain
 from tests.node.replication.world import Disk, World
 
 
-def knowing(*epochs: int) -> Witness:
+def knowing(*epochs: int) -> InvariantChecker:
     """One that has seen these entries committed."""
-    witness = Witness()
+    witness = InvariantChecker()
     for entry in chain(*epochs):
         witness.committed[entry.index], witness.committed_by[entry.index] = entry, entry.epoch
     return witness
 
 
-def step(witness: Witness, solo: Solo, *applied: Entry, name: str = "a1") -> None:
+def step(witness: InvariantChecker, solo: Solo, *applied: Entry, name: str = "a1") -> None:
     """The replica has done a step, in which it applied these."""
     witness.stepped(name, 1, solo.replica, (), Output(apply=list(applied)))
 
@@ -69,7 +69,7 @@ GOOD = Offer(5, 2, 3, OWN[1].hash)
         ("C1: t0000 is told of 4", lambda w: w.told("t0000", 4)),
     ],
 )
-def test_the_witness_sees(words: str, see: Callable[[Witness], None]) -> None:
+def test_the_witness_sees(words: str, see: Callable[[InvariantChecker], None]) -> None:
     """That it sees nothing where all is well, the walks show."""
     with pytest.raises(Violation, match=words):
         see(knowing(3, 3, 3))
@@ -81,7 +81,7 @@ def test_the_witness_sees_two_entries_at_one_index() -> None:
     with pytest.raises(Violation, match="agreement"):
         step(witness, solo, chain(4)[0])
     with pytest.raises(Violation, match="which no leader committed"):
-        step(Witness(), solo, chain(4)[0])
+        step(InvariantChecker(), solo, chain(4)[0])
 
 
 def test_the_witness_sees_a_leader_without_a_committed_entry() -> None:
@@ -96,7 +96,7 @@ def test_the_witness_sees_a_leader_without_a_committed_entry() -> None:
 
 
 def test_the_witness_sees_two_leaders_of_one_epoch() -> None:
-    witness, solo = Witness(), Solo()
+    witness, solo = InvariantChecker(), Solo()
     solo.lead(10)
     step(witness, solo)
     step(witness, solo)
@@ -106,7 +106,7 @@ def test_the_witness_sees_two_leaders_of_one_epoch() -> None:
 
 
 def test_the_witness_sees_a_fenced_leader_commit_behind_the_later_ones_back() -> None:
-    witness, fenced, later = Witness(), Solo(), Solo()
+    witness, fenced, later = InvariantChecker(), Solo(), Solo()
     fenced.serve(10)
     step(witness, fenced, fenced.state.log.at(1))
     fenced.feed(Proposed(1, b"x"))
@@ -118,7 +118,7 @@ def test_the_witness_sees_a_fenced_leader_commit_behind_the_later_ones_back() ->
 
 
 def test_the_witness_sees_an_entry_of_an_older_epoch_committed_by_itself() -> None:
-    witness, solo = Witness(), Solo()
+    witness, solo = InvariantChecker(), Solo()
     solo.hear(A2, append(9, chain(9)))
     solo.lead(10)
     step(witness, solo)
@@ -141,7 +141,7 @@ def test_the_witness_sees_an_ack_before_its_fsync() -> None:
 
 def test_the_witness_sees_a_leader_send_what_is_not_in_its_log() -> None:
     """Also where all it knows of that is what was sent before."""
-    witness, solo = Witness(), Solo(chain(3, 3), promised=3)
+    witness, solo = InvariantChecker(), Solo(chain(3, 3), promised=3)
     solo.lead(10)
     step(witness, solo)
     witness.sent(A1, append(10, chain(3, 3)), 10, ())
@@ -149,7 +149,7 @@ def test_the_witness_sees_a_leader_send_what_is_not_in_its_log() -> None:
         witness.sent(A1, append(10, chain(3, 2)), 10, ())
     with pytest.raises(Violation, match="another entry 1"):
         witness.sent(A1, append(10, after=chain(4)[0]), 10, ())
-    witness, first = Witness(), chain(3)[0]
+    witness, first = InvariantChecker(), chain(3)[0]
     witness.sent(A1, append(10, chain(10, after=first), after=first), 10, ())
     with pytest.raises(Violation, match="another entry 2"):
         witness.sent(A1, append(10, chain(10, after=first, mark="x"), after=first), 10, ())
@@ -164,7 +164,7 @@ def test_the_witness_sees_a_stale_read() -> None:
 
 def test_the_witness_sees_sets_that_the_leader_has_not_asked_for() -> None:
     mine, others = (Configuration("c", "a", {"a": frozenset({A1, other})}, 1) for other in (A2, A3))
-    witness = Witness()
+    witness = InvariantChecker()
     witness.changes[7] = ChangeConfiguration(1, 7, 4, mine)
     witness.changed(7, 9, mine)
     with pytest.raises(Violation, match="E4"):
@@ -174,7 +174,7 @@ def test_the_witness_sees_sets_that_the_leader_has_not_asked_for() -> None:
 
 
 def test_the_witness_sees_a_set_change_given_up_that_was_sent() -> None:
-    witness, solo = Witness(), Solo()
+    witness, solo = InvariantChecker(), Solo()
     solo.serve(10)
     leader = solo.replica.role
     assert isinstance(leader, Leader)
@@ -185,7 +185,7 @@ def test_the_witness_sees_a_set_change_given_up_that_was_sent() -> None:
 
 
 def test_the_witness_sees_a_read_that_nobody_was_asked_for() -> None:
-    witness, solo = Witness(), Solo()
+    witness, solo = InvariantChecker(), Solo()
     solo.serve(10)
     acks = chain(10)
     witness.sent(A1, append(10, acks), 10, acks)

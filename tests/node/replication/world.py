@@ -16,7 +16,7 @@ from coordinator.configuration import Configuration, ReplicaId, is_takeover_quor
 from coordinator.election_messages import ConfigurationSeen
 from deploy.operations.promotion_rules import choose_survivors
 from kessai_wire.control_pb2 import FenceReply
-from loadtest.simulator.invariants import Witness, check
+from loadtest.simulator.invariants import InvariantChecker, check
 from node.replication import Identity, Log, Replica, Timings
 from node.replication.interface import (
     Answer,
@@ -188,7 +188,7 @@ class World:
                 copies_min,
             )
         )
-        self.witness = Witness()
+        self.witness = InvariantChecker()
         self.packets: list[Packet] = []
         self.requests: list[Request] = []
         self.cut: set[tuple[str, str]] = set()

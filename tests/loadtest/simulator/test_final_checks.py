@@ -9,7 +9,7 @@ import pytest
 
 from loadtest.checkers import Verdict, ask_all
 from loadtest.client.history import SETTLED, Result, ResultRecord
-from loadtest.simulator import judge
+from loadtest.simulator import final_checks
 from loadtest.simulator.plan import Setup
 from loadtest.simulator.world import World
 from node.ledger.commands import Batch, decode_batch, encode_batch
@@ -34,7 +34,7 @@ def world() -> Iterator[World]:
 
 
 def verdicts(world: World) -> dict[str, Verdict]:
-    return {finding.checker: finding.verdict for finding in ask_all(judge.evidence(world))}
+    return {finding.checker: finding.verdict for finding in ask_all(final_checks.evidence(world))}
 
 
 def convicted(world: World) -> set[str]:
@@ -59,9 +59,9 @@ def batch(world: World) -> tuple[Entry, Batch]:
 
 
 def test_a_quiet_day_is_acquitted(world: World) -> None:
-    assert judge.converged(world) == ""
+    assert final_checks.why_not_converged(world) == ""
     assert set(verdicts(world).values()) == {Verdict.PASS}
-    found = judge.evidence(world)
+    found = final_checks.evidence(world)
     assert len(found.ledgers) == len(found.audits) == 3
     assert all(not audit.problem for audit in found.audits)
     assert all(ledger.in_sync for ledger in found.ledgers)
@@ -87,14 +87,16 @@ def test_a_row_that_one_replica_lacks_convicts_it(world: World) -> None:
         robbed.put(table, kept if table is Table.RECORD else list(picture.rows.scan(table)))
     life.store.picture = lambda: msgspec.structs.replace(picture, rows=robbed)  # type: ignore[method-assign]
     assert convicted(world) >= {"lost_approval", "divergence"}
-    assert any(audit.node == "a2" and audit.problem for audit in judge.evidence(world).audits)
+    assert any(
+        audit.node == "a2" and audit.problem for audit in final_checks.evidence(world).audits
+    )
 
 
 def test_a_replica_that_counts_and_does_not_run_leaves_the_judges_unsure(world: World) -> None:
     world.nodes["a2"].crash()
-    assert judge.converged(world) == "a2 does not run"
+    assert final_checks.why_not_converged(world) == "a2 does not run"
     assert set(verdicts(world).values()) == {Verdict.UNKNOWN}
-    assert judge.evidence(world).missing == (f"a2/{world.nodes['a2'].disk.disk_id}",)
+    assert final_checks.evidence(world).missing == (f"a2/{world.nodes['a2'].disk.disk_id}",)
 
 
 # --- promotions with loss -------------------------------------------------------------------------
@@ -120,7 +122,7 @@ def test_what_was_given_up_is_left_out_and_nothing_else(world: World) -> None:
 
     world.witness.given_up[gone.hash] = gone
     assert set(verdicts(world).values()) == {Verdict.PASS}
-    assert judge.evidence(world).history.heard == before
+    assert final_checks.evidence(world).history.heard == before
 
     world.witness.given_up.clear()  # a survivor had it after all
     assert convicted(world) == {"lost_approval", "wrong_replay"}
@@ -133,7 +135,7 @@ def test_who_was_given_up_is_not_compared(world: World) -> None:
     without = configuration.with_set("a", configuration.active_set - {a3})
     changed = msgspec.structs.replace(without, given_up=frozenset({a3}))
     world.etcd.configuration = changed
-    found = judge.evidence(world)
+    found = final_checks.evidence(world)
     assert found.given_up == {str(a3)}
     assert {audit.node for audit in found.audits} == {"a1", "a2"}
     assert [ledger.name for ledger in found.ledgers if ledger.in_sync] == ["a1", "a2"]

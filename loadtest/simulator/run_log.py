@@ -1,6 +1,6 @@
-"""The log of one day: what replicas, coordinators and operators say, and what befalls them.
+"""Formats a run's events and replica steps as a readable log.
 
-Heartbeats, Appends, Acks, and what terminals hear are left out.
+Heartbeats, Appends, Acks and responses to terminals are omitted.
 """
 
 from __future__ import annotations
@@ -16,30 +16,30 @@ from coordinator.election_messages import (
     GuardUnknown,
     Resign,
 )
-from loadtest.simulator.events import Kind, Step, Told
+from loadtest.simulator.events import EventKind, Observation, Step
 from node.replication.interface import Write
 from node.replication.messages import Fence, Promise, Refuse, Suspect
 
-_ON_LINKS: Final = (Kind.LOST, Kind.REPEATED, Kind.ANSWER_LOST, Kind.LATE)
-_TELLING: Final = re.compile(
+_ON_LINKS: Final = (EventKind.LOST, EventKind.REPEATED, EventKind.ANSWER_LOST, EventKind.LATE)
+_SIGNIFICANT: Final = re.compile(
     "Fence|Promise|Refuse|Fetch|Entries|Handover|Offer|snapshot|.*write of .*(leader|configuration)"
 )
-"""Of what is lost, repeated, or done without an answer: what does not come again anyhow."""
+"""Messages whose loss, duplication or delay is worth logging; the rest are routinely resent."""
 
 
-def story(told: Told) -> Iterator[str]:
-    """What the log says of it: seconds since the day began, who, and what."""
-    at = f"{told.at_ms / 1000:9.3f}"
-    if isinstance(told, Step):
-        yield from (f"{at}  {told.node} {words}" for words in _said(told))
-    elif told.kind is not Kind.ANSWERED and (
-        told.kind not in _ON_LINKS or _TELLING.match(told.detail)
+def run_log(observed: Observation) -> Iterator[str]:
+    """Yield the log lines for a step or event: virtual seconds, host and message."""
+    at = f"{observed.at_ms / 1000:9.3f}"
+    if isinstance(observed, Step):
+        yield from (f"{at}  {observed.node} {words}" for words in _step_lines(observed))
+    elif observed.kind is not EventKind.ANSWERED and (
+        observed.kind not in _ON_LINKS or _SIGNIFICANT.match(observed.detail)
     ):
-        yield f"{at}  {told.who} {told.kind}: {told.detail}".rstrip(": ")
+        yield f"{at}  {observed.who} {observed.kind}: {observed.detail}".rstrip(": ")
 
 
-def _said(step: Step) -> Iterator[str]:
-    """What a replica was told, tells its operator, and has done, in this step."""
+def _step_lines(step: Step) -> Iterator[str]:
+    """Describe a step's notable inputs, events and outputs."""
     match step.input:
         case CampaignLost(reason=reason):
             yield f"does not win: {reason}"

@@ -1,8 +1,7 @@
-"""The drills' judges over a simulated day: what terminals heard against what replicas hold.
+"""End-of-run checks: compares the terminals' history with the replicas' ledgers.
 
-The evidence is that of a drill's folder, made in memory. What a promotion with loss has given up
-(X4) is known entry by entry: answers that came of those entries are left out of the history, each
-by its key, its index and its leader's time, so that nothing else is excused.
+Builds the same evidence as a drill, in memory. Responses for entries discarded by a promotion with
+loss (X4) are excluded by key, index and timestamp, so any other loss is still detected.
 """
 
 from __future__ import annotations
@@ -25,16 +24,15 @@ from node.storage import audit
 from node.storage.export import lines
 from node.storage.snapshot import Frozen
 
-_ALWAYS: Final = frozenset({0, Type.REVERSAL, Type.ADVICE, Type.ORDER})
+_WINDOW_EXEMPT: Final = frozenset({0, Type.REVERSAL, Type.ADVICE, Type.ORDER})
 """Types that a window does not stop; 0: a tombstone."""
 
 Settlement = tuple[str, int, int]
-"""One settlement and no other: key, index, and its leader's time in milliseconds."""
+"""Identifies one settlement: key, log index and leader timestamp in milliseconds."""
 
 
 def evidence(world: World) -> Evidence:
-    """What a drill would collect now: the ledger of every replica that runs, the audits of those
-    that count."""
+    """Collect the history, every running replica's ledger and every in-sync replica's audit."""
     configuration = world.etcd.configuration
     counted = configuration.members if configuration else frozenset[ReplicaId]()
     given_up = configuration.given_up if configuration else frozenset[ReplicaId]()
@@ -57,8 +55,8 @@ def evidence(world: World) -> Evidence:
     )
 
 
-def out_of_hours(world: World) -> str:
-    """What was settled while a service window stopped it, in words; "" if nothing was."""
+def window_violation(world: World) -> str:
+    """Describe a transaction that a service window should have blocked, or return ""."""
     for name, node in world.nodes.items():
         if node.running is None:
             continue
@@ -74,14 +72,14 @@ def out_of_hours(world: World) -> str:
                     receipt.index > since
                     and window.start_ms <= receipt.settled_at_ms < window.end_ms
                     and (record.service in STOPPED or all_closed)
-                    and record.type not in _ALWAYS
+                    and record.type not in _WINDOW_EXEMPT
                 ):
                     return f"{name} has {receipt.key}, settled while {window.id} stopped it"
     return ""
 
 
-def uncounted(world: World) -> str:
-    """Why not every node counts again, in words; "" if all do."""
+def why_not_in_sync(world: World) -> str:
+    """Describe a node that is down or out of sync, or return ""."""
     configuration = world.etcd.configuration
     if configuration is None:
         return "there is no configuration"
@@ -93,10 +91,9 @@ def uncounted(world: World) -> str:
     return ""
 
 
-def converged(world: World) -> str:
-    """Why the cluster is not whole again, in words; "" if every node counts and all of them hold
-    one log, committed and applied to its end."""
-    missing = uncounted(world)
+def why_not_converged(world: World) -> str:
+    """Return "" if all nodes are in sync and have fully applied the same log, else the reason."""
+    missing = why_not_in_sync(world)
     if missing:
         return missing
     ends: dict[tuple[int, bytes], str] = {}
@@ -121,14 +118,14 @@ def settlements(entries: Iterable[Entry]) -> frozenset[Settlement]:
                 batch = decode_batch(entry.payload)
                 for command in batch.commands:
                     yield command.key, entry.index, batch.stamp_ms
-                    # A reversal that comes first answers under the key of what it reverses.
+                    # A reversal that arrives first is recorded under the original's key.
                     yield command.original_key, entry.index, batch.stamp_ms
 
     return frozenset(found())
 
 
 def without(history: History, lost: Collection[Settlement]) -> History:
-    """The history without the answers that came of what is `lost`."""
+    """Return the history without the responses for `lost` settlements."""
     return replace(history, heard=tuple(line for line in history.heard if _of(line) not in lost))
 
 
