@@ -17,7 +17,7 @@ import pytest
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 PACKAGES: Final = ("proto", "node", "coordinator", "deploy", "loadtest")
-LONGEST: Final = 500
+MAX_LINES: Final = 500
 
 # Each library may be imported only by the listed modules and packages.
 IMPORTERS: Final[dict[str, tuple[str, ...]]] = {
@@ -30,7 +30,7 @@ IMPORTERS: Final[dict[str, tuple[str, ...]]] = {
     "click": ("kessai", "deploy.cli", "loadtest"),
 }
 # The only node package that may import the payment API's protobuf messages.
-FRONT: Final = ("node.api",)
+API_PACKAGES: Final = ("node.api",)
 
 # Forbidden in pure modules, in addition to the contract in pyproject.toml.
 IMPURE_IMPORTS: Final = frozenset(
@@ -42,7 +42,7 @@ PRIVATE_ADDRESS: Final = re.compile(
     r"\b(?:10\.\d{1,3}|192\.168|172\.(?:1[6-9]|2\d|3[01]))\.\d{1,3}\.\d{1,3}\b"
 )
 TEXT: Final = frozenset({".py", ".toml", ".proto", ".md", ".txt", ".json", ".yml", ".sh", ""})
-SHAPELESS: Final = frozenset({"utils", "util", "helpers", "misc", "common", "shared"})
+VAGUE_NAMES: Final = frozenset({"utils", "util", "helpers", "misc", "common", "shared"})
 
 
 def sources() -> Iterator[Path]:
@@ -93,33 +93,34 @@ def pure_modules() -> tuple[str, ...]:
     return tuple(contract["source_modules"])
 
 
-def place(path: Path, line: int) -> str:
+def location(path: Path, line: int) -> str:
     """Format a location as `file:line`."""
     return f"{path.relative_to(ROOT)}:{line}"
 
 
-def test_a_module_has_one_idea() -> None:
+def test_modules_stay_within_the_line_limit() -> None:
     long = [
-        f"{path.relative_to(ROOT)}: {count} lines, at most {LONGEST}"
+        f"{path.relative_to(ROOT)}: {count} lines, at most {MAX_LINES}"
         for path in sources()
         if not within(module(path), ("tests",))
-        and (count := len(path.read_text().splitlines())) > LONGEST
+        and (count := len(path.read_text().splitlines())) > MAX_LINES
     ]
     assert not long, "\n".join(long)
 
 
-def test_a_module_is_named_after_its_idea() -> None:
-    shapeless = [
+def test_modules_have_specific_names() -> None:
+    vague = [
         str(path.relative_to(ROOT))
         for path in sources()
-        if SHAPELESS.intersection(path.relative_to(ROOT).with_suffix("").parts)
+        if VAGUE_NAMES.intersection(path.relative_to(ROOT).with_suffix("").parts)
     ]
-    assert not shapeless, "\n".join(shapeless)
+    assert not vague, "\n".join(vague)
 
 
-def test_one_door_to_each_library() -> None:
+def test_restricted_libraries_are_imported_only_where_allowed() -> None:
     found = [
-        f"{place(path, line)}: {module(path)} imports {name}; only {', '.join(allowed) or 'nobody'}"
+        f"{location(path, line)}: {module(path)} imports {name}; "
+        f"only {', '.join(allowed) or 'nobody'}"
         for path in sources()
         for line, name in imports(path)
         for library, allowed in IMPORTERS.items()
@@ -128,25 +129,25 @@ def test_one_door_to_each_library() -> None:
     assert not found, "\n".join(found)
 
 
-def test_only_the_front_knows_what_terminals_speak() -> None:
+def test_only_the_api_package_imports_payment_messages() -> None:
     found = [
-        f"{place(path, line)}: {name}"
+        f"{location(path, line)}: {name}"
         for path in sources()
-        if within(module(path), ("node",)) and not within(module(path), FRONT)
+        if within(module(path), ("node",)) and not within(module(path), API_PACKAGES)
         for line, name in imports(path)
         if name.startswith("kessai_wire.settlement_pb2")
     ]
     assert not found, "\n".join(found)
 
 
-def test_pure_modules_take_time_and_chance_as_arguments() -> None:
+def test_pure_modules_take_time_and_randomness_as_arguments() -> None:
     found = []
     for path in sources():
         if not within(module(path), pure_modules()):
             continue
         for line, name in imports(path):
             if name.partition(".")[0] in IMPURE_IMPORTS:
-                found.append(f"{place(path, line)}: imports {name}")
+                found.append(f"{location(path, line)}: imports {name}")
         for node in ast.walk(parsed(path)):
             if isinstance(node, ast.Call):
                 called = node.func
@@ -154,15 +155,15 @@ def test_pure_modules_take_time_and_chance_as_arguments() -> None:
                 # Methods may share a builtin's name; only clock methods are forbidden.
                 clock = name in ("now", "utcnow", "today")
                 if name in IMPURE_CALLS and (clock or isinstance(called, ast.Name)):
-                    found.append(f"{place(path, node.lineno)}: calls {name}()")
+                    found.append(f"{location(path, node.lineno)}: calls {name}()")
             elif isinstance(node, ast.Global):
-                found.append(f"{place(path, node.lineno)}: global {', '.join(node.names)}")
+                found.append(f"{location(path, node.lineno)}: global {', '.join(node.names)}")
     assert not found, "\n".join(found)
 
 
 def test_no_address_of_a_private_network() -> None:
     found = [
-        f"{place(path, number)}: {match.group(0)}"
+        f"{location(path, number)}: {match.group(0)}"
         for folder in (*PACKAGES, "tests", "docs", ".ci")
         for path in sorted((ROOT / folder).rglob("*"))
         if path.is_file() and path.suffix in TEXT and "_pb2" not in path.stem
@@ -175,7 +176,7 @@ def test_no_address_of_a_private_network() -> None:
 def test_no_test_is_skipped() -> None:
     marks = {"skip", "skipif", "xfail", "importorskip"}
     found = [
-        f"{place(path, node.lineno)}: {node.attr}"
+        f"{location(path, node.lineno)}: {node.attr}"
         for path in sorted((ROOT / "tests").rglob("*.py"))
         for node in ast.walk(parsed(path))
         if isinstance(node, ast.Attribute) and node.attr in marks
@@ -184,6 +185,6 @@ def test_no_test_is_skipped() -> None:
 
 
 @pytest.mark.parametrize("network", ["10.1", "192.168", "172.31"])
-def test_a_private_address_would_be_seen(network: str) -> None:
+def test_a_private_address_is_detected(network: str) -> None:
     assert PRIVATE_ADDRESS.search(f"at {network}.2.3:7101")
     assert not PRIVATE_ADDRESS.search("127.0.0.1 198.18.0.1 172.32.0.1 0.10.1.2")

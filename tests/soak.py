@@ -21,25 +21,25 @@ from typing import Final
 PROJECT: Final = Path(__file__).resolve().parents[1]
 _PYTEST: Final = (sys.executable, "-m", "pytest", "-n", "2", "--dist", "loadfile")
 _PASSED: Final = re.compile(r"(\d+) passed")
-_DAYS: Final = 40
+_RUNS_PER_JOB: Final = 40
 
 
 Job = tuple[str, tuple[str, ...]]
 """A label for the summary, and the command to run."""
 
 
-def days(first: int) -> Iterator[Job]:
+def simulations(first: int) -> Iterator[Job]:
     """Yield simulator jobs for consecutive seeds from `first`."""
-    kessai = (sys.executable, str(PROJECT / "kessai.py"), "sim", "--seeds", str(_DAYS))
-    for seed in itertools.count(first, _DAYS):
-        yield "simulated days", (*kessai, "--from", str(seed))
+    kessai = (sys.executable, str(PROJECT / "kessai.py"), "sim", "--seeds", str(_RUNS_PER_JOB))
+    for seed in itertools.count(first, _RUNS_PER_JOB):
+        yield "simulation runs", (*kessai, "--from", str(seed))
 
 
-def walks(first: int) -> Iterator[Job]:
+def property_tests(first: int) -> Iterator[Job]:
     """Yield stateful property test jobs, each with a new seed."""
     for seed in itertools.count(first):
         tests = ("tests/node/replication/test_stateful.py", f"--hypothesis-seed={seed}")
-        yield "kinds of random walk", ("env", "KESSAI_WALK=100", *_PYTEST, *tests)
+        yield "property tests", ("env", "KESSAI_WALK=100", *_PYTEST, *tests)
 
 
 def long_tests(first: int) -> Iterator[Job]:
@@ -62,7 +62,7 @@ def main() -> int:
     began = time.monotonic()
     first = random.SystemRandom().randrange(10_000, 10_000_000)
     covered: Counter[str] = Counter()
-    kinds = long_tests(first), days(first), walks(first)
+    kinds = long_tests(first), simulations(first), property_tests(first)
     for kind in itertools.cycle(kinds):
         if time.monotonic() - began >= minutes * 60:
             break
@@ -70,12 +70,15 @@ def main() -> int:
         print(f"{(time.monotonic() - began) / 60:5.1f} min  {' '.join(command)}", flush=True)
         done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, check=False)
         if done.returncode:
-            print(f"{done.stdout}{done.stderr}\nFOUND by: {' '.join(command)}", flush=True)
+            print(
+                f"{done.stdout}{done.stderr}\nFAILED; reproduce with: {' '.join(command)}",
+                flush=True,
+            )
             return 1
         passed = _PASSED.search(done.stdout)
-        covered[covers] += int(passed.group(1)) if passed else _DAYS
-    told = ", ".join(f"{number:,} {what}" for what, number in covered.items())
-    print(f"nothing found in {told}")
+        covered[covers] += int(passed.group(1)) if passed else _RUNS_PER_JOB
+    summary = ", ".join(f"{number:,} {what}" for what, number in covered.items())
+    print(f"no failures in {summary}")
     print(f"{sum(covered.values())} passed, 0 failed")
     return 0
 

@@ -102,7 +102,7 @@ CRASHES: Final = Instance(
 )
 RIVALS: Final = Instance(
     "rivals",
-    "three replicas that take the lead from each other again and again",
+    "three replicas with repeated leader changes",
     {**_ONE_SITE, "E": 4, "LEN": 3},
     witnesses=_TAKEOVER,
     quick=True,
@@ -121,20 +121,20 @@ EVICTION_CRASH: Final = Instance(
 )
 ADMISSION: Final = Instance(
     "admission",
-    "two replicas count, the third is admitted; one crashes",
+    "two replicas are in sync, the third is admitted; one crashes",
     {**_TWO_OF_THREE, "LEN": 3, "CRASHES": 1, "CHANGES": 1, "TOGGLED": 0b100},
     witnesses=(*_SETS, _ADMITTED, _CRASHED),
 )
 NEW_DISK: Final = Instance(
     "new-disk",
-    "three replicas and a new disk that counts for nothing; it takes another's place",
+    "three replicas and an empty disk that replaces one of them",
     {**_SPARE, "CHANGES": 2, "TOGGLED": 0b1111},
     flags=("REPLACES",),
     witnesses=(*_SETS, _EVICTED, _ADMITTED),
 )
 STANDBY: Final = Instance(
     "standby",
-    "2+2; the standby is dropped as a whole and taken back one by one",
+    "2+2; the standby is evicted as a whole and readmitted node by node",
     {**_TWO_SITES, "LEN": 3, "CHANGES": 2, "TOGGLED": 0b1100},
     flags=("DROPS",),
     witnesses=(*_SETS, _EVICTED, _ADMITTED),
@@ -181,7 +181,7 @@ PROMOTION: Final = Instance(
 )
 PROMOTION_2_2: Final = Instance(
     "promotion-2+2",
-    "2+2, the standby not in sync; it is promoted with loss while the old leader goes on",
+    "2+2, the standby not in sync; it is promoted with loss while the old leader continues",
     {**_TWO_SITES, "START": 0b0011, "CHANGES": 1, "E": 3},
     flags=("PROMOTION",),
     witnesses=(
@@ -257,7 +257,7 @@ MODEL_MUTANTS: Final = (
         "BUG_M1", "acknowledges its own last index, not the match", _THREE, "durability", quick=True
     ),
     ModelMutant("BUG_M1_COMMIT", "commits beyond what matched", _THREE, "agreement"),
-    ModelMutant("BUG_M2", "an Append that ends earlier cuts what agrees", _TWO, "truncation"),
+    ModelMutant("BUG_M2", "a shorter Append truncates matching entries", _TWO, "truncation"),
     ModelMutant("BUG_T4_SMALL", "a takeover quorum one too small", _TWO, "agreement", quick=True),
     ModelMutant("BUG_T4_OUTSIDE", "promises from outside the set count", _NEW_DISK, "agreement"),
     ModelMutant("BUG_T5", "the longest log is chosen, not the newest", _FOUR, "durability"),
@@ -266,23 +266,23 @@ MODEL_MUTANTS: Final = (
         "BUG_T7", "counts older epochs (Raft's figure 8)", _SHORT, "durability", quick=True
     ),
     ModelMutant("BUG_T8", "a restarted leader resumes its epoch", _CRASH, "truncation"),
-    ModelMutant("BUG_E2", "wins, and goes on, by an old configuration", _EVICT, "fenced_acks"),
-    ModelMutant("BUG_E4", "a set is changed whoever holds the leader key", _EVICT, "durability"),
+    ModelMutant("BUG_E2", "leads with a stale configuration", _EVICT, "fenced_acks"),
+    ModelMutant("BUG_E4", "a set change ignores the leader key", _EVICT, "durability"),
     ModelMutant(
         "BUG_E4_REVISION", "a set is changed at an old revision", _EVICT_AGAIN, "durability"
     ),
-    ModelMutant("BUG_E5", "a site is switched, whatever the configuration", SWITCH, "durability"),
-    ModelMutant("BUG_S1", "a new set counts before etcd has agreed", _ADMIT, "agreement"),
-    ModelMutant("BUG_S2", "a set changes before it holds all", _EVICT_FEW, "durability"),
+    ModelMutant("BUG_E5", "a site failover ignores the revision", SWITCH, "durability"),
+    ModelMutant("BUG_S1", "a new set is used before etcd stores it", _ADMIT, "agreement"),
+    ModelMutant("BUG_S2", "a set changes before it has caught up", _EVICT_FEW, "durability"),
     ModelMutant(
-        "BUG_S4", "takes unknown outcomes for failures", _EVICT_FEW, "durability", quick=True
+        "BUG_S4", "treats unknown outcomes as failures", _EVICT_FEW, "durability", quick=True
     ),
     ModelMutant("BUG_S4_SEEN", "takes another leader's change for its own", _ADMIT, "agreement"),
     ModelMutant("BUG_X1", "the active site's majority is enough", _SWITCH, "durability"),
     ModelMutant("BUG_X4_FENCE", "promoted without fencing the old site", _PROMOTE, "loss_listed"),
-    ModelMutant("BUG_X4_KEY", "promoted whoever holds the leader key", _PROMOTE, "loss_listed"),
-    ModelMutant("BUG_R1", "an answer from before the inquiry proves a read", _READ, "current_read"),
+    ModelMutant("BUG_X4_KEY", "a promotion ignores the leader key", _PROMOTE, "loss_listed"),
+    ModelMutant("BUG_R1", "an Ack from before a read confirms it", _READ, "current_read"),
     ModelMutant(
-        "BUG_R1_JOINT", "as a set changes the old quorum proves a read", READS, "current_read"
+        "BUG_R1_JOINT", "a read in a set change skips the new quorum", READS, "current_read"
     ),
 )

@@ -1,27 +1,25 @@
-/* The protocol of docs/protocol.md as an explicit-state model for Spin. It shares nothing with
- * node/replication: whoever reads one rule wrongly in both must do so twice.
+/* An explicit-state Spin model of docs/protocol.md. It shares no code with node/replication.
  *
- * Instances (instances.py) set: N replicas, E epochs, LEN entries, CRASHES, CHANGES of the
- * configuration, SITE_A and SITE_B (masks of replicas), START (members), COPIES (copies_min), AFTER
- * (who begins like the replica before it). Masks have bit r for replica r. BUG_* break a rule.
+ * instances.py sets the bounds (N replicas, E epochs, LEN entries, CRASHES, configuration CHANGES),
+ * COPIES (copies_min) and the replica masks SITE_A, SITE_B, START (initial members) and AFTER
+ * (symmetric to the previous replica). Bit r of a mask is replica r. Each BUG_* breaks one rule.
  *
- * How the network is modelled. No message is ever stored: a receiver acts on what its sender has
- * said, or could have said, at any time after, once, often or never. So loss, delay, reordering and
- * duplication are all there, for nothing:
- *   Append  a leader's log only grows within its epoch, so whatever it has sent is a prefix of
- *           `sent[e]`. The chain hash makes agreement at `prev` agreement below it, too, so an
- *           Append with its entries is "your log up to m is this" (M1), whatever its `prev`.
- *   Ack     `acked[e, n]`: who has vouched for index n in epoch e. It only grows.
- *   Promise durable while dprom = e, with the log of that moment, since nobody but the winner may
- *           change it. Promise and Fetch are one step: a donor that vanishes in between is one
- *           whose promise never came (T5).
- *   Fence   any epoch that was ever won may be heard of at any time.
- * How time is modelled: not at all. Who may try to take over may try at any moment, so a lease that
- * runs out, a suspicion and a handover (T1, T2, H1) are the same step, `win`.
- * How a disk is modelled: a write is durable from some later moment on (`persist`), all that was
- * written before it, too. A write that completes after a later one was issued might as well have
- * completed before. Where no crash can come any more, "not yet on disk" cannot be told from "not
- * yet heard", so there everything is on disk at once.
+ * Network. Messages are not stored. A receiver may act on anything that a sender could have sent,
+ * at any later time and any number of times. This covers loss, delay, reordering and duplication.
+ *   Append  A leader's log only grows within its epoch, so all it sent is a prefix of `sent[e]`.
+ *           With the hash chain, a match at `prev` implies a match below it, so an Append means
+ *           "your log up to m is this" (M1), whatever its `prev`.
+ *   Ack     `acked[e, n]` is the growing set of replicas that acknowledged index n in epoch e.
+ *   Promise Valid while dprom = e, with the current log, which only the winner may change. Promise
+ *           and Fetch are one step: a donor that fails between them equals a lost promise (T5).
+ *   Fence   A fence for any epoch ever won may arrive at any time.
+ *
+ * Time is not modelled. An eligible replica may take over at any point, so lease expiry, suspicion
+ * and handover (T1, T2, H1) are the same step, `win`.
+ *
+ * Disks. `persist` makes all earlier writes durable. A write that completes after a later one was
+ * issued is equivalent to one that completed before. Once no crashes remain, an unsynced write is
+ * indistinguishable from an undelivered message, so writes become durable immediately.
  */
 
 /* An entry is three bits: the epoch it was written in, and 4 more if by a leader that went on after
@@ -60,7 +58,7 @@
 #endif
 #define COPIES_OF(c) (MAJORITY(COUNT((c) & SITE_A)) + MAJORITY(COUNT((c) & SITE_B)))
 
-/* A disk that was given up: its promise and its log are never chosen, nothing new is sent to it. */
+/* An abandoned disk: its promise and log are never chosen, and it receives nothing new. */
 #ifdef PROMOTION
 #define GIVEN_UP(r) ((conf[rev] & B_ACTIVE) && HAS(SITE_A, r))
 #else
@@ -76,23 +74,23 @@ byte role[N];
 byte prom[N];           /* a leader's epoch is its promise */
 short log[N];
 byte com[N];            /* commit index */
-byte vow[N];            /* matched in the epoch promised, to be vouched for when on disk (D2) */
+byte vow[N];            /* index matched in the promised epoch, acknowledged once durable (D2) */
 byte got[N];            /* a takeover's promises (T4) */
 short best[N];          /* the greatest log among them (T5) */
-byte based[N];          /* the configuration revision a takeover or leader goes by */
-byte target[N];         /* a leader's change under way: C' (S1) */
+byte based[N];          /* the configuration revision that a takeover or leader uses */
+byte target[N];         /* a leader's pending change: C' (S1) */
 bool asked[N];          /* ... and whether etcd was asked for it (S3) */
 /* ... and on disk. */
 byte dprom[N];
 short dlog[N];
 
-/* What leaders and followers have said (see above). */
+/* What leaders and followers have sent (see above). */
 short sent[E + 1];
-byte told[E + 1];       /* the greatest commit index told */
+byte told[E + 1];       /* the highest commit index sent */
 byte acked[(E + 1) * (LEN + 1)];
 #define ACKED(e, n) acked[(e) * (LEN + 1) + (n)]
 
-/* etcd. `conf` keeps the configurations of all revisions, for whoever goes by an old one. */
+/* etcd. `conf` keeps every revision, because replicas may use a stale one. */
 byte key;               /* the leader key's mod_revision, counted in epochs; 0: absent */
 byte rev;
 byte conf[CHANGES + 1];
@@ -107,21 +105,21 @@ byte posted_rev;
 byte stray;             /* a second copy of the first change that passed (S4 sends it again) */
 byte stray_epoch;
 #endif
-byte maker[CHANGES + 1];    /* by the leader of which epoch a configuration was made */
+byte maker[CHANGES + 1];    /* the epoch whose leader wrote each configuration */
 
 /* A promotion with loss (X4). */
 byte fence_epoch;       /* the key it has taken; 0: none */
-byte vowed;             /* who has vowed at it */
-short listed;           /* what the old site has, as vowed */
+byte vowed;             /* the replicas that promised that epoch */
+short listed;           /* the old site's log as of those promises */
 
-/* A read (R1): at the leader, how much was acknowledged to anybody when it came in, plus 1; and who
- * has answered a round since. */
+/* A read (R1): 1 + the number of entries acknowledged when it arrived, and the replicas that have
+ * confirmed the leader since. */
 byte inquiry[N];
 byte heard[N];
 byte reads = READS;
 
 byte crashes = CRASHES;
-byte leads;             /* epochs led just now */
+byte leads;             /* epochs that currently have a leader */
 bool resumed;
 
 /* What the invariants remember: all that the leader of each epoch has committed. */
@@ -160,7 +158,7 @@ inline end_role(r)
     inquiry[r] = 0; heard[r] = 0
 }
 
-/* An Ack's index leaves for the leader, if there is one to hear it. */
+/* Deliver an Ack's index to the leader, if there is one. */
 inline vouch(r, index)
 {
     if
@@ -174,8 +172,8 @@ inline vouch(r, index)
     fi
 }
 
-/* D1, D2: all that was written is on disk, and what waited for that leaves. What no replica would
- * take any more, having promised more, is forgotten. */
+/* D1, D2: make all writes durable and send the messages that waited for them. Discard messages that
+ * every replica would now reject. */
 inline persist(r)
 {
     dlog[r] = log[r];
@@ -199,7 +197,7 @@ inline persist(r)
     fi
 }
 
-/* Every write ends so: durable at once where nothing can be lost any more. */
+/* Ends every write. The write is durable at once if no crashes remain. */
 inline written(r)
 {
     if
@@ -215,7 +213,7 @@ inline promise(r, epoch)
     vow[r] = 0
 }
 
-/* Replicas that begin alike may as well be called in the order in which they first win. */
+/* Symmetry reduction: identical replicas first win in numerical order. */
 #define IN_TURN(r) (!HAS(AFTER, r) || HAS(winners, (r) - 1))
 
 /* E2 and T3: only a member of the active site's set wins, in the configuration of that moment. E2
@@ -281,7 +279,7 @@ inline hear_promise(r, f)
     :: IS_GREATER(TOLD_LOG(f), best[r]) -> best[r] = TOLD_LOG(f)
     :: else
     fi;
-    printf("R%d hears that R%d has promised epoch %d\n", r, f, prom[r])
+    printf("R%d learns that R%d has promised epoch %d\n", r, f, prom[r])
 }
 
 /* T4: a takeover quorum has promised; the own promise, on disk, is among them. */
@@ -327,7 +325,7 @@ inline lead(r)
 #define START_OF(l, epoch) (EPOCH_OF(ENTRY(l, 1)) == epoch -> 1 : \
     (EPOCH_OF(ENTRY(l, 2)) == epoch -> 2 : (EPOCH_OF(ENTRY(l, 3)) == epoch -> 3 : 4)))
 
-/* T6: only who serves proposes. */
+/* T6: only a serving leader proposes. */
 #define MAY_PROPOSE(r) (role[r] == LEADER && LENGTH(log[r]) < LEN \
     && com[r] >= START_OF(log[r], prom[r]))
 
@@ -337,15 +335,15 @@ inline propose(r)
     log[r] = log[r] | ((prom[r] + (resumed -> 4 : 0)) << (3 * size));
     sent[prom[r]] = log[r];
     vow[r] = size + 1;
-    printf("R%d, leader of epoch %d, places entry %d\n", r, prom[r], size + 1);
+    printf("R%d, leader of epoch %d, appends entry %d\n", r, prom[r], size + 1);
 #ifdef BUG_D4
     vouch(r, vow[r]);
 #endif
     written(r)
 }
 
-/* An Append of `epoch` with everything up to m (M1, M2), and the commit index up to there. The
- * greatest ever told: what a follower knows to be committed only forbids it things. */
+/* An Append in `epoch` with all entries up to m (M1, M2). It carries the highest commit index ever
+ * sent, up to m, since a higher commit index only constrains the follower more. */
 inline append(r, epoch, m)
 {
     if
@@ -464,7 +462,7 @@ inline commit(r, n)
 #ifdef PROMOTION
     if
     :: GIVEN_UP(r) ->
-        /* On Acks from before the fence, so those who vowed have it: it is in the list. */
+        /* The Acks predate the fence, so the loss report includes this entry. */
         loss_listed = PREFIX(listed, n) == entries;
         assert(loss_listed);
         c_code { milestone(17, "a leader that was given up commits what is listed"); }
@@ -537,7 +535,7 @@ inline begin_change(r, c)
 #define IS_COVERED(r) (WRITE_QUORUM(target[r], ACKED(prom[r], COVER(r))))
 #endif
 
-/* S4: also again and again, until the outcome is certain. What can never pass need not be sent. */
+/* S4: retry until the outcome is known. Requests that cannot succeed are omitted. */
 #ifdef BUG_E4
 #define MAY_PASS(r) (posted_epoch != prom[r])
 #else
@@ -599,7 +597,7 @@ inline adopt(r)
     based[r] = based[r] + 1;
     target[r] = 0;
     asked[r] = 0;
-    printf("R%d goes by configuration %d\n", r, based[r])
+    printf("R%d adopts configuration %d\n", r, based[r])
 }
 #endif
 
@@ -626,7 +624,7 @@ inline switch_site(c)
 #endif
 
 #ifdef PROMOTION
-/* X4: nobody leads anew while this key stands there. Only where the standby was not in sync. */
+/* X4: this key blocks elections. Applies only if the standby was out of sync. */
 #define MAY_TAKE_KEY (fence_epoch == 0 && last < E && rev < CHANGES \
     && (conf[rev] & B_ACTIVE) == 0 && MAJORITY(COUNT(conf[rev] & SITE_B)) < COPIES)
 
@@ -649,7 +647,7 @@ inline vow_fenced(r)
     :: HAS(SITE_A, r) && IS_GREATER(dlog[r], listed) -> listed = dlog[r]
     :: else
     fi;
-    printf("R%d vows, for the promotion, log [%o]\n", r, dlog[r])
+    printf("R%d is fenced for the promotion with log [%o]\n", r, dlog[r])
 }
 
 #ifdef BUG_X4_FENCE
@@ -736,8 +734,8 @@ inline promote()
     skip
 }
 
-/* A replica of the new site that the promotion did not reach may know of commits that were given
- * up. When the new leader's log says otherwise it stops (M2), and counts for nothing before. */
+/* A replica that the promotion did not reach may know of discarded commits. It is out of sync, and
+ * halts when the new leader's log conflicts with them (M2). */
 #define MUST_STOP(r, epoch) ((conf[rev] & B_ACTIVE) && HAS(SITE_B, r) && !HAS(vowed, r) \
     && epoch > fence_epoch \
     && PREFIX(log[r], LEAST(com[r], LENGTH(sent[epoch]))) \
@@ -762,7 +760,7 @@ inline inquire(r)
     heard[r] = 0;
 #endif
     heard[r] = heard[r] | (1 << r);
-    printf("R%d, leader of epoch %d, is asked; acknowledged so far: %d\n", r, prom[r], size)
+    printf("R%d, leader of epoch %d, receives a read; acknowledged so far: %d\n", r, prom[r], size)
 }
 
 #ifdef BUG_R1
@@ -931,7 +929,7 @@ proctype replica(byte me)
     od
 }
 
-/* The first leader is R0: by symmetry it might as well be called so. Then this process is etcd. */
+/* By symmetry the first leader is R0. This process then acts as etcd. */
 init
 {
     atomic {

@@ -20,7 +20,7 @@ def compiler() -> str:
     """The C compiler. Raises `ToolMissing`."""
     found = shutil.which("gcc")
     if found is None:
-        raise ToolMissing("Spin needs gcc to compile the model, and there is none here")
+        raise ToolMissing("Spin needs gcc to compile the model; install gcc")
     return found
 
 
@@ -38,7 +38,7 @@ def version(spin: Path) -> str | None:
 
 def _check(spin: Path) -> None:
     if version(spin) is None:
-        raise ToolMissing(f"{spin} is no Spin that runs here")
+        raise ToolMissing(f"{spin} is not a working Spin binary")
 
 
 find: Final = Tool(
@@ -120,11 +120,11 @@ def parse(output: str, seconds: float, trail: tuple[str, ...] = ()) -> SpinResul
     for name, pattern in numbers.items():
         match = re.search(pattern, output, re.MULTILINE)
         if match is None:
-            raise SpinFailed(f"the verifier did not say its {name}: {_tail(output)}")
+            raise SpinFailed(f"the verifier did not report {name}: {_tail(output)}")
         found[name] = match.group(1)
     failed = re.search(r"assertion violated \(?(\w+)", output)
     if int(found["errors"]) and failed is None:
-        raise SpinFailed(f"an error that is no assertion: {_tail(output)}")
+        raise SpinFailed(f"the verifier failed, but no assertion did: {_tail(output)}")
     violated = failed.group(1) if failed else ""
     return SpinResult(
         states=int(float(found["states"])),
@@ -175,7 +175,7 @@ def _run(command: list[str], work: Path) -> str:
         raise SpinFailed(f"{Path(command[0]).name}: {problem}") from problem
     if done.returncode != 0:
         raise SpinFailed(
-            f"{Path(command[0]).name} ended with status {done.returncode}: "
+            f"{Path(command[0]).name} exited with status {done.returncode}: "
             f"{_tail(done.stdout + done.stderr)}"
         )
     return done.stdout + done.stderr

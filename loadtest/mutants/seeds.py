@@ -22,11 +22,11 @@ MARKERS: Final = Markers(
 _HEADS: Final = (
     "mutant",
     "rule",
-    "what is wrong",
-    "days needed",
-    "found by",
-    "in seed",
-    "after",
+    "bug",
+    "runs",
+    "detected by",
+    "seed",
+    "virtual time",
 )
 
 
@@ -50,7 +50,7 @@ class SearchResult:
     @property
     def cells(self) -> tuple[str, ...]:
         """The cells of this result's table row."""
-        found = f"more than {self.days}", "NOBODY", "", ""
+        found = f"more than {self.days}", "SURVIVED", "", ""
         if self.invariant:
             after = f"{self.at_ms / 1000:.1f} s"
             found = str(self.days), self.invariant, str(self.seed), after

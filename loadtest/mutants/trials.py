@@ -29,11 +29,11 @@ MARKERS: Final = Markers(
 _HEADS: Final = (
     "mutant",
     "rule",
-    "what is wrong",
+    "bug",
     "drill",
     "verdict",
-    "convicted by",
-    "in its words",
+    "detected by",
+    "first violation",
     "seconds",
 )
 _MAX_MESSAGE_CHARS: Final = 160
@@ -103,14 +103,14 @@ def table(rows: Sequence[TrialResult]) -> list[str]:
 
 def _cells(row: TrialResult) -> tuple[str, ...]:
     mutant = row.trial.mutant
-    rule, wrong = (mutant.rule, mutant.wrong) if mutant is not None else ("", "nothing")
+    rule, wrong = (mutant.rule, mutant.wrong) if mutant is not None else ("", "none")
     return (
         f"`{row.trial.name}`",
         rule,
         wrong,
         row.trial.drill,
-        row.ruling if row.as_expected else f"{row.ruling} NOT JUST",
-        ", ".join(row.detected_by) or "nobody",
+        row.ruling if row.as_expected else f"{row.ruling} UNEXPECTED",
+        ", ".join(row.detected_by) or "none",
         row.words[:_MAX_MESSAGE_CHARS],
         f"{row.seconds:.0f}",
     )

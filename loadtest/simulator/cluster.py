@@ -84,7 +84,7 @@ class SimulatedCluster(Cluster):
 
     def _await(self, what: str, there: Callable[[], object], within_s: float) -> None:
         if not self.wait(there, within_s, _POLL_S):
-            raise ClusterError(f"waited {within_s:g} s in vain for {what}")
+            raise ClusterError(f"timed out after {within_s:g} s waiting for {what}")
 
     # Starting and stopping ----------------------------------------------------------------------
 
@@ -153,7 +153,7 @@ class SimulatedCluster(Cluster):
             elif name.startswith(SITE) and place in self.topology.places():
                 found.update(self.topology.at(place))
             else:
-                raise ClusterError(f"no {name!r} here")
+                raise ClusterError(f"unknown process or site {name!r}")
         return found
 
     def _running(self, names: Iterable[str]) -> set[str]:
@@ -206,7 +206,7 @@ class SimulatedCluster(Cluster):
     def _move(self, node: str, ask: Callable[[NodeIncarnation], Awaitable[MoveReply]]) -> MoveReply:
         loop, life = self.world.nodes[node].loop, self.world.nodes[node].running
         if loop is None or life is None:
-            raise ClusterError(f"{node} does not run")
+            raise ClusterError(f"{node} is not running")
         return self._ask(loop, lambda: ask(life))
 
     def _ask(self, loop: VirtualLoop, question: Callable[[], Awaitable[T]]) -> T:
@@ -217,7 +217,7 @@ class SimulatedCluster(Cluster):
             return await question()
 
         loop.enter(lambda: asked.append(loop.create_task(ask())))
-        self._await("an answer", lambda: asked and asked[0].done(), _RESPONSE_TIMEOUT_S)
+        self._await("a response", lambda: asked and asked[0].done(), _RESPONSE_TIMEOUT_S)
         return asked[0].result()
 
     # Machines -----------------------------------------------------------------------------------
@@ -233,7 +233,7 @@ class SimulatedCluster(Cluster):
         if fault is None:
             disk.repair()
         elif fault.io_error:
-            raise NotAble("a simulated disk does not fail for good")
+            raise NotAble("permanent disk failures are not simulated")
         else:
             self._commits_before[node] = disk.commits
             disk.fill(fault.full)
@@ -358,7 +358,9 @@ class SimulatedCluster(Cluster):
 def _setup(topology: Topology, terminals: int, rate: float) -> Setup:
     """Convert a topology to a `Setup` without background network, disk or etcd faults."""
     if any(site.batch_every_ms or site.services for site in topology.sites):
-        raise NotAble(f"{topology.cluster}: a simulated site settles all, in real time")
+        raise NotAble(
+            f"{topology.cluster}: batch replication and per-site services are not simulated"
+        )
     other_places = topology.places()[len(topology.sites) :]
     sites = sorted(topology.sites, key=lambda site: site.name != topology.active_site)
     return Setup(

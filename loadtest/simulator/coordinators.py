@@ -40,7 +40,7 @@ class SimCoordinator(RestartableHost):
         if self.up:
             return
         loop = self._live()
-        self._sim.emit(EventKind.RESTART, self.name, f"life {self.life}")
+        self._sim.emit(EventKind.RESTART, self.name, f"incarnation {self.life}")
         loop.enter(partial(self._begin, loop))
 
     def _begin(self, loop: VirtualLoop) -> None:

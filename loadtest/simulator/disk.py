@@ -184,14 +184,14 @@ class SimDisk:
             self.meta, self.entries, self.rows, self.parts = self._before
             self._before = None
             self.landed = self.vouched
-            self._emit(EventKind.VANISHED, self.name, "what it said was synced")
+            self._emit(EventKind.VANISHED, self.name, "writes whose fsync was ignored")
         elif effect is not None and self._rng.random() < 0.5:
             effect()
         asked, landed = self.asked - self.vouched, self.landed - self.vouched
         if asked and not landed:
             self._emit(EventKind.VANISHED, self.name, f"{asked} writes")
         elif landed < asked or not self._covered():
-            self._emit(EventKind.TORN, self.name, f"{landed} of {asked} writes came back")
+            self._emit(EventKind.TORN, self.name, f"{landed} of {asked} writes survived")
         self.asked = self.landed = self.vouched = 0
 
     def fail(self) -> None:

@@ -77,23 +77,23 @@ class ProtocolPoint(StrEnum):
 
     # taking over
     CAMPAIGN = "a campaign is on its way to etcd"
-    WON = "an epoch is won that nobody has promised"
-    VOWED = "a promise to a winner leaves"
+    WON = "an election is won but no replica has promised"
+    VOWED = "a promise is sent to an election winner"
     FETCHING = "a winner begins to fetch another's log"
-    STARTING = "EpochStart is placed and on no disk"
+    STARTING = "EpochStart is appended but not yet durable"
     STARTED = "EpochStart is committed and not applied"
     SERVING = "a leader begins to serve"
-    DEPOSED = "a leader leads no more"
+    DEPOSED = "a leader is deposed"
     OVERTAKEN = "a winner is refused, since the site was switched meanwhile"
     # settling
-    PLACED = "a batch is on its way and on no disk"
+    PLACED = "a batch is on its way but not yet durable"
     COMMITTED = "only the leader knows that a batch is committed"
     REPLACING = "the end of a log is being replaced"
-    READING = "a read waits for its proof"
+    READING = "a read waits for its quorum"
     # the in-sync sets
     COVERING = "a set change waits for its new quorum"
     SENT = "a set change is on its way to etcd"
-    UNKNOWN = "nobody knows whether etcd made a set change"
+    UNKNOWN = "a set change's outcome is unknown"
     CHANGED = "a set change is made"
     # planned moves
     DRAINING = "a handover drains"
@@ -110,14 +110,14 @@ class ProtocolPoint(StrEnum):
     PRUNING = "the log is being pruned"
     # promotion with loss
     FENCING = "a replica is fenced for a promotion, and not on disk"
-    FENCED = "a replica has vowed to a promotion that etcd does not know"
+    FENCED = "a replica is fenced for a promotion that is not yet in etcd"
     PROMOTED = "a site was promoted with loss"
     # processes and etcd
-    DOWN = "a process is gone"
-    RESTARTED = "a process begins"
-    WOKEN = "a process wakes"
+    DOWN = "a process exits"
+    RESTARTED = "a process starts"
+    WOKEN = "a process resumes"
     ETCD_BACK = "etcd is back"
-    LEASE_GONE = "a lease has ended"
+    LEASE_GONE = "a lease expires"
 
 
 @dataclass(frozen=True, slots=True)

@@ -87,7 +87,7 @@ def why_not_in_sync(world: World) -> str:
         if node.running is None:
             return f"{name} does not run"
         if node.running.me not in configuration.members:
-            return f"{node.running.me} does not count"
+            return f"{node.running.me} is not in sync"
     return ""
 
 
@@ -98,14 +98,14 @@ def why_not_converged(world: World) -> str:
         return missing
     ends: dict[tuple[int, bytes], str] = {}
     for name, node in world.nodes.items():
-        assert node.running is not None, "every node counts"
+        assert node.running is not None, "every node is in sync"
         state = node.running.replica.state
         if min(state.applied, state.durable_index) < state.log.last_index:
-            return f"{name} has not applied all {state.log.last_index} entries, or not on its disk"
+            return f"{name} has not applied and synced all {state.log.last_index} entries"
         ends.setdefault((state.log.last_index, state.log.last.hash), name)
     if len(ends) > 1:
         words = ", ".join(f"{name} at {index}" for (index, _), name in ends.items())
-        return f"not all hold one log: {words}"
+        return f"logs differ: {words}"
     return ""
 
 

@@ -196,4 +196,4 @@ class _Observer:
     def refused(self, reason: str) -> None:
         """Raises `UnhandledError` if the service could not classify the error."""
         if reason == UNFORESEEN.reason:
-            raise UnhandledError("the front was given an error that it has no name for")
+            raise UnhandledError("the API server received an unclassified error")

@@ -226,7 +226,7 @@ class FaultInjector:
                 disk.lie()
                 yield
                 # Power loss discards the writes whose fsync was ignored.
-                node.crash("its disk lied")
+                node.crash("power loss with fsync ignored")
                 node.start()
             case FaultKind.DISK_ERROR:
                 disk.fail()
@@ -252,7 +252,7 @@ class FaultInjector:
                 self._turn_clock(node, -magnitude)
             case FaultKind.CLOCK_DRIFT:
                 node.clock_rate = 1.0 + magnitude
-                words = f"{node.clock_rate:g} s a second from its next start on"
+                words = f"rate {node.clock_rate:g} after the next restart"
                 self._world.emit(EventKind.CLOCK, node.name, words)
                 node.crash()
                 node.start()

@@ -119,7 +119,7 @@ class InvariantChecker:
         """Check that a response received by `terminal` refers to a committed entry (C1)."""
         if index > self.highest:
             raise Violation(
-                "C1", f"{terminal} is told of {index}, when {self.highest} is committed"
+                "C1", f"{terminal} got a response for {index}; commit index is {self.highest}"
             )
 
     def sent(
@@ -137,7 +137,7 @@ class InvariantChecker:
                 if index > len(entries):
                     raise Violation("D2", f"{sender} acknowledged {index}, on disk: {len(entries)}")
                 if index and self.sent_hashes.get(epoch, {}).get(index) != entries[index - 1].hash:
-                    raise Violation("M1", f"{sender} acknowledged {index}, its entry is another")
+                    raise Violation("M1", f"{sender} acknowledged {index}, but its entry differs")
             case Mismatch(epoch):
                 self._check_promise(sender, epoch, promised)
             case _:
@@ -200,7 +200,7 @@ class InvariantChecker:
         change = self.changes.get(held)
         if change is None or change.configuration != configuration:
             raise Violation(
-                "E4", f"the sets are others since {revision}, behind the back of leader {held}"
+                "E4", f"the sets changed at {revision} without a request from leader {held}"
             )
 
     def configured(self, configuration: Configuration, disks: Disks) -> None:
@@ -239,7 +239,7 @@ class InvariantChecker:
         lost = [index for index, entry in self.committed.items() if entry.hash not in kept]
         for index in lost:
             if self.committed[index].hash not in gone:
-                raise Violation("X4", f"{index} is given up, and was not listed")
+                raise Violation("X4", f"{index} was lost but is not in the loss report")
             del self.committed[index], self.committed_by[index]
         self.given_up |= gone
         self.promoted_at = revision
@@ -311,7 +311,7 @@ class InvariantChecker:
         if (other, its_life) != (name, life):
             raise Violation(
                 "one leader an epoch",
-                f"{name} in its life {life} leads {role.epoch}, which {other} led in its life "
+                f"{name} (incarnation {life}) leads {role.epoch}, which {other} led in incarnation "
                 f"{its_life}",
             )
         log = replica.state.log
@@ -329,7 +329,7 @@ class InvariantChecker:
         if sent is None or role.revision != sent.revision:
             return
         if change is None or change.target != sent.configuration:
-            raise Violation("S4", f"{name} has given up a set change that it sent to etcd")
+            raise Violation("S4", f"{name} abandoned a set change that it sent to etcd")
 
     def _commit(self, epoch: int, entry: Entry) -> None:
         if epoch >= self.committed_by.get(entry.index, epoch + 1):
@@ -355,7 +355,7 @@ class InvariantChecker:
 
     def _check_promise(self, sender: ReplicaId, epoch: int, promised: int) -> None:
         if promised < epoch:
-            raise Violation("D3", f"{sender} vowed to {epoch}, its disk says {promised}")
+            raise Violation("D3", f"{sender} promised {epoch}, its disk says {promised}")
 
 
 def _holders(index: int, chain: bytes, disks: Disks) -> list[ReplicaId]:

@@ -237,7 +237,7 @@ class NodeIncarnation:
             raise ConnectionError("the peer does not answer") from None
         there = self._sim.nodes[source].running
         if file is None or there is None or (source, me) in network.cut:
-            raise ConnectionError("cut short")
+            raise ConnectionError("transfer interrupted")
         self.store.keep_part(part, file)
         progress(1, 1)
 
@@ -279,7 +279,7 @@ class NodeIncarnation:
             accused = ReplicaId.parse(event.detail.partition(" ")[0])
             if not self._sim.nodes[accused.node].has_lied(accused.disk):
                 self._sim.report_violation(
-                    "D5", f"{self._node.name} of a good disk: {event.detail}"
+                    "D5", f"{self._node.name} suspects a healthy disk: {event.detail}"
                 )
 
     def _is_expected_halt(self, why: str) -> bool:
@@ -305,7 +305,7 @@ class NodeIncarnation:
     ) -> None:
         sim, node = self._sim, self._node
         if node.loop is not self._loop:
-            sim.report_violation("fault in the simulator", f"{self.me} goes on after its end")
+            sim.report_violation("fault in the simulator", f"{self.me} took a step after it exited")
         check_step(sim, self.me, node.life, replica, input, output)
         sim.timeline.note(
             f"{after.role} {after.promised} {after.commit} {after.applied} {after.last} "
@@ -365,7 +365,7 @@ class SimNode(RestartableHost):
         if self.up:
             return
         loop = self._live(self.clock_rate)
-        on = f"life {self.life} on {self.disk.meta.disk_id}"
+        on = f"incarnation {self.life} on {self.disk.meta.disk_id}"
         self._sim.emit(EventKind.RESTART, self.name, on)
         loop.enter(self._begin)
 
@@ -379,7 +379,7 @@ class SimNode(RestartableHost):
         except StoreRefused as problem:
             self._sim.emit(EventKind.DISK_REFUSED, self.name, str(problem))
             if not self.disk.lied:
-                self._sim.report_violation("D5", f"a good disk was refused: {problem}")
+                self._sim.report_violation("D5", f"a healthy disk was rejected: {problem}")
             self.disk = self._new_disk()
             store = self._open()
         self.running = NodeIncarnation(self, self._sim, self.loop, store)
@@ -436,7 +436,7 @@ class SimNode(RestartableHost):
 
         def end() -> None:
             if self.life == life:
-                self.crash("no room on its disk")
+                self.crash("disk full")
                 look()
 
         timeline.after(50.0, end)
@@ -472,7 +472,7 @@ async def call(
         async with asyncio.timeout(within_s):
             answer = await heard
     except TimeoutError:
-        raise CallFailed(f"{node}: no answer in time") from None
+        raise CallFailed(f"{node}: timed out") from None
     if isinstance(answer, Status):
         raise CallFailed(f"{node}: {answer.message}")
     return answer

@@ -128,7 +128,7 @@ class SimOperator(ExternalHost):
     async def _handover(self) -> None:
         leader = await self._leader()
         if leader is None:
-            raise SwitchRefused("nobody leads")
+            raise SwitchRefused("there is no leader")
         await self._move(leader, lambda life: life.engine.handover(""))
 
     async def _switch(self, to: str) -> None:
@@ -151,7 +151,7 @@ class SimOperator(ExternalHost):
     async def _stop_services(self, for_ms: int) -> None:
         leader = await self._leader()
         if leader is None:
-            raise SwitchRefused("nobody leads")
+            raise SwitchRefused("there is no leader")
 
         async def ask(life: NodeIncarnation) -> WindowsReply:
             reply = await life.engine.read_windows()
@@ -267,7 +267,7 @@ class SimOperator(ExternalHost):
             loss.listed = frozenset(msgspec.json.decode(line)["key"] for line in lines)
             missing = sorted(loss.settled - loss.listed) if whole else []
             if missing:
-                words = f"{', '.join(missing)}: settled, given up, and not listed"
+                words = f"{', '.join(missing)}: committed and lost, but not in the loss report"
                 self._sim.report_violation("X4", words)
             return
 
@@ -315,5 +315,5 @@ async def _status(life: NodeIncarnation) -> NodeStatus:
 
 async def _since(after_index: int, disk_id: str, life: NodeIncarnation) -> list[str]:
     if life.me.disk != disk_id:
-        raise CallFailed("it is on another disk than it vowed on")
+        raise CallFailed("its disk was replaced after the fence")
     return [line async for lines in life.engine.since(after_index) for line in lines]

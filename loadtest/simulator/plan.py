@@ -94,50 +94,50 @@ class FaultKind(StrEnum):
 
     # processes
     CRASH = "is killed"  # like power loss: all targeted processes at once
-    STOP = "is stopped as for maintenance"
-    PAUSE = "stands still"
-    BUSY = "gets no processor, again and again"  # Target.EVERYTHING includes coordinators
+    STOP = "is stopped gracefully"
+    PAUSE = "is paused"
+    BUSY = "is starved of CPU"  # Target.EVERYTHING includes coordinators
     # disks
     LOSE_DISK = "is killed, and its disk is lost"
-    LIE = "is killed, and its disk forgets what it had synced"
+    LIE = "is killed, and its disk loses synced writes"
     DISK_ERROR = "cannot write to its disk"
-    DISK_FULL = "has no room on its disk"
+    DISK_FULL = "has a full disk"
     DISK_SLOW = "has a slow disk"
     DISK_HANGS = "has a disk that hangs"
     UNREADABLE = "cannot read its log"
     # links
-    DEAF = "hears no peer"
-    DUMB = "is heard by no peer"
+    DEAF = "cannot receive from its peers"
+    DUMB = "cannot send to its peers"
     CUT_OFF = "is cut off from its peers"
-    CUT_ONE = "is not heard by one of its peers"
+    CUT_ONE = "cannot send to one peer"
     CUT_ETCD = "is cut off from etcd"
-    DEAF_TO_ETCD = "hears no answer of etcd"
+    DEAF_TO_ETCD = "cannot receive from etcd"
     CUT_TERMINALS = "is cut off from the terminals"
-    ISOLATE = "is cut off from everybody"
-    LOSSY = "has links that lose"
-    LAGGING = "has links that are slow"
-    REPEATING = "has links that repeat"
+    ISOLATE = "is isolated"
+    LOSSY = "has message loss"
+    LAGGING = "has added latency"
+    REPEATING = "has message duplication"
     # etcd
-    ETCD_AWAY = "is away"
-    UNHEARD = "does what it is asked and answers nobody"
-    COMPACT = "forgets its history"
+    ETCD_AWAY = "is unavailable"
+    UNHEARD = "applies requests without responding"
+    COMPACT = "compacts its history"
     LEASE_ENDS = "loses its lease"
     # clocks
-    CLOCK_JUMP = "has its wall clock set wrong"
-    CLOCK_DRIFT = "begins again with a clock that runs wrong"
+    CLOCK_JUMP = "has a wall clock jump"
+    CLOCK_DRIFT = "restarts with clock drift"
     # operator actions
     HANDOVER = "is asked to hand over"
     SWITCH = "is to become the active site"
-    PROMOTE = "is promoted with whatever that loses"
-    WINDOW = "has some services stopped by the centre"
-    SWITCH_OFF = "is switched off with its questions open"
+    PROMOTE = "is promoted with loss"
+    WINDOW = "enters a service window"
+    SWITCH_OFF = "is switched off with requests in flight"
 
 
 class Target(StrEnum):
     """The role of the hosts that a fault affects. `Fault.pick` chooses among several."""
 
     LEADER = "the leader"
-    CUED = "the one whose moment it is"
+    CUED = "the triggering node"
     FOLLOWER = "a follower"  # in the active site; neither LEADER nor CUED
     STANDBY = "a standby node"
     ACTIVE_SITE = "the active site"
@@ -204,9 +204,9 @@ def describe_plan(plan: Plan) -> list[str]:
     setup = plan.setup
     sites = " + ".join(" ".join(nodes) for nodes in setup.sites.values())
     return [
-        f"seed {plan.seed}, a day of {plan.profile}: {sites}; copies_min {setup.copies_min}; "
+        f"seed {plan.seed}, profile {plan.profile}: {sites}; copies_min {setup.copies_min}; "
         f"coordinators {setup.switching.mode}; {setup.terminals} terminals, {setup.rate:g} "
-        f"payments a second; {setup.safety_ms / 1000:g} s of trouble",
+        f"payments/s; {setup.safety_ms / 1000:g} s of faults",
         f"{setup.timings} {setup.limits}",
         *map(_describe, in_order(plan.faults)),
     ]
@@ -219,8 +219,8 @@ def _describe(fault: Fault) -> str:
         words = f"at {when.ms / 1000:.3f} s"
     else:
         after = f"{when.after_ms:g} ms after" if when.after_ms else "when"
-        nth = f", for the {when.nth}. time" if when.nth > 1 else ""
-        words = f"{after} {when.point}{nth} (from {when.since_ms / 1000:.3f} s on)"
+        nth = f", occurrence {when.nth}" if when.nth > 1 else ""
+        words = f"{after} {when.point}{nth} (from {when.since_ms / 1000:.3f} s)"
     which = f" (no. {fault.pick})" if fault.pick else ""
     magnitude = f" by {fault.magnitude:g}" if fault.magnitude else ""
     lasting = f", for {fault.for_ms:.0f} ms" if fault.for_ms else ""

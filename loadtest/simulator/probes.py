@@ -93,9 +93,7 @@ class StaleReadProbe(Probe):
 
         current = await call(self._sim, self.name, node, "inquiry", work, 0.5)
         if current.record is None and self._sim.promoted_ms < 0:
-            self._sim.report_violation(
-                "R1", f"{node} does not know {key}, which a terminal had heard of"
-            )
+            self._sim.report_violation("R1", f"{node} cannot find acknowledged payment {key}")
 
 
 _OTHERS: Final = 40

@@ -185,7 +185,9 @@ def _await(world: World, missing: Callable[[float], str]) -> None:
     end = began + world.setup.liveness_ms
     while words := missing(began):
         if world.timeline.now >= end:
-            raise Violation(LIVENESS, f"{words} in {world.setup.liveness_ms / 1000:.0f} s of calm")
+            raise Violation(
+                LIVENESS, f"{words} in {world.setup.liveness_ms / 1000:.0f} s of recovery"
+            )
         world.run(min(end, world.timeline.now + _POLL_MS))
 
 
@@ -202,7 +204,7 @@ def _served(world: World, since: float) -> str:
 
 def _waiting(world: World) -> str:
     busy = [terminal.name for terminal in world.terminals if not terminal.idle]
-    return f"{', '.join(busy)} still wait" if busy else ""
+    return f"{', '.join(busy)} still waiting" if busy else ""
 
 
 def _raise_on_findings(findings: Sequence[Finding], excused: str) -> None:
@@ -214,7 +216,7 @@ def _raise_on_findings(findings: Sequence[Finding], excused: str) -> None:
             raise Violation(finding.checker, "; ".join(finding.problems[:3]))
         if finding.verdict is Verdict.UNKNOWN and not excused:
             words = "; ".join((*finding.problems, *finding.notes)[:3])
-            raise Violation(finding.checker, f"cannot be told: {words}")
+            raise Violation(finding.checker, f"inconclusive: {words}")
 
 
 def run_seed(seed: int) -> RunResult:

@@ -42,11 +42,11 @@ def _step_lines(step: Step) -> Iterator[str]:
     """Describe a step's notable inputs, events and outputs."""
     match step.input:
         case CampaignLost(reason=reason):
-            yield f"does not win: {reason}"
+            yield f"loses the election: {reason}"
         case GuardFailed(change):
             yield f"change {change} is refused by etcd"
         case GuardUnknown(change):
-            yield f"change {change}: nobody knows whether etcd made it"
+            yield f"change {change}: outcome unknown"
     output = step.output
     for event in output.events:
         yield f"{event.kind}: {event.detail}"

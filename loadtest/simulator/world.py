@@ -52,9 +52,9 @@ def why_unavailable(configuration: Configuration, there: Collection[ReplicaId]) 
         each: frozenset(members.intersection(there))
         for each, members in configuration.in_sync.items()
     }
-    counting = f"{len(left[site])} of the {len(configuration.active_set)} disks that count"
+    counting = f"{len(left[site])} of the {len(configuration.active_set)} in-sync disks"
     if not is_takeover_quorum(configuration, site, there):
-        return f"{counting} in the active site {site} are left: nobody may take over"
+        return f"{counting} in the active site {site} are left: no takeover quorum"
     if is_write_quorum(configuration, there):
         return ""
     kept = configuration
@@ -63,7 +63,7 @@ def why_unavailable(configuration: Configuration, there: Collection[ReplicaId]) 
     if kept.copies() < configuration.copies_min:
         return (
             f"{counting} in the active site {site} are left, {len(kept.members)} in all: "
-            f"fewer copies than {configuration.copies_min}, so nobody may be evicted"
+            f"fewer copies than {configuration.copies_min}, so eviction is not allowed"
         )
     return ""
 
@@ -126,7 +126,7 @@ class World(ClusterContext):
         for watch in self.watches.values():
             watch.wake()
             watch.start()
-        self.emit(EventKind.PHASE, "the world", "calm")
+        self.emit(EventKind.PHASE, "simulator", "liveness")
 
     def close(self) -> None:
         """Kill all remaining processes."""
@@ -165,7 +165,7 @@ class World(ClusterContext):
             if given_up:
                 node.lose_disk()
             else:
-                node.crash("begun again by its operator")
+                node.crash("restarted by the operator")
             node.start()
 
         wait = self.rngs.of("attendants").uniform(*_OPERATOR_DELAY_MS)

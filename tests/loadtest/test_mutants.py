@@ -179,7 +179,7 @@ def names(known: Iterable[Mutant]) -> set[str]:
 def test_the_documents_have_all_of_them_and_each_was_found() -> None:
     found = documented(mutants.SIMULATOR, seeds.MARKERS.begin)
     assert {row[0] for row in found} == names(catalogue.SIMULATED)
-    assert not any("NOBODY" in row for row in found)
+    assert not any("SURVIVED" in row for row in found)
     convicted = documented(mutants.EVIDENCE, trials.MARKERS.begin)
     assert {row[0] for row in convicted} == names(catalogue.DRILLED) | {"| `healthy`"}
-    assert not any("NOT JUST" in cell for row in convicted for cell in row)
+    assert not any("UNEXPECTED" in cell for row in convicted for cell in row)

@@ -10,7 +10,7 @@ import pytest
 from loadtest.simulator.loop import Timeline, VirtualLoop
 
 
-class Ground:
+class Harness:
     """A timeline with one process on it, and what it has seen."""
 
     def __init__(self, *, rate: float = 1.0) -> None:
@@ -26,7 +26,7 @@ class Ground:
 
 
 def test_what_is_due_first_happens_first_and_ties_go_by_order() -> None:
-    sim = Ground()
+    sim = Harness()
     sim.at(20, "late")
     sim.at(10, "one")
     sim.timeline.at(10, lambda: sim.at(0, "said for the past"))
@@ -51,7 +51,7 @@ def test_the_trace_tells_two_days_apart_by_time_and_by_what_was_noted() -> None:
 
 
 def test_a_process_that_was_killed_runs_nothing_any_more() -> None:
-    sim = Ground()
+    sim = Harness()
 
     async def work() -> None:
         try:
@@ -70,7 +70,7 @@ def test_a_process_that_was_killed_runs_nothing_any_more() -> None:
 
 
 def test_a_paused_process_finds_everything_it_missed_in_order() -> None:
-    sim = Ground()
+    sim = Harness()
     sim.loop.call_later(1, sim.see, "timer")
     sim.timeline.run(500)
     before = sim.loop.time()
@@ -85,7 +85,7 @@ def test_a_paused_process_finds_everything_it_missed_in_order() -> None:
 
 
 def test_a_clock_that_runs_fast_makes_timers_early() -> None:
-    sim = Ground(rate=2.0)
+    sim = Harness(rate=2.0)
     began = sim.loop.time()
     sim.loop.call_later(1.0, sim.see, "timer")
     sim.timeline.run(10_000)

@@ -156,7 +156,7 @@ def configuration(**sets: str) -> Configuration:
     [
         ({}, "a1 a2 a3", ""),
         ({}, "a2 a3 b1 b2 b3", ""),
-        ({}, "a3 b1 b2 b3", "nobody may take over"),
+        ({}, "a3 b1 b2 b3", "no takeover quorum"),
         ({"a": "a1 a2", "b": ""}, "a1", "fewer copies than 2"),
         ({"a": "a1 a2"}, "a1 b1 b2 b3", ""),
     ],
@@ -180,7 +180,7 @@ def test_a_disk_is_never_lost_that_the_cluster_cannot_do_without() -> None:
     assert why_unrecoverable(day) == ""
     for name in ("a2", "a3"):
         day.nodes[name].crash()
-    assert "nobody may take over" in why_unrecoverable(day)
+    assert "no takeover quorum" in why_unrecoverable(day)
     day.close()
 
 

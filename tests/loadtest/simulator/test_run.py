@@ -97,7 +97,7 @@ def test_one_day_is_told_and_made_small(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr(simulate, "run_plan", play)
     result = sim("--seed", "7", "--shrink")
     assert result.exit_code == 1
-    assert result.output.startswith("seed 7, a day of ")
+    assert result.output.startswith("seed 7, profile ")
     assert "VIOLATION of agreement, seed 7" in result.output
     monkeypatch.setattr(simulate, "run_plan", lambda plan, listeners=(): RunResult(plan, None))
     assert sim("--seed", "7").exit_code == 0

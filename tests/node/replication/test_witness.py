@@ -66,7 +66,7 @@ GOOD = Offer(5, 2, 3, OWN[1].hash)
                 "a1", 3, OWN[2].hash, ChangeConfiguration(1, 7, 4, TWO), {A1: OWN, A2: OWN, A3: ()}
             ),
         ),
-        ("C1: t0000 is told of 4", lambda w: w.told("t0000", 4)),
+        ("C1: t0000 got a response for 4", lambda w: w.told("t0000", 4)),
     ],
 )
 def test_the_witness_sees(words: str, see: Callable[[InvariantChecker], None]) -> None:
