@@ -42,7 +42,9 @@ def model(quick: bool, planted: bool, names: Sequence[str], as_json: bool) -> No
     try:
         spin = spin_binary.find(say=_say)
         _say(f"spin {spin_binary.version(spin)}")
-        results, table = (_planted if planted else _instances)(spin, quick, names)
+        results, table = (
+            _planted(spin, quick, names) if planted else _instances(spin, quick, names, as_json)
+        )
     except (ToolMissing, SpinFailed) as problem:
         raise click.ClickException(str(problem)) from problem
     if not results:
@@ -64,7 +66,7 @@ def verdict(instance: Instance, found: SpinResult) -> str:
     return f"proves nothing, never seen: {'; '.join(missing)}" if missing else "holds"
 
 
-def _instances(spin: Path, quick: bool, names: Sequence[str]) -> _Results:
+def _instances(spin: Path, quick: bool, names: Sequence[str], as_json: bool) -> _Results:
     rows, results = [], []
     for instance in [find(name) for name in names] or [
         i for i in INSTANCES if i.quick or not quick
@@ -72,7 +74,7 @@ def _instances(spin: Path, quick: bool, names: Sequence[str]) -> _Results:
         _say(f"{instance.name}: {instance.about}; {' '.join(instance.definitions())}")
         found = explore(instance, spin)
         for number, step in enumerate(found.trail, 1):
-            click.echo(f"  {number:3} {step}", err=True)
+            click.echo(f"  {number:3} {step}", err=as_json)
         figures = (found.states, found.transitions, found.depth, found.seconds, found.memory_mb)
         outcome = verdict(instance, found)
         summary = {"instance": instance.name, "verdict": outcome, "good": outcome == "holds"}
