@@ -89,7 +89,7 @@ def test_the_drill_passes_and_says_what_it_did(played: tuple[DrillResult, list[s
     assert figures.unserved == figures.unknown_at_end == 0
     for words in (
         *("-- kill", "second", "load changed to ", "-- 7 of 7 services available"),
-        "-- whole: ",
+        "-- replicas in sync: ",
     ):
         assert any(words in each for each in told), words
 
