@@ -85,10 +85,10 @@ class ChannelPool(_BasePool):
     def __exit__(self, *exc_info: object) -> None:
         self.close()
 
-    def invoke(self, request: Request, send: Send, within_ms: float) -> AttemptResult:
+    def send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
         """Make one attempt."""
         try:
-            return wire.decode(self._start(request, send, within_ms))
+            return wire.decode(self._start(call.request, send, within_ms))
         except grpc.RpcError as error:
             return wire.decode_error(error)
         except ValueError:
@@ -107,10 +107,10 @@ class AsyncChannelPool(_BasePool):
 
     _api = grpc.aio
 
-    async def invoke(self, request: Request, send: Send, within_ms: float) -> AttemptResult:
+    async def send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
         """Make one attempt."""
         try:
-            return wire.decode(await self._start(request, send, within_ms))
+            return wire.decode(await self._start(call.request, send, within_ms))
         except grpc.RpcError as error:
             return wire.decode_error(error)
         except (ValueError, asyncio.CancelledError):  # closing a channel cancels its calls
@@ -140,7 +140,7 @@ def run_call(
     reported = call.last
     while action is not None:
         if isinstance(action, Send):
-            attempt = channels.invoke(call.request, action, until_ms - monotonic_ms())
+            attempt = channels.send(call, action, until_ms - monotonic_ms())
             action = call.on_attempt(attempt)
         else:
             time.sleep(_seconds_until(min(action.at_ms, until_ms)))
@@ -158,7 +158,7 @@ async def run_call_async(call: RecordedCall, channels: AsyncChannelPool, within_
     action = call.begin()
     while action is not None:
         if isinstance(action, Send):
-            attempt = await channels.invoke(call.request, action, until_ms - monotonic_ms())
+            attempt = await channels.send(call, action, until_ms - monotonic_ms())
             action = call.on_attempt(attempt)
         else:
             await asyncio.sleep(_seconds_until(min(action.at_ms, until_ms)))

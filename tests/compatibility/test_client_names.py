@@ -46,3 +46,35 @@ def test_an_override_of_an_old_method_is_still_called():
             return super().after(endpoint, now_ms).upper()
 
     assert Pinned.fresh(("a", "b")).next_endpoint("a", 0) == "B"
+
+
+def test_an_old_method_can_be_overridden_by_a_mixin():
+    class Pin:
+        def after(self, endpoint, now_ms):
+            return "pinned"
+
+    class Pinned(Pin, Compass):
+        pass
+
+    assert Pinned.fresh(("a", "b")).next_endpoint("a", 0) == "pinned"
+
+
+def test_an_override_of_send_sees_every_attempt():
+    attempts = []
+
+    class Traced(Lines):
+        def send(self, asking, send, within_ms):
+            attempts.append(send.attempt)
+            return super().send(asking=asking, send=send, within_ms=within_ms)
+
+    with FakeCentre(leader=1) as centre, Traced() as lines:
+        asking = Asking(
+            "T1/1",
+            Request("M1", "T1", 20261123, 1, type=Type.SALE),
+            intended_ms=0,
+            compass=Compass.fresh(centre.endpoints),
+            manner=Manner(),
+            around=Surroundings(monotonic_ms, random.random, lambda line: None),
+        )
+        carry(asking, lines)
+    assert len(attempts) == asking.last.attempts > 1

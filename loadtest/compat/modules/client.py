@@ -61,15 +61,8 @@ decode = old_function(wire.decode, answer="response")
 judge = wire.decode_error
 weigh = wire.decode_status
 
-
-def _send(
-    self: transport.ChannelPool, asking: call.RecordedCall, send: Send, within_ms: float
-) -> wire.AttemptResult:
-    return self.invoke(asking.request, send, within_ms)
-
-
 Lines = transport.ChannelPool
-Lines.send = _send  # type: ignore[attr-defined]
+Lines.send = old_function(Lines.send, asking="call")  # type: ignore[method-assign]
 carry = old_function(transport.run_call, asking="call", lines="channels", heard="on_result")
 carry_all = old_function(batch.run_calls, askings="calls")
 ask_once = batch.send_batch

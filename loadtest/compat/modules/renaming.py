@@ -44,8 +44,9 @@ def old_class(current: Any, /, **new_names: str) -> Any:
             return type.__instancecheck__(current if cls is released else cls, instance)
 
     def forward_overrides(cls: type) -> None:
-        for old in new_names.keys() & vars(cls).keys():
-            setattr(cls, new_names[old], vars(cls)[old])
+        for base in reversed(cls.__mro__[: cls.__mro__.index(released)]):
+            for old in new_names.keys() & vars(base).keys():
+                setattr(cls, new_names[old], vars(base)[old])
 
     def equals(self: Any, other: Any) -> bool:
         return isinstance(other, current) and dataclasses.astuple(self) == dataclasses.astuple(
