@@ -62,9 +62,16 @@ class RootGroup(click.Group):
             return super().invoke(ctx)
         except click.ClickException as problem:
             if as_json:
-                error = {"message": problem.format_message(), "exit_code": problem.exit_code}
-                click.echo(json.dumps({"error": error}))
+                _print_json_error(problem.format_message(), problem.exit_code)
             raise
+        except (click.Abort, KeyboardInterrupt):
+            if as_json:
+                _print_json_error("aborted", 1)
+            raise
+
+
+def _print_json_error(message: str, exit_code: int) -> None:
+    click.echo(json.dumps({"error": {"message": message, "exit_code": exit_code}}))
 
 
 def _add_language_option(command: click.Command) -> None:

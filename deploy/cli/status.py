@@ -11,6 +11,7 @@ import click
 from rich.text import Text
 
 from deploy.cli import params, view
+from deploy.cli.errors import CannotRunError
 from deploy.cli.json_output import json_option
 from deploy.cli.language import tr
 from deploy.cli.options import cli_errors, topology_option
@@ -43,9 +44,14 @@ def status(topology: Topology, check: bool, wait_s: float | None, as_json: bool)
 
     Without --check or --wait, exits with 0 if a leader is serving and 1 if not.
     """
-    with cli_errors():
-        cluster = await_recovery(topology, wait_s or 0.0)
-        windows = _open_windows(cluster)
+    try:
+        with cli_errors():
+            cluster = await_recovery(topology, wait_s or 0.0)
+            windows = _open_windows(cluster)
+    except click.ClickException as problem:
+        if check or wait_s is not None:  # exit status 1 would mean "degraded, but serving"
+            raise CannotRunError(problem.message) from problem
+        raise
     if as_json:
         click.echo(view.document(cluster, windows).decode())
     else:

@@ -371,3 +371,14 @@ def test_a_rolling_restart_takes_the_leader_last_and_needs_a_healthy_cluster():
         restart_order(DEGRADED, ["a2"])
     with pytest.raises(ClusterError, match="would stop payments"):
         restart_order(seen(legacy(copies_min=2), topology=LEGACY), ["a2"])
+
+
+def test_a_check_that_cannot_run_does_not_read_as_degraded(run_status):
+    assert run_status([ClusterError("no certificate")]).exit_code == 1
+    for option in ("--check", "--wait"):
+        assert run_status([ClusterError("no certificate")], option).exit_code == 2
+
+
+def test_ctrl_c_still_prints_a_json_document(run_status):
+    result = run_status([DOWN, KeyboardInterrupt()], "--wait", "--json")
+    assert json.loads(result.stdout)["error"]["exit_code"] == result.exit_code == 1
