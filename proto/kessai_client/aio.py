@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from contextlib import suppress
+from contextvars import copy_context
 from typing import Any, Self, TypeVar
 
 from kessai_client.client import BaseClient
@@ -59,11 +61,28 @@ class AsyncClient(BaseClient[Coroutine[Any, Any, Receipt], AsyncChannelPool]):
         if self._channels.closed:
             raise ConfigurationError("the client is closed")
         while True:
-            step = await asyncio.to_thread(_advance, operation)
+            step = await _advance_in_thread(operation)
             if isinstance(step, list):
                 return step[0]
             call, within_ms = step
             await run_call_async(call, self._channels, within_ms)
+
+
+async def _advance_in_thread(operation: Operation[T]) -> Step | list[T]:
+    """Delay cancellation until the thread ends, so that `pending` is accurate afterwards."""
+    context = copy_context()
+    step = asyncio.get_running_loop().run_in_executor(
+        None, lambda: context.run(_advance, operation)
+    )
+    try:
+        await asyncio.wait([step])
+    except asyncio.CancelledError:
+        while not step.done():
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([step])
+        step.exception()  # superseded by the cancellation; keeps asyncio from logging it
+        raise
+    return step.result()
 
 
 def _advance(operation: Operation[T]) -> Step | list[T]:

@@ -17,7 +17,7 @@ import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -52,6 +52,12 @@ class _Checkpoint(msgspec.Struct, tag="checkpoint", tag_field="kind"):
             self.last_stan = stan
 
 
+class _KeyHistory(NamedTuple):
+    calls: list[tuple[Request, Result]]
+    is_reversed: bool
+    refusal: ResultRecord | None
+
+
 _Line = Intent | ResultRecord | _Checkpoint
 _decode: Final = msgspec.json.Decoder(_Line).decode
 
@@ -76,6 +82,12 @@ class TerminalJournal:
         with self._locked() as file:
             return self._begin(file, self._numbered(request))
 
+    def begin_retry(self, request: Request) -> Intent | ResultRecord:
+        """Journal a retry, or return the final refusal that rules one out."""
+        earlier = self.refusal(request.key)
+        with self._locked() as file:
+            return earlier or self._refusal(request.key) or self._begin(file, request)
+
     def begin_reversal(self, payment: Request) -> Intent:
         """Journal the reversal of a payment, resuming an earlier one unless that failed."""
         reversal = replace(payment, type=Type.REVERSAL, original_key=payment.key, memo="")
@@ -93,6 +105,14 @@ class TerminalJournal:
             if not (isinstance(line, Intent) and line.ask in self._intents):
                 self._append(file, line)
 
+    def record_if_only_call(self, record: ResultRecord) -> bool:
+        """Append a result, unless another thread or process has also sent its key."""
+        with self._locked() as file:
+            if [each.ask for each in self._by_key.get(record.key, ())] != [record.ask]:
+                return False
+            self._append(file, record)
+            return True
+
     def requests(self) -> list[tuple[Request, Result]]:
         """The calls in the current file, newest first. No recorded result is UNKNOWN."""
         with self._locked():
@@ -109,13 +129,17 @@ class TerminalJournal:
 
     def find(self, key: str) -> Request | None:
         """The request that was settled under `key`, or else the last one sent."""
-        sent = self._search(key)[0]
+        sent = self._search(key).calls
         settled = [each for each in sent if each[1] in SETTLED]
         return (settled or sent)[-1][0] if sent else None
 
     def is_reversed(self, key: str) -> bool:
         """Whether a reversal of `key` is approved or pending."""
-        return self._search(key)[1]
+        return self._search(key).is_reversed
+
+    def refusal(self, key: str) -> ResultRecord | None:
+        """The last refusal of `key`, if every call under it was refused."""
+        return self._search(key).refusal
 
     def reversible(self, key: str) -> list[Request]:
         """The payments that the ledger may hold under `key`, the most likely first.
@@ -123,25 +147,30 @@ class TerminalJournal:
         A refusal leaves the key free, so different requests can have used it. Refused ones come
         last: they only matter if an earlier attempt timed out and is still in the network.
         """
-        sent = self._search(key)[0]
+        sent = self._search(key).calls
         settled = [each for each in sent if each[1] in SETTLED]
         ranked = settled or sorted(sent, key=lambda each: each[1] is Result.REFUSED)
         return list(dict.fromkeys(request for request, _ in ranked if request.type in REVERSIBLE))
 
-    def _search(self, key: str) -> tuple[list[tuple[Request, Result]], bool]:
-        """Return the calls under `key` and whether it is reversed, reading archives if needed."""
+    def _search(self, key: str) -> _KeyHistory:
+        """Look up `key`, reading archives if needed."""
         with self._locked():
             sent, is_reversed = self._calls(self._by_key, key), bool(self._reversal_results(key))
-            number = self._checkpoint.archives
+            refusal, number = self._refusal(key), self._checkpoint.archives
         while not sent and number:
             archive = TerminalJournal(self._sibling(number))
             with archive._errors(), suppress(FileNotFoundError), archive.path.open("rb") as reader:
                 if key.encode() in reader.read():
                     archive._catch_up(reader)
-            sent = archive._calls(archive._by_key, key)
+            sent, refusal = archive._calls(archive._by_key, key), archive._refusal(key)
             is_reversed |= Result.OK in archive._reversal_results(key)
             number -= 1
-        return sent, is_reversed
+        return _KeyHistory(sent, is_reversed, refusal)
+
+    def _refusal(self, key: str) -> ResultRecord | None:
+        intents = self._by_key.get(key, [])
+        refused = set(map(self._result, intents)) == {Result.REFUSED}
+        return self._results[intents[-1].ask] if refused else None
 
     def _calls(self, index: dict[str, list[Intent]], key: str) -> list[tuple[Request, Result]]:
         return [(intent.request, self._result(intent)) for intent in index.get(key, ())]
@@ -177,7 +206,11 @@ class TerminalJournal:
             for folder in self.path.absolute().parents[:2]:
                 _sync_directory(folder)
         append_line(file, msgspec.json.encode(line))
-        os.fsync(file)
+        try:
+            os.fsync(file)
+        except OSError:  # a request reported as not sent must not be resumed later
+            os.ftruncate(file, self._bytes_read)
+            raise
 
     @contextmanager
     def _locked(self) -> Iterator[int]:

@@ -10,6 +10,7 @@ import dataclasses
 import logging
 import math
 import ssl
+import time
 from collections.abc import Generator, Sequence
 from pathlib import Path
 from typing import Final, TypeVar
@@ -21,8 +22,8 @@ from kessai_client.call import RecordedCall
 from kessai_client.discovery import LIST_NODES, listed_nodes, new_call
 from kessai_client.endpoints import Directory
 from kessai_client.journal import TerminalJournal
-from kessai_client.records import Intent, Result
-from kessai_client.request import Call, Request, Total
+from kessai_client.records import Intent, Result, ResultRecord
+from kessai_client.request import Call, Request, Total, Type
 from kessai_client.results import Receipt, Transaction
 from kessai_client.retry import RetryPolicy
 from kessai_client.transport import monotonic_ms
@@ -36,9 +37,10 @@ Step = tuple[RecordedCall, float]
 Operation = Generator[Step, None, T]
 
 REFRESH_INTERVAL_MS: Final = 60_000.0
+_MAX_CLOCK_SKEW_MS: Final = 10_000.0
 
 # These refusals apply to earlier attempts too. Access errors and service windows do not.
-_CONCLUSIVE: Final = frozenset({"INVALID_ARGUMENT", "ALREADY_EXISTS", "NOT_FOUND"})
+_CONCLUSIVE: Final = frozenset({"INVALID_ARGUMENT", "ALREADY_EXISTS"})
 _log = logging.getLogger("kessai.client")
 
 
@@ -77,17 +79,23 @@ class Session:
 
     def resume(self, key: str) -> Operation[Receipt]:
         """Send a journaled request again."""
-        request = self._journal.find(key)
-        if request is None:
-            raise exceptions.InvalidRequestError(f"{key} is not in {self._journal.path}")
-        if self._journal.is_reversed(key):  # the cluster would replay the original approval
+        request = self._find(key)
+        if (yield from self._finish_reversal(key)):  # the cluster would replay the approval
             raise exceptions.RejectedError(
                 f"{key} has a reversal and cannot be resumed", "REVERSED"
             )
-        return (yield from self._settle(self._journal.begin(request), resumed=True))
+        retry = self._journal.begin_retry(request)
+        if isinstance(retry, ResultRecord):
+            raise _rejection(retry)
+        return (yield from self._settle(retry, resumed=True))
 
     def reverse(self, key: str) -> Operation[Receipt]:
         """Reverse a journaled payment. The reversal is journaled even if no node is reachable."""
+        if (request := self._find(key)).type == Type.REVERSAL:
+            key = request.original_key
+        refusal = self._journal.refusal(key)
+        if refusal and refusal.code == "ALREADY_EXISTS":  # the key belongs to another payment
+            raise _rejection(refusal)
         payments = self._journal.reversible(key)
         if not payments:
             raise exceptions.InvalidRequestError(
@@ -114,6 +122,26 @@ class Session:
     def recent(self) -> list[Request]:
         """List the latest journaled requests, newest first."""
         return list(dict.fromkeys(request for request, _ in self._journal.requests()))
+
+    def _find(self, key: str) -> Request:
+        if request := self._journal.find(key):
+            return request
+        raise exceptions.JournalError(
+            f"{key} is not in {self._journal.path}; use `inquire` to find its outcome"
+        )
+
+    def _finish_reversal(self, key: str) -> Operation[bool]:
+        """Return whether `key` is reversed, after completing a reversal that is pending."""
+        if not self._journal.is_reversed(key):
+            return False
+        if any(each.type == Type.REVERSAL and each.original_key == key for each in self.pending()):
+            try:
+                yield from self.reverse(key)
+            except exceptions.OutcomeUnknownError as error:
+                raise exceptions.OutcomeUnknownError(f"reversing {key}: {error}", key) from None
+            except exceptions.RejectedError:
+                return False
+        return self._journal.is_reversed(key)
 
     def _call(self, request: Request, within_ms: float) -> Operation[RecordedCall]:
         call = new_call(request, self._selector, self._policy)
@@ -155,8 +183,8 @@ class Session:
         yield from self._connect()
         yield from self._refresh()
         call = yield from self._call(request, self._policy.deadline_ms)
-        if call.attempt.result is Result.REFUSED:
-            raise _rejection(call)
+        if call.last and call.last.result is Result.REFUSED:
+            raise _rejection(call.last, call.attempt.reason)
         if call.attempt.result is None:
             raise self._unavailable(call)
         return call.attempt.response
@@ -165,24 +193,44 @@ class Session:
         yield from self._refresh()
         call = yield from self._call(intent.request, self._policy.deadline_ms)
         assert call.last is not None
-        result, in_doubt = call.last.result, resumed or call.in_doubt
-        if result is Result.REFUSED and in_doubt and call.last.code not in _CONCLUSIVE:
-            result = Result.UNKNOWN
-        try:
-            self._journal.record(replace(call.last, ask=intent.ask, result=result))
-        except exceptions.JournalError as error:  # must not hide an approval from the caller
-            _log.warning("the result of %s was not journaled: %s", intent.key, error)
+        record, in_doubt = replace(call.last, ask=intent.ask), resumed or call.in_doubt
+        if not in_doubt and _predates_call(record):
+            detail = f"{intent.key} belongs to an earlier payment: was the journal lost or copied?"
+            record = replace(
+                record, result=Result.REFUSED, reply=None, code="ALREADY_EXISTS", detail=detail
+            )
+        result = self._record(intent.request, record, in_doubt)
         if result is Result.UNKNOWN:
             raise exceptions.OutcomeUnknownError(
                 f"the outcome of {intent.key} is unknown ({call.last_error})", intent.key
             )
         if result is Result.REFUSED:
-            raise _rejection(call)
+            raise _rejection(record, call.attempt.reason)
         assert isinstance(call.attempt.response, pb.SettleReply | pb.CloseReply)
         receipt = results.to_receipt(call.attempt.response)
         if receipt.replayed and not in_doubt:
             _log.warning("%s was already settled: has this terminal another journal?", intent.key)
         return _require_approval(receipt, result)
+
+    def _record(self, request: Request, record: ResultRecord, in_doubt: bool) -> Result:
+        """Journal and return the result. A refusal is UNKNOWN if the request may still settle."""
+        try:
+            if record.result is Result.REFUSED:
+                if not in_doubt and self._journal.record_if_only_call(record):
+                    return Result.REFUSED
+                if not (in_doubt and self._refuses_every_attempt(request, record.code)):
+                    record = replace(record, result=Result.UNKNOWN)
+            self._journal.record(record)
+        except exceptions.JournalError as error:  # must not hide an approval from the caller
+            _log.warning("the result of %s was not journaled: %s", record.key, error)
+            if record.result is Result.REFUSED:  # it stays pending, and will be resumed
+                return Result.UNKNOWN
+        return record.result
+
+    def _refuses_every_attempt(self, request: Request, code: str) -> bool:
+        if code == "NOT_FOUND":  # the original may yet arrive, followed by a delayed attempt
+            return all(each.key != request.original_key for each in self.pending())
+        return code in _CONCLUSIVE
 
     def _unavailable(self, call: RecordedCall) -> exceptions.UnavailableError:
         advice = "" if self._connected else "; check the address and the `tls` certificate"
@@ -214,11 +262,19 @@ def _parse_addresses(address: str | Sequence[str]) -> tuple[str, ...]:
     return addresses
 
 
-def _rejection(call: RecordedCall) -> exceptions.RejectedError:
-    attempt = call.attempt
-    invalid = attempt.code == "INVALID_ARGUMENT"
-    error = exceptions.InvalidRequestError if invalid else exceptions.RejectedError
-    return error(attempt.detail, attempt.reason or attempt.code)
+def _predates_call(record: ResultRecord) -> bool:
+    """Whether the response is a replay too old to come from a proxy's retry of this call."""
+    if record.reply is None or not record.reply.replayed:
+        return False
+    sent_at_ms = time.time() * 1000.0 - (monotonic_ms() - record.sent_ms)
+    return record.reply.settled_at_ms < sent_at_ms - _MAX_CLOCK_SKEW_MS
+
+
+def _rejection(record: ResultRecord, reason: str = "") -> exceptions.RejectedError:
+    if record.code == "INVALID_ARGUMENT":
+        return exceptions.InvalidRequestError(record.detail, reason or record.code)
+    default = "KEY_REUSED" if record.code == "ALREADY_EXISTS" else record.code
+    return exceptions.RejectedError(record.detail, reason or default)
 
 
 def _require_approval(receipt: Receipt, result: Result) -> Receipt:

@@ -3,9 +3,12 @@
 import asyncio
 import datetime
 import inspect
+import os
 import pickle
 import subprocess
 import sys
+import threading
+import time
 
 import grpc
 import pytest
@@ -171,8 +174,7 @@ async def test_a_reversal_made_offline_replaces_its_payment(connect, centre):
 
 @pytest.mark.parametrize("code", ["PERMISSION_DENIED", "FAILED_PRECONDITION"])
 async def test_a_refusal_is_no_rejection_after_an_attempt_in_doubt(connect, centre, code):
-    refusal = errors.Refused(errors.Rejection(grpc.StatusCode[code], "WHY", "no"))
-    refuse(centre, refusal, ConnectionResetError(), refusal, refusal)
+    refuse(centre, refusal(code), ConnectionResetError(), refusal(code), refusal(code))
     client = connect()
     with pytest.raises(kessai.RejectedError) as rejected:
         await client.sale(1, CARD)
@@ -235,3 +237,135 @@ async def test_a_cancelled_payment_stays_pending(centre, tmp_path):
         with pytest.raises(asyncio.CancelledError):
             await sale
         assert [each.memo for each in await client.pending()] == ["order-7"]
+
+
+def refusal(code):
+    return errors.Refused(errors.Rejection(grpc.StatusCode[code], "WHY", "no"))
+
+
+def failing_disk(*_):
+    raise OSError("I/O error")
+
+
+async def test_a_new_sale_does_not_return_the_receipt_of_a_lost_journal(connect, tmp_path):
+    date = datetime.date(2026, 11, 23)
+    old = await connect().sale(500, CARD, business_date=date)
+    client = connect(journal=tmp_path / "new")
+    with pytest.raises(kessai.RejectedError) as raised:
+        await client.sale(500, CARD, business_date=date)
+    assert raised.value.reason == "KEY_REUSED"
+    for resolve in (client.resume, client.reverse):  # neither may touch the earlier payment
+        with pytest.raises(kessai.RejectedError):
+            await resolve(old.key)
+
+
+async def test_a_sale_that_a_proxy_sent_twice_is_approved(connect, centre):
+    def settle_twice(_, key, *rest):
+        centre.answer(key, *rest)
+        centre.ledger[key].settled_at_ms = int(time.time() * 1000)
+        return centre.answer(key, *rest)
+
+    centre.settle = settle_twice
+    assert (await connect().sale(500, CARD)).replayed
+
+
+async def test_resuming_a_key_that_the_journal_lost_is_no_rejection(connect):
+    with pytest.raises(kessai.JournalError, match="inquire"):
+        await connect().resume("T1.20261123.000001.0200")
+
+
+async def test_a_refusal_is_no_rejection_if_another_process_resumed(connect, centre, tmp_path):
+    def settle(*_):
+        other = TerminalJournal(tmp_path / "T1.ndjson")
+        other.begin(*other.pending())
+        raise refusal("PERMISSION_DENIED")
+
+    centre.settle = settle
+    with pytest.raises(kessai.OutcomeUnknownError):
+        await connect().sale(500, CARD)
+
+
+async def test_resume_does_not_settle_a_rejected_payment(connect, centre):
+    client = connect()
+    refuse(centre, refusal("FAILED_PRECONDITION"))
+    with pytest.raises(kessai.RejectedError):
+        await client.sale(500, CARD)
+    del centre.settle
+    with pytest.raises(kessai.RejectedError):
+        await connect().resume((await client.recent())[0].key)
+    assert not centre.ledger
+
+
+async def test_a_refusal_that_cannot_be_journaled_is_no_rejection(connect, centre, monkeypatch):
+    def settle(*_):
+        monkeypatch.setattr("kessai_client.journal.append_line", failing_disk)
+        raise refusal("FAILED_PRECONDITION")
+
+    centre.settle = settle
+    with pytest.raises(kessai.OutcomeUnknownError):
+        await connect().sale(500, CARD)
+
+
+async def test_a_failed_sync_leaves_nothing_pending(connect, monkeypatch):
+    client = connect()
+    await client.sale(1, CARD)
+    monkeypatch.setattr(os, "fsync", failing_disk)
+    with pytest.raises(kessai.JournalError):
+        await client.sale(2, CARD)
+    assert await client.pending() == []
+
+
+async def test_a_payment_is_not_rejected_until_its_reversal_is_approved(connect, centre):
+    client = connect()
+    key = (await client.sale(500, CARD)).key
+    offline = connect(free_addresses(1), retry=RetryPolicy(20, 20))
+    with pytest.raises(kessai.OutcomeUnknownError):
+        await offline.reverse(key)
+    with pytest.raises(kessai.OutcomeUnknownError) as raised:
+        await offline.resume(key)
+    assert raised.value.key == key
+    with pytest.raises(kessai.RejectedError, match="has a reversal"):
+        await client.resume(key)
+    assert len(centre.ledger) == 2
+
+
+async def test_an_unknown_reversal_is_retried_with_the_key_of_its_error(connect):
+    key = (await connect().sale(500, CARD)).key
+    with pytest.raises(kessai.OutcomeUnknownError) as raised:
+        await connect(free_addresses(1), retry=RetryPolicy(20, 20)).reverse(key)
+    assert (await connect().reverse(raised.value.key)).key == raised.value.key
+
+
+async def test_a_refund_in_doubt_is_not_rejected_while_its_sale_is_pending(connect, centre):
+    centre.leader = None
+    key = await interrupted_sale(connect(), centre)
+    refuse(centre, *[ConnectionResetError(), ConnectionResetError(), refusal("NOT_FOUND")] * 2)
+    with pytest.raises(kessai.OutcomeUnknownError):
+        await connect().refund(key, 500)
+    with pytest.raises(kessai.RejectedError):
+        await connect().refund("T1.20261123.000099.0200", 500)
+
+
+async def test_nothing_is_journaled_after_a_cancelled_task_ends(centre, tmp_path, monkeypatch):
+    entered, release, begin = threading.Event(), threading.Event(), TerminalJournal.begin_new
+
+    def slow_begin(*args):
+        entered.set()
+        release.wait()
+        return begin(*args)
+
+    monkeypatch.setattr(TerminalJournal, "begin_new", slow_begin)
+    async with AsyncClient(
+        centre.endpoints, merchant="M", terminal="T", journal=tmp_path
+    ) as client:
+        sale = asyncio.create_task(client.sale(500, CARD))
+        assert await asyncio.to_thread(entered.wait, 60)
+        for _ in range(5):
+            sale.cancel()
+            await asyncio.sleep(0)
+        ended_early = sale.done()
+        release.set()
+        with pytest.raises(asyncio.CancelledError):
+            await sale
+        assert not ended_early
+        assert len(await client.pending()) == 1
