@@ -15,12 +15,19 @@ from typing import Final
 import msgspec
 
 from coordinator.configuration import Configuration, ConfigurationError, ReplicaId
-from coordinator.etcd import Registry as Etcd
-from coordinator.keyvalue import Get, OutcomeUnknown, Put, Registry, RegistryError, Unchanged
+from coordinator.etcd import EtcdClient
+from coordinator.keyvalue import (
+    EtcdRequestError,
+    Get,
+    KeyValueStore,
+    OutcomeUnknown,
+    Put,
+    Unchanged,
+)
 from coordinator.records import Keys, NodeRecord
 from coordinator.tls import credentials
 
-_LOOK_S: Final = 0.2
+_POLL_S: Final = 0.2
 
 WAIT_MS: Final = 20_000
 """How long nodes may take to publish themselves."""
@@ -30,7 +37,7 @@ class InitialiseError(Exception):
     """The cluster cannot be initialised (yet); the message says what stands in the way."""
 
 
-class Plan(msgspec.Struct, frozen=True):
+class BootstrapPlan(msgspec.Struct, frozen=True):
     """What is to be made: the nodes of each site, and the settings of the first configuration.
 
     `cluster_id` is new and random. `in_batches`: the sites of which nobody counts, since they are
@@ -44,10 +51,10 @@ class Plan(msgspec.Struct, frozen=True):
     in_batches: frozenset[str] = frozenset()
 
 
-async def existing(registry: Registry, cluster: str) -> Configuration | None:
+async def existing(registry: KeyValueStore, cluster: str) -> Configuration | None:
     """The configuration that the cluster has.
 
-    Raises `InitialiseError` for one that cannot be read, `RegistryError` where etcd is away.
+    Raises `InitialiseError` for one that cannot be read, `EtcdRequestError` where etcd is away.
     """
     key = Keys(cluster).configuration
     pair = (await registry.transact((), (Get(key),))).found.get(key)
@@ -58,13 +65,13 @@ async def existing(registry: Registry, cluster: str) -> Configuration | None:
 
 
 async def initialise(
-    registry: Registry, cluster: str, plan: Plan, wait_ms: int = WAIT_MS
+    registry: KeyValueStore, cluster: str, plan: BootstrapPlan, wait_ms: int = WAIT_MS
 ) -> Configuration:
     """Make the first configuration, once every node of the plan has published and all are empty.
 
     Where there is one it is left as it is; its cluster id tells whether this plan made it. Waits up
     to `wait_ms` for the nodes. Raises `InitialiseError` naming those that are missing or
-    not empty; `RegistryError` where etcd is away.
+    not empty; `EtcdRequestError` where etcd is away.
     """
     if not plan.sites.get(plan.active_site):
         raise InitialiseError(f"the active site {plan.active_site!r} has no nodes")
@@ -93,10 +100,10 @@ async def initialise(
                 "are these nodes running?"
             )
         else:
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
 
 
-def _configuration(plan: Plan, nodes: Mapping[str, NodeRecord]) -> Configuration:
+def _configuration(plan: BootstrapPlan, nodes: Mapping[str, NodeRecord]) -> Configuration:
     """The first configuration. Raises `InitialiseError` unless every node fits and is empty."""
     sites = {site: [nodes[name] for name in names] for site, names in plan.sites.items()}
     planned = [node for there in sites.values() for node in there]
@@ -124,18 +131,18 @@ def _configuration(plan: Plan, nodes: Mapping[str, NodeRecord]) -> Configuration
         raise InitialiseError(str(problem)) from problem
 
 
-class Order(msgspec.Struct, frozen=True):
+class BootstrapRequest(msgspec.Struct, frozen=True):
     """The plan, and where etcd is reached; `tls` is the folder of the operator's certificate."""
 
     cluster: str
     etcd: tuple[str, ...]
     deadline_ms: int
     tls: str
-    plan: Plan
+    plan: BootstrapPlan
 
 
-async def _obey(order: Order) -> Configuration:
-    registry = Etcd(order.etcd, order.deadline_ms, credentials(order.tls))
+async def _bootstrap(order: BootstrapRequest) -> Configuration:
+    registry = EtcdClient(order.etcd, order.deadline_ms, credentials(order.tls))
     try:
         return await initialise(registry, order.cluster, order.plan)
     finally:
@@ -143,9 +150,9 @@ async def _obey(order: Order) -> Configuration:
 
 
 if __name__ == "__main__":
-    order = msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Order)
+    order = msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=BootstrapRequest)
     try:
-        made = asyncio.run(_obey(order))
-    except (InitialiseError, RegistryError) as problem:
+        made = asyncio.run(_bootstrap(order))
+    except (InitialiseError, EtcdRequestError) as problem:
         sys.exit(str(problem))
     print("made" if made.cluster_id == order.plan.cluster_id else "was there already")

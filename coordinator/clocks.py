@@ -21,7 +21,7 @@ def steady_ms() -> float:
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) / 1_000_000
 
 
-class Stamp(msgspec.Struct, frozen=True):
+class EventStamp(msgspec.Struct, frozen=True):
     """`at_ms` is the sender's wall clock (Unix milliseconds); no other stamp has this `serial`
     (without a slash)."""
 
@@ -29,12 +29,12 @@ class Stamp(msgspec.Struct, frozen=True):
     serial: str
 
 
-def stamp() -> Stamp:
+def stamp() -> EventStamp:
     """A new one, of now."""
-    return Stamp(wall_ms(), secrets.token_hex(8))
+    return EventStamp(wall_ms(), secrets.token_hex(8))
 
 
-async def comes(event: asyncio.Event, within_s: float) -> bool:
+async def wait_for_event(event: asyncio.Event, within_s: float) -> bool:
     """Wait for `event`, `within_s` seconds at most: did it come?
 
     Whoever is cancelled meanwhile ends, which `asyncio.wait_for` forgets before Python 3.12 where

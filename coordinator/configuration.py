@@ -87,7 +87,7 @@ class Configuration(msgspec.Struct, frozen=True):
 
     def to_json(self) -> bytes:
         """Canonical bytes for etcd."""
-        written = _Written(
+        written = _StoredConfiguration(
             self.cluster_id,
             self.active_site,
             {site: set(map(str, members)) for site, members in self.in_sync.items()},
@@ -101,7 +101,7 @@ class Configuration(msgspec.Struct, frozen=True):
     def from_json(cls, data: bytes) -> Configuration:
         """The inverse of `to_json`. Raises `ConfigurationError` on anything else."""
         try:
-            written = msgspec.json.decode(data, type=_Written)
+            written = msgspec.json.decode(data, type=_StoredConfiguration)
             return cls(
                 written.cluster_id,
                 written.active_site,
@@ -116,7 +116,7 @@ class Configuration(msgspec.Struct, frozen=True):
             raise ConfigurationError(f"not a configuration record: {problem}") from problem
 
 
-class _Written(msgspec.Struct, frozen=True):
+class _StoredConfiguration(msgspec.Struct, frozen=True):
     """A configuration in etcd; each replica is written node/disk."""
 
     cluster_id: str

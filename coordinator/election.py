@@ -26,12 +26,12 @@ from coordinator.records import LeaderRecord
 from coordinator.transactions import (
     Answered,
     Confirm,
+    EtcdState,
     LeaderChanged,
     NotDone,
     Output,
     PutLeader,
     ReadBack,
-    Seen,
     Unknown,
 )
 
@@ -107,7 +107,7 @@ class Campaigns:
             self._awaited = None
         return attempt
 
-    def answered(self, nonce: str, seen: Seen, out: Output) -> None:
+    def answered(self, nonce: str, seen: EtcdState, out: Output) -> None:
         """The transaction, or a read after it, showed `seen`, which was not a win."""
         attempt = self._able.get(nonce)
         if attempt is None:
@@ -207,7 +207,12 @@ class ConfigurationChanges:
         out.requests.append(request)
 
     def answered(
-        self, request: ChangeConfiguration, succeeded: bool, seen: Seen, now_ms: int, out: Output
+        self,
+        request: ChangeConfiguration,
+        succeeded: bool,
+        seen: EtcdState,
+        now_ms: int,
+        out: Output,
     ) -> None:
         """The transaction, or a read after it, has shown what etcd holds."""
         if request.change not in self._open:
@@ -276,7 +281,7 @@ Input = (
     | Answered
     | NotDone
     | Unknown
-    | Seen
+    | EtcdState
     | LeaderChanged
     | ConfigurationSeen
     | LeaseGranted
@@ -345,7 +350,7 @@ class Election:
         self._now_ms = now_ms
         out = Output()
         match said:
-            case Seen():
+            case EtcdState():
                 self._see(said, out)
             case LeaderChanged(revision, epoch, leader):
                 self._see_leader(revision, epoch, leader, out)
@@ -397,7 +402,7 @@ class Election:
 
     # --- What etcd holds ----------------------------------------------------------------------
 
-    def _see(self, seen: Seen, out: Output) -> None:
+    def _see(self, seen: EtcdState, out: Output) -> None:
         self._see_leader(seen.revision, seen.epoch, seen.leader, out)
         if seen.configuration is not None:
             self._see_configuration(seen.configuration_revision, seen.configuration, out)

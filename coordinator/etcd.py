@@ -19,11 +19,12 @@ from typing import Any, Final
 import grpc.aio
 from aetcd import rpc
 
-from coordinator.etcd_endpoints import Finder, failure, words_for
+from coordinator.etcd_endpoints import MemberSelector, describe_error, failure
 from coordinator.keyvalue import (
     Changed,
     Compacted,
     Delete,
+    EtcdRequestError,
     Get,
     KeyValue,
     Listing,
@@ -32,7 +33,6 @@ from coordinator.keyvalue import (
     OutcomeUnknown,
     Put,
     QuotaExceeded,
-    RegistryError,
     Unavailable,
     Unchanged,
     UnsupportedVersion,
@@ -98,7 +98,7 @@ class Member:
 class Stream:
     """A call in both directions at `member`, which ends when another one is in use."""
 
-    def __init__(self, call: Any, finder: Finder[Member], member: Member) -> None:
+    def __init__(self, call: Any, finder: MemberSelector[Member], member: Member) -> None:
         self._call = call
         self._finder = finder
         self._member = member
@@ -113,7 +113,7 @@ class Stream:
                 raise self._lost("timed out")
             answer = task.result()
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError) as problem:
-            raise self._lost(words_for(problem)) from problem
+            raise self._lost(describe_error(problem)) from problem
         finally:
             task.cancel()
         if answer is grpc.aio.EOF:
@@ -140,7 +140,9 @@ class Stream:
 class WatchStream(Stream):
     """One watch, which delivers the events from revision `start` on."""
 
-    def __init__(self, call: Any, finder: Finder[Member], member: Member, start: int) -> None:
+    def __init__(
+        self, call: Any, finder: MemberSelector[Member], member: Member, start: int
+    ) -> None:
         super().__init__(call, finder, member)
         self._start = start
         self._reading: asyncio.Task[Any] | None = None
@@ -189,7 +191,9 @@ class WatchStream(Stream):
 class RenewalStream(Stream):
     """Renewals of one lease."""
 
-    def __init__(self, call: Any, finder: Finder[Member], member: Member, lease: int) -> None:
+    def __init__(
+        self, call: Any, finder: MemberSelector[Member], member: Member, lease: int
+    ) -> None:
         super().__init__(call, finder, member)
         self._renewal = rpc.LeaseKeepAliveRequest(ID=lease)
 
@@ -207,7 +211,7 @@ VERSION_MIN: Final = (3, 5, 16)
 _HAS_LEADER: Final = (("hasleader", "true"),)
 """Whoever has no leader refuses at once: etcd looks before it begins (its rpc interceptor)."""
 
-_LOOK: Final = rpc.RangeRequest(key=b"/kessai", count_only=True)
+_HEALTH_CHECK: Final = rpc.RangeRequest(key=b"/kessai", count_only=True)
 """Linearizable, so it is answered only by a member that has heard of a majority after it came."""
 
 _TRIES: Final = 2
@@ -215,11 +219,11 @@ _TRIES: Final = 2
 
 _FULL_REPORT_INTERVAL_S: Final = 60.0
 
-_SOON: Final = 1 / 8
+_HEDGE_FRACTION: Final = 1 / 8
 """The share of the deadline after which a member that says nothing is not waited for alone."""
 
 
-class Registry:
+class EtcdClient:
     """An etcd cluster, reached through whichever of its endpoints answers: the first one, to begin.
 
     `deadline_ms` bounds one request to one member, and before it the search for one that answers.
@@ -233,7 +237,7 @@ class Registry:
             raise ValueError("an etcd cluster has at least one endpoint")
         self._members = [Member(endpoint, tls) for endpoint in endpoints]
         self._deadline_s = deadline_ms / 1000
-        self._finder = Finder(self._members, self._look, self._deadline_s * _SOON)
+        self._finder = MemberSelector(self._members, self._look, self._deadline_s * _HEDGE_FRACTION)
         self._next_full_report = 0.0
         self.on_full: Callable[[str], None] = lambda reason: None
         """Called when etcd rejects a request for lack of space, at most once a minute."""
@@ -337,14 +341,14 @@ class Registry:
         return RenewalStream(call, self._finder, member, lease)
 
     async def _look(self, member: Member) -> None:
-        """Does it serve? Raises `RegistryError`, within the deadline."""
+        """Does it serve? Raises `EtcdRequestError`, within the deadline."""
         member.renew()
         try:
             async with asyncio.timeout(self._deadline_s):
                 if not await member.connect(self._deadline_s):
                     raise Unavailable(f"etcd at {member.endpoint}: connection failed")
                 await self._check(member)
-                await member.kv.Range(_LOOK, metadata=_HAS_LEADER)
+                await member.kv.Range(_HEALTH_CHECK, metadata=_HAS_LEADER)
         except TimeoutError:
             raise Unavailable(f"etcd at {member.endpoint}: timed out") from None
         except grpc.aio.AioRpcError as problem:
@@ -369,7 +373,7 @@ class Registry:
         member.checked = True
 
     async def _ask(self, method: Callable[[Member], Any], request: Any, *, repeat: bool) -> Any:
-        trouble: RegistryError = Unavailable("no etcd member was asked")
+        trouble: EtcdRequestError = Unavailable("no etcd member was asked")
         for _ in range(_TRIES):
             member = await self._finder.serving()
             try:

@@ -18,15 +18,15 @@ import grpc.aio
 
 from coordinator.keyvalue import (
     Compacted,
+    EtcdRequestError,
     LeaseGone,
     OutcomeUnknown,
     QuotaExceeded,
     Refused,
-    RegistryError,
     Unavailable,
 )
 
-_ELSEWHERE: Final = frozenset(
+_TRANSIENT_CODES: Final = frozenset(
     {
         grpc.StatusCode.UNAVAILABLE,
         grpc.StatusCode.DEADLINE_EXCEEDED,
@@ -38,10 +38,10 @@ _ELSEWHERE: Final = frozenset(
         grpc.StatusCode.DATA_LOSS,
     }
 )
-_NEVER_BEGUN: Final = ("etcdserver: no leader", "etcdserver: too many requests")
+_NOT_EXECUTED: Final = ("etcdserver: no leader", "etcdserver: too many requests")
 
 
-def failure(problem: grpc.aio.AioRpcError, endpoint: str) -> RegistryError:
+def failure(problem: grpc.aio.AioRpcError, endpoint: str) -> EtcdRequestError:
     """What a failed call means for the request. In doubt, its outcome is unknown."""
     code, details = problem.code(), problem.details() or ""
     words = f"etcd at {endpoint}: {details or code.name}"
@@ -51,14 +51,14 @@ def failure(problem: grpc.aio.AioRpcError, endpoint: str) -> RegistryError:
         return Compacted(words)
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED and "database space exceeded" in details:
         return QuotaExceeded(f"{words} (NOSPACE); failover is impossible until etcd has space")
-    if code not in _ELSEWHERE:
+    if code not in _TRANSIENT_CODES:
         return Refused(words)
-    if details in _NEVER_BEGUN:
+    if details in _NOT_EXECUTED:
         return Unavailable(words)
     return OutcomeUnknown(words)
 
 
-def words_for(problem: Exception) -> str:
+def describe_error(problem: Exception) -> str:
     """A stream's failure in a few words, for people."""
     if isinstance(problem, grpc.aio.AioRpcError):
         return problem.details() or problem.code().name
@@ -67,7 +67,7 @@ def words_for(problem: Exception) -> str:
 
 M = TypeVar("M")
 
-LOOK_EVERY_S: Final = 0.25
+CHECK_INTERVAL_S: Final = 0.25
 """How often the member in use is looked at while something is wrong."""
 
 FRESH_S: Final = 2.0
@@ -75,10 +75,10 @@ FRESH_S: Final = 2.0
 coordinators report, more often than that."""
 
 
-class Finder(Generic[M]):
+class MemberSelector(Generic[M]):
     """The members of one etcd cluster, of which one is in use: the first one, to begin.
 
-    `look` returns when a member has answered, and raises `RegistryError` when it has not, in
+    `look` returns when a member has answered, and raises `EtcdRequestError` when it has not, in
     bounded time. The others are looked at `soon_s` after the one in use. Made and used on one
     running event loop.
     """
@@ -124,7 +124,7 @@ class Finder(Generic[M]):
             await self._closely.wait()
             with contextlib.suppress(Unavailable):
                 await self._found()
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(CHECK_INTERVAL_S)
 
     def heard(self, member: M) -> None:
         """`member` has answered a request, which is as good as a look."""
@@ -169,7 +169,7 @@ class Finder(Generic[M]):
                 task.cancel()
             ended = await asyncio.gather(*looks, return_exceptions=True)
         if found is None:
-            reasons = [str(problem) for problem in ended if isinstance(problem, RegistryError)]
+            reasons = [str(problem) for problem in ended if isinstance(problem, EtcdRequestError)]
             raise Unavailable("; ".join(reasons))
         self._use(found)
         return found
@@ -194,7 +194,7 @@ async def _first(looks: dict[asyncio.Task[None], M], within_s: float | None) -> 
                     problem = task.exception()
                     if problem is None:
                         return looks[task]
-                    if not isinstance(problem, RegistryError):
+                    if not isinstance(problem, EtcdRequestError):
                         raise problem
     return None
 

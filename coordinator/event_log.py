@@ -15,8 +15,15 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
-from coordinator.clocks import comes
-from coordinator.keyvalue import Delete, KeyValue, OutcomeUnknown, Put, Registry, RegistryError
+from coordinator.clocks import wait_for_event
+from coordinator.keyvalue import (
+    Delete,
+    EtcdRequestError,
+    KeyValue,
+    KeyValueStore,
+    OutcomeUnknown,
+    Put,
+)
 from coordinator.records import EventRecord, Keys
 
 EVENTS_KEPT: Final = 500
@@ -37,7 +44,7 @@ _RETRY_S: Final = (0.1, 0.2, 0.5)
 _TRIES: Final = 3
 
 
-class Recorder:
+class EventRecorder:
     """Writes what `source`, standing in `site`, has to say. `run` it on the loop that says it.
 
     `clock_ms` is the wall clock, in Unix milliseconds.
@@ -45,7 +52,7 @@ class Recorder:
 
     def __init__(
         self,
-        registry: Registry,
+        registry: KeyValueStore,
         keys: Keys,
         source: str,
         site: str,
@@ -73,7 +80,7 @@ class Recorder:
         if len(self._waiting) >= WAITING_MAX:
             self._dropped += 1
             return
-        self._own_up()
+        self._report_dropped()
         self._queue(kind, why, epoch, index)
 
     async def run(self) -> None:
@@ -84,28 +91,28 @@ class Recorder:
             batch = tuple(islice(self._waiting, _BATCH))
             try:
                 await self._registry.transact((), batch)
-            except RegistryError:
+            except EtcdRequestError:
                 await asyncio.sleep(_RETRY_S[min(failures, len(_RETRY_S) - 1)])
                 failures += 1
                 continue
             failures = 0
             for _ in batch:
                 self._waiting.popleft()
-            self._own_up()
+            self._report_dropped()
             if not self._waiting:
                 self._news.clear()
                 self._empty.set()
             self._written += len(batch)
             if self._written >= _PRUNE_EVERY:
-                with contextlib.suppress(RegistryError):
+                with contextlib.suppress(EtcdRequestError):
                     await _prune(self._registry, self._keys)
                     self._written = 0
 
     async def flush(self, within_s: float = FLUSH_S) -> bool:
         """Wait until etcd has everything, `within_s` seconds at most. Did it get it?"""
-        return await comes(self._empty, within_s)
+        return await wait_for_event(self._empty, within_s)
 
-    def _own_up(self) -> None:
+    def _report_dropped(self) -> None:
         """Say how much was dropped, once there is room to."""
         if self._dropped:
             dropped, self._dropped = self._dropped, 0
@@ -125,14 +132,14 @@ class Recorder:
         self._empty.clear()
 
 
-async def events(registry: Registry, cluster: str) -> list[EventRecord]:
-    """The newest events, oldest first; what cannot be read is left out. Raises `RegistryError`."""
+async def events(registry: KeyValueStore, cluster: str) -> list[EventRecord]:
+    """The newest events, oldest first; invalid ones are skipped. Raises `EtcdRequestError`."""
     pairs = (await _all(registry, Keys(cluster)))[-EVENTS_KEPT:]
     return [event for pair in pairs if (event := EventRecord.from_json(pair.value)) is not None]
 
 
-async def record(registry: Registry, cluster: str, event: EventRecord) -> None:
-    """Write one event, for those who have no `Recorder`. Raises `RegistryError`.
+async def record(registry: KeyValueStore, cluster: str, event: EventRecord) -> None:
+    """Write one event, for those who have no `EventRecorder`. Raises `EtcdRequestError`.
 
     An unknown outcome is settled by writing the same again, a few times at most.
     """
@@ -146,17 +153,17 @@ async def record(registry: Registry, cluster: str, event: EventRecord) -> None:
             if attempt == _TRIES - 1:
                 raise
             await asyncio.sleep(_RETRY_S[attempt])
-    with contextlib.suppress(RegistryError):
+    with contextlib.suppress(EtcdRequestError):
         await _prune(registry, keys)
 
 
-async def _prune(registry: Registry, keys: Keys) -> None:
+async def _prune(registry: KeyValueStore, keys: Keys) -> None:
     """Delete all but the newest `EVENTS_KEPT`."""
     old = [Delete(pair.key) for pair in (await _all(registry, keys))[:-EVENTS_KEPT]]
     for start in range(0, len(old), _BATCH):
         await registry.transact((), old[start : start + _BATCH])
 
 
-async def _all(registry: Registry, keys: Keys) -> list[KeyValue]:
+async def _all(registry: KeyValueStore, keys: Keys) -> list[KeyValue]:
     """In the order of time, with which the keys begin."""
     return sorted((await registry.list(keys.events)).pairs, key=lambda pair: pair.key)

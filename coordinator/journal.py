@@ -76,7 +76,7 @@ class Journal:
         return True
 
 
-def complain(words: str) -> None:
+def print_error(words: str) -> None:
     """Tell whoever started this process, on standard error, if that can be written."""
     with contextlib.suppress(OSError, ValueError):
         print(words, file=sys.stderr, flush=True)

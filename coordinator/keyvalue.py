@@ -1,6 +1,6 @@
 """What the project asks of etcd, and in which words: transactions, leases, watches.
 
-Pure. `coordinator.etcd` is the `Registry` over gRPC, and tells more about each call; the simulator
+Pure. `coordinator.etcd` is the `KeyValueStore` over gRPC, and tells more about each call; the simulator
 has one in virtual time.
 """
 
@@ -12,15 +12,15 @@ from typing import Protocol
 import msgspec
 
 
-class RegistryError(Exception):
+class EtcdRequestError(Exception):
     """A request to etcd that brought no answer to build on."""
 
 
-class Unavailable(RegistryError):
+class Unavailable(EtcdRequestError):
     """Definite: the request was never handed to a server, or a server refused to begin it."""
 
 
-class OutcomeUnknown(RegistryError):
+class OutcomeUnknown(EtcdRequestError):
     """Ambiguous: the request may have been carried out, or may still be. Read back (E3, S4)."""
 
 
@@ -28,7 +28,7 @@ class QuotaExceeded(OutcomeUnknown):
     """etcd is full. Still ambiguous: the write that crosses the quota is applied and yet fails."""
 
 
-class Refused(RegistryError):
+class Refused(EtcdRequestError):
     """Definite: etcd looked at the request and will not do it; trying again changes nothing."""
 
 
@@ -36,11 +36,11 @@ class LeaseGone(Refused):
     """Definite: the lease named in the request does not exist any more."""
 
 
-class UnsupportedVersion(RegistryError):
+class UnsupportedVersion(EtcdRequestError):
     """A member runs an etcd too old to be trusted; the message names endpoint and version."""
 
 
-class Compacted(RegistryError):
+class Compacted(EtcdRequestError):
     """The history asked for is gone: list again."""
 
 
@@ -106,7 +106,7 @@ class Outcome(msgspec.Struct, frozen=True):
     found: dict[str, KeyValue]
 
 
-class Watching(Protocol):
+class Watch(Protocol):
     """A watch of a prefix, from a revision on."""
 
     async def read(self, within_s: float) -> tuple[Changed, ...] | None:
@@ -125,7 +125,7 @@ class Watching(Protocol):
         """End it."""
 
 
-class Renewing(Protocol):
+class LeaseRenewals(Protocol):
     """Renewals of one lease."""
 
     async def renew(self, within_s: float) -> float:
@@ -135,7 +135,7 @@ class Renewing(Protocol):
         """End it; the lease lives on for its time."""
 
 
-class Registry(Protocol):
+class KeyValueStore(Protocol):
     """An etcd cluster."""
 
     @property
@@ -175,10 +175,10 @@ class Registry(Protocol):
     async def revoke(self, lease: int) -> None:
         """End a lease and all keys bound to it. Raises as `transact`; `LeaseGone` if it had."""
 
-    async def watch(self, prefix: str, start: int) -> Watching:
+    async def watch(self, prefix: str, start: int) -> Watch:
         """Watch `prefix` from revision `start` on. Raises `Unavailable`."""
 
-    async def renewals(self, lease: int) -> Renewing:
+    async def renewals(self, lease: int) -> LeaseRenewals:
         """A stream of renewals of `lease`. Raises `Unavailable`."""
 
     async def close(self) -> None:

@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from coordinator.clocks import comes
-from coordinator.keyvalue import Registry, RegistryError, Renewing
+from coordinator.clocks import wait_for_event
+from coordinator.keyvalue import EtcdRequestError, KeyValueStore, LeaseRenewals
 from coordinator.watch import BACKOFF_S
 
 
@@ -24,7 +24,7 @@ class LeaseKeeper:
 
     def __init__(
         self,
-        registry: Registry,
+        registry: KeyValueStore,
         ttl_s: int,
         granted: Callable[[int], None],
         gone: Callable[[int], None],
@@ -54,7 +54,7 @@ class LeaseKeeper:
             self._gone(lost)
 
     async def release(self) -> None:
-        """Give the lease back, so that its keys go at once. Raises `RegistryError`."""
+        """Give the lease back, so that its keys go at once. Raises `EtcdRequestError`."""
         lease, self.lease = self.lease, 0
         if lease:
             await self._registry.revoke(lease)
@@ -64,7 +64,7 @@ class LeaseKeeper:
         while True:
             try:
                 self.lease, ttl_s = await self._registry.grant(self._ttl_s)
-            except RegistryError:
+            except EtcdRequestError:
                 self.reachable = False
                 # A grant that was carried out unheard leaves a lease that nobody renews.
                 await asyncio.sleep(BACKOFF_S[min(failures, len(BACKOFF_S) - 1)])
@@ -76,17 +76,17 @@ class LeaseKeeper:
 
     async def _keep(self, ttl_s: float) -> None:
         """Renew until etcd says that the lease is gone."""
-        stream: Renewing | None = None
+        stream: LeaseRenewals | None = None
         failures = 0
         pause_s = ttl_s / 3
         try:
             while True:
-                if await comes(self._denied, pause_s):
+                if await wait_for_event(self._denied, pause_s):
                     return
                 try:
                     stream = stream or await self._registry.renewals(self.lease)
                     left_s = await stream.renew(ttl_s / 4)
-                except RegistryError:
+                except EtcdRequestError:
                     self.reachable = False
                     if stream is not None:
                         stream.close()

@@ -6,14 +6,16 @@ so none can commit after `pause` has returned.
 
 from __future__ import annotations
 
-from coordinator.clocks import Stamp
+from coordinator.clocks import EventStamp
 from coordinator.event_log import WHY_MAX
-from coordinator.keyvalue import Delete, Put, Registry, Unchanged
+from coordinator.keyvalue import Delete, KeyValueStore, Put, Unchanged
 from coordinator.records import EventRecord, Keys, PauseRecord
 
 
-async def pause(registry: Registry, cluster: str, by: str, reason: str, stamp: Stamp) -> bool:
-    """Returns False if failover was already paused. Raises `RegistryError`."""
+async def pause(
+    registry: KeyValueStore, cluster: str, by: str, reason: str, stamp: EventStamp
+) -> bool:
+    """Returns False if failover was already paused. Raises `EtcdRequestError`."""
     keys, reason = Keys(cluster), reason[:WHY_MAX]
     writes = (
         Put(keys.pause, PauseRecord(by, stamp.at_ms, reason).to_json()),
@@ -22,13 +24,13 @@ async def pause(registry: Registry, cluster: str, by: str, reason: str, stamp: S
     return (await registry.transact((Unchanged(keys.pause, 0),), writes)).succeeded
 
 
-async def resume(registry: Registry, cluster: str, by: str, stamp: Stamp) -> bool:
-    """Returns False if failover was not paused. Raises `RegistryError`."""
+async def resume(registry: KeyValueStore, cluster: str, by: str, stamp: EventStamp) -> bool:
+    """Returns False if failover was not paused. Raises `EtcdRequestError`."""
     keys = Keys(cluster)
     writes = (Delete(keys.pause), _event(keys, by, "failover-resumed", "pause removed", stamp))
     return not (await registry.transact((Unchanged(keys.pause, 0),), (), writes)).succeeded
 
 
-def _event(keys: Keys, by: str, kind: str, why: str, stamp: Stamp) -> Put:
+def _event(keys: Keys, by: str, kind: str, why: str, stamp: EventStamp) -> Put:
     event = EventRecord(stamp.at_ms, by, "", kind, 0, 0, why)
     return Put(keys.event(stamp.at_ms, by, stamp.serial), event.to_json())

@@ -14,15 +14,15 @@ from coordinator import transactions
 from coordinator.configuration import ReplicaId
 from coordinator.election import Election, Input, LeaseGranted, LeaseLost, Ticked
 from coordinator.election_messages import ElectionEvent, ElectionRequest
-from coordinator.event_log import Recorder
+from coordinator.event_log import EventRecorder
 from coordinator.keyvalue import (
     Changed,
+    EtcdRequestError,
     Get,
+    KeyValueStore,
     LeaseGone,
     Listing,
     OutcomeUnknown,
-    Registry,
-    RegistryError,
 )
 from coordinator.lease import LeaseKeeper
 from coordinator.records import Keys, NodeRecord, written
@@ -37,7 +37,7 @@ class Publisher:
     """Keeps `record` under `key`, bound to the lease of now. `deny` hears of one that is gone."""
 
     def __init__(
-        self, registry: Registry, key: str, record: NodeRecord, deny: Callable[[int], None]
+        self, registry: KeyValueStore, key: str, record: NodeRecord, deny: Callable[[int], None]
     ) -> None:
         self._registry = registry
         self._key = key
@@ -70,7 +70,7 @@ class Publisher:
                 await self._registry.put(self._key, self._record.to_json(), lease)
             except LeaseGone:
                 self._deny(lease)  # bind() follows
-            except RegistryError:
+            except EtcdRequestError:
                 # Writing the same once more does no harm, whatever became of this one.
                 self._news.set()
                 await asyncio.sleep(RETRY_S)
@@ -95,7 +95,7 @@ class Session:
 
     def __init__(
         self,
-        registry: Registry,
+        registry: KeyValueStore,
         cluster: str,
         me: NodeRecord,
         lease_ms: int,
@@ -121,7 +121,7 @@ class Session:
         self._lease = LeaseKeeper(registry, -(-lease_ms // 1000), self._granted, self._lost)
         self._watcher = Watcher(self._registry, self._keys.prefix, self._deliver, deadline_ms)
         self._publisher = Publisher(registry, self._keys.node(me.node), me, self._lease.deny)
-        self._recorder = Recorder(registry, self._keys, me.node, me.site, clock_ms)
+        self._recorder = EventRecorder(registry, self._keys, me.node, me.site, clock_ms)
         self._deadline_s = deadline_ms / 1000
         self._inbox: deque[Input] = deque()
         self._stepping = False
@@ -177,7 +177,7 @@ class Session:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        with contextlib.suppress(RegistryError, TimeoutError):
+        with contextlib.suppress(EtcdRequestError, TimeoutError):
             async with asyncio.timeout(self._deadline_s):
                 await self._lease.release()
 
@@ -188,7 +188,7 @@ class Session:
     async def promotion_epoch(self) -> int:
         """The epoch at which a promotion with loss holds the leader key now (X4); 0 for none.
 
-        Raises `RegistryError`.
+        Raises `EtcdRequestError`.
         """
         outcome = await self._registry.transact((), (Get(self._keys.leader),))
         seen = transactions.seen_in_outcome(self._keys, outcome)
@@ -250,7 +250,7 @@ class Session:
             result = Answered(request, outcome.succeeded, seen)
         except OutcomeUnknown as problem:
             result = Unknown(request, str(problem))
-        except RegistryError as problem:
+        except EtcdRequestError as problem:
             if isinstance(problem, LeaseGone) and isinstance(request, PutLeader):
                 self._lease.deny(request.lease)
             result = NotDone(request, str(problem))

@@ -33,7 +33,7 @@ def dump(settings: msgspec.Struct) -> bytes:
     return msgspec.json.format(msgspec.json.encode(settings), indent=2)
 
 
-def over_each(address: str, paths: Iterable[str]) -> tuple[str, ...]:
+def path_addresses(address: str, paths: Iterable[str]) -> tuple[str, ...]:
     """`host:port`, then the same port at each of the host's other IP addresses: a host may be wired
     to more than one network."""
     return (address, *(join_address(path, split_address(address)[1]) for path in paths))

@@ -12,20 +12,20 @@ from typing import Final
 
 import msgspec
 
-from coordinator.clocks import Stamp
+from coordinator.clocks import EventStamp
 from coordinator.configuration import Configuration, SwitchRefused, plan
 from coordinator.keyvalue import (
     Delete,
+    EtcdRequestError,
     Get,
+    KeyValueStore,
     OutcomeUnknown,
     Put,
-    Registry,
-    RegistryError,
     Unavailable,
     Unchanged,
 )
 from coordinator.records import EventRecord, Keys, LeaderRecord
-from coordinator.transactions import Seen, seen_in_outcome
+from coordinator.transactions import EtcdState, seen_in_outcome
 
 _ATTEMPTS: Final = 5
 """How often a switch is sent, or read back, before its outcome is left unknown."""
@@ -41,13 +41,13 @@ class Switched(msgspec.Struct, frozen=True):
 
 
 async def switch(
-    registry: Registry,
+    registry: KeyValueStore,
     cluster: str,
     to: str,
     *,
     by: str,
     why: str,
-    stamp: Stamp,
+    stamp: EventStamp,
     place: str = "",
     revision: int = 0,
     automatic: bool = False,
@@ -74,11 +74,13 @@ async def switch(
     return await _send(registry, keys, seen.configuration_revision, planned, event, stamp, *guards)
 
 
-async def take_key(registry: Registry, cluster: str, site: str, *, by: str, stamp: Stamp) -> int:
+async def take_key(
+    registry: KeyValueStore, cluster: str, site: str, *, by: str, stamp: EventStamp
+) -> int:
     """Take the leader key away from whoever holds it; its revision is the epoch to fence with (X4).
 
     As long as the key stays there nobody leads anew, which `promote_with_loss` then relies on. Left
-    behind, it is suspected and replaced like that of any silent leader. Raises `RegistryError`.
+    behind, it is suspected and replaced like that of any silent leader. Raises `EtcdRequestError`.
     """
     record = LeaderRecord("", "", site, "", f"promotion/{by}/{stamp.serial}")
     key = Keys(cluster).leader
@@ -93,14 +95,14 @@ async def take_key(registry: Registry, cluster: str, site: str, *, by: str, stam
     raise AssertionError("the last attempt returns or raises")
 
 
-async def return_key(registry: Registry, cluster: str, epoch: int) -> None:
-    """Give the leader key taken at `epoch` free, if it is still that. Raises `RegistryError`."""
+async def return_key(registry: KeyValueStore, cluster: str, epoch: int) -> None:
+    """Give the leader key taken at `epoch` free, if it is still that. Raises `EtcdRequestError`."""
     key = Keys(cluster).leader
     await registry.transact((Unchanged(key, epoch),), (Delete(key),))
 
 
 async def promote_with_loss(
-    registry: Registry,
+    registry: KeyValueStore,
     cluster: str,
     revision: int,
     configuration: Configuration,
@@ -108,7 +110,7 @@ async def promote_with_loss(
     epoch: int,
     by: str,
     why: str,
-    stamp: Stamp,
+    stamp: EventStamp,
 ) -> Switched:
     """Put what `configuration.plan_with_loss` made of the configuration at `revision` (X4).
 
@@ -124,12 +126,12 @@ async def promote_with_loss(
 
 
 async def _send(
-    registry: Registry,
+    registry: KeyValueStore,
     keys: Keys,
     revision: int,
     planned: Configuration,
     event: EventRecord,
-    stamp: Stamp,
+    stamp: EventStamp,
     *more: Unchanged,
 ) -> Switched:
     """The guarded transaction. After an unknown outcome it is sent again, which is the read too.
@@ -144,7 +146,7 @@ async def _send(
         Put(note, event.to_json()),
     )
     look = (Get(keys.configuration), Get(note), *(Get(guard.key) for guard in more))
-    trouble: RegistryError | None = None
+    trouble: EtcdRequestError | None = None
     for _ in range(_ATTEMPTS):
         try:
             outcome = await registry.transact(guards, make, look)
@@ -168,7 +170,7 @@ async def _send(
     ) from trouble
 
 
-def _overtaken(planned: Configuration, revision: int, seen: Seen) -> str:
+def _overtaken(planned: Configuration, revision: int, seen: EtcdState) -> str:
     """Why the guard failed: somebody else's switch, or any other change."""
     now = seen.configuration_revision
     if now == revision:

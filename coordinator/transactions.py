@@ -93,7 +93,7 @@ def transaction(keys: Keys, request: Request) -> Transaction:
 # --- Learnt -----------------------------------------------------------------------------------
 
 
-class Seen(msgspec.Struct, frozen=True):
+class EtcdState(msgspec.Struct, frozen=True):
     """Leader key and configuration as they were at `revision`, read together.
 
     `epoch` is 0 where nobody leads; `leader` is None then, and where the record cannot be read.
@@ -120,7 +120,7 @@ class Answered(msgspec.Struct, frozen=True):
 
     request: Request
     succeeded: bool
-    seen: Seen
+    seen: EtcdState
 
 
 class NotDone(msgspec.Struct, frozen=True):
@@ -137,11 +137,11 @@ class Unknown(msgspec.Struct, frozen=True):
     reason: str
 
 
-def seen_in_outcome(keys: Keys, outcome: Outcome) -> Seen:
+def seen_in_outcome(keys: Keys, outcome: Outcome) -> EtcdState:
     """What a transaction's reads found."""
     leader = outcome.found.get(keys.leader)
     configuration = outcome.found.get(keys.configuration)
-    return Seen(
+    return EtcdState(
         revision=outcome.revision,
         epoch=leader.mod_revision if leader else 0,
         leader=_leader(leader.value, leader.mod_revision) if leader else None,
@@ -150,7 +150,7 @@ def seen_in_outcome(keys: Keys, outcome: Outcome) -> Seen:
     )
 
 
-def seen_in_listing(keys: Keys, listing: Listing) -> Seen:
+def seen_in_listing(keys: Keys, listing: Listing) -> EtcdState:
     """What a listing of the cluster's prefix shows."""
     found = {pair.key: pair for pair in listing.pairs}
     return seen_in_outcome(keys, Outcome(True, listing.revision, found))

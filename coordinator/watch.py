@@ -10,12 +10,12 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from coordinator.keyvalue import Changed, Compacted, Listing, Registry, RegistryError
+from coordinator.keyvalue import Changed, Compacted, EtcdRequestError, KeyValueStore, Listing
 
-SIGN_OF_LIFE_S: Final = 1.0
+PROGRESS_INTERVAL_S: Final = 1.0
 """A stream quiet for this long is asked for its progress."""
 
-SILENCE_S: Final = 2.0
+IDLE_TIMEOUT_S: Final = 2.0
 """A stream that gives no sign of life for this long is given up, and its member doubted."""
 
 BACKOFF_S: Final = (0.05, 0.1, 0.2)
@@ -31,7 +31,7 @@ class Watcher:
 
     def __init__(
         self,
-        registry: Registry,
+        registry: KeyValueStore,
         prefix: str,
         deliver: Callable[[Listing | tuple[Changed, ...]], None],
         deadline_ms: int,
@@ -50,7 +50,7 @@ class Watcher:
                 await self._follow(await self._start())
             except Compacted:
                 self._next = None
-            except RegistryError:
+            except EtcdRequestError:
                 await asyncio.sleep(BACKOFF_S[min(self._failures, len(BACKOFF_S) - 1)])
                 self._failures += 1
 
@@ -65,10 +65,10 @@ class Watcher:
         stream = await self._registry.watch(self._prefix, start)
         quiet_s = 0.0
         try:
-            while quiet_s < SILENCE_S:
-                changes = await stream.read(SIGN_OF_LIFE_S)
+            while quiet_s < IDLE_TIMEOUT_S:
+                changes = await stream.read(PROGRESS_INTERVAL_S)
                 if changes is None:
-                    quiet_s += SIGN_OF_LIFE_S
+                    quiet_s += PROGRESS_INTERVAL_S
                     await stream.ask_progress(self._deadline_s)
                     continue
                 quiet_s = 0.0

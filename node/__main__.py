@@ -21,14 +21,14 @@ from pathlib import Path
 
 import uvloop
 
-from coordinator.journal import complain
+from coordinator.journal import print_error
 from coordinator.settings import SettingsError
 from coordinator.tls import CertificateError, Credentials, checked_credentials
 from node.process import DISK_FULL, Node
 from node.settings import Settings, load
 from node.storage import Recovered, Store, StoreFull, StoreRefused, set_aside
 
-LOOK_FOR_ROOM_S = 1.0
+DISK_FULL_RETRY_S = 1.0
 """How often a full disk is looked at again."""
 
 SWITCH_INTERVAL_S = 0.0005
@@ -57,10 +57,10 @@ def main() -> int:
         settings = load(arguments.settings)
         tls = checked_credentials(settings.tls)
         if arguments.new_disk:
-            complain(f"old data moved to: {set_aside(Path(settings.folder))}")
+            print_error(f"old data moved to: {set_aside(Path(settings.folder))}")
         store, recovered = _open(settings)
     except (CertificateError, SettingsError, StoreRefused) as problem:
-        complain(f"refused to start: {problem}")
+        print_error(f"refused to start: {problem}")
         return 2
     raise_file_limit()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
@@ -98,9 +98,9 @@ def _open(settings: Settings) -> tuple[Store, Recovered]:
             )
         except StoreFull as problem:
             if not told:
-                complain(f"waiting for disk space: {problem}")
+                print_error(f"waiting for disk space: {problem}")
             told = True
-            time.sleep(LOOK_FOR_ROOM_S)
+            time.sleep(DISK_FULL_RETRY_S)
 
 
 def _run(settings: Settings, store: Store, recovered: Recovered, tls: Credentials | None) -> int:

@@ -30,7 +30,7 @@ EXPORT_LINES: Final = 500
 LOG_BYTES: Final = 4_194_304
 """How much of the log is read at a time."""
 
-PATIENCE_S: Final = 30.0
+EXPORT_IDLE_TIMEOUT_S: Final = 30.0
 """An export whose reader takes nothing for so long ends."""
 
 
@@ -56,7 +56,7 @@ async def audit(store: Storage, node: str, at_index: int, incremental: bool = Fa
 
 
 async def export(
-    store: Storage, at_index: int, patience_s: float = PATIENCE_S
+    store: Storage, at_index: int, patience_s: float = EXPORT_IDLE_TIMEOUT_S
 ) -> AsyncIterator[list[str]]:
     """What `Engine.export` answers."""
     loop = asyncio.get_running_loop()

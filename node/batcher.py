@@ -12,8 +12,6 @@ import asyncio
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from math import inf
-from statistics import median_low
 from typing import Final
 
 import msgspec
@@ -26,70 +24,7 @@ from node.ledger.windows import AdmitAt
 from node.replication.interface import NotProposed as CoreNotProposed
 from node.replication.interface import Placed
 from node.settings import Limits
-
-AHEAD_MS: Final = 5000
-"""So far a wall clock may run ahead and still be believed: time services set clocks by less."""
-
-
-class Stamps:
-    """Gives stamps while this node leads, and learns from those of others while it follows."""
-
-    def __init__(
-        self,
-        clock_ms: Callable[[], int],
-        steady_ms: Callable[[], float],
-        alarm: Callable[[str], None],
-    ) -> None:
-        """`clock_ms` is the wall clock; `steady_ms` is never set, and goes on while the machine is
-        suspended. `alarm` is told once when the wall clock is not believed any more.
-        """
-        self._clock_ms = clock_ms
-        self._steady_ms = steady_ms
-        self._alarm = alarm
-        self._offset_ms = -inf  # from the steady clock to the right time
-        self._others: dict[str, float] = {}  # the same by the clocks of others
-        self._doubted = False
-        self.last_ms = 0
-
-    def next(self) -> int:
-        """The stamp of an entry that is made now."""
-        wall_ms, steady_ms = self._clock_ms(), self._steady_ms()
-        if self._offset_ms == -inf:
-            self._offset_ms = max(self._believed(wall_ms - steady_ms), self.last_ms - steady_ms)
-        due_ms = int(steady_ms + self._offset_ms)
-        ahead_ms = wall_ms - due_ms
-        if ahead_ms > AHEAD_MS:
-            if not self._doubted:
-                self._alarm(
-                    f"the wall clock is {ahead_ms // 1000} s ahead of the log's time: timestamps "
-                    "follow the monotonic clock instead"
-                )
-            wall_ms = due_ms
-        self._doubted = ahead_ms > AHEAD_MS
-        self.last_ms = max(self.last_ms, wall_ms)
-        return self.last_ms
-
-    def seen(self, stamp_ms: int) -> None:
-        """An entry with this stamp is applied: no later one may have less."""
-        self.last_ms = max(self.last_ms, stamp_ms)
-
-    def told(self, who: str, wall_ms: int) -> None:
-        """The wall clock of `who` shows this now."""
-        self._others[who] = wall_ms - self._steady_ms()
-
-    def _believed(self, own_ms: float) -> float:
-        """Which offset to begin with where no leader's stamp has been heard: the whole cluster may
-        have been off for days, so the log's last one tells nothing."""
-        others = self._others.values()
-        if not others or any(abs(own_ms - each) <= AHEAD_MS for each in others):
-            return own_ms
-        return median_low([own_ms, *others])  # of two the earlier: time can be put on, not back
-
-    def heard(self, stamp_ms: int) -> None:
-        """Another leader has stamped this just now: should this node lead, that time goes on. If
-        that one's clock is slow, the time of those before it does."""
-        self._offset_ms = max(self._offset_ms, stamp_ms - self._steady_ms())
-
+from node.timestamps import TimestampSource
 
 BACKLOG_S: Final = 0.2
 """A command that has waited this long for a batch shows that commits are not keeping up."""
@@ -155,7 +90,7 @@ class Batcher:
         prove: Callable[[], asyncio.Future[None]],
         leader_endpoint: Callable[[], str],
         log_format: Callable[[], int],
-        stamps: Stamps,
+        stamps: TimestampSource,
         limits: Limits,
     ) -> None:
         """`admit` reads the ledger, a batch at a time: on the loop, because a change of threads

@@ -75,7 +75,7 @@ class StorageDown(EngineError):
         self.leader_endpoint = leader_endpoint
 
 
-class EtcdAway(EngineError):
+class EtcdUnavailable(EngineError):
     """What is asked for needs a word from etcd, which does not answer; nothing was done."""
 
     retry_after_ms = 1000
@@ -85,7 +85,7 @@ class AuditUnavailable(EngineError):
     """The audit asked for cannot be made: its index is not reached in time, or already passed."""
 
 
-class Current(msgspec.Struct, frozen=True):
+class InquiryResult(msgspec.Struct, frozen=True):
     """A read that was current when it was answered (R1): `record` is None for an unknown key."""
 
     record: Record | None
@@ -107,7 +107,7 @@ class Engine(Protocol):
         """
         ...
 
-    async def inquire(self, key: str) -> Current:
+    async def inquire(self, key: str) -> InquiryResult:
         """What became of `key`, never older than any answer already given (R1).
 
         Raises `NotLeader`, `NoQuorum`, `OutcomeUnknown` (the lead was lost while reading),
@@ -169,7 +169,7 @@ class Engine(Protocol):
     async def fence(self, epoch: int) -> FenceReply:
         """Vow, durably, to obey nobody below `epoch`, if a promotion holds that in etcd (X4).
 
-        Raises `StorageDown`, `EtcdAway`.
+        Raises `StorageDown`, `EtcdUnavailable`.
         """
         ...
 

@@ -19,13 +19,13 @@ import grpc.aio
 
 from coordinator.clocks import steady_ms, wall_ms
 from coordinator.election_messages import ConfigurationSeen, ElectionEvent
-from coordinator.etcd import Registry
-from coordinator.journal import Journal, complain
+from coordinator.etcd import EtcdClient
+from coordinator.journal import Journal, print_error
 from coordinator.keyvalue import UnsupportedVersion
 from coordinator.records import Keys, NodeRecord
 from coordinator.revocations import REVOKED_FILE, Revocations
 from coordinator.session import Session
-from coordinator.settings import over_each
+from coordinator.settings import path_addresses
 from coordinator.tls import CertificateError, Credentials
 from node.api import control, http, messages
 from node.api.access import Access
@@ -58,7 +58,7 @@ def make_servers(
     metrics: Metrics,
     relay: Relay,
     tls: Credentials | None = None,
-    doors: Sequence[Access | None] = (None, None),
+    access_checks: Sequence[Access | None] = (None, None),
 ) -> tuple[grpc.aio.Server, ...]:
     """Both gRPC servers, listening but not started: terminals, then operators. Each listens at
     every address of this host that others may come to.
@@ -74,19 +74,19 @@ def make_servers(
         services=[messages.SERVICE],
         health=payment_health(engine.status),
         message_bytes=settings.limits.message_bytes,
-        access=doors[0],
+        access=access_checks[0],
         admission=engine.admission,
     )
-    for address in over_each(settings.terminals, settings.paths):
+    for address in path_addresses(settings.terminals, settings.paths):
         listen(terminals, address, tls.server(shops=True) if tls else None)
     operators = build_server(
         [control.handler(engine)],
         services=[control.SERVICE],
         health=Health({control.SERVICE: lambda: True}),
         message_bytes=settings.limits.message_bytes,
-        access=doors[1],
+        access=access_checks[1],
     )
-    for address in over_each(settings.peers, settings.paths):
+    for address in path_addresses(settings.peers, settings.paths):
         listen(operators, address, tls.server() if tls else None)
     return terminals, operators
 
@@ -143,7 +143,7 @@ class Node:
             {
                 peer.node: PeerLink(
                     peer.node,
-                    over_each(peer.replication, peer.paths),
+                    path_addresses(peer.replication, peer.paths),
                     self._hello,
                     lambda node: self._driver.feed(PeerRefused(node)),
                     lambda node, why: self._journal.say("rejected", f"by {node}: {why}"),
@@ -189,7 +189,7 @@ class Node:
 
         for signum in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(signum, self._stopping.set)
-        registry = Registry(settings.etcd, settings.timings.etcd_deadline_ms, self._tls)
+        registry = EtcdClient(settings.etcd, settings.timings.etcd_deadline_ms, self._tls)
         registry.on_full = lambda reason: self._journal.say("etcd-full", reason)
         self._session = session = Session(
             registry,
@@ -204,8 +204,8 @@ class Node:
         self._listener = self._make_listener()
         servers: tuple[grpc.aio.Server, ...] = ()
         try:
-            doors = self._doors(session)
-            servers = make_servers(settings, engine, metrics, self._relay, self._tls, doors)
+            access_checks = self._access_checks(session)
+            servers = make_servers(settings, engine, metrics, self._relay, self._tls, access_checks)
             for server in servers:
                 await server.start()
             http.serve(metrics, engine.status, settings.metrics, self._tls)
@@ -213,26 +213,26 @@ class Node:
             session.on_clock = engine.batcher.stamps.told
             self._driver.session = session
             self._driver.start()
-            for address in over_each(settings.replication, settings.paths):
+            for address in path_addresses(settings.replication, settings.paths):
                 await self._listener.listen(address)
             self._peers.start()
             await session.start()
             self._journal.say("started", f"disk {self._me.disk}, log ends at {self._me.last_index}")
             for note in self._recovered.notes:
                 self._journal.say("recovered", note)
-            telling = asyncio.create_task(self._tell_of_ourselves(session))
+            telling = asyncio.create_task(self._publish_liveness(session))
             reporting = asyncio.create_task(self._report_overload())
             try:
-                await self._until_told(session)
+                await self._wait_for_stop(session)
             finally:
                 reporting.cancel()
                 telling.cancel()
             await hand_over(self._driver)
         except (CertificateError, ListenError, OSError, UnsupportedVersion) as problem:
-            complain(f"refused to start: {problem}")
+            print_error(f"refused to start: {problem}")
             return 2
         finally:
-            await self._take_apart(session, servers)
+            await self._shut_down(session, servers)
             await registry.close()
             # While the loop still runs: the store tells what it finishes on the way.
             await asyncio.to_thread(self._store.close)
@@ -242,7 +242,7 @@ class Node:
 
     # -- who we are ----------------------------------------------------------------------------
 
-    def _doors(self, session: Session) -> tuple[Access | None, Access | None]:
+    def _access_checks(self, session: Session) -> tuple[Access | None, Access | None]:
         """Who checks the callers of terminals' and of operators' port."""
         if self._tls is None:
             return None, None
@@ -328,7 +328,7 @@ class Node:
         self._exit_code = exit_code
         self._stopping.set()
 
-    async def _until_told(self, session: Session) -> None:
+    async def _wait_for_stop(self, session: Session) -> None:
         told = asyncio.ensure_future(self._stopping.wait())
         standing = asyncio.ensure_future(session.wait())
         await asyncio.wait((told, standing), return_when=asyncio.FIRST_COMPLETED)
@@ -338,7 +338,7 @@ class Node:
         for waiting in (told, standing):
             waiting.cancel()
 
-    async def _tell_of_ourselves(self, session: Session) -> None:
+    async def _publish_liveness(self, session: Session) -> None:
         """Keep the file `alive` young, and what etcd says of this node near the truth: for people,
         when nobody can be asked."""
         alive = Path(self._settings.folder) / "alive"
@@ -364,7 +364,7 @@ class Node:
                 detail = f"load shedding {change}; {admission.shed:,} calls rejected since start"
                 self._on_event(Event("overload", detail))
 
-    async def _take_apart(self, session: Session, servers: tuple[grpc.aio.Server, ...]) -> None:
+    async def _shut_down(self, session: Session, servers: tuple[grpc.aio.Server, ...]) -> None:
         await self._listener.stop()
         for server in servers:
             with contextlib.suppress(Exception):

@@ -17,7 +17,7 @@ from typing import Any, ParamSpec, TypeVar
 import msgspec
 
 from coordinator.election_messages import ConfigurationSeen, ElectionEvent
-from coordinator.keyvalue import RegistryError
+from coordinator.keyvalue import EtcdRequestError
 from coordinator.records import PROBE_KEY
 from kessai_wire.control_pb2 import (
     AuditReply,
@@ -33,8 +33,8 @@ from node.api.shedding import AdmissionQueue
 from node.batcher import Answer, Batcher
 from node.driver import Driver, Receipts
 from node.engine import (
-    Current,
-    EtcdAway,
+    EtcdUnavailable,
+    InquiryResult,
     NoQuorum,
     NotLeader,
     OutcomeUnknown,
@@ -156,7 +156,7 @@ class ReplicatedLedger:
         endpoint = "" if isinstance(role, Leader) else self.leader_endpoint()
         raise NotLeader(endpoint)
 
-    async def inquire(self, key: str) -> Current:
+    async def inquire(self, key: str) -> InquiryResult:
         self._must_serve()
         if len(self._asked) + self._inquiries >= READS_BOUND:
             raise Overloaded()
@@ -168,7 +168,7 @@ class ReplicatedLedger:
         await self.prove()
         commit_index = self._replica.state.applied
         read = self._read if key == PROBE_KEY else self._read_for_client
-        return Current(await read(self._store.inquire, key), commit_index)
+        return InquiryResult(await read(self._store.inquire, key), commit_index)
 
     def prove(self) -> asyncio.Future[None]:
         """Done once what the ledger says is known to be current as of now (R1).
@@ -289,11 +289,11 @@ class ReplicatedLedger:
     async def _is_taken(self, epoch: int) -> bool:
         """Does a promotion hold the leader key at `epoch`? Nobody could lead below one made up."""
         if self.driver.session is None:
-            raise EtcdAway("this node is still starting")
+            raise EtcdUnavailable("this node is still starting")
         try:
             return await self.driver.session.promotion_epoch() == epoch
-        except RegistryError as problem:
-            raise EtcdAway(f"cannot verify epoch {epoch} in etcd: {problem}") from problem
+        except EtcdRequestError as problem:
+            raise EtcdUnavailable(f"cannot verify epoch {epoch} in etcd: {problem}") from problem
 
     async def audit(self, at_index: int, incremental: bool = False) -> AuditReply:
         return await audit.audit(self._store, self._replica.state.me.node, at_index, incremental)

@@ -14,7 +14,7 @@ import msgspec
 
 from coordinator.configuration import ReplicaId
 from node import settings as node_settings
-from node.batcher import Batcher, Stamps
+from node.batcher import Batcher
 from node.driver import Driver, FetchFile
 from node.failover_events import FailoverReporter
 from node.ledger.admission import offered_only, supported_only
@@ -27,6 +27,7 @@ from node.replication.messages import Message, Promise
 from node.settings import Limits, Settings
 from node.storage import Recovered, Storage
 from node.storage.log_table import newest_stamp
+from node.timestamps import TimestampSource
 
 _TRIES: Final = 3
 """How often a leader that is to stop tries to hand over."""
@@ -107,7 +108,7 @@ def make_engine(
 ) -> ReplicatedLedger:
     """Join driver and batcher of `replica` over `store`, on the running event loop.
 
-    `connected` tells to which peers a connection stands; for the clocks see `Stamps`. The driver
+    `connected` tells to which peers a connection stands; for the clocks see `TimestampSource`. The driver
     has no session with etcd yet, and does not tick.
     """
 
@@ -125,7 +126,7 @@ def make_engine(
         fetch_file=fetch_file,
         readers=readers,
     )
-    stamps = Stamps(clock_ms, steady_ms, lambda words: journal(Event("alarm", words)))
+    stamps = TimestampSource(clock_ms, steady_ms, lambda words: journal(Event("alarm", words)))
     driver.on_clock = stamps.told
     # A later stamp must not be less than the newest there (C3).
     stamps.seen(newest_stamp(reversed(recovered.entries), recovered.meta.prune_stamp_ms))

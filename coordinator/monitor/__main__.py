@@ -14,12 +14,12 @@ from pathlib import Path
 import uvloop
 
 from coordinator.clocks import stamp, wall_ms
-from coordinator.etcd import Registry
-from coordinator.event_log import Recorder
-from coordinator.journal import Journal, complain
+from coordinator.etcd import EtcdClient
+from coordinator.event_log import EventRecorder
+from coordinator.journal import Journal, print_error
 from coordinator.keyvalue import UnsupportedVersion
 from coordinator.monitor.monitor import Monitor
-from coordinator.monitor.probe import GrpcLine
+from coordinator.monitor.probe import GrpcProbeChannel
 from coordinator.monitor.settings import CoordinatorSettings, load
 from coordinator.records import Keys
 from coordinator.settings import SettingsError
@@ -34,7 +34,7 @@ def main() -> int:
         settings = load(parser.parse_args().settings)
         tls = checked_credentials(settings.tls)
     except (CertificateError, SettingsError) as problem:
-        complain(f"refused to start: {problem}")
+        print_error(f"refused to start: {problem}")
         return 2
     return uvloop.run(_run(settings, tls))
 
@@ -44,16 +44,18 @@ async def _run(settings: CoordinatorSettings, tls: Credentials | None) -> int:
     for signum in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(signum, stopping.set)
     journal = Journal("coordinator", settings.name)
-    registry = Registry(settings.etcd, settings.etcd_deadline_ms, tls)
+    registry = EtcdClient(settings.etcd, settings.etcd_deadline_ms, tls)
     try:
         await registry.check_versions()
     except UnsupportedVersion as problem:
-        complain(f"refused to start: {problem}")
+        print_error(f"refused to start: {problem}")
         await registry.close()
         return 2
-    recorder = Recorder(registry, Keys(settings.cluster), settings.name, settings.place, wall_ms)
+    recorder = EventRecorder(
+        registry, Keys(settings.cluster), settings.name, settings.place, wall_ms
+    )
     monitor = Monitor(
-        settings, registry, recorder, journal.say, lambda at: GrpcLine(at, tls), stamp
+        settings, registry, recorder, journal.say, lambda at: GrpcProbeChannel(at, tls), stamp
     )
     told = asyncio.ensure_future(stopping.wait())
     work = [

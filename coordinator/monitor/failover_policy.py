@@ -16,17 +16,17 @@ import msgspec
 
 from coordinator.configuration import Configuration, majority, switch_refusal, takeover_size
 from coordinator.monitor.settings import Mode, Switching
-from coordinator.monitor.site_health import Heard
+from coordinator.monitor.site_health import AgedReport
 from coordinator.records import NodeSight, Reach, ReportRecord, View
 
 STALLED_MS: Final = 5000
 """Patience with a leader that answers but proves nothing: first it evicts whoever is silent (S6:
 `eviction_ms`), in a transaction that may meet an election inside etcd."""
 
-SETTLE_MS: Final = 10_000
+STARTUP_GRACE_MS: Final = 10_000
 """Patience with a site that has not served yet since it became active, or since we looked."""
 
-FAILOVER_MS: Final = 30_000
+FAILOVER_COOLDOWN_MS: Final = 30_000
 """After a failover no other one for so long: it would lead back to where nobody was served, and a
 cluster that is merely overloaded must not be driven to and fro."""
 
@@ -43,11 +43,11 @@ class Decision(msgspec.Struct, frozen=True):
     event: str = ""
 
 
-def judge(
+def decide(
     configuration: Configuration | None,
     revision: int,
     mine: ReportRecord,
-    others: Iterable[Heard],
+    others: Iterable[AgedReport],
     switching: Switching,
     *,
     paused: bool = False,
@@ -69,7 +69,8 @@ def judge(
     complaints = [
         f"{place} ({words})"
         for place, report in sorted(reports.items())
-        if report.revision == revision and (words := complaint(report, configuration, switching))
+        if report.revision == revision
+        and (words := describe_outage(report, configuration, switching))
     ]
     if not complaints:
         return Decision(f"site {active} needs no failover")
@@ -91,12 +92,12 @@ def judge(
     return Decision(f"{evidence}: kessai site switch --to {standby}", event="switch-proposed")
 
 
-def complaint(report: View, configuration: Configuration, switching: Switching) -> str:
+def describe_outage(report: View, configuration: Configuration, switching: Switching) -> str:
     """Why this place holds that the active site serves nobody, in words; "" if it does not."""
     active = configuration.active_site
     if report.unserved_ms < patience_ms(report, configuration, switching):
         return ""
-    if 0 <= report.failover_ms < FAILOVER_MS:
+    if 0 <= report.failover_ms < FAILOVER_COOLDOWN_MS:
         return ""
     if not any(_answers(node) and node.site != active for node in report.nodes):
         return ""
@@ -111,7 +112,7 @@ def complaint(report: View, configuration: Configuration, switching: Switching) 
 def patience_ms(report: View, configuration: Configuration, switching: Switching) -> float:
     """How long terminals here must be served by nobody before this place complains."""
     if report.awaited:
-        return max(SETTLE_MS, switching.agree_ms)
+        return max(STARTUP_GRACE_MS, switching.agree_ms)
     there = [node for node in report.nodes if node.site == configuration.active_site]
     if any(node.reach is Reach.STALLS for node in there):
         return max(STALLED_MS, switching.agree_ms)

@@ -17,35 +17,35 @@ from typing import Final
 
 import msgspec
 
-from coordinator.clocks import AwakeClock, Stamp, comes
+from coordinator.clocks import AwakeClock, EventStamp, wait_for_event
 from coordinator.configuration import Configuration, SwitchRefused
-from coordinator.event_log import Recorder
+from coordinator.event_log import EventRecorder
 from coordinator.journal import NO_FACTS
-from coordinator.keyvalue import Get, OutcomeUnknown, Put, Registry, RegistryError
+from coordinator.keyvalue import EtcdRequestError, Get, KeyValueStore, OutcomeUnknown, Put
 from coordinator.monitor.failover_policy import (
     Decision,
-    complaint,
-    judge,
+    decide,
+    describe_outage,
     patience_ms,
 )
-from coordinator.monitor.probe import Line, Probe
-from coordinator.monitor.settings import CoordinatorSettings, Watched
-from coordinator.monitor.site_health import Answer, Reports, SiteHealth
+from coordinator.monitor.probe import Probe, ProbeChannel
+from coordinator.monitor.settings import CoordinatorSettings, MonitoredNode
+from coordinator.monitor.site_health import ProbeResult, ReportTracker, SiteHealth
 from coordinator.records import Keys, ReportRecord
-from coordinator.settings import over_each
+from coordinator.settings import path_addresses
 from coordinator.site_switch import switch
 from coordinator.transactions import seen_in_outcome
 
 REPORT_MS: Final = 300
 """How often a round begins while something is wrong, unless etcd takes longer."""
 
-CALM_MS: Final = 1000
+HEALTHY_REPORT_MS: Final = 1000
 """How often while all is well."""
 
-OTHERS_MS: Final = 3000
+FOLLOWER_PROBE_MS: Final = 3000
 """How often nodes are asked then that do not serve."""
 
-LOOK_MS: Final = 50
+CLOCK_POLL_MS: Final = 50
 """How often it is made sure, while something is wrong, that this process gets to hear anything;
 half as often while all is well: of a longer time between two looks no more than that counts."""
 
@@ -60,11 +60,11 @@ class Monitor:
     def __init__(
         self,
         settings: CoordinatorSettings,
-        registry: Registry,
-        recorder: Recorder,
+        registry: KeyValueStore,
+        recorder: EventRecorder,
         log: Callable[..., None],
-        dial: Callable[[str], Line],
-        stamp: Callable[[], Stamp],
+        dial: Callable[[str], ProbeChannel],
+        stamp: Callable[[], EventStamp],
     ) -> None:
         self._settings = settings
         self._switching = settings.switching
@@ -74,13 +74,13 @@ class Monitor:
         self._dial = dial
         self._stamp = stamp
         self._keys = Keys(settings.cluster)
-        self._awake = AwakeClock(asyncio.get_running_loop().time, LOOK_MS)
+        self._awake = AwakeClock(asyncio.get_running_loop().time, CLOCK_POLL_MS)
         self._health = SiteHealth(
             {node.node: node.site for node in settings.nodes},
             self._switching.agree_ms,
             self._awake.now_ms(),
         )
-        self._reports = Reports(self._switching.fresh_ms)
+        self._reports = ReportTracker(self._switching.fresh_ms)
         self._away_since_ms: float | None = None
         self._configuration: Configuration | None = None
         self._trouble = asyncio.Event()
@@ -100,15 +100,15 @@ class Monitor:
             tasks.create_task(self._rounds())
             tasks.create_task(self._stay_awake())
 
-    async def _watch(self, node: Watched) -> None:
+    async def _watch(self, node: MonitoredNode) -> None:
         """Ask one node again and again."""
 
-        def late(answer: Answer) -> None:
+        def late(answer: ProbeResult) -> None:
             now_ms = self._awake.now_ms()
             self._health.saw(node.node, answer, now_ms, now_ms)
             self._weigh()
 
-        lines = [self._dial(each) for each in over_each(node.terminals, node.paths)]
+        lines = [self._dial(each) for each in path_addresses(node.terminals, node.paths)]
         probe = Probe(lines, self._switching.probe_deadline_ms, late)
         loop = asyncio.get_running_loop()
         try:
@@ -123,7 +123,7 @@ class Monitor:
                 self._weigh()
                 await _until(begun_ms + max(self._switching.probe_ms, 2000 * probe.usual_s))
                 if not self._health.serves(node.node):
-                    await _until(begun_ms + OTHERS_MS, self._asked_often[node.site])
+                    await _until(begun_ms + FOLLOWER_PROBE_MS, self._asked_often[node.site])
         finally:
             await probe.close()
 
@@ -146,10 +146,10 @@ class Monitor:
             begun_ms, now_ms = _now_ms(), self._awake.now_ms()
             if self._trouble.is_set() and not self._complained and self._configuration is not None:
                 view = self._health.view(now_ms)
-                if complaint(view, self._configuration, self._switching):
+                if describe_outage(view, self._configuration, self._switching):
                     self._urgent.set()
-            await asyncio.sleep(LOOK_MS / 1000)
-            await _until(begun_ms + 2 * LOOK_MS, self._trouble)
+            await asyncio.sleep(CLOCK_POLL_MS / 1000)
+            await _until(begun_ms + 2 * CLOCK_POLL_MS, self._trouble)
 
     async def _rounds(self) -> None:
         while True:
@@ -157,14 +157,14 @@ class Monitor:
             self._urgent.clear()
             try:
                 await self._round()
-            except RegistryError as problem:
+            except EtcdRequestError as problem:
                 self._etcd_is_away(str(problem), begun_ms)
                 await _until(begun_ms + REPORT_MS)
             await _until(begun_ms + REPORT_MS, self._urgent)
-            await _until(begun_ms + CALM_MS, self._trouble)
+            await _until(begun_ms + HEALTHY_REPORT_MS, self._trouble)
 
     async def _round(self) -> None:
-        """One report, one look at the others', one judgement. Raises `RegistryError`."""
+        """One report, one look at the others', one judgement. Raises `EtcdRequestError`."""
         keys, own = self._keys, self._keys.report(self._settings.place)
         report = self._report()
         reads = (Get(keys.configuration), Get(keys.leader), Get(keys.pause))
@@ -183,7 +183,9 @@ class Monitor:
         mine = self._report()
         self._note_complaint(mine, configuration, seen.epoch)
         revision = seen.configuration_revision
-        decision = judge(configuration, revision, mine, heard, self._switching, paused=self._paused)
+        decision = decide(
+            configuration, revision, mine, heard, self._switching, paused=self._paused
+        )
         await self._act(decision, revision)
 
     def _report(self) -> ReportRecord:
@@ -247,7 +249,7 @@ class Monitor:
             if mine.awaited or mine.unserved_ms:
                 return
             kind, what, facts = "served", "available again from this location", NO_FACTS
-        elif configuration and (words := complaint(mine, configuration, self._switching)):
+        elif configuration and (words := describe_outage(mine, configuration, self._switching)):
             kind, what = "unserved", f"unavailable from this location for {words}"
             facts = {"patience_ms": int(patience_ms(mine, configuration, self._switching))}
         else:
@@ -282,4 +284,4 @@ async def _until(at_ms: float, event: asyncio.Event | None = None) -> None:
     if event is None or not left_s:
         await asyncio.sleep(left_s)
     else:
-        await comes(event, left_s)
+        await wait_for_event(event, left_s)

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 
 from coordinator.addresses import split_address
-from coordinator.monitor.site_health import Answer
+from coordinator.monitor.site_health import ProbeResult
 from coordinator.records import PROBE_HEADER, PROBE_KEY, Reach
 from coordinator.tls import Credentials, dial
 from kessai_wire import settlement_pb2
@@ -23,7 +23,7 @@ _OPTIONS: Final = (("grpc.enable_retries", 0),)
 
 _INQUIRE: Final = "/kessai.settlement.v1.Settlement/Inquire"
 
-_NOBODY: Final = frozenset(
+_TRANSPORT_CODES: Final = frozenset(
     {
         grpc.StatusCode.UNAVAILABLE,
         grpc.StatusCode.DEADLINE_EXCEEDED,
@@ -33,10 +33,10 @@ _NOBODY: Final = frozenset(
 """Statuses that the channel makes up by itself where no node answered."""
 
 
-class Line(Protocol):
+class ProbeChannel(Protocol):
     """A connection to the port of a node at which terminals ask; the simulator has its own."""
 
-    async def inquire(self, key: str, within_s: float) -> Answer:
+    async def inquire(self, key: str, within_s: float) -> ProbeResult:
         """How the node answers an inquiry for `key`; SILENT after `within_s` seconds."""
 
     async def is_there(self, within_s: float) -> bool:
@@ -49,15 +49,15 @@ class Line(Protocol):
         """Nothing is asked or heard any more."""
 
 
-class GrpcLine:
-    """The `Line` to `endpoint` (`host:port`)."""
+class GrpcProbeChannel:
+    """The `ProbeChannel` to `endpoint` (`host:port`)."""
 
     def __init__(self, endpoint: str, tls: Credentials | None = None) -> None:
         self._endpoint = endpoint
         self._tls = tls
         self._channel = dial(endpoint, tls, _OPTIONS)
 
-    async def inquire(self, key: str, within_s: float) -> Answer:
+    async def inquire(self, key: str, within_s: float) -> ProbeResult:
         call = self._channel.unary_unary(
             _INQUIRE,
             request_serializer=settlement_pb2.InquireRequest.SerializeToString,
@@ -67,8 +67,8 @@ class GrpcLine:
         try:
             await call(request, timeout=within_s, metadata=(PROBE_HEADER,))
         except grpc.aio.AioRpcError as problem:
-            return meaning(problem.code(), _details(problem))
-        return Answer(Reach.SERVES)
+            return classify_failure(problem.code(), _details(problem))
+        return ProbeResult(Reach.SERVES)
 
     async def is_there(self, within_s: float) -> bool:
         host, port = split_address(self._endpoint)
@@ -97,14 +97,14 @@ _REACHES: Final = {
 """What a node's own reason (google.rpc.ErrorInfo) says about it; ANSWERS where not named here."""
 
 
-def meaning(code: grpc.StatusCode, details: bytes) -> Answer:
+def classify_failure(code: grpc.StatusCode, details: bytes) -> ProbeResult:
     """What a failed inquiry says of the node; `details` is a google.rpc.Status, or empty."""
     info = error_details_pb2.ErrorInfo()
     with suppress(DecodeError):
         any(detail.Unpack(info) for detail in status_pb2.Status.FromString(details).details)
     if info.reason:  # it is the node itself that refuses
-        return Answer(_REACHES.get(info.reason, Reach.ANSWERS), info.reason)
-    return NOBODY_THERE if code in _NOBODY else Answer(Reach.ANSWERS, code.name)
+        return ProbeResult(_REACHES.get(info.reason, Reach.ANSWERS), info.reason)
+    return UNREACHABLE if code in _TRANSPORT_CODES else ProbeResult(Reach.ANSWERS, code.name)
 
 
 def _details(problem: grpc.aio.AioRpcError) -> bytes:
@@ -116,13 +116,13 @@ def _details(problem: grpc.aio.AioRpcError) -> bytes:
 
 T = TypeVar("T")
 
-NOBODY_THERE: Final = Answer(Reach.SILENT, "no connection")
+UNREACHABLE: Final = ProbeResult(Reach.SILENT, "no connection")
 """What an inquiry says that no node answered."""
 
 LATE_S: Final = 0.1
 """An answer that takes longer is sought over the other ways, too."""
 
-USUAL: Final = 3.0
+LATENCY_FACTOR: Final = 3.0
 """Where answers take long, one is late, and at last given up, after so many times as much: a busy
 node that is asked more is busier."""
 
@@ -137,7 +137,7 @@ _LATE: Final = 4
 class _Path(msgspec.Struct):
     """One line to the node, and what is known of it."""
 
-    line: Line
+    line: ProbeChannel
     newest: int = 0  # the newest inquiry over it that came to an end
     unanswered: int = 0
 
@@ -151,7 +151,7 @@ class Probe:
     """
 
     def __init__(
-        self, lines: Sequence[Line], deadline_ms: int, late: Callable[[Answer], None]
+        self, lines: Sequence[ProbeChannel], deadline_ms: int, late: Callable[[ProbeResult], None]
     ) -> None:
         self._paths = tuple(_Path(line) for line in lines)
         self._in_use = self._paths[0]
@@ -174,9 +174,9 @@ class Probe:
 
     def _patience_s(self, least_s: float) -> float:
         """So long, or longer where answers take long."""
-        return max(least_s, min(USUAL * self.usual_s, _LATE * self._least_s))
+        return max(least_s, min(LATENCY_FACTOR * self.usual_s, _LATE * self._least_s))
 
-    async def ask(self) -> Answer:
+    async def ask(self) -> ProbeResult:
         """How the node answers now; within the deadline, or a little later. Never raises."""
         self._asked += 1
         first = self._in_use
@@ -186,7 +186,7 @@ class Probe:
             done, _ = await asyncio.wait(asked, timeout=self.late_s)
             if not done or done.pop().result().reach is Reach.SILENT:
                 asked += [self._begin(self._ask_over(path, self._asked)) for path in others]
-        answer = NOBODY_THERE
+        answer = UNREACHABLE
         for each in asyncio.as_completed(asked):
             answer = await each
             if answer.reach is not Reach.SILENT:
@@ -200,9 +200,9 @@ class Probe:
         for path in self._paths:
             await path.line.close()
 
-    async def _ask_over(self, path: _Path, number: int) -> Answer:
+    async def _ask_over(self, path: _Path, number: int) -> ProbeResult:
         """What one line brings within the deadline."""
-        heard: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        heard: asyncio.Future[ProbeResult] = asyncio.get_running_loop().create_future()
         self._begin(self._inquire(path, number, heard))
         await asyncio.wait({heard}, timeout=self._deadline_s / 2)
         there = False
@@ -221,10 +221,10 @@ class Probe:
             path.unanswered = 0
             await path.line.anew()
         if there:
-            return Answer(Reach.STALLS, "leadership check timed out")
-        return Answer(Reach.SILENT, "timed out")
+            return ProbeResult(Reach.STALLS, "leadership check timed out")
+        return ProbeResult(Reach.SILENT, "timed out")
 
-    async def _inquire(self, path: _Path, number: int, heard: asyncio.Future[Answer]) -> None:
+    async def _inquire(self, path: _Path, number: int, heard: asyncio.Future[ProbeResult]) -> None:
         """Hand the answer to whoever waits for it, or say that it came late."""
         loop = asyncio.get_running_loop()
         begun_s = loop.time()

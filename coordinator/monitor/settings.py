@@ -32,7 +32,7 @@ class Switching(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     fresh_ms: Positive = 1500
 
 
-class Watched(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class MonitoredNode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A node to probe: `terminals` is where it settles.
 
     `paths`: more IP addresses of its host, each reached over a network switch of its own; the port
@@ -52,7 +52,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
     name: str
     place: str
     etcd: tuple[str, ...]
-    nodes: tuple[Watched, ...]
+    nodes: tuple[MonitoredNode, ...]
     switching: Switching = Switching()
     etcd_deadline_ms: int = 800
     tls: str = ""  # the folder of its certificate (coordinator/tls.py)

@@ -10,16 +10,16 @@ from coordinator.keyvalue import KeyValue
 from coordinator.records import NodeSight, Reach, ReportRecord, View
 
 
-class Answer(msgspec.Struct, frozen=True):
+class ProbeResult(msgspec.Struct, frozen=True):
     """How a node answered a probe, and its words for it."""
 
     reach: Reach
     reason: str = ""
 
 
-class _Seen(msgspec.Struct):
+class _NodeState(msgspec.Struct):
     site: str
-    answer: Answer
+    answer: ProbeResult
     for_ms: float = 0.0
 
 
@@ -31,8 +31,8 @@ class SiteHealth:
     """
 
     def __init__(self, nodes: Mapping[str, str], agree_ms: float, now_ms: float) -> None:
-        unasked = Answer(Reach.SILENT, "not probed yet")
-        self._nodes = {node: _Seen(site, unasked) for node, site in sorted(nodes.items())}
+        unasked = ProbeResult(Reach.SILENT, "not probed yet")
+        self._nodes = {node: _NodeState(site, unasked) for node, site in sorted(nodes.items())}
         self._agree_ms = agree_ms
         self._at_ms = now_ms
         self._revision = 0
@@ -63,7 +63,7 @@ class SiteHealth:
             self._unserved_ms = 0.0
             self._awaited = not self.served
 
-    def saw(self, node: str, answer: Answer, asked_ms: float, now_ms: float) -> None:
+    def saw(self, node: str, answer: ProbeResult, asked_ms: float, now_ms: float) -> None:
         """A probe of `node`, begun at `asked_ms`, ended now.
 
         One that ended badly counts from its beginning, or from the last good answer.
@@ -108,14 +108,14 @@ class SiteHealth:
             seen.for_ms += step_ms
 
 
-class Heard(msgspec.Struct, frozen=True):
+class AgedReport(msgspec.Struct, frozen=True):
     """A report, and the milliseconds since it last changed; None: nobody saw it change."""
 
     report: ReportRecord
     age_ms: float | None
 
 
-class Reports:
+class ReportTracker:
     """The reports under one prefix. `fresh_ms`: after so long a look away nothing is known."""
 
     def __init__(self, fresh_ms: float) -> None:
@@ -123,12 +123,12 @@ class Reports:
         self._looked_ms = float("-inf")
         self._seen: dict[str, tuple[int, float | None]] = {}  # key: revision, when it changed
 
-    def look(self, pairs: Iterable[KeyValue], now_ms: float) -> tuple[Heard, ...]:
+    def look(self, pairs: Iterable[KeyValue], now_ms: float) -> tuple[AgedReport, ...]:
         """All reports as etcd has them now; what cannot be read is left out."""
         kept_looking = now_ms - self._looked_ms <= self._fresh_ms
         self._looked_ms = now_ms
         before, self._seen = self._seen, {}
-        heard: list[Heard] = []
+        heard: list[AgedReport] = []
         for pair in pairs:
             revision, changed_ms = before.get(pair.key, (0, None))
             if pair.mod_revision != revision:
@@ -136,5 +136,7 @@ class Reports:
             self._seen[pair.key] = (pair.mod_revision, changed_ms)
             report = ReportRecord.from_json(pair.value)
             if report is not None:
-                heard.append(Heard(report, None if changed_ms is None else now_ms - changed_ms))
+                heard.append(
+                    AgedReport(report, None if changed_ms is None else now_ms - changed_ms)
+                )
         return tuple(heard)

@@ -12,7 +12,7 @@ from typing import Final
 import click
 
 from coordinator.event_log import WHY_MAX
-from coordinator.keyvalue import RegistryError
+from coordinator.keyvalue import EtcdRequestError
 from coordinator.tls import CertificateError
 from deploy.clusters.cluster_status import record_event
 from deploy.topology import Topology
@@ -53,5 +53,5 @@ def record_action(topology: Topology, kind: str, detail: str) -> None:
     failure is only a warning."""
     try:
         record_event(topology, operator(), "", kind, detail[:WHY_MAX])
-    except (CertificateError, RegistryError) as problem:
+    except (CertificateError, EtcdRequestError) as problem:
         click.echo(f"Warning: this action may be missing from `kessai events`: {problem}", err=True)

@@ -11,7 +11,7 @@ import click
 import msgspec
 
 from coordinator.identity import MERCHANT_ROLES, CertificateError, Role, serial_key
-from coordinator.keyvalue import Listing, Put, Registry, RegistryError
+from coordinator.keyvalue import EtcdRequestError, KeyValueStore, Listing, Put
 from coordinator.records import Keys
 from coordinator.revocations import REVOKED_FILE, RevocationList, Revocations, read_revocations
 from coordinator.trust import read_certificates
@@ -115,7 +115,7 @@ def renew(topology: Topology, folder: Path | None, offline: bool, as_json: bool)
             revoked = (
                 read_revocations(folder / REVOKED_FILE) if offline else _sync(topology, folder)
             )
-        except RegistryError as problem:
+        except EtcdRequestError as problem:
             raise click.ClickException(
                 f"cannot read the revocation list, so nothing was renewed: {problem}. Use "
                 "--offline if every revocation was made with this directory"
@@ -209,7 +209,7 @@ def _sync(topology: Topology, folder: Path, *new_keys: str) -> RevocationList:
     list into the copy there and return the result."""
     prefix, now = Keys(topology.cluster).revoked, datetime.now(UTC).isoformat().encode()
 
-    async def update(registry: Registry) -> Listing:
+    async def update(registry: KeyValueStore) -> Listing:
         if new_keys:
             await registry.transact((), [Put(prefix + key, now) for key in new_keys])
         return await registry.list(prefix)

@@ -12,7 +12,7 @@ from typing import Final
 import click
 
 from coordinator.event_log import events as recorded
-from coordinator.keyvalue import RegistryError
+from coordinator.keyvalue import EtcdRequestError
 from coordinator.records import EventRecord
 from deploy.cli import options, params
 from deploy.cli.actions import record_action
@@ -191,7 +191,7 @@ def _new_events(topology: Topology, known: list[EventRecord]) -> Iterator[EventR
         seen = set(known)
         try:
             known = _read_events(topology)
-        except RegistryError as problem:
+        except EtcdRequestError as problem:
             if reachable:
                 click.echo(f"etcd is unavailable, retrying: {problem}", err=True)
             reachable = False

@@ -13,7 +13,7 @@ import click
 from coordinator.addresses import split_address
 from coordinator.bootstrap import InitialiseError
 from coordinator.configuration import SwitchRefused
-from coordinator.keyvalue import RegistryError
+from coordinator.keyvalue import EtcdRequestError
 from coordinator.tls import CertificateError
 from deploy.cli.errors import CannotRunError
 from deploy.cli.json_output import progress_printer
@@ -120,7 +120,7 @@ def cli_errors() -> Iterator[None]:
         CertificateError,
         ClusterError,
         InitialiseError,
-        RegistryError,
+        EtcdRequestError,
         SwitchRefused,
     ) as problem:
         raise click.ClickException(str(problem)) from problem

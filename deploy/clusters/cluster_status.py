@@ -12,9 +12,9 @@ from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from coordinator.configuration import Configuration
-from coordinator.etcd import Registry as Etcd
+from coordinator.etcd import EtcdClient as Etcd
 from coordinator.event_log import record
-from coordinator.keyvalue import Get, Registry, RegistryError
+from coordinator.keyvalue import EtcdRequestError, Get, KeyValueStore
 from coordinator.records import (
     EventRecord,
     Keys,
@@ -43,7 +43,9 @@ class EtcdRecords:
     pause: PauseRecord | None = None
 
 
-def with_etcd(topology: Topology, request: Callable[[Registry], Awaitable[_Result]]) -> _Result:
+def with_etcd(
+    topology: Topology, request: Callable[[KeyValueStore], Awaitable[_Result]]
+) -> _Result:
     """Runs `request` on a temporary etcd connection and returns its result."""
 
     async def asked() -> _Result:
@@ -59,12 +61,12 @@ def with_etcd(topology: Topology, request: Callable[[Registry], Awaitable[_Resul
 
 
 def read(topology: Topology) -> EtcdRecords:
-    """Reads the cluster's records. Raises `RegistryError` if etcd is unavailable."""
+    """Reads the cluster's records. Raises `EtcdRequestError` if etcd is unavailable."""
     return with_etcd(topology, lambda registry: read_records(registry, topology.cluster))
 
 
-async def read_records(registry: Registry, cluster: str) -> EtcdRecords:
-    """Like `read`, over an existing connection. Raises `RegistryError`."""
+async def read_records(registry: KeyValueStore, cluster: str) -> EtcdRecords:
+    """Like `read`, over an existing connection. Raises `EtcdRequestError`."""
     keys = Keys(cluster)
     outcome = await registry.transact(
         (), (Get(keys.configuration), Get(keys.leader), Get(keys.pause))
@@ -88,7 +90,7 @@ async def read_records(registry: Registry, cluster: str) -> EtcdRecords:
 def record_event(
     topology: Topology, by: str, site: str, kind: str, why: str, epoch: int = 0, index: int = 0
 ) -> None:
-    """Writes an event for `kessai events`. Raises `RegistryError`."""
+    """Writes an event for `kessai events`. Raises `EtcdRequestError`."""
     event = EventRecord(time.time_ns() // 1_000_000, by, site, kind, epoch, index, why)
     with_etcd(topology, lambda registry: record(registry, topology.cluster, event))
 
@@ -221,7 +223,7 @@ def fetch_status(topology: Topology, timeout_s: float = 1.0) -> ClusterStatus:
         statuses = poll_nodes(topology.control_endpoints, timeout_s)
         try:
             found = asked.result()
-        except RegistryError as caught:
+        except EtcdRequestError as caught:
             problem = str(caught)
         etcd = {name: answer.result() for name, answer in healthy.items()}
     sight = ClusterStatus(topology, statuses, found, {}, problem, time.time_ns() // 1_000_000)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordinator.settings import over_each
+from coordinator.settings import path_addresses
 from coordinator.tls import Role
 from deploy.topology import Topology
 from kessai_client.endpoints import Directory
@@ -14,7 +14,7 @@ def directory(topology: Topology) -> Directory:
         endpoints=tuple(node.terminals for node in topology.nodes),
         sites={node.terminals: site.name for site in topology.sites for node in site.nodes},
         paths={
-            node.terminals: over_each(node.terminals, node.paths)[1:]
+            node.terminals: path_addresses(node.terminals, node.paths)[1:]
             for node in topology.nodes
             if node.paths
         },

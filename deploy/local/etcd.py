@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from coordinator.settings import over_each
+from coordinator.settings import path_addresses
 from coordinator.tls import CERTIFICATE, CLUSTER_CA
 from deploy.clusters.etcd_health import request
 from deploy.local.tools.tool import Tool, ToolMissing, version_of
@@ -68,7 +68,7 @@ def command(
     the leader's lease. fsync stays on: a promise granted by etcd must outlive a crash.
     """
     scheme = "https" if topology.secured else "http"
-    clients = ",".join(f"{scheme}://{each}" for each in over_each(member.client, member.paths))
+    clients = ",".join(f"{scheme}://{each}" for each in path_addresses(member.client, member.paths))
     options = {
         "name": member.name,
         "data-dir": data,

@@ -18,7 +18,7 @@ from typing import IO, ClassVar, Final
 import msgspec
 
 from coordinator import log_rotation
-from coordinator.bootstrap import Plan, initialise
+from coordinator.bootstrap import BootstrapPlan, initialise
 from coordinator.configuration import Configuration
 from deploy.clusters import ClusterError, cluster_status, etcd_health
 from deploy.clusters.cluster_status import ClusterStatus
@@ -53,9 +53,9 @@ def coordinator_command(settings: Path, python: str = sys.executable) -> list[st
     return [python, "-m", "coordinator.monitor", str(settings)]
 
 
-def plan_of(topology: Topology) -> Plan:
+def plan_of(topology: Topology) -> BootstrapPlan:
     """The first configuration (rule E1) that a topology asks for, with a new cluster id."""
-    return Plan(
+    return BootstrapPlan(
         sites={site.name: [node.name for node in site.nodes] for site in topology.sites},
         active_site=topology.active_site,
         copies_min=topology.copies_min,
@@ -67,7 +67,7 @@ def plan_of(topology: Topology) -> Plan:
 def first_configuration(topology: Topology) -> tuple[Configuration, bool]:
     """Creates the initial configuration unless one exists. Returns it and whether it is new.
 
-    Raises `InitialiseError` unless every node is running and empty, and `RegistryError` if etcd is
+    Raises `InitialiseError` unless all nodes are up and empty, and `EtcdRequestError` if etcd is
     unavailable.
     """
     plan = plan_of(topology)

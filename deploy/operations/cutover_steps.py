@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from coordinator.configuration import SwitchRefused, switch_refusal
-from coordinator.keyvalue import Get, Put, Registry, Unchanged
+from coordinator.keyvalue import Get, KeyValueStore, Put, Unchanged
 from coordinator.records import Keys
 from deploy.clusters import ClusterError, cluster_status
 from deploy.clusters.interface import Cluster
@@ -379,7 +379,7 @@ class CutoverRunner:
         """The stored cutover, if any, and its etcd revision."""
         key = Keys(self.cluster.topology.cluster).cutover
 
-        async def read(registry: Registry) -> tuple[Cutover | None, int]:
+        async def read(registry: KeyValueStore) -> tuple[Cutover | None, int]:
             found = (await registry.transact((), (Get(key),))).found.get(key)
             if found is None:
                 return None, 0

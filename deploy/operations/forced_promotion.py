@@ -19,9 +19,9 @@ from typing import Any, Final
 import msgspec
 
 from coordinator import site_switch
-from coordinator.clocks import Stamp, stamp
+from coordinator.clocks import EventStamp, stamp
 from coordinator.configuration import ReplicaId, SwitchRefused
-from coordinator.keyvalue import Registry, RegistryError
+from coordinator.keyvalue import EtcdRequestError, KeyValueStore
 from deploy.clusters import ClusterError, cluster_status
 from deploy.clusters.node_client import Control, ControlError
 from deploy.operations.promotion_rules import (
@@ -139,7 +139,7 @@ class PromotionResult:
 
 
 async def promote(
-    registry: Registry,
+    registry: KeyValueStore,
     fence: Fence,
     cluster: str,
     sites: Mapping[str, str],
@@ -147,13 +147,13 @@ async def promote(
     *,
     by: str,
     off: bool,
-    stamp: Callable[[], Stamp],
+    stamp: Callable[[], EventStamp],
     say: Callable[[str], None] = lambda line: None,
 ) -> PromotionResult:
     """Make `to` the active site, even if it lacks committed entries.
 
     `sites` maps nodes to sites. `off` means that an operator confirmed the old site is powered off;
-    without it, failed fencing raises `NotFenced`. Also raises `SwitchRefused` and `RegistryError`.
+    without it, failed fencing raises `NotFenced`. Also raises `SwitchRefused`, `EtcdRequestError`.
     """
 
     async def promote_at(epoch: int) -> PromotionResult:
@@ -208,7 +208,7 @@ async def promote(
             return await promote_at(epoch)
         except (Exception, asyncio.CancelledError) as problem:
             # Release the key so that the old site can resume immediately.
-            with suppress(RegistryError):
+            with suppress(EtcdRequestError):
                 await site_switch.return_key(registry, cluster, epoch)
             if not isinstance(problem, ConcurrentChange):
                 raise
@@ -236,7 +236,7 @@ class Promotion:
     """Part of the report's file name, so that earlier reports are not overwritten."""
 
     def run(self) -> PromotionResult:
-        """Preview, confirm, fence, promote and report. Raises `SwitchRefused`, `RegistryError`."""
+        """Preview, confirm, fence, promote, report. Raises `SwitchRefused`, `EtcdRequestError`."""
         check_site(self.topology, self.to)
         configuration = cluster_status.read(self.topology).configuration
         old = check_loss(configuration, self.to).active_site
@@ -332,7 +332,7 @@ class Promotion:
         why = f"site {self.to} was promoted without {given}{caveats}"
         try:
             cluster_status.record_event(self.topology, self.by, self.to, "given-up", why)
-        except RegistryError as problem:
+        except EtcdRequestError as problem:
             self.say(f"could not record the event in etcd ({problem}): {why}")
         return found
 

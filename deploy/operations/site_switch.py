@@ -15,7 +15,7 @@ from typing import Final
 from coordinator import site_switch
 from coordinator.clocks import stamp
 from coordinator.configuration import SwitchRefused, plan
-from coordinator.keyvalue import RegistryError
+from coordinator.keyvalue import EtcdRequestError
 from deploy.clusters import cluster_status
 from deploy.clusters.cluster_status import record_event, with_etcd
 from deploy.clusters.node_client import Control, ControlError, NodeStatus, leader_of
@@ -53,14 +53,14 @@ def switch(
 ) -> SwitchoverResult:
     """Make `to` the active site and wait until a leader serves there.
 
-    Raises `SwitchRefused` with the reason, `ControlError` or `RegistryError`.
+    Raises `SwitchRefused` with the reason, `ControlError` or `EtcdRequestError`.
     """
     check_site(topology, to)
     began = time.monotonic()
     before = _leader(topology)
     if before is None:
         return _direct(topology, to, by, say, began, wait_s)
-    with suppress(RegistryError):  # the event is best effort
+    with suppress(EtcdRequestError):  # the event is best effort
         why = f"asked {before.node} to switch to site {to}"
         about = before.epoch, before.commit_index
         record_event(topology, by, before.site, "switch-asked", why, *about)

@@ -12,8 +12,8 @@ from typing import Annotated, Final
 import msgspec
 
 from coordinator.addresses import join_address, split_address
-from coordinator.monitor.settings import CoordinatorSettings, Switching, Watched
-from coordinator.settings import over_each
+from coordinator.monitor.settings import CoordinatorSettings, MonitoredNode, Switching
+from coordinator.settings import path_addresses
 from coordinator.tls import Credentials, Role, credentials
 from deploy.inputs import schema
 from deploy.topology.values import TLS_OFF, Address, IpAddress, Name, Tls
@@ -247,7 +247,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             place=own.place,
             etcd=self._etcd_near(own.place),
             nodes=tuple(
-                Watched(each.name, self.site_of(each.name), each.terminals, each.paths)
+                MonitoredNode(each.name, self.site_of(each.name), each.terminals, each.paths)
                 for each in self.nodes
             ),
             switching=self.switching,
@@ -261,7 +261,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         The member at `place` comes first, because it survives the loss of any other failure domain.
         """
         nearest = sorted(self.etcd, key=lambda member: member.place != place)
-        every = [over_each(member.client, member.paths) for member in nearest]
+        every = [path_addresses(member.client, member.paths) for member in nearest]
         return tuple(each for row in zip_longest(*every) for each in row if each is not None)
 
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from coordinator.addresses import split_address
 from coordinator.configuration import majority
-from coordinator.settings import over_each
+from coordinator.settings import path_addresses
 from coordinator.tls import Role
 from deploy.topology.model import Coordinator, EtcdMember, Node, Topology
 from node.ledger.commands import Service
@@ -98,7 +98,7 @@ def _addresses(topology: Topology) -> Iterator[str]:
     for host in hosts:
         for label, address in host.addresses():
             try:
-                for each in over_each(address, host.paths):
+                for each in path_addresses(address, host.paths):
                     _check_address(each, topology.secured)
                     if each in seen:
                         yield f"{label}: {each} is already used for {seen[each]}"

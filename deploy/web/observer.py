@@ -9,9 +9,9 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
-from coordinator.etcd import Registry as Etcd
+from coordinator.etcd import EtcdClient as Etcd
 from coordinator.event_log import events
-from coordinator.keyvalue import RegistryError
+from coordinator.keyvalue import EtcdRequestError
 from coordinator.records import EventRecord
 from coordinator.tls import CertificateError
 from deploy.clusters import etcd_health
@@ -113,7 +113,7 @@ class ClusterPoller:
         try:
             records = await read_records(registry, name)
             found = tuple(await events(registry, name))
-        except RegistryError as problem:
+        except EtcdRequestError as problem:
             cluster = replace(self.snapshot.cluster, records=None, etcd_problem=str(problem))
             return replace(self.snapshot, cluster=cluster)
         cluster = replace(self.snapshot.cluster, records=records, etcd_problem="")

@@ -19,7 +19,7 @@ from node.ledger.tables import MemoryStorage, Table
 from node.replication.log import GENESIS_HASH, Entry, chain_hash
 from node.storage import schema
 from node.storage.database import DATABASE, Database
-from node.storage.rounds import Plan
+from node.storage.rounds import TransactionPlan
 from node.storage.schema import LEDGER_INDEX, TABLE_NUMBER, Tally, row_crc
 
 _TERMINALS: Final = 10_000
@@ -82,7 +82,7 @@ def fill(disks: Sequence[Path], payments: int) -> None:
             applied_index=last.index,
             tallies=tallies,
         )
-        database.commit(Plan(becomes, last, last.index))
+        database.commit(TransactionPlan(becomes, last, last.index))
         database.cover(becomes.promised, last.index, last.hash)
         database.close(tidy=True)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from coordinator.configuration import SwitchRefused, switch_refusal
-from coordinator.keyvalue import RegistryError
+from coordinator.keyvalue import EtcdRequestError
 from coordinator.monitor.settings import Mode
 from deploy.clusters import ClusterError, cluster_status
 from deploy.clusters.interface import NETWORK, Cluster
@@ -120,7 +120,7 @@ class ScriptedOperator:
                 OperatorCommand(f"kessai site switch --to {to}" + " --allow-data-loss" * loss),
             )
             self._note(self.promote(to) if loss else self.switch(to))
-        except (SwitchRefused, RegistryError, ControlError) as problem:
+        except (SwitchRefused, EtcdRequestError, ControlError) as problem:
             self._note(f"the standby cannot take over: {problem}")
 
     def lacks_something(self, to: str) -> bool:

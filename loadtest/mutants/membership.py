@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from coordinator import site_switch, transactions
-from coordinator.clocks import Stamp
+from coordinator.clocks import EventStamp
 from coordinator.configuration import Configuration, ReplicaId
 from coordinator.election_messages import (
     ChangeConfiguration,
@@ -14,7 +14,7 @@ from coordinator.election_messages import (
     GuardUnknown,
     LeaderSeen,
 )
-from coordinator.keyvalue import Registry, Unchanged
+from coordinator.keyvalue import KeyValueStore, Unchanged
 from coordinator.records import EventRecord, Keys
 from coordinator.site_switch import Switched
 from coordinator.transactions import Request, Transaction
@@ -52,7 +52,7 @@ def change_not_guarded(keys: Keys, request: Request) -> Transaction:
 
 @mutant("S6", "_admission", membership)
 def standby_back_too_early(
-    state: State, seen: membership.Standing, peer: Progress, now: float
+    state: State, seen: membership.MembershipView, peer: Progress, now: float
 ) -> Configuration | None:
     """A standby is readmitted as soon as it responds, before it has caught up."""
     if peer.replica is None or peer.is_silent(peer.replica, now):
@@ -103,12 +103,12 @@ def epoch_resumed(replica: Replica, input: Input, now: float) -> None:
 
 @mutant("X4", "_send", site_switch, profiles=("promotion",))
 async def promotion_not_guarded(
-    registry: Registry,
+    registry: KeyValueStore,
     keys: Keys,
     revision: int,
     planned: Configuration,
     event: EventRecord,
-    stamp: Stamp,
+    stamp: EventStamp,
     *more: Unchanged,
 ) -> Switched:
     """A promotion with loss does not check that the leader key is unchanged since the fence."""

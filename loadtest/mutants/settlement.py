@@ -13,7 +13,7 @@ from coordinator.clocks import wall_ms
 from loadtest.mutants.mutant import Mutant, Patch, mutant
 from loadtest.simulator.disk import SimDisk
 from loadtest.simulator.store import SimStore
-from node import batcher
+from node import timestamps
 from node.batcher import Answer, Batcher, Pending
 from node.ledger import admission, apply
 from node.ledger.admission import Refusal
@@ -21,12 +21,12 @@ from node.ledger.apply import _settle, apply_payload, inquire
 from node.ledger.commands import Batch, Command, Receipt, decode_batch
 from node.ledger.tables import (
     LedgerStorage,
-    Line,
     MemoryStorage,
+    OpenTotal,
     Record,
     Table,
     WorkingSet,
-    answer_again,
+    replay_receipt,
 )
 from node.replicated_ledger import ReplicatedLedger
 from node.replication.interface import Install
@@ -41,7 +41,7 @@ _install: Final = SimDisk.install
 _submit: Final = ReplicatedLedger.submit
 _write: Final = WorkingSet.write
 _keep_line: Final = WorkingSet.keep_line
-_answer_again: Final = answer_again
+_answer_again: Final = replay_receipt
 
 
 @mutant("D1", "write", WorkingSet)
@@ -62,7 +62,7 @@ def _settle_again(sheet: WorkingSet, command: Command, known: Record) -> Receipt
     return _settle(sheet, command, int(sheet.rrn[-3:], 16))
 
 
-@mutant("C1", "answer_again", admission, apply, drill="business", checker="wrong_replay")
+@mutant("C1", "replay_receipt", admission, apply, drill="business", checker="wrong_replay")
 def replays_in_other_words(record: Record, fingerprint: bytes) -> Receipt | None:
     """A retry returns a different approval code from the first response."""
     first = _answer_again(record, fingerprint)
@@ -99,7 +99,7 @@ any_clock_believed: Final = Mutant(
     "any-clock-believed",
     "C3",
     "a leader stamps entries with its wall clock, however far that has jumped ahead",
-    [Patch(batcher, "AHEAD_MS", float("inf"))],
+    [Patch(timestamps, "MAX_CLOCK_AHEAD_MS", float("inf"))],
 )
 
 
@@ -139,7 +139,7 @@ def reads_the_disk_alone(store: Store, key: str) -> Record | None:
 
 
 @mutant("5", "keep_line", WorkingSet, drill="business", checker="conservation")
-def voids_not_summed(sheet: WorkingSet, terminal: str, line: Line) -> None:
+def voids_not_summed(sheet: WorkingSet, terminal: str, line: OpenTotal) -> None:
     """A void is counted in its terminal's totals, but its amount is not added."""
     former = sheet.till(terminal).get(line.service)
     if former is not None and line.voided_minor > former.voided_minor:

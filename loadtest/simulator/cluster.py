@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from coordinator.configuration import majority
-from coordinator.keyvalue import RegistryError
+from coordinator.keyvalue import EtcdRequestError
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, read_records
 from deploy.clusters.interface import (
@@ -180,7 +180,7 @@ class SimulatedCluster(Cluster):
         registry = world.registry(world.operator.name, loop)
         try:
             written = self._ask(loop, lambda: read_records(registry, CLUSTER))
-        except RegistryError as caught:
+        except EtcdRequestError as caught:
             problem = str(caught)
         healthy = {name: name in self._healthy_members() for name in self._etcd}
         at_ms = world.wall_ms()

@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Mapping
 from functools import partial
 
-from coordinator.clocks import Stamp
-from coordinator.event_log import Recorder
+from coordinator.clocks import EventStamp
+from coordinator.event_log import EventRecorder
 from coordinator.journal import NO_FACTS
 from coordinator.monitor.monitor import Monitor
-from coordinator.monitor.probe import NOBODY_THERE, meaning
-from coordinator.monitor.settings import CoordinatorSettings, Watched
-from coordinator.monitor.site_health import Answer
+from coordinator.monitor.probe import UNREACHABLE, classify_failure
+from coordinator.monitor.settings import CoordinatorSettings, MonitoredNode
+from coordinator.monitor.site_health import ProbeResult
 from coordinator.records import Keys, Reach
 from kessai_client.wire import METHODS
 from kessai_wire import settlement_pb2
@@ -50,12 +50,12 @@ class SimCoordinator(RestartableHost):
             name=self.name,
             place=self.site,
             etcd=(ETCD,),
-            nodes=tuple(Watched(node, site, node) for node, site in setup.nodes.items()),
+            nodes=tuple(MonitoredNode(node, site, node) for node, site in setup.nodes.items()),
             switching=setup.switching,
             etcd_deadline_ms=setup.timings.etcd_deadline_ms,
         )
         registry = sim.registry(self.name, loop)
-        recorder = Recorder(registry, Keys(CLUSTER), self.name, self.site, self.wall_ms)
+        recorder = EventRecorder(registry, Keys(CLUSTER), self.name, self.site, self.wall_ms)
         dial = partial(SimProbeChannel, sim, self.name)
         monitor = Monitor(settings, registry, recorder, self.say, dial, self._stamp)
         for work in (recorder.run(), monitor.run()):
@@ -65,9 +65,9 @@ class SimCoordinator(RestartableHost):
         """Emit one of the coordinator's log lines as an event."""
         self._sim.emit(EventKind.SAID, self.name, f"{kind}: {detail}")
 
-    def _stamp(self) -> Stamp:
+    def _stamp(self) -> EventStamp:
         self._stamps += 1
-        return Stamp(self.wall_ms(), f"{self._stamps:08d}")
+        return EventStamp(self.wall_ms(), f"{self._stamps:08d}")
 
 
 class SimProbeChannel:
@@ -77,12 +77,12 @@ class SimProbeChannel:
         self._sim = sim
         self._caller = caller
         self._node = node
-        self._waiting: dict[asyncio.Future[Answer], None] = {}
+        self._waiting: dict[asyncio.Future[ProbeResult], None] = {}
 
-    async def inquire(self, key: str, within_s: float) -> Answer:
+    async def inquire(self, key: str, within_s: float) -> ProbeResult:
         """Send an inquiry to the node's real API handler."""
         loop = asyncio.get_running_loop()
-        heard: asyncio.Future[Answer] = loop.create_future()
+        heard: asyncio.Future[ProbeResult] = loop.create_future()
         self._waiting[heard] = None
 
         def hear(told: Told) -> None:
@@ -113,13 +113,13 @@ class SimProbeChannel:
     async def anew(self) -> None:
         for heard in list(self._waiting):
             if not heard.done():
-                heard.set_result(NOBODY_THERE)
+                heard.set_result(UNREACHABLE)
 
     async def close(self) -> None:
         await self.anew()
 
 
-def _meaning(told: Told) -> Answer:
+def _meaning(told: Told) -> ProbeResult:
     if isinstance(told, Status):
-        return meaning(told.code, told.details)
-    return Answer(Reach.SERVES)
+        return classify_failure(told.code, told.details)
+    return ProbeResult(Reach.SERVES)

@@ -21,9 +21,9 @@ from node.storage.errors import StoreDamaged
 from node.storage.hard_state import Mark
 from node.storage.ledger_tables import Changes
 from node.storage.log_table import newest_stamp
-from node.storage.rounds import Plan
+from node.storage.rounds import TransactionPlan
 from node.storage.schema import Meta
-from node.storage.snapshot import becoming
+from node.storage.snapshot import meta_after_install
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +141,7 @@ class SimDisk:
         self.mark = Mark(self.disk_id, promised, index, chain)
         self.vouched = self.landed
 
-    def commit(self, plan: Plan) -> None:
+    def commit(self, plan: TransactionPlan) -> None:
         if plan.cut is not None:
             del self.entries[plan.cut.index :]
         self.entries += plan.rows
@@ -160,7 +160,7 @@ class SimDisk:
         contents = self.parts.get(file)
         if contents is None:
             raise StoreDamaged(f"the snapshot fetched for index {install.offer.index} is not there")
-        self.meta = becoming(install, contents.meta, self.meta)
+        self.meta = meta_after_install(install, contents.meta, self.meta)
         self.entries = list(contents.entries)
         self.rows = MemoryStorage(contents.rows)
         self.landed = install.number

@@ -9,13 +9,13 @@ from typing import Final, TypeVar
 
 from coordinator.keyvalue import (
     Changed,
+    EtcdRequestError,
     Get,
     Listing,
     Operation,
     Outcome,
     OutcomeUnknown,
     Put,
-    RegistryError,
     Unavailable,
     Unchanged,
 )
@@ -61,7 +61,7 @@ class SimWatchStream:
         self._watch = Watch(registry.host, prefix, self._have, self._deliver)
         self._changes: tuple[Changed, ...] = ()
         self._sign = False
-        self._error: RegistryError | None = None
+        self._error: EtcdRequestError | None = None
         self._news: asyncio.Future[None] | None = None
         self._closed = False
         registry.send("watch", lambda: self._watches.follow(self._watch))
@@ -244,13 +244,13 @@ class SimEtcdClient:
 
         Raises `TimeoutError` without a response and `Unavailable` if the connection is refused.
         """
-        answer: asyncio.Future[T | RegistryError] = self.loop.create_future()
+        answer: asyncio.Future[T | EtcdRequestError] = self.loop.create_future()
 
-        def heard(result: T | RegistryError) -> None:
+        def heard(result: T | EtcdRequestError) -> None:
             if not answer.done():
                 answer.set_result(result)
 
-        def reply(result: T | RegistryError) -> None:
+        def reply(result: T | EtcdRequestError) -> None:
             self.send_back(f"answer to a {what}", partial(heard, result))
 
         self._network.send(
@@ -269,6 +269,6 @@ class SimEtcdClient:
         result = answer.result()
         if isinstance(result, Unavailable):
             self.doubt()
-        if isinstance(result, RegistryError):
+        if isinstance(result, EtcdRequestError):
             raise result
         return result

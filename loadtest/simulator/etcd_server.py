@@ -15,9 +15,9 @@ from coordinator.election_messages import ConfigurationSeen
 from coordinator.keyvalue import (
     Changed,
     Delete,
+    EtcdRequestError,
     Operation,
     Outcome,
-    RegistryError,
     Unchanged,
 )
 from coordinator.records import Keys, LeaderRecord
@@ -133,7 +133,7 @@ class SimEtcd:
         who: str,
         what: str,
         work: Callable[[], T],
-        reply: Callable[[T | RegistryError], None],
+        reply: Callable[[T | EtcdRequestError], None],
         *,
         write: bool,
     ) -> None:
@@ -147,8 +147,8 @@ class SimEtcd:
 
         def perform() -> Callable[[], None]:
             try:
-                result: T | RegistryError = work()
-            except RegistryError as problem:
+                result: T | EtcdRequestError = work()
+            except EtcdRequestError as problem:
                 result = problem
             return lambda: reply(result)
 

@@ -14,6 +14,7 @@ from coordinator.keyvalue import (
     Changed,
     Compacted,
     Delete,
+    EtcdRequestError,
     Get,
     KeyValue,
     LeaseGone,
@@ -21,7 +22,6 @@ from coordinator.keyvalue import (
     Operation,
     Outcome,
     Put,
-    RegistryError,
     Unavailable,
     Unchanged,
 )
@@ -206,7 +206,7 @@ class WatchResponse:
     after: int
     upto: int
     changes: tuple[Changed, ...] = ()
-    error: RegistryError | None = None
+    error: EtcdRequestError | None = None
 
 
 @dataclass(slots=True, eq=False)

@@ -22,7 +22,7 @@ from node.ledger.windows import stored
 from node.replication.log import Entry
 from node.storage import audit
 from node.storage.export import lines
-from node.storage.snapshot import Frozen
+from node.storage.snapshot import FrozenLedger
 
 _WINDOW_EXEMPT: Final = frozenset({0, Type.REVERSAL, Type.ADVICE, Type.ORDER})
 """Types that a window does not stop; 0: a tombstone."""
@@ -134,7 +134,7 @@ def _of(line: ResultRecord) -> Settlement | None:
     return (reply.key, reply.index, reply.settled_at_ms) if reply is not None else None
 
 
-def _audit(node: str, frozen: Frozen) -> Audit:
+def _audit(node: str, frozen: FrozenLedger) -> Audit:
     """The replica's own audit, as `node.storage` makes it."""
     report = audit.add_up(frozen)
     return Audit(

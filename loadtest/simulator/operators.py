@@ -12,10 +12,10 @@ from typing import Final, TypeVar
 import msgspec
 
 from coordinator import site_switch
-from coordinator.bootstrap import InitialiseError, Plan, initialise
-from coordinator.clocks import Stamp
+from coordinator.bootstrap import BootstrapPlan, InitialiseError, initialise
+from coordinator.clocks import EventStamp
 from coordinator.configuration import Configuration, ReplicaId, SwitchRefused, majority
-from coordinator.keyvalue import RegistryError
+from coordinator.keyvalue import EtcdRequestError
 from deploy.operations.forced_promotion import NotFenced, PromotionResult, promote
 from kessai_wire.control_pb2 import FenceReply, MoveReply, NodeStatus, WindowsReply
 from loadtest.simulator.events import EventKind, Observation, SimEvent
@@ -79,11 +79,11 @@ class SimOperator(ExternalHost):
     def initialise(self) -> None:
         """Make the first configuration, as soon as every node has published itself (E1)."""
         setup = self._sim.setup
-        plan = Plan(setup.sites, next(iter(setup.sites)), setup.copies_min, _CLUSTER_ID)
+        plan = BootstrapPlan(setup.sites, next(iter(setup.sites)), setup.copies_min, _CLUSTER_ID)
 
         async def work() -> None:
             while True:  # retrying with the same cluster ID is idempotent
-                with suppress(InitialiseError, RegistryError):
+                with suppress(InitialiseError, EtcdRequestError):
                     await initialise(self._registry, CLUSTER, plan, _NODES_MS)
                     return
                 await asyncio.sleep(_RETRY_DELAY_S)
@@ -120,7 +120,7 @@ class SimOperator(ExternalHost):
         async with self._turn:
             try:
                 await work()
-            except (SwitchRefused, InitialiseError, RegistryError, CallFailed) as problem:
+            except (SwitchRefused, InitialiseError, EtcdRequestError, CallFailed) as problem:
                 self._sim.emit(EventKind.REFUSED, self.name, f"{what}: {problem}")
 
     # -- without loss ----------------------------------------------------------------------------
@@ -294,9 +294,9 @@ class SimOperator(ExternalHost):
     ) -> T:
         return await call(self._sim, self.name, node, what, work, within_s)
 
-    def _stamp(self) -> Stamp:
+    def _stamp(self) -> EventStamp:
         self._stamps += 1
-        return Stamp(self._sim.wall_ms(), f"{self._stamps:08d}")
+        return EventStamp(self._sim.wall_ms(), f"{self._stamps:08d}")
 
 
 def keys_of(entries: Iterable[Entry]) -> frozenset[str]:

@@ -18,7 +18,7 @@ from loadtest.simulator.grpc import CallFailed, raise_if_failed
 from loadtest.simulator.node import ClusterContext, ExternalHost, NodeIncarnation, call
 from loadtest.simulator.terminals import BUSINESS_DATE
 from node.api import messages
-from node.engine import Current
+from node.engine import InquiryResult
 from node.ledger.admission import Refusal
 from node.ledger.commands import Command, Outcome, Receipt
 
@@ -88,7 +88,7 @@ class StaleReadProbe(Probe):
     async def _inquire(self, key: str, node: str) -> None:
         """Check one key, unless a promotion with loss may have discarded it."""
 
-        def work(life: NodeIncarnation) -> Awaitable[Current]:
+        def work(life: NodeIncarnation) -> Awaitable[InquiryResult]:
             return life.engine.inquire(key)
 
         current = await call(self._sim, self.name, node, "inquiry", work, 0.5)

@@ -36,8 +36,8 @@ from node.storage import (
 )
 from node.storage.errors import StoreDamaged
 from node.storage.log_table import first_of
-from node.storage.rounds import InstallFile, Request, Rounds, Stop, turn_away
-from node.storage.snapshot import Frozen
+from node.storage.rounds import InstallFile, Request, Stop, WriteScheduler, fail_pending_reads
+from node.storage.snapshot import FrozenLedger
 
 _WAKE_S: Final = 0.0001
 """Maximum wake-up latency of the writer thread."""
@@ -84,7 +84,7 @@ class SimStore(Storage):
         self._loop = loop
         self._rng = rng
         self._profile = profile
-        rounds = Rounds(
+        rounds = WriteScheduler(
             disk,
             recovered.end,
             recovered.stamp_ms,
@@ -164,7 +164,7 @@ class SimStore(Storage):
         self._rounds.listener.failed(reason)
 
     def _turn_away(self) -> None:
-        turn_away([*self._rounds.abandon(), *self._asked], self._problem())
+        fail_pending_reads([*self._rounds.abandon(), *self._asked], self._problem())
         self._asked.clear()
 
     def close(self) -> None:
@@ -181,7 +181,7 @@ class SimStore(Storage):
     def _copy(self) -> Future[SnapshotFile]:
         return self._read_at(0, self.picture, self._copied)
 
-    def _copied(self, frozen: Frozen) -> SnapshotFile:
+    def _copied(self, frozen: FrozenLedger) -> SnapshotFile:
         self._check()
         if self.disk.is_full:
             raise SnapshotFailed(f"cannot create a snapshot: {FULL}")
@@ -230,7 +230,7 @@ class SimStore(Storage):
             self.disk.check_readable()
             return first_of(self.disk.log_after(first - 1), first, max_bytes)
 
-    def picture(self) -> Frozen:
+    def picture(self) -> FrozenLedger:
         """Return a copy of the current log and ledger, even if the store has failed."""
         applied = self._rounds.applied
         log = self.disk.entries[:applied]
@@ -241,14 +241,14 @@ class SimStore(Storage):
         last = log[-1] if log else self.disk.entry_at(0)
         entries = log[meta.prune_index :]
         rows = MemoryStorage(self._rounds.rows)
-        return Frozen(meta, last, rows, lambda: iter(entries), lambda: None)
+        return FrozenLedger(meta, last, rows, lambda: iter(entries), lambda: None)
 
     @contextmanager
     def _reading(self) -> Iterator[LedgerStorage]:
         self._check()
         yield self._rounds.rows
 
-    def _freeze(self) -> Frozen:
+    def _freeze(self) -> FrozenLedger:
         return self.picture()
 
     def _aside(self, work: Callable[[], None]) -> None:

@@ -17,7 +17,7 @@ from kessai_wire import settlement_pb2 as pb
 from node.engine import (
     AuditUnavailable,
     EngineError,
-    EtcdAway,
+    EtcdUnavailable,
     NoQuorum,
     NotLeader,
     NotProposed,
@@ -163,7 +163,7 @@ _ENGINE_REJECTIONS: Final[dict[type[EngineError], Rejection]] = {
     StorageDown: Rejection(
         _UNAVAILABLE, "STORAGE_DOWN", "{error}", INOPERATIVE, retry_same_key=True
     ),
-    EtcdAway: Rejection(_UNAVAILABLE, "ETCD_AWAY", "{error}; nothing was done: retry"),
+    EtcdUnavailable: Rejection(_UNAVAILABLE, "ETCD_AWAY", "{error}; nothing was done: retry"),
     AuditUnavailable: Rejection(
         grpc.StatusCode.FAILED_PRECONDITION, "AUDIT_UNAVAILABLE", "{error}"
     ),

@@ -12,7 +12,7 @@ from typing import Final
 from msgspec.structs import asdict
 
 from kessai_wire import settlement_pb2 as pb
-from node.engine import Current
+from node.engine import InquiryResult
 from node.ledger.apply import Interim
 from node.ledger.commands import (
     Command,
@@ -124,7 +124,7 @@ def interim_reply(interim: Interim, merchant: str) -> pb.InterimReply:
     )
 
 
-def inquire_reply(current: Current, merchant: str = "") -> pb.InquireReply:
+def inquire_reply(current: InquiryResult, merchant: str = "") -> pb.InquireReply:
     """The reply to an inquiry. With `merchant`, other merchants' transactions are not found."""
     record = current.record
     if record is None or merchant not in ("", record.merchant):

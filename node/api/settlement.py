@@ -14,7 +14,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from coordinator.settings import over_each
+from coordinator.settings import path_addresses
 from kessai_wire import settlement_pb2 as pb
 from node.api import messages
 from node.api.errors import (
@@ -218,7 +218,7 @@ class SettlementService:
         """List the payment addresses of all configured nodes."""
         reply = pb.ListNodesReply()
         for node in self._nodes:
-            endpoint, *paths = over_each(node.terminals, node.paths)
+            endpoint, *paths = path_addresses(node.terminals, node.paths)
             reply.nodes.add(name=node.node, site=node.site, endpoint=endpoint, paths=paths)
         return reply
 

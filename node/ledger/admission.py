@@ -37,8 +37,8 @@ from node.ledger.tables import (
     LedgerStorage,
     Record,
     Table,
-    answer_again,
     decode_record,
+    replay_receipt,
     terminal_of,
 )
 
@@ -308,7 +308,7 @@ def admit(storage: LedgerStorage, commands: Sequence[Command]) -> list[Receipt |
 def _admit(command: Command, records: dict[str, bytes]) -> Receipt | Refusal | None:
     known = records.get(command.key)
     if known is not None:
-        return answer_again(decode_record(known), command.fingerprint) or Refusal(
+        return replay_receipt(decode_record(known), command.fingerprint) or Refusal(
             RefusalKind.KEY_REUSED, "stan", "the key was used before with other content"
         )
     if command.type in _WITHOUT_SERVICE:

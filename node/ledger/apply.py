@@ -19,25 +19,25 @@ from node.ledger.services import (
 from node.ledger.tables import (
     Closing,
     LedgerStorage,
-    Line,
+    OpenTotal,
     Record,
     Table,
-    Till,
+    TerminalTotals,
     WorkingSet,
-    answer_again,
     decode_record,
-    decode_till,
+    decode_terminal_totals,
     read_texts,
+    replay_receipt,
 )
 
 
-def open_totals(till: Till, service: int) -> tuple[ServiceTotal, ...]:
+def open_totals(till: TerminalTotals, service: int) -> tuple[ServiceTotal, ...]:
     """What a terminal has open, in order of service.
 
     One service: its total, also when nothing was done. `service` 0, all: those with any act.
     """
     if service:
-        return (till.get(service, Line(service)).total(),)
+        return (till.get(service, OpenTotal(service)).total(),)
     return tuple(till[number].total() for number in sorted(till) if till[number].count)
 
 
@@ -48,39 +48,41 @@ def agree(totals: tuple[ServiceTotal, ...], expected: tuple[ServiceTotal, ...]) 
     return ours == theirs
 
 
-def close(sheet: WorkingSet, command: Command, approval_code: str) -> Receipt:
+def close(ledger: WorkingSet, command: Command, approval_code: str) -> Receipt:
     """Close one service of the terminal, or all, and keep the answer.
 
     The terminal's own totals, when it sent any, must be the centre's; else the answer is MISMATCH
     (95) with both, and nothing is reset: the terminal closes again, under a new key.
     """
-    till = sheet.till(command.terminal)
+    till = ledger.till(command.terminal)
     totals = open_totals(till, command.service)
     if command.expected is not None and not agree(totals, command.expected):
-        receipt = _receipt(sheet, command, Outcome.MISMATCH, "", totals, command.expected)
+        receipt = _receipt(ledger, command, Outcome.MISMATCH, "", totals, command.expected)
     else:
-        receipt = _receipt(sheet, command, Outcome.APPROVED, approval_code, totals, ())
+        receipt = _receipt(ledger, command, Outcome.APPROVED, approval_code, totals, ())
         for total in totals:
             if total.count:
                 number = till[total.service].close_number
-                sheet.keep_closing(
-                    Closing(command.terminal, number, total, command.key, sheet.stamp_ms)
+                ledger.keep_closing(
+                    Closing(command.terminal, number, total, command.key, ledger.stamp_ms)
                 )
-                sheet.keep_line(command.terminal, Line(total.service, number + 1))
-    sheet.keep(Record(receipt, command.merchant, command.service, command.type, int(State.DONE), 0))
+                ledger.keep_line(command.terminal, OpenTotal(total.service, number + 1))
+    ledger.keep(
+        Record(receipt, command.merchant, command.service, command.type, int(State.DONE), 0)
+    )
     return receipt
 
 
-def obey(sheet: WorkingSet, command: Command) -> Receipt:
+def apply_control(ledger: WorkingSet, command: Command) -> Receipt:
     """Take an order of the centre, which the leader has checked; one without text is a mark."""
-    sheet.windows = command.memo or sheet.windows
-    receipt = _receipt(sheet, command, Outcome.APPROVED, "", (), ())
-    sheet.keep(Record(receipt, "", 0, command.type, int(State.DONE), 0))
+    ledger.windows = command.memo or ledger.windows
+    receipt = _receipt(ledger, command, Outcome.APPROVED, "", (), ())
+    ledger.keep(Record(receipt, "", 0, command.type, int(State.DONE), 0))
     return receipt
 
 
 def _receipt(
-    sheet: WorkingSet,
+    ledger: WorkingSet,
     command: Command,
     outcome: Outcome,
     approval_code: str,
@@ -93,12 +95,12 @@ def _receipt(
         fingerprint=command.fingerprint,
         outcome=int(outcome),
         response_code=APPROVED if approved else TOTALS_DIFFER,
-        rrn=sheet.rrn,
+        rrn=ledger.rrn,
         approval_code=approval_code,
         state=int(State.DONE),
         balance_minor=None,
-        settled_at_ms=sheet.stamp_ms,
-        index=sheet.index,
+        settled_at_ms=ledger.stamp_ms,
+        index=ledger.index,
         reason="" if approved else "the terminal's totals differ from the centre's",
         totals=totals,
         expected=expected,
@@ -124,18 +126,18 @@ def apply_payload(storage: LedgerStorage, index: int, payload: bytes) -> tuple[R
     if not payload:
         return ()
     batch = decode_batch(payload)
-    sheet = WorkingSet(storage, batch, index)
+    ledger = WorkingSet(storage, batch, index)
     # 9 + 3 hexadecimal digits: the place in the log is the centre's reference (ISO 8583 field 37).
     place = f"{index:09X}"
     receipts = []
     for position, command in enumerate(batch.commands):
-        sheet.rrn = f"{place}{position:03X}"
-        known = sheet.records.get(command.key)
+        ledger.rrn = f"{place}{position:03X}"
+        known = ledger.records.get(command.key)
         if known is None:
-            receipts.append(_settle(sheet, command, position))
+            receipts.append(_settle(ledger, command, position))
         else:
-            receipts.append(_again(sheet, command, known))
-    sheet.write(storage)
+            receipts.append(_again(ledger, command, known))
+    ledger.write(storage)
     return tuple(receipts)
 
 
@@ -144,11 +146,11 @@ def approval_code(index: int, position: int) -> str:
     return f"{(index * 4096 + position) * 736_339 % 1_000_000:06d}"
 
 
-def _settle(sheet: WorkingSet, command: Command, position: int) -> Receipt:
-    if command.type == _CLOSE and not sheet.is_foreign(command.terminal, command.merchant):
-        return close(sheet, command, approval_code(sheet.index, position))
+def _settle(ledger: WorkingSet, command: Command, position: int) -> Receipt:
+    if command.type == _CLOSE and not ledger.is_foreign(command.terminal, command.merchant):
+        return close(ledger, command, approval_code(ledger.index, position))
     if command.type == _ORDER:
-        return obey(sheet, command)
+        return apply_control(ledger, command)
     rule = RULES.get((command.service, command.type))
     if command.type == _CLOSE:
         verdict = FOREIGN_TERMINAL
@@ -160,19 +162,19 @@ def _settle(sheet: WorkingSet, command: Command, position: int) -> Receipt:
     ):
         verdict = _INVALID_AMOUNT
     else:
-        verdict = rule(sheet, command)
+        verdict = rule(ledger, command)
     approved = verdict.code == APPROVED
     receipt = Receipt(
         command.key,
         command.fingerprint,
         _APPROVED if approved else _DECLINED,
         verdict.code,
-        sheet.rrn,
-        approval_code(sheet.index, position) if approved else "",
+        ledger.rrn,
+        approval_code(ledger.index, position) if approved else "",
         verdict.state,
         verdict.balance_minor,
-        sheet.stamp_ms,
-        sheet.index,
+        ledger.stamp_ms,
+        ledger.index,
         verdict.reason,
     )
     record = Record(
@@ -189,15 +191,15 @@ def _settle(sheet: WorkingSet, command: Command, position: int) -> Receipt:
         command.original_key,
         command.card_write if approved and command.type == _ADVICE else 0,
         # Format 1 stores the card amount that the terminal stated.
-        command.dcc if approved and sheet.log_format == 1 else verdict.dcc,
+        command.dcc if approved and ledger.log_format == 1 else verdict.dcc,
         command.brand,
     )
-    sheet.keep(record)
+    ledger.keep(record)
     return receipt
 
 
-def _again(sheet: WorkingSet, command: Command, known: Record) -> Receipt:
-    first = answer_again(known, command.fingerprint)
+def _again(ledger: WorkingSet, command: Command, known: Record) -> Receipt:
+    first = replay_receipt(known, command.fingerprint)
     if first is not None:
         return first
     # Two contents under one key were under way at once. The first stands; this one is told, and
@@ -211,8 +213,8 @@ def _again(sheet: WorkingSet, command: Command, known: Record) -> Receipt:
         approval_code="",
         state=_STATE_DECLINED,
         balance_minor=None,
-        settled_at_ms=sheet.stamp_ms,
-        index=sheet.index,
+        settled_at_ms=ledger.stamp_ms,
+        index=ledger.index,
         reason="the key was used before with other content",
     )
 
@@ -255,4 +257,4 @@ def interim(storage: LedgerStorage, terminal: str, service: int) -> tuple[Servic
     One service: its total, also when nothing was done. `service` 0, all: those with any act.
     """
     row = storage.get(Table.TOTAL, (terminal,)).get(terminal)
-    return open_totals({} if row is None else decode_till(row), service)
+    return open_totals({} if row is None else decode_terminal_totals(row), service)

@@ -32,8 +32,8 @@ from node.ledger.tables import (
     decode_account,
     decode_closing,
     decode_record,
+    decode_terminal_totals,
     decode_text,
-    decode_till,
     terminal_of,
 )
 from node.ledger.windows import decode_windows
@@ -49,7 +49,7 @@ Row = TypeVar("Row")
 _Place = tuple[str, int, int]
 
 
-class Acts(msgspec.Struct, array_like=True):
+class FollowUpSums(msgspec.Struct, array_like=True):
     """What approved acts did to one transaction."""
 
     captured_minor: int = 0
@@ -58,11 +58,11 @@ class Acts(msgspec.Struct, array_like=True):
     reversed: bool = False
 
 
-class Books(msgspec.Struct):
+class AuditSums(msgspec.Struct):
     """Sums from the records alone. A place is terminal, service and close number."""
 
     sums: dict[_Place, ServiceTotal] = msgspec.field(default_factory=dict)
-    acts: dict[str, Acts] = msgspec.field(default_factory=dict)
+    acts: dict[str, FollowUpSums] = msgspec.field(default_factory=dict)
     live_minor: dict[int, int] = msgspec.field(default_factory=dict)
     balances: dict[str, int] = msgspec.field(default_factory=dict)
     coupons: dict[str, str] = msgspec.field(default_factory=dict)
@@ -85,7 +85,7 @@ def verify(storage: LedgerStorage) -> list[str]:
     them, never negative; a coupon is held by the one record that redeemed it, and a receipt by the
     one that awarded its points.
     """
-    books = Books()
+    books = AuditSums()
     for key, record in _rows(storage, Table.RECORD, decode_record, books):
         gather(books, key, record)
     for key, record in _rows(storage, Table.RECORD, decode_record, books):
@@ -104,13 +104,16 @@ def verify(storage: LedgerStorage) -> list[str]:
 
 
 def _rows(
-    storage: LedgerStorage, table: Table, decode: Callable[[bytes], Row], books: Books
+    storage: LedgerStorage, table: Table, decode: Callable[[bytes], Row], books: AuditSums
 ) -> Iterator[tuple[str, Row]]:
     return decode_rows(table, storage.scan(table), decode, books)
 
 
 def decode_rows(
-    table: Table, rows: Iterable[tuple[str, bytes]], decode: Callable[[bytes], Row], books: Books
+    table: Table,
+    rows: Iterable[tuple[str, bytes]],
+    decode: Callable[[bytes], Row],
+    books: AuditSums,
 ) -> Iterator[tuple[str, Row]]:
     """Decodes rows of `table`; one that cannot be decoded becomes a problem in `books`."""
     for key, row in rows:
@@ -120,7 +123,7 @@ def decode_rows(
             books.say(f"{table} {key}: cannot be read: {problem}")
 
 
-def gather(books: Books, key: str, record: Record) -> None:
+def gather(books: AuditSums, key: str, record: Record) -> None:
     """Adds one record to the sums in `books`."""
     if record.receipt.key != key:
         books.say(f"{key}: holds the receipt of {record.receipt.key}")
@@ -140,7 +143,7 @@ def gather(books: Books, key: str, record: Record) -> None:
             if books.claims.setdefault(receipt, key) != key:
                 books.say(f"claim {receipt}: awarded by {books.claims[receipt]} and by {key}")
     elif record.original_key:
-        acts = books.acts.setdefault(record.original_key, Acts())
+        acts = books.acts.setdefault(record.original_key, FollowUpSums())
         acts.reversed |= record.type == Type.REVERSAL
         if record.type == Type.CAPTURE:
             acts.captured_minor += record.amount_minor
@@ -150,7 +153,7 @@ def gather(books: Books, key: str, record: Record) -> None:
             acts.undone += 1
 
 
-def _add_record(books: Books, place: _Place, record: Record) -> None:
+def _add_record(books: AuditSums, place: _Place, record: Record) -> None:
     total = books.sums.get(place, ServiceTotal(record.service))
     refunds = record.type == Type.REFUND
     voids = record.type in _UNDOES
@@ -164,9 +167,9 @@ def _add_record(books: Books, place: _Place, record: Record) -> None:
     )
 
 
-def check_record(books: Books, key: str, record: Record) -> None:
+def check_record(books: AuditSums, key: str, record: Record) -> None:
     """One record against the acts on it, which are then struck from the list."""
-    acts = books.acts.pop(key, Acts())
+    acts = books.acts.pop(key, FollowUpSums())
     if record.type not in BEGINS or record.receipt.outcome != Outcome.APPROVED:
         if acts.captured_minor or acts.refunded_minor or acts.undone > (not record.type):
             books.say(f"{key}: acted on, though it never took effect")
@@ -197,7 +200,7 @@ def check_record(books: Books, key: str, record: Record) -> None:
         books.coupons[account] = key
 
 
-def _compare_totals(storage: LedgerStorage, books: Books) -> None:
+def _compare_totals(storage: LedgerStorage, books: AuditSums) -> None:
     net: dict[int, int] = {}
     closed: Counter[tuple[str, int]] = Counter()
     taken: dict[str, list[ServiceTotal]] = {key: [] for key in books.closes}
@@ -215,7 +218,7 @@ def _compare_totals(storage: LedgerStorage, books: Books) -> None:
     for key, totals in books.closes.items():
         if sorted(taken[key], key=lambda total: total.service) != list(totals):
             books.say(f"{key}: its closings differ from its receipt")
-    for terminal, till in _rows(storage, Table.TOTAL, decode_till, books):
+    for terminal, till in _rows(storage, Table.TOTAL, decode_terminal_totals, books):
         for service, line in till.items():
             place = (terminal, service, line.close_number)
             total = line.total()
@@ -234,7 +237,7 @@ def _compare_totals(storage: LedgerStorage, books: Books) -> None:
             books.say(f"service {service}: totals sum to {kept}, records to {live}")
 
 
-def _compare(books: Books, name: str, stored: ServiceTotal, found: ServiceTotal | None) -> None:
+def _compare(books: AuditSums, name: str, stored: ServiceTotal, found: ServiceTotal | None) -> None:
     if stored != found:
         books.say(f"{name}: {stored}, its records sum to {found}")
 
@@ -244,7 +247,7 @@ def net_minor(total: ServiceTotal) -> int:
     return total.captured_minor - total.voided_minor - total.refunded_minor
 
 
-def _compare_balances(storage: LedgerStorage, books: Books) -> None:
+def _compare_balances(storage: LedgerStorage, books: AuditSums) -> None:
     for key, account in _rows(storage, Table.BALANCE, decode_account, books):
         balance = books.balances.pop(key, 0)
         if account.balance_minor != balance or balance < 0:
@@ -256,7 +259,7 @@ def _compare_balances(storage: LedgerStorage, books: Books) -> None:
         books.say(f"balance {key}: has records, but no row")
 
 
-def _compare_claims(storage: LedgerStorage, books: Books) -> None:
+def _compare_claims(storage: LedgerStorage, books: AuditSums) -> None:
     for key, holder in _rows(storage, Table.CLAIM, decode_text, books):
         recorded = books.claims.pop(key, "")
         if holder != recorded:
@@ -289,7 +292,7 @@ def totals(storage: LedgerStorage) -> dict[str, dict[str, int]]:
     for _, row in storage.scan(Table.CLOSING):
         add_total(sums, decode_closing(row).total, "closed_minor")
     for _, row in storage.scan(Table.TOTAL):
-        for line in decode_till(row).values():
+        for line in decode_terminal_totals(row).values():
             add_total(sums, line.total(), "open_minor")
     for key, row in storage.scan(Table.BALANCE):
         service = Service(int(key.partition(":")[0]))

@@ -14,7 +14,7 @@ from typing import Generic, Protocol, TypeVar
 import msgspec
 
 from node.ledger import audit, tables
-from node.ledger.audit import Acts, Books
+from node.ledger.audit import AuditSums, FollowUpSums
 from node.ledger.commands import Outcome, Service, ServiceTotal, State, Type
 from node.ledger.services import BEGINS, STORED_VALUE
 from node.ledger.tables import LedgerStorage, Record, Table, account_key, claim_key, closing_key
@@ -53,7 +53,7 @@ class ServiceSums(msgspec.Struct):
 class _Original(msgspec.Struct, array_like=True):
     """A transaction that later records refer to. `live_minor` is None until it was checked."""
 
-    acts: Acts = msgspec.field(default_factory=Acts)
+    acts: FollowUpSums = msgspec.field(default_factory=FollowUpSums)
     live_minor: int | None = None
 
 
@@ -89,7 +89,7 @@ class IncrementalAudit:
     def __init__(self, ledger: LedgerStorage, storage: SumStorage, sums: ServiceSums) -> None:
         self._ledger = ledger
         self._sums = sums
-        self._report = Books()
+        self._report = AuditSums()
         self._originals = _Sums(storage, "original", _Original)
         # A period is one service of one terminal between two closes: count and three amounts.
         self._periods = _Sums(storage, "period", list[int])
@@ -114,7 +114,7 @@ class IncrementalAudit:
         # Marked as changed, so that a row which no record accounts for is checked too.
         periods = [
             closing_key(terminal, service, line.close_number)
-            for terminal, lines in rows(Table.TOTAL, tables.decode_till).items()
+            for terminal, lines in rows(Table.TOTAL, tables.decode_terminal_totals).items()
             for service, line in lines.items()
         ]
         accounts = rows(Table.BALANCE, tables.decode_account)
@@ -151,7 +151,7 @@ class IncrementalAudit:
         return self._report.problems
 
     def _add_records(self, records: Mapping[str, Record]) -> None:
-        books, alone = Books(problems=self._report.problems), Books()
+        books, alone = AuditSums(problems=self._report.problems), AuditSums()
         originals: set[str] = set()
         for key, record in records.items():
             audit.gather(books, key, record)
@@ -226,7 +226,7 @@ class IncrementalAudit:
                     if acts.captured_minor or acts.refunded_minor or acts.undone:
                         self._report.say(f"{key}: acted on, but not in the ledger")
                     continue
-                books = Books(acts={key: acts}, problems=self._report.problems)
+                books = AuditSums(acts={key: acts}, problems=self._report.problems)
                 audit.check_record(books, key, record)
                 if _begins(record):
                     before, live = original.live_minor, books.live_minor[record.service]
@@ -242,7 +242,9 @@ class IncrementalAudit:
             parts[key] = (terminal, int(numbers[0]), int(numbers[1]))
         previous = {key: closing_key(t, s, n - 1) for key, (t, s, n) in parts.items() if n > 1}
         closings = self._read(Table.CLOSING, {*periods, *previous.values()}, tables.decode_closing)
-        lines = self._read(Table.TOTAL, {each[0] for each in parts.values()}, tables.decode_till)
+        lines = self._read(
+            Table.TOTAL, {each[0] for each in parts.values()}, tables.decode_terminal_totals
+        )
         for key, (terminal, service, number) in parts.items():
             line, stored = lines.get(terminal, {}).get(service), None
             if key in closings:
@@ -255,7 +257,7 @@ class IncrementalAudit:
                 self._report.say(f"closing {previous[key]}: missing")
 
     def _check_closes(self, closes: Mapping[str, list[ServiceTotal]]) -> None:
-        books = Books()
+        books = AuditSums()
         for key, record in self._read(Table.RECORD, closes, tables.decode_record).items():
             audit.gather(books, key, record)
         for key, totals in closes.items():

@@ -17,12 +17,12 @@ _TOMBSTONE: Final = 0
 _PURCHASES: Final = frozenset({Type.SALE, Type.AUTHORISE, Type.REDEEM, Type.EARN, _TOMBSTONE})
 
 
-def check_receipt(sheet: WorkingSet, command: Command) -> tuple[str, str] | None:
+def check_receipt(ledger: WorkingSet, command: Command) -> tuple[str, str] | None:
     """The response code and reason with which an EARN is declined, or None if it may proceed."""
     key = command.original_key or command.key
-    if claimed_by := sheet.claim(command.merchant, key):
+    if claimed_by := ledger.claim(command.merchant, key):
         return _duplicate(claimed_by)
-    purchase = sheet.records.get(key)
+    purchase = ledger.records.get(key)
     if purchase is None:
         return None
     if purchase.merchant != command.merchant:

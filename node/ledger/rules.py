@@ -33,7 +33,7 @@ from node.ledger.services import (
     TEST_ENDINGS,
     WRONG_TERMINAL,
 )
-from node.ledger.tables import Account, Line, Record, WorkingSet, business_date_of, terminal_of
+from node.ledger.tables import Account, OpenTotal, Record, WorkingSet, business_date_of, terminal_of
 from node.ledger.validation import part
 
 
@@ -73,28 +73,28 @@ _SIGN: Final[dict[int, int]] = {Type.SALE: -1, Type.REDEEM: -1, Type.TOP_UP: 1, 
 """What beginning a transaction does to the account it is of; undoing it does the opposite."""
 
 
-def begin(sheet: WorkingSet, command: Command) -> Verdict:
+def begin(ledger: WorkingSet, command: Command) -> Verdict:
     """SALE, TOP_UP, REDEEM, and EARN in time: captured at once."""
     if command.card_token.endswith(TEST_ENDINGS):
         return _test_decline(command)
     amount = command.amount_minor
-    if sheet.is_foreign(command.terminal, command.merchant):
+    if ledger.is_foreign(command.terminal, command.merchant):
         return FOREIGN_TERMINAL
-    line = _line(sheet, command.terminal, command.service)
+    line = _line(ledger, command.terminal, command.service)
     captured = line.captured_minor + amount
     if captured > SUM_MAX_MINOR:
         return _FULL
     balance = None
     if command.service in KEEPS_ACCOUNT:
-        moved = _move(sheet, command, _SIGN[command.type], amount, command.key)
+        moved = _move(ledger, command, _SIGN[command.type], amount, command.key)
         if isinstance(moved, Verdict):
             return moved
         balance = moved
     number = line.close_number
-    sheet.book(
+    ledger.book(
         command.terminal,
         command.merchant,
-        Line(
+        OpenTotal(
             command.service,
             number,
             line.count + 1,
@@ -106,89 +106,89 @@ def begin(sheet: WorkingSet, command: Command) -> Verdict:
     return Verdict(_CAPTURED, amount, amount, number, balance, command.dcc)
 
 
-def earn(sheet: WorkingSet, command: Command) -> Verdict:
+def earn(ledger: WorkingSet, command: Command) -> Verdict:
     """EARN: award points with the purchase or later against its receipt, once per receipt."""
-    if sheet.log_format < 3:
-        return begin(sheet, command)
-    receipt_key = command.original_key if sheet.log_format >= 4 else ""
+    if ledger.log_format < 3:
+        return begin(ledger, command)
+    receipt_key = command.original_key if ledger.log_format >= 4 else ""
     purchased = business_date_of(receipt_key) if receipt_key else command.business_date
-    now = datetime.fromtimestamp(sheet.stamp_ms // 1000, _JAPAN)
+    now = datetime.fromtimestamp(ledger.stamp_ms // 1000, _JAPAN)
     if purchased < int((now - RECEIPT_LIFE).strftime("%Y%m%d")):
         return declined(NOT_PERMITTED, f"points are given for {RECEIPT_LIFE.days} days")
-    if sheet.log_format >= 4 and (problem := check_receipt(sheet, command)):
+    if ledger.log_format >= 4 and (problem := check_receipt(ledger, command)):
         return declined(*problem)
-    verdict = begin(sheet, command)
+    verdict = begin(ledger, command)
     if receipt_key and verdict.code == APPROVED:
-        sheet.keep_claim(command.merchant, receipt_key, command.key)
+        ledger.keep_claim(command.merchant, receipt_key, command.key)
     return verdict
 
 
-def authorise(sheet: WorkingSet, command: Command) -> Verdict:
+def authorise(ledger: WorkingSet, command: Command) -> Verdict:
     """AUTHORISE: holds an amount, moves nothing."""
     if command.card_token.endswith(TEST_ENDINGS):
         return _test_decline(command)
     return Verdict(_AUTHORISED, command.amount_minor, dcc=command.dcc)
 
 
-def balance(sheet: WorkingSet, command: Command) -> Verdict:
+def balance(ledger: WorkingSet, command: Command) -> Verdict:
     """BALANCE: what the account holds; one never used holds 0."""
     if command.card_token.endswith(TEST_ENDINGS):
         return _test_decline(command)
-    account = sheet.account(command.service, command.card_token)
+    account = ledger.account(command.service, command.card_token)
     return Verdict(_DONE, 0, balance_minor=account.balance_minor)
 
 
-def capture(sheet: WorkingSet, command: Command) -> Verdict:
+def capture(ledger: WorkingSet, command: Command) -> Verdict:
     """CAPTURE: once, up to what was authorised; the rest is let go."""
-    original = _original(sheet, command)
+    original = _original(ledger, command)
     if isinstance(original, Verdict):
         return original
-    if _expire(sheet, original):
+    if _expire(ledger, original):
         return _EXPIRED
     amount = command.amount_minor
-    if sheet.is_foreign(command.terminal, command.merchant):
+    if ledger.is_foreign(command.terminal, command.merchant):
         return FOREIGN_TERMINAL
-    line = _line(sheet, command.terminal, command.service)
+    line = _line(ledger, command.terminal, command.service)
     if line.captured_minor + amount > SUM_MAX_MINOR:
         return _FULL
-    sheet.book(
+    ledger.book(
         command.terminal,
         command.merchant,
         _replace(line, count=line.count + 1, captured_minor=line.captured_minor + amount),
     )
-    sheet.keep(_replace(original, state=_CAPTURED, captured_minor=amount))
+    ledger.keep(_replace(original, state=_CAPTURED, captured_minor=amount))
     holders = part(original.dcc, original.amount_minor, 0, amount)
     return Verdict(_DONE, amount, close_number=line.close_number, dcc=holders)
 
 
-def void(sheet: WorkingSet, command: Command) -> Verdict:
+def void(ledger: WorkingSet, command: Command) -> Verdict:
     """VOID, and CANCEL of points and coupons: the whole, once."""
-    original = _original(sheet, command)
+    original = _original(ledger, command)
     if isinstance(original, Verdict):
         return original
-    return _undo(sheet, command, original, State.VOIDED, command.terminal)
+    return _undo(ledger, command, original, State.VOIDED, command.terminal)
 
 
-def refund(sheet: WorkingSet, command: Command) -> Verdict:
+def refund(ledger: WorkingSet, command: Command) -> Verdict:
     """REFUND: as often as asked, up to what was captured."""
-    original = _original(sheet, command)
+    original = _original(ledger, command)
     if isinstance(original, Verdict):
         return original
     amount = command.amount_minor
-    if sheet.is_foreign(command.terminal, command.merchant):
+    if ledger.is_foreign(command.terminal, command.merchant):
         return FOREIGN_TERMINAL
-    line = _line(sheet, command.terminal, command.service)
+    line = _line(ledger, command.terminal, command.service)
     if line.refunded_minor + amount > SUM_MAX_MINOR:
         return _FULL
-    left = _move(sheet, command, 1, amount, "")
+    left = _move(ledger, command, 1, amount, "")
     if isinstance(left, Verdict):
         return left
-    sheet.book(
+    ledger.book(
         command.terminal,
         command.merchant,
         _replace(line, count=line.count + 1, refunded_minor=line.refunded_minor + amount),
     )
-    sheet.keep(
+    ledger.keep(
         _replace(
             original,
             state=int(State.REFUNDED),
@@ -199,75 +199,75 @@ def refund(sheet: WorkingSet, command: Command) -> Verdict:
     return Verdict(_DONE, amount, 0, line.close_number, left, holders)
 
 
-def reverse(sheet: WorkingSet, command: Command) -> Verdict:
+def reverse(ledger: WorkingSet, command: Command) -> Verdict:
     """REVERSAL: the original charges nothing, whatever became of it; one that was refunded is for
     people to look at. Not here yet: a tombstone will refuse it when it comes.
     """
-    original = sheet.records.get(command.original_key)
-    old = sheet.log_format < 3
-    refused = examine_original(command, original, sheet.log_format)
+    original = ledger.records.get(command.original_key)
+    old = ledger.log_format < 3
+    refused = examine_original(command, original, ledger.log_format)
     if old and original is not None and original.state not in (_AUTHORISED, _CAPTURED):
-        refused = examine_identity(command, original, sheet.log_format) or wrong_state(original)
+        refused = examine_identity(command, original, ledger.log_format) or wrong_state(original)
     if refused is not None:
         return declined(DECLINE_CODE[refused.kind], refused.message)
     if original is None:
-        sheet.keep(_tombstone(sheet, command))
+        ledger.keep(_tombstone(ledger, command))
         return Verdict(_DONE, command.amount_minor)
     if charges_nothing(original):
         return Verdict(_DONE, 0, dcc=part(original.dcc, original.amount_minor, 0, 0))
     if original.state != _AUTHORISED:
-        return _undo(sheet, command, original, State.REVERSED, command.terminal)
-    if old and _expire(sheet, original):
+        return _undo(ledger, command, original, State.REVERSED, command.terminal)
+    if old and _expire(ledger, original):
         return _EXPIRED
-    sheet.keep(_replace(original, state=int(State.REVERSED)))
+    ledger.keep(_replace(original, state=int(State.REVERSED)))
     return Verdict(_DONE, original.amount_minor, dcc=original.dcc)
 
 
-def advise(sheet: WorkingSet, command: Command) -> Verdict:
+def advise(ledger: WorkingSet, command: Command) -> Verdict:
     """ADVICE: what became of the card write.
 
     UNKNOWN (処理未了) leaves the value where it is until somebody knows; WRITTEN confirms it;
     NOT_WRITTEN takes it back, in the books of the terminal that began it.
     """
-    original = _original(sheet, command)
+    original = _original(ledger, command)
     if isinstance(original, Verdict):
         return original
     if command.card_write == CardWrite.NOT_WRITTEN:
         terminal = terminal_of(command.original_key)
-        return _undo(sheet, command, original, State.NOT_DONE, terminal)
+        return _undo(ledger, command, original, State.NOT_DONE, terminal)
     unknown = command.card_write == CardWrite.UNKNOWN
-    sheet.keep(
+    ledger.keep(
         _replace(
             original,
             state=int(State.UNKNOWN) if unknown else _CAPTURED,
             card_write=command.card_write,
         )
     )
-    account = sheet.account(command.service, command.card_token)
+    account = ledger.account(command.service, command.card_token)
     return Verdict(_DONE, 0, balance_minor=account.balance_minor)
 
 
 def _undo(
-    sheet: WorkingSet, command: Command, original: Record, state: State, terminal: str
+    ledger: WorkingSet, command: Command, original: Record, state: State, terminal: str
 ) -> Verdict:
     amount = original.captured_minor
-    if sheet.is_foreign(terminal, original.merchant):
+    if ledger.is_foreign(terminal, original.merchant):
         return FOREIGN_TERMINAL
-    line = _line(sheet, terminal, command.service)
+    line = _line(ledger, terminal, command.service)
     if line.voided_minor + amount > SUM_MAX_MINOR:
         return _FULL
     sign = -_SIGN.get(original.type, 0)
-    left = _move(sheet, command, sign, amount, "")
+    left = _move(ledger, command, sign, amount, "")
     if isinstance(left, Verdict):
         return left
-    if sheet.log_format >= 4 and original.type == Type.EARN and original.original_key:
-        sheet.keep_claim(original.merchant, original.original_key, "")
-    sheet.book(
+    if ledger.log_format >= 4 and original.type == Type.EARN and original.original_key:
+        ledger.keep_claim(original.merchant, original.original_key, "")
+    ledger.book(
         terminal,
         original.merchant,
         _replace(line, count=line.count + 1, voided_minor=line.voided_minor + amount),
     )
-    sheet.keep(
+    ledger.keep(
         _replace(original, state=int(state), card_write=command.card_write or original.card_write)
     )
     holders = part(original.dcc, original.amount_minor, 0, amount)
@@ -275,7 +275,7 @@ def _undo(
 
 
 def _move(
-    sheet: WorkingSet, command: Command, sign: int, amount_minor: int, used_by: str
+    ledger: WorkingSet, command: Command, sign: int, amount_minor: int, used_by: str
 ) -> int | Verdict | None:
     """Move value on the account, where the service keeps one; its new balance, or why not.
 
@@ -284,58 +284,58 @@ def _move(
     service, token = command.service, command.card_token
     if service not in KEEPS_ACCOUNT:
         return None
-    account = sheet.account(service, token)
+    account = ledger.account(service, token)
     if service == _COUPON:
         if used_by and account.used_by:
             return declined(NOT_PERMITTED, "the coupon is already redeemed")
-        sheet.keep_account(service, token, Account(0, used_by))
+        ledger.keep_account(service, token, Account(0, used_by))
         return None
     left = account.balance_minor + sign * amount_minor
     if left < 0:
         return declined(NO_FUNDS, "not enough stored value", account.balance_minor)
     if left > AMOUNT_MAX_MINOR:
         return declined(OVER_LIMIT, "more than an account can hold", account.balance_minor)
-    sheet.keep_account(service, token, Account(left))
+    ledger.keep_account(service, token, Account(left))
     return left
 
 
-def _original(sheet: WorkingSet, command: Command) -> Record | Verdict:
-    original = sheet.records.get(command.original_key)
-    refused = examine_original(command, original, sheet.log_format)
+def _original(ledger: WorkingSet, command: Command) -> Record | Verdict:
+    original = ledger.records.get(command.original_key)
+    refused = examine_original(command, original, ledger.log_format)
     if refused is not None:
         return declined(DECLINE_CODE[refused.kind], refused.message)
     assert original is not None, "examine lets only a reversal pass without its original"
     return original
 
 
-def _expire(sheet: WorkingSet, original: Record) -> bool:
+def _expire(ledger: WorkingSet, original: Record) -> bool:
     """Whether the authorisation has run out by the entry's stamp; if so, it is written down."""
-    if sheet.stamp_ms - original.receipt.settled_at_ms < AUTHORISATION_LIFE_MS:
+    if ledger.stamp_ms - original.receipt.settled_at_ms < AUTHORISATION_LIFE_MS:
         return False
-    sheet.keep(_replace(original, state=int(State.EXPIRED)))
+    ledger.keep(_replace(original, state=int(State.EXPIRED)))
     return True
 
 
-def _tombstone(sheet: WorkingSet, command: Command) -> Record:
+def _tombstone(ledger: WorkingSet, command: Command) -> Record:
     # It is its original's stored answer already: whatever arrives under that key hears it.
     receipt = Receipt(
         key=command.original_key,
         fingerprint=b"",
         outcome=int(Outcome.DECLINED),
         response_code=NO_ACTION,
-        rrn=sheet.rrn,
+        rrn=ledger.rrn,
         approval_code="",
         state=int(State.REVERSED),
         balance_minor=None,
-        settled_at_ms=sheet.stamp_ms,
-        index=sheet.index,
+        settled_at_ms=ledger.stamp_ms,
+        index=ledger.index,
         reason="reversed before it arrived",
     )
     return Record(receipt, command.merchant, command.service, 0, int(State.REVERSED), 0)
 
 
-def _line(sheet: WorkingSet, terminal: str, service: int) -> Line:
-    return sheet.till(terminal).get(service) or Line(service)
+def _line(ledger: WorkingSet, terminal: str, service: int) -> OpenTotal:
+    return ledger.till(terminal).get(service) or OpenTotal(service)
 
 
 def _test_decline(command: Command) -> Verdict:

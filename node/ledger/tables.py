@@ -84,7 +84,7 @@ class Account(msgspec.Struct, frozen=True, array_like=True, gc=False):
     used_by: str = ""
 
 
-class Line(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class OpenTotal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One service of a terminal, open since its last close. `close_number`: the next close's."""
 
     service: int
@@ -101,7 +101,7 @@ class Line(msgspec.Struct, frozen=True, array_like=True, gc=False):
         )
 
 
-Till = dict[int, Line]
+TerminalTotals = dict[int, OpenTotal]
 """Table TOTAL: the lines of one terminal, by service."""
 
 
@@ -124,7 +124,7 @@ encode = _encoder.encode
 
 decode_record = msgspec.msgpack.Decoder(Record).decode
 decode_account = msgspec.msgpack.Decoder(Account).decode
-decode_till = msgspec.msgpack.Decoder(Till).decode
+decode_terminal_totals = msgspec.msgpack.Decoder(TerminalTotals).decode
 decode_closing = msgspec.msgpack.Decoder(Closing).decode
 decode_text = msgspec.msgpack.Decoder(str).decode
 
@@ -155,7 +155,7 @@ def terminal_of(key: str) -> str:
     return key.partition(".")[0]
 
 
-def answer_again(record: Record, fingerprint: bytes) -> Receipt | None:
+def replay_receipt(record: Record, fingerprint: bytes) -> Receipt | None:
     """The stored answer, marked as replayed; None when the key was used with other content (C1).
 
     A tombstone answers whatever comes under its key.
@@ -223,8 +223,8 @@ class WorkingSet:
         self.records: dict[str, Record] = {
             key: decode_record(row) for key, row in storage.get(Table.RECORD, keys).items()
         }
-        self._tills: dict[str, Till] = {
-            key: decode_till(row) for key, row in storage.get(Table.TOTAL, tills).items()
+        self._tills: dict[str, TerminalTotals] = {
+            key: decode_terminal_totals(row) for key, row in storage.get(Table.TOTAL, tills).items()
         }
         self._accounts: dict[str, Account] = {}
         if accounts:
@@ -250,14 +250,14 @@ class WorkingSet:
         self.records[key] = record
         self._changed_records.add(key)
 
-    def till(self, terminal: str) -> Till:
+    def till(self, terminal: str) -> TerminalTotals:
         """The open lines of a terminal."""
         till = self._tills.get(terminal)
         if till is None:
             till = self._tills[terminal] = {}
         return till
 
-    def keep_line(self, terminal: str, line: Line) -> None:
+    def keep_line(self, terminal: str, line: OpenTotal) -> None:
         """Write one service's line of a terminal."""
         self.till(terminal)[line.service] = line
         self._changed_tills.add(terminal)
@@ -268,7 +268,7 @@ class WorkingSet:
             line.count for line in self.till(terminal).values()
         )
 
-    def book(self, terminal: str, merchant: str, line: Line) -> None:
+    def book(self, terminal: str, merchant: str, line: OpenTotal) -> None:
         """Write a line that `merchant` has added to. Requires that `is_foreign` is false."""
         self.keep_line(terminal, line)
         if self.log_format >= 4 and self._owners.get(terminal) != merchant:

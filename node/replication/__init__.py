@@ -41,13 +41,13 @@ The caller's duties:
 from coordinator.configuration import Configuration, ReplicaId
 from node.replication.log import Log
 from node.replication.replica import Replica
-from node.replication.state import Identity, ProtocolBreach, State, Timings
+from node.replication.state import Identity, ProtocolViolation, State, Timings
 
 __all__ = [
     "Configuration",
     "Identity",
     "Log",
-    "ProtocolBreach",
+    "ProtocolViolation",
     "Replica",
     "ReplicaId",
     "State",

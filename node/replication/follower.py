@@ -13,7 +13,7 @@ from coordinator.election_messages import Campaign, CampaignLost, LeaderSeen
 from node.replication.interface import SnapshotFetched, SnapshotMissed
 from node.replication.log import is_chain
 from node.replication.messages import Ack, Append, Mismatch, Offer, Suspect, Suspicion
-from node.replication.state import PeerBreach, ProtocolBreach, State
+from node.replication.state import PeerViolation, ProtocolViolation, State
 
 
 def on_offer(state: State, sender: ReplicaId, offer: Offer) -> None:
@@ -77,7 +77,7 @@ def accept(state: State, leader: str, append: Append) -> None:
     """Judge an Append of the promised epoch by M1 and M2, persist what is new, vow the answer.
 
     The caller has refused lower epochs and promised a higher one (in memory; this makes it
-    durable with the same write). Raises `PeerBreach` for what no leader can send, before anything
+    durable with the same write). Raises `PeerViolation` for what no leader can send, before anything
     is changed: committed entries are never replaced.
     """
     log = state.log
@@ -93,7 +93,7 @@ def accept(state: State, leader: str, append: Append) -> None:
         _mismatch(state, leader, append, _before_epoch(state, append.prev_index), promise_is_new)
         return
     if not is_chain(append.prev_index, append.prev_hash, append.entries):
-        raise PeerBreach(f"entries after {append.prev_index} do not form a chain")
+        raise PeerViolation(f"entries after {append.prev_index} do not form a chain")
 
     matched = append.prev_index + len(append.entries)
     new = append.entries[log.agrees(append.entries) :]
@@ -111,13 +111,13 @@ def accept(state: State, leader: str, append: Append) -> None:
     state.prune(append.floor)
 
 
-def _contradiction(state: State, what: str) -> PeerBreach | ProtocolBreach:
+def _contradiction(state: State, what: str) -> PeerViolation | ProtocolViolation:
     """One of two logs is wrong. Ours is not, if it is whole and counts; one that does not count may
     hold what a promotion with loss has given up (X4), and must vouch for nothing any more."""
     state.check_log()
     if state.configuration is None or state.me in state.configuration.members:
-        return PeerBreach(f"the leader {what}")
-    return ProtocolBreach(
+        return PeerViolation(f"the leader {what}")
+    return ProtocolViolation(
         f"the leader {what}: this replica has entries that a forced failover discarded; keep its "
         "files for reconciliation, and replace it with `kessai new-disk`"
     )
@@ -184,7 +184,7 @@ class Follower(msgspec.Struct):
         self.losses = 0
         self.votes.clear()
 
-    def distrust(self, leader: ReplicaId, epoch: int, breach: PeerBreach, now: float) -> None:
+    def distrust(self, leader: ReplicaId, epoch: int, breach: PeerViolation, now: float) -> None:
         """Hear nothing from this leader any more. To us it is silent, then: if it is to the others,
         too, it is replaced (T1); if not, it evicts us (S6)."""
         self.distrusted = epoch

@@ -253,7 +253,7 @@ class Leader(msgspec.Struct):
             return
         if self.move is not None and self.move.site:
             return  # both would name the same revision of the configuration
-        seen = membership.Standing(
+        seen = membership.MembershipView(
             self.configuration,
             self.peers,
             self.answering(now),
@@ -439,7 +439,7 @@ class Leader(msgspec.Struct):
     def _adopt(self, target: Configuration, revision: int, now: float) -> None:
         why = self.change.why if self.change is not None else "another's"
         self.state.last_set_change = f"{why} (configuration {revision})"
-        membership.tell_of_standby(self.state, self.configuration, target)
+        membership.report_standby_mode(self.state, self.configuration, target)
         evicted = len(self.configuration.members - target.members)
         self.configuration, self.revision, self.change = target, revision, None
         self.state.see_configuration(target, revision)

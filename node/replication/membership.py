@@ -83,7 +83,7 @@ def admitting(configuration: Configuration, site: str, replica: ReplicaId) -> Co
     return configuration.with_set(site, others | {replica})
 
 
-class Standing(msgspec.Struct, frozen=True):
+class MembershipView(msgspec.Struct, frozen=True):
     """What the leader knows of the replicas when it asks whether the sets are still true.
 
     `answering`: who answered within the suspicion time; `live`: within the eviction time.
@@ -97,7 +97,7 @@ class Standing(msgspec.Struct, frozen=True):
     caught_up_at: int
 
 
-def next_change(state: State, seen: Standing, now: float) -> tuple[Configuration, str] | None:
+def next_change(state: State, seen: MembershipView, now: float) -> tuple[Configuration, str] | None:
     """The change of the in-sync sets that is due, and why: evictions first."""
     configuration = seen.configuration
     others = configuration.members - {state.me}
@@ -122,7 +122,9 @@ def next_change(state: State, seen: Standing, now: float) -> tuple[Configuration
     return None
 
 
-def _admission(state: State, seen: Standing, peer: Progress, now: float) -> Configuration | None:
+def _admission(
+    state: State, seen: MembershipView, peer: Progress, now: float
+) -> Configuration | None:
     """S6: only a live replica that has caught up in this epoch; S2 covers the rest.
 
     It has what others may have pruned already: who counts never needs that from anybody.
@@ -141,7 +143,7 @@ def _admission(state: State, seen: Standing, peer: Progress, now: float) -> Conf
     return admitting(seen.configuration, site, peer.replica)
 
 
-def tell_of_standby(state: State, before: Configuration, after: Configuration) -> None:
+def report_standby_mode(state: State, before: Configuration, after: Configuration) -> None:
     """Tell the operator whether the standby has ceased to count, or counts again (X2, X6)."""
     standby = after.standby_site
     if standby is None:

@@ -60,7 +60,7 @@ from node.replication.messages import (
     Suspect,
     Suspicion,
 )
-from node.replication.state import Identity, PeerBreach, ProtocolBreach, State, Timings
+from node.replication.state import Identity, PeerViolation, ProtocolViolation, State, Timings
 from node.replication.takeover import Takeover
 
 
@@ -186,7 +186,7 @@ class Replica:
         try:
             self.dispatch(input, now)
             self._settle_role(now)
-        except ProtocolBreach as breach:
+        except ProtocolViolation as breach:
             self.halt(f"protocol violation: {breach}")
         return self.state.out
 
@@ -274,7 +274,7 @@ class Replica:
                 if followed is not None:
                     try:
                         follower.accept(state, sender.node, message)
-                    except PeerBreach as breach:
+                    except PeerViolation as breach:
                         followed.distrust(sender, message.epoch, breach, now)
             case Ack() if isinstance(role, Leader):
                 role.on_ack(sender, message, now)

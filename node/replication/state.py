@@ -17,11 +17,11 @@ from node.replication.log import BEGINNING, Entry, Log, is_chain
 from node.replication.messages import Ack, Message, Mismatch, Offer, Promise
 
 
-class ProtocolBreach(Exception):
+class ProtocolViolation(Exception):
     """Something happened that the protocol says cannot: the replica must stop and say so (M2)."""
 
 
-class PeerBreach(Exception):
+class PeerViolation(Exception):
     """A peer has sent what the protocol says nobody can send: refuse that, and the peer (M2)."""
 
 
@@ -123,11 +123,11 @@ class State(msgspec.Struct):
 
     def check_log(self) -> None:
         """Another's log contradicts ours, where none can: is ours whole, as far as memory goes?
-        Else the fault is here. Raises `ProtocolBreach`."""
+        Else the fault is here. Raises `ProtocolViolation`."""
         log = self.log
         base, *entries = log.between(log.base_index, log.last_index)
         if not is_chain(base.index, base.hash, entries):
-            raise ProtocolBreach("the local log has a broken hash chain")
+            raise ProtocolViolation("the local log has a broken hash chain")
 
     @property
     def log_format(self) -> int:
@@ -194,7 +194,7 @@ class State(msgspec.Struct):
         if entries and entries[0].index <= self.log.last_index:
             cut = entries[0].index - 1
             if cut < self.commit:
-                raise ProtocolBreach(f"committed index {cut + 1} would be replaced")
+                raise ProtocolViolation(f"committed index {cut + 1} would be replaced")
             self.log.truncate_after(cut)
         self.log.extend(entries)
         self.write(truncate_after=cut, entries=entries)
@@ -250,7 +250,7 @@ class State(msgspec.Struct):
     def promise(self, epoch: int) -> None:
         """Vow, in memory, to obey `epoch`; the caller issues the write that makes it durable."""
         if epoch < self.promised:
-            raise ProtocolBreach(f"promise of epoch {epoch} after {self.promised}")
+            raise ProtocolViolation(f"promise of epoch {epoch} after {self.promised}")
         self.promised = epoch
 
     def see_configuration(self, configuration: Configuration, revision: int) -> bool:
@@ -270,7 +270,7 @@ class State(msgspec.Struct):
         if index <= self.commit:
             return
         if index > self.log.last_index:
-            raise ProtocolBreach(f"commit index {index} beyond the log's end")
+            raise ProtocolViolation(f"commit index {index} beyond the log's end")
         self.commit = index
         self.out.apply.extend(self.log.between(self.apply_asked + 1, index))
         self.apply_asked = index

@@ -15,7 +15,7 @@ from coordinator.configuration import Configuration, ReplicaId, is_takeover_quor
 from node.replication.interface import FenceAsked, Fenced, Load, Loaded
 from node.replication.log import Entry, is_chain
 from node.replication.messages import Entries, Fence, Fetch, Promise, Refuse
-from node.replication.state import ProtocolBreach, State
+from node.replication.state import ProtocolViolation, State
 
 
 def may_promise(state: State, fence: Fence) -> bool:
@@ -157,14 +157,14 @@ class Takeover(msgspec.Struct):
 
         Whose log ends below what is known to be on every disk that counts has lost what it vouched
         for, and perhaps what only it and the last leader had: it does not count (D5). Raises
-        `ProtocolBreach` if that is the own disk.
+        `ProtocolViolation` if that is the own disk.
         """
         counts = sender in self.configuration.members
         if not counts or promise.epoch != self.epoch or self.ready:
             return
         last = self.state.log.last_index
         if last < promise.floor <= promise.last_index:
-            raise ProtocolBreach(
+            raise ProtocolViolation(
                 f"this disk was rolled back: its log ends at {last}, and {sender} knows that it "
                 f"had {promise.floor}"
             )
@@ -274,7 +274,7 @@ class Takeover(msgspec.Struct):
         return is_takeover_quorum(self.configuration, self.state.identity.site, others)
 
     def _refuse(self, what: str, now: float) -> None:
-        """The donor has sent what nobody can send: its log is not taken. Raises `ProtocolBreach` if
+        """The donor has sent what nobody can send: its log is not taken. Raises `ProtocolViolation` if
         it is the own one that is wrong."""
         self.state.check_log()
         self.state.event("breach", f"{self.donor} {what}: its log is refused")

@@ -14,7 +14,7 @@ from node.ledger.tables import LedgerStorage, Table
 from node.replication.log import Entry, chain_hash
 from node.storage import ledger_tables
 from node.storage.schema import check_pages
-from node.storage.snapshot import Frozen, ReadView
+from node.storage.snapshot import FrozenLedger, ReadView
 
 T = TypeVar("T")
 
@@ -92,7 +92,7 @@ def audit_everything(view: ReadView, progress: Progress) -> AuditReport:
     return report
 
 
-def add_up(frozen: Frozen, progress: Progress | None = None) -> AuditReport:
+def add_up(frozen: FrozenLedger, progress: Progress | None = None) -> AuditReport:
     """Checks every total, closing and balance against the records, and those against the log.
 
     A complete log is replayed and the result compared row by row. With a pruned log, each record

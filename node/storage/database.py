@@ -20,7 +20,7 @@ from node.storage.errors import StoreDamaged, refusing
 from node.storage.faults import DiskFaults, FaultyVfs
 from node.storage.hard_state import CLOSED, DOUBTED, HighWater, Mark
 from node.storage.ledger_tables import Changes, WriteRows
-from node.storage.rounds import PATIENCE, Plan
+from node.storage.rounds import MAX_DEFERRAL_FACTOR, TransactionPlan
 from node.storage.schema import APPLICATION_ID, check_header, connect, read_meta
 
 DATABASE: Final = "settlement.db"
@@ -93,7 +93,7 @@ class Database:
         self.high_water.cover(promised, index, chain)
         self.commit_seconds += time.perf_counter() - started
 
-    def commit(self, plan: Plan) -> None:
+    def commit(self, plan: TransactionPlan) -> None:
         pages = 4 + len(plan.rows) + plan.size // 4096
         if len(plan.rows) == 1 and plan.cut is None and plan.meta is self.meta:
             # The common case: one statement is a transaction by itself.
@@ -137,7 +137,7 @@ class Database:
 
     def checkpoint(self, *, is_idle: bool) -> None:
         """Copies the write-ahead log into the database when it is long, so that it starts anew."""
-        if self._pages >= _CHECKPOINT_PAGES * (1 if is_idle else PATIENCE):
+        if self._pages >= _CHECKPOINT_PAGES * (1 if is_idle else MAX_DEFERRAL_FACTOR):
             with contextlib.suppress(apsw.BusyError):  # an audit is checkpointing its backlog
                 self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
             self._pages = 0

@@ -56,7 +56,7 @@ class SnapshotDamaged(Exception):
     """A fetched snapshot that must not be installed: not whole, or not what was offered (M4)."""
 
 
-class Breach(Exception):
+class InvalidWrite(Exception):
     """The store was asked for something the protocol forbids, such as dropping a settled entry.
 
     It stops the store: going on could only make it worse (M2).

@@ -42,11 +42,11 @@ from node.ledger.tables import (
     decode_account,
     decode_closing,
     decode_record,
-    decode_till,
+    decode_terminal_totals,
     terminal_of,
 )
 from node.replication.log import Entry
-from node.storage.snapshot import Frozen
+from node.storage.snapshot import FrozenLedger
 
 FORMAT: Final = 1
 
@@ -67,7 +67,7 @@ _SUMS: Final = "service count captured_minor voided_minor refunded_minor"
 _encode = msgspec.json.Encoder().encode
 
 
-def lines(frozen: Frozen, node: str) -> Generator[str]:
+def lines(frozen: FrozenLedger, node: str) -> Generator[str]:
     """The lines; closes `frozen` at the end, or when the iterator is closed."""
     try:
         count = 0
@@ -79,7 +79,7 @@ def lines(frozen: Frozen, node: str) -> Generator[str]:
         frozen.close()
 
 
-def _objects(frozen: Frozen, node: str) -> Iterator[dict[str, object]]:
+def _objects(frozen: FrozenLedger, node: str) -> Iterator[dict[str, object]]:
     meta = frozen.meta
     yield {
         "kind": "meta",
@@ -112,7 +112,7 @@ def _ledger(rows: LedgerStorage) -> Iterator[dict[str, object]]:
             "used_by": account.used_by,
         }
     for terminal, value in rows.scan(Table.TOTAL):
-        for _, line in sorted(decode_till(value).items()):
+        for _, line in sorted(decode_terminal_totals(value).items()):
             yield {
                 "kind": "total",
                 "terminal": terminal,

@@ -34,9 +34,9 @@ from node.storage.rounds import (
     Prune,
     ReadAt,
     Request,
-    Rounds,
+    WriteScheduler,
 )
-from node.storage.snapshot import Frozen, SnapshotFile
+from node.storage.snapshot import FrozenLedger, SnapshotFile
 
 T = TypeVar("T")
 F = TypeVar("F")
@@ -50,7 +50,7 @@ class Storage(ABC):
     writes are dropped, and all else raises `StoreFailed`; after `close`, `StoreClosed`.
     """
 
-    def __init__(self, node: str, file: Path, rounds: Rounds) -> None:
+    def __init__(self, node: str, file: Path, rounds: WriteScheduler) -> None:
         """`file` is what messages name."""
         self.node = node
         self._file = file
@@ -167,7 +167,7 @@ class Storage(ABC):
         This default, for disks without files, always runs a full audit to its end.
         """
 
-        def read(frozen: Frozen) -> AuditReport:
+        def read(frozen: FrozenLedger) -> AuditReport:
             with closing(frozen):
                 return add_up(frozen)
 
@@ -186,7 +186,7 @@ class Storage(ABC):
         grows with all that is settled.
         """
 
-        def read(frozen: Frozen) -> Generator[str]:
+        def read(frozen: FrozenLedger) -> Generator[str]:
             with self.guard():
                 yield from lines(frozen, self.node)
 
@@ -248,7 +248,7 @@ class Storage(ABC):
         """The ledger's rows as they are now, on disk or not yet."""
 
     @abstractmethod
-    def _freeze(self) -> Frozen:
+    def _freeze(self) -> FrozenLedger:
         """Log and ledger as they are on disk now."""
 
     @abstractmethod

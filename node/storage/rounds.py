@@ -1,6 +1,6 @@
 """The order in which a store applies, writes, syncs and reports what it was asked for.
 
-`Rounds.work` is a generator: it yields each step that ends with a sync, and goes on when that step
+`WriteScheduler.work` is a generator: it yields each step that ends with a sync, and goes on when that step
 is done. The store's thread does steps at once. The simulator lets virtual time pass before, and may
 crash instead; so the order that it tests is the one that serves.
 """
@@ -23,7 +23,7 @@ from node.ledger.commands import Receipt
 from node.ledger.tables import LedgerStorage
 from node.replication.interface import Install, Write
 from node.replication.log import Entry
-from node.storage.errors import Breach, IndexPassed, StoreClosed, StoreFailed
+from node.storage.errors import IndexPassed, InvalidWrite, StoreClosed, StoreFailed
 from node.storage.hard_state import Mark
 from node.storage.ledger_tables import Changes, PendingRows
 from node.storage.schema import Meta
@@ -37,11 +37,11 @@ FLUSH_ROWS: Final = 2048
 PRUNE_ENTRIES: Final = 128
 """Entries dropped in one transaction: with full batches, a few megabytes of log."""
 
-PATIENCE: Final = 4
+MAX_DEFERRAL_FACTOR: Final = 4
 """Flushing and pruning wait for a moment without work, until this many times as much is due."""
 
 HELD_ROWS_MAX: Final = 16 * FLUSH_ROWS
-"""With this many changed rows in memory, a flush no longer waits for `Rounds.flush_holds`."""
+"""With this many changed rows in memory, a flush no longer waits for `WriteScheduler.flush_holds`."""
 
 Step = partial[None]
 
@@ -115,7 +115,7 @@ class Disk(Protocol):
         """Makes this the high-water record."""
         ...
 
-    def commit(self, plan: Plan) -> None:
+    def commit(self, plan: TransactionPlan) -> None:
         """Cuts the log, appends to it, replaces the meta row: all of it or nothing."""
         ...
 
@@ -181,14 +181,14 @@ class Stop(msgspec.Struct, frozen=True):
 Request = Write | Apply | Bind | Prune | InstallFile | ReadAt | Fail | Stop
 
 
-def turn_away(requests: Iterable[Request], problem: StoreFailed | StoreClosed) -> None:
+def fail_pending_reads(requests: Iterable[Request], problem: StoreFailed | StoreClosed) -> None:
     """Tells those among them who wait that nothing will come."""
     for request in requests:
         if isinstance(request, ReadAt) and request.done.set_running_or_notify_cancel():
             request.done.set_exception(problem)
 
 
-class Plan(msgspec.Struct):
+class TransactionPlan(msgspec.Struct):
     """One transaction: the log is cut after the entry `cut`, `rows` are appended, `meta` replaced.
 
     `end` is the last entry of the log then, and `number` that of the last write in it. `entries`
@@ -205,14 +205,18 @@ class Plan(msgspec.Struct):
     size: int = 0
 
     def add_write(self, write: Write, entry_at: Callable[[int], Entry]) -> None:
-        """Raises `Breach` where a promise or a settled entry would be lost, or a gap left."""
+        """Raises `InvalidWrite` where a promise or a settled entry would be lost, or a gap left."""
         if write.promised < self.meta.promised:
-            raise Breach(f"promise {write.promised} is below {self.meta.promised}, the one on disk")
+            raise InvalidWrite(
+                f"promise {write.promised} is below {self.meta.promised}, the one on disk"
+            )
         if write.truncate_after is not None and write.truncate_after < self.end.index:
             self._cut(write.truncate_after, entry_at)
         for entry in write.entries:
             if entry.index != self.end.index + 1:
-                raise Breach(f"entry {entry.index} does not follow {self.end.index}, the last one")
+                raise InvalidWrite(
+                    f"entry {entry.index} does not follow {self.end.index}, the last one"
+                )
             self.rows.append(entry)
             self.size += len(entry.payload)
             self.end = entry
@@ -224,18 +228,22 @@ class Plan(msgspec.Struct):
         self.number = write.number
 
     def add_entry(self, entry: Entry) -> None:
-        """Raises `Breach` where it does not follow the applied ones, or is not in the log."""
+        """Raises `InvalidWrite` where it does not follow the applied ones, or is not in the log."""
         if entry.index != self.applied + 1:
-            raise Breach(f"entry {entry.index} does not follow {self.applied}, the applied one")
+            raise InvalidWrite(
+                f"entry {entry.index} does not follow {self.applied}, the applied one"
+            )
         if entry.index > self.end.index:
-            raise Breach(f"entry {entry.index} is beyond {self.end.index}, the end of the log")
+            raise InvalidWrite(
+                f"entry {entry.index} is beyond {self.end.index}, the end of the log"
+            )
         self.entries.append(entry)
         self.applied = entry.index
         self.size += len(entry.payload)
 
     def _cut(self, after: int, entry_at: Callable[[int], Entry]) -> None:
         if after < self.applied:
-            raise Breach(f"dropping what follows {after}, but {self.applied} is applied")
+            raise InvalidWrite(f"dropping what follows {after}, but {self.applied} is applied")
         while self.rows and self.rows[-1].index > after:
             self.rows.pop()
         if self.rows:
@@ -244,7 +252,7 @@ class Plan(msgspec.Struct):
             self.end = self.cut = entry_at(after)
 
 
-class Rounds:
+class WriteScheduler:
     """What one life of a store does to its disk.
 
     `rows` is the ledger at `applied`, written or not yet; `stamp_ms` the leader's time of the
@@ -273,7 +281,7 @@ class Rounds:
         self.applied = disk.meta.applied_index
         self.stamp_ms = stamp_ms
         self.changing: AbstractContextManager[object] = threading.Lock()
-        self.plan = Plan(disk.meta, end, self.applied)
+        self.plan = TransactionPlan(disk.meta, end, self.applied)
         self.stopped = False
         self.flush_holds: set[object] = set()
         """Readers that are about to open the ledger on disk, and need it to stay at its index."""
@@ -306,7 +314,7 @@ class Rounds:
 
     def _round(self) -> Generator[Step]:
         """One transaction from the front of the backlog, and the reads that are due after it."""
-        plan = self.plan = Plan(self.disk.meta, self.plan.end, self.applied)
+        plan = self.plan = TransactionPlan(self.disk.meta, self.plan.end, self.applied)
         alone: InstallFile | Fail | Stop | None = None
         while self._backlog and alone is None and plan.size < BYTES_MAX and not self._due(plan):
             match request := self._backlog.popleft():
@@ -339,11 +347,11 @@ class Rounds:
                 self.stopped = True
         yield from self._answer_reads()
 
-    def _due(self, plan: Plan) -> bool:
+    def _due(self, plan: TransactionPlan) -> bool:
         """Does anybody want to read where the plan leaves the ledger, or wait in vain?"""
         return any(read.index <= plan.applied for read in self._reads)
 
-    def _perform(self, plan: Plan) -> Generator[Step]:
+    def _perform(self, plan: TransactionPlan) -> Generator[Step]:
         """Applies and tells; then makes durable what is to be vouched for, and tells that."""
         receipts = []
         for entry in plan.entries:
@@ -367,12 +375,14 @@ class Rounds:
             self.listener.persisted(plan.number)
 
     def _install(self, install: Install, file: Path) -> Generator[Step]:
-        """Raises `Breach` where the promise or something applied would go back."""
+        """Raises `InvalidWrite` where the promise or something applied would go back."""
         disk, offer = self.disk, install.offer
         if install.promised < disk.meta.promised:
-            raise Breach(f"promise {install.promised} is below {disk.meta.promised}, the one here")
+            raise InvalidWrite(
+                f"promise {install.promised} is below {disk.meta.promised}, the one here"
+            )
         if offer.index <= self.applied:
-            raise Breach(f"a snapshot at {offer.index}, but {self.applied} is applied")
+            raise InvalidWrite(f"a snapshot at {offer.index}, but {self.applied} is applied")
         # Nothing of the old ledger may lie over the new one.
         yield from self._flush()
         if disk.mark.index >= offer.index:
@@ -409,10 +419,10 @@ class Rounds:
     def _tidy(self) -> Generator[Step]:
         """In a moment without work, if one comes soon enough."""
         behind = max(self.rows.pending, self.applied - self.disk.meta.applied_index)
-        is_due = behind >= self._flush_rows * (1 if self._is_idle() else PATIENCE)
+        is_due = behind >= self._flush_rows * (1 if self._is_idle() else MAX_DEFERRAL_FACTOR)
         if is_due and (not self.flush_holds or behind >= HELD_ROWS_MAX):
             yield from self._flush()
         count = self.prunable
-        if count and (self._is_idle() or count >= self._prune_entries * PATIENCE):
+        if count and (self._is_idle() or count >= self._prune_entries * MAX_DEFERRAL_FACTOR):
             to = self.disk.meta.prune_index + min(count, self._prune_entries)
             yield partial(self.disk.prune, to)

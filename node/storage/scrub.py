@@ -25,11 +25,11 @@ it must end before the write-ahead log has grown too large."""
 
 _ROWS: Final = 250
 _ENTRIES: Final = 25
-_LOOK_STEPS: Final = 100_000
+_POLL_STEPS: Final = 100_000
 """Steps of SQLite's between two looks at the write-ahead log."""
 _PUT_OFF_S: Final = 60.0
 
-Rest = Callable[[float, float], None]
+Throttle = Callable[[float, float], None]
 """Called after each piece of work: how many seconds to rest at least, and how much of one processor
 such work may take."""
 
@@ -71,15 +71,15 @@ class Scrubber(threading.Thread):
             raise StoreClosed("the store is being closed")
 
 
-def read_all(connection: apsw.Connection, rest: Rest = lambda seconds, share: None) -> None:
+def read_all(connection: apsw.Connection, rest: Throttle = lambda seconds, share: None) -> None:
     """Returns when all that was there has been read. Raises `StoreDamaged`, `apsw.Error`."""
     _read_log(connection, rest)
     _read_ledger(connection, rest)
-    _undisturbed(connection, rest, lambda: check_pages(connection))
-    _undisturbed(connection, rest, lambda: _check_tallies(connection))
+    _run_long_check(connection, rest, lambda: check_pages(connection))
+    _run_long_check(connection, rest, lambda: _check_tallies(connection))
 
 
-def _read_log(connection: apsw.Connection, rest: Rest) -> None:
+def _read_log(connection: apsw.Connection, rest: Throttle) -> None:
     """Up to where the ledger stands now: what follows was read at the start."""
     last = read_meta(connection).applied_index
     at = None
@@ -97,7 +97,7 @@ def _read_log(connection: apsw.Connection, rest: Rest) -> None:
         rest(0, SHARE)
 
 
-def _read_ledger(connection: apsw.Connection, rest: Rest) -> None:
+def _read_ledger(connection: apsw.Connection, rest: Throttle) -> None:
     """Each row is as it was written, and is found by its key."""
     for first in range(0, ledger_tables.last_rowid(connection), _ROWS):
         ledger_tables.check_rows(connection, first, first + _ROWS)
@@ -110,7 +110,7 @@ def _check_tallies(connection: apsw.Connection) -> None:
         ledger_tables.check_tallies(connection, read_meta(connection).tallies)
 
 
-def _undisturbed(connection: apsw.Connection, rest: Rest, look: Callable[[], None]) -> None:
+def _run_long_check(connection: apsw.Connection, rest: Throttle, look: Callable[[], None]) -> None:
     """One long look; begun again later when the write-ahead log has grown too large meanwhile: it
     cannot begin anew as long as somebody reads."""
     log = Path(connection.filename_wal)
@@ -120,7 +120,7 @@ def _undisturbed(connection: apsw.Connection, rest: Rest, look: Callable[[], Non
         return log.stat().st_size > 2 * WAL_BYTES_KEPT
 
     while True:
-        connection.set_progress_handler(has_grown, _LOOK_STEPS)
+        connection.set_progress_handler(has_grown, _POLL_STEPS)
         try:
             return look()
         except apsw.InterruptError:

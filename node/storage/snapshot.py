@@ -53,7 +53,7 @@ class SnapshotFile(msgspec.Struct, frozen=True):
     size: int
 
 
-class Frozen(msgspec.Struct, frozen=True):
+class FrozenLedger(msgspec.Struct, frozen=True):
     """Log and ledger as they were when `last` was the last entry applied, until `close`.
 
     `entries`: the log from the prune point up to `last`.
@@ -76,7 +76,7 @@ class Frozen(msgspec.Struct, frozen=True):
         return meta.pruned(self.last, stamp_ms)
 
 
-class ReadView(Frozen, frozen=True):
+class ReadView(FrozenLedger, frozen=True):
     """Frozen by a read transaction: while it is open the write-ahead log cannot begin anew."""
 
     connection: apsw.Connection
@@ -249,7 +249,7 @@ def replace(connection: apsw.Connection, install: Install, file: Path, meta: Met
     connection.execute("ATTACH ? AS fetched", (str(file),)).fetchall()
     try:
         connection.execute("BEGIN").fetchall()
-        becomes = becoming(install, read_meta(connection, "fetched"), meta)
+        becomes = meta_after_install(install, read_meta(connection, "fetched"), meta)
         # The index is built anew at the end, sorted, not one scattered key after the other.
         for statement in (
             "DROP INDEX main.ledger_key",
@@ -273,7 +273,7 @@ def replace(connection: apsw.Connection, install: Install, file: Path, meta: Met
     return becomes
 
 
-def becoming(install: Install, fetched: Meta, meta: Meta) -> Meta:
+def meta_after_install(install: Install, fetched: Meta, meta: Meta) -> Meta:
     """The meta row after `install`, from that of the `fetched` snapshot and the one before.
 
     Raises `StoreDamaged` where the snapshot is not the one offered.

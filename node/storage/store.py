@@ -26,12 +26,12 @@ from node.storage.rounds import (
     Fail,
     Listener,
     Request,
-    Rounds,
     Stop,
-    turn_away,
+    WriteScheduler,
+    fail_pending_reads,
 )
 from node.storage.scrub import Scrubber, read_all
-from node.storage.snapshot import Frozen, SnapshotFile
+from node.storage.snapshot import FrozenLedger, SnapshotFile
 
 Queue = SimpleQueue[Request]
 
@@ -40,7 +40,7 @@ class Store(Storage):
     """In a data folder, written by a thread. `open`, then `start`."""
 
     def __init__(
-        self, node: str, lock: Lock, database: Database, rounds: Rounds, asked: Queue
+        self, node: str, lock: Lock, database: Database, rounds: WriteScheduler, asked: Queue
     ) -> None:
         """For `open` only."""
         super().__init__(node, database.file, rounds)
@@ -92,7 +92,7 @@ class Store(Storage):
                 snapshot.sweep(disk, recovered.meta.applied_index)
                 recovery.make_durable(database, recovered)
                 asked: Queue = SimpleQueue()
-                rounds = Rounds(
+                rounds = WriteScheduler(
                     database,
                     recovered.end,
                     recovered.stamp_ms,
@@ -211,7 +211,7 @@ class Store(Storage):
         with suppress(Empty):
             while True:
                 waiting.append(self._asked.get_nowait())
-        turn_away(waiting, self._problem())
+        fail_pending_reads(waiting, self._problem())
 
     # -- readers ---------------------------------------------------------------------------------
 
@@ -223,7 +223,7 @@ class Store(Storage):
             # missed. Not before it is borrowed: an installation waits for who holds changes.
             yield PendingRows(ReadRows(connection), self._rounds.rows.changes)
 
-    def _freeze(self) -> Frozen:
+    def _freeze(self) -> FrozenLedger:
         return snapshot.freeze(self._file, self._database.vfs)
 
     def _copy(self) -> Future[SnapshotFile]:

@@ -21,7 +21,7 @@ PREFACE: Final = MAGIC + WIRE_FORMAT.to_bytes(2, "big")
 FRAME_BYTES: Final = 16_777_216
 """The longest body that is taken from a replica."""
 
-QUESTION: Final = bytes(4)
+PING: Final = bytes(4)
 """An empty frame."""
 
 Body = bytes | bytearray
@@ -32,7 +32,7 @@ class FrameError(ValueError):
     """Bytes that are not what a replica of this release sends; the message says what they are."""
 
 
-class OtherFormat(FrameError):
+class WireFormatMismatch(FrameError):
     """The other end is a replica that speaks wire format `number`."""
 
     def __init__(self, number: int) -> None:
@@ -83,7 +83,7 @@ class FrameReader:
             return 0
         number = int.from_bytes(data[len(MAGIC) : len(PREFACE)], "big")
         if number != WIRE_FORMAT:
-            raise OtherFormat(number)
+            raise WireFormatMismatch(number)
         self._begun = True
         return len(PREFACE)
 

@@ -22,7 +22,7 @@ from node.transport.frames import WIRE_FORMAT, Codec
 ALIVE_S: Final = 1.0
 """A connection heard from within this time belongs to a process that is there."""
 
-SAID_EVERY_S: Final = 5.0
+LOG_INTERVAL_S: Final = 5.0
 _SUBJECTS: Final = 256
 
 Name = Annotated[str, msgspec.Meta(max_length=100)]
@@ -111,15 +111,15 @@ def wrong_certificate(tls: Credentials | None, transport: asyncio.Transport, nod
     return ""
 
 
-class Sparingly:
+class LogRateLimiter:
     """Lets the same thing be said once in a while only."""
 
-    def __init__(self, now_s: Callable[[], float], every_s: float = SAID_EVERY_S) -> None:
+    def __init__(self, now_s: Callable[[], float], every_s: float = LOG_INTERVAL_S) -> None:
         self._now_s = now_s
         self._every_s = every_s
         self._said: dict[Hashable, float] = {}
 
-    def may_say(self, subject: Hashable) -> bool:
+    def allow(self, subject: Hashable) -> bool:
         """Is it time to say this (again)? Then it counts as said."""
         now = self._now_s()
         said = self._said.get(subject)
@@ -131,7 +131,7 @@ class Sparingly:
         return True
 
 
-class Doorkeeper:
+class HandshakeValidator:
     """Judges each Hello against who we are, who is known, and who speaks already."""
 
     def __init__(

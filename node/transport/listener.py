@@ -16,27 +16,27 @@ from node.replication.messages import Message
 from node.transport.frames import (
     FRAME_BYTES,
     MESSAGES,
+    PING,
     PREFACE,
-    QUESTION,
     Body,
     FrameError,
     FrameReader,
-    OtherFormat,
+    WireFormatMismatch,
 )
 from node.transport.handshake import (
     ANSWER,
     OPENING,
     OPENING_BYTES,
-    Doorkeeper,
+    HandshakeValidator,
     Hello,
+    LogRateLimiter,
     Refusal,
     SnapshotRequest,
-    Sparingly,
     Welcome,
     other_format,
     wrong_certificate,
 )
-from node.transport.peers import notice_loss
+from node.transport.peers import enable_keepalive
 
 OPENING_S: Final = 5.0
 """Whoever has not said by then what it wants is shown out."""
@@ -63,11 +63,11 @@ class Listener:
         told, now and then, who was not let in or was shown out, and why.
         """
         self.hello = hello
-        self.door = Doorkeeper(hello, sites, now_s)
+        self.validator = HandshakeValidator(hello, sites, now_s)
         self.on_messages = on_messages
         self._on_stranger = on_stranger
         self.send_snapshot = send_snapshot
-        self._sparingly = Sparingly(now_s)
+        self._log_limiter = LogRateLimiter(now_s)
         self.tls = tls
         self._servers: list[asyncio.Server] = []
         self.transports: set[asyncio.Transport] = set()
@@ -80,7 +80,7 @@ class Listener:
         host, port = split_address(address)
         tls = self.tls
         server = await asyncio.get_running_loop().create_server(
-            lambda: _Caller(self), host, port, ssl=tls.to_listen() if tls else None
+            lambda: _InboundConnection(self), host, port, ssl=tls.to_listen() if tls else None
         )
         self._servers.append(server)
         return int(server.sockets[0].getsockname()[1])
@@ -97,11 +97,11 @@ class Listener:
 
     def say(self, subject: Hashable, words: str) -> None:
         """Tell of a stranger, unless this was told of `subject` a moment ago."""
-        if self._sparingly.may_say(subject):
+        if self._log_limiter.allow(subject):
             self._on_stranger(words)
 
 
-class _Caller(asyncio.Protocol):
+class _InboundConnection(asyncio.Protocol):
     """One connection to us, from its first bytes to its end."""
 
     def __init__(self, listener: Listener) -> None:
@@ -113,18 +113,18 @@ class _Caller(asyncio.Protocol):
         """It has to say soon what it wants."""
         self._transport = cast(asyncio.Transport, transport)
         self._listener.transports.add(self._transport)
-        notice_loss(self._transport)
+        enable_keepalive(self._transport)
         loop = asyncio.get_running_loop()
-        self._patience = loop.call_later(OPENING_S, self._transport.abort)
+        self._handshake_timer = loop.call_later(OPENING_S, self._transport.abort)
 
     def connection_lost(self, problem: Exception | None) -> None:
         """Its node may come in with another disk."""
-        self._patience.cancel()
+        self._handshake_timer.cancel()
         self._listener.transports.discard(self._transport)
         if self._listener.tls is not None:
             self._listener.tls.closed(self._transport.abort)
         if self._sender is not None:
-            self._listener.door.left(self._sender)
+            self._listener.validator.left(self._sender)
 
     def data_received(self, data: bytes) -> None:
         """Judge what it begins with, and hand on what follows."""
@@ -134,7 +134,7 @@ class _Caller(asyncio.Protocol):
                 self._begin(OPENING.decode(bodies.pop(0)))
             if self._sender is not None and bodies:
                 self._hear(self._sender, bodies)
-        except OtherFormat as other:
+        except WireFormatMismatch as other:
             words = other_format(other.number, self._host(), self._listener.hello().node)
             self._listener.say(words, words)
             self._transport.write(PREFACE)  # from which it learns the same
@@ -148,7 +148,7 @@ class _Caller(asyncio.Protocol):
         return str(self._transport.get_extra_info("peername")[0])
 
     def _begin(self, opening: Hello | SnapshotRequest) -> None:
-        self._patience.cancel()
+        self._handshake_timer.cancel()
         self._transport.write(PREFACE)
         listener = self._listener
         problem = wrong_certificate(listener.tls, self._transport, opening.node)
@@ -156,7 +156,7 @@ class _Caller(asyncio.Protocol):
             self._hand_over(opening)
             return
         if isinstance(opening, Hello):
-            problem = problem or listener.door.problem(opening)
+            problem = problem or listener.validator.problem(opening)
         if problem:
             listener.say((opening.node, problem), problem)
             self._transport.write(ANSWER.encode(Refusal(problem)))
@@ -165,15 +165,15 @@ class _Caller(asyncio.Protocol):
         assert isinstance(opening, Hello)
         us = listener.hello()
         self._sender = ReplicaId(opening.node, opening.disk_id)
-        listener.door.heard(self._sender)
+        listener.validator.heard(self._sender)
         self._frames.most = FRAME_BYTES
         self._transport.write(ANSWER.encode(Welcome(us.node, us.disk_id)))
 
     def _hear(self, sender: ReplicaId, bodies: Sequence[Body]) -> None:
         messages = [MESSAGES.decode(body) for body in bodies if body]
-        self._listener.door.heard(sender)
+        self._listener.validator.heard(sender)
         if len(messages) < len(bodies):
-            self._transport.write(QUESTION)  # its own answer
+            self._transport.write(PING)  # its own answer
         if messages:
             self._listener.on_messages(sender, messages)
 

@@ -14,19 +14,19 @@ from typing import Final
 
 import msgspec
 
-ASK_MS: Final = 100.0
+PING_INTERVAL_MS: Final = 100.0
 """How often a path is asked, at most."""
 
-DOUBT_MS: Final = 40.0
+PING_LATE_MS: Final = 40.0
 """When an answer is awaited for so long the other paths are asked, too."""
 
 REFUSED_MS: Final = 500.0
 """After a refused connection all paths are asked for so long."""
 
-LEAVE_MS: Final = 100.0
+SWITCH_MARGIN_MS: Final = 100.0
 """A path is left when it costs so much more than twice what the best one costs."""
 
-HALVED_MS: Final = 2_000.0
+HALF_LIFE_MS: Final = 2_000.0
 """In this time a slow answer comes to count for half."""
 
 STUCK_MS: Final = 2_000.0
@@ -61,10 +61,10 @@ class Path(msgspec.Struct):
         self.slowest, self.slowest_at = max(took, self._remembered(now)), now
 
     def _remembered(self, now: float) -> float:
-        return self.slowest * math.exp2((self.slowest_at - now) / HALVED_MS)
+        return self.slowest * math.exp2((self.slowest_at - now) / HALF_LIFE_MS)
 
 
-class Paths:
+class PathSelector:
     """All paths to one peer, by their numbers from 0; at first the one in use is number 0."""
 
     def __init__(self, count: int) -> None:
@@ -108,7 +108,7 @@ class Paths:
         asked for a while it is asked now, and the next refusal tells.
         """
         self._refused_at = now
-        return all(not path.stands or path.awaited(now) > LEAVE_MS for path in self._paths)
+        return all(not path.stands or path.awaited(now) > SWITCH_MARGIN_MS for path in self._paths)
 
     # What to do
 
@@ -116,7 +116,7 @@ class Paths:
         """Over which path to send now: the one in use, unless another is much better."""
         costs = [path.cost(now) for path in self._paths]
         best = min(range(len(costs)), key=costs.__getitem__)
-        if costs[self._used] > LEAVE_MS + 2 * costs[best]:
+        if costs[self._used] > SWITCH_MARGIN_MS + 2 * costs[best]:
             self._used = best
         self._paths[self._used].carries = True
         return self._used
@@ -132,15 +132,19 @@ class Paths:
 
     def stuck(self, now: float) -> tuple[int, ...]:
         """Which paths are to be made anew."""
-        if min(path.cost(now) for path in self._paths) > LEAVE_MS:
+        if min(path.cost(now) for path in self._paths) > SWITCH_MARGIN_MS:
             return ()  # the peer may be at fault, and not its paths
         return tuple(
             number for number, path in enumerate(self._paths) if path.awaited(now) > STUCK_MS
         )
 
     def _is_due(self, path: Path, now: float) -> bool:
-        if not path.stands or path.asked_at is not None or now - path.last_asked_at < ASK_MS:
+        if (
+            not path.stands
+            or path.asked_at is not None
+            or now - path.last_asked_at < PING_INTERVAL_MS
+        ):
             return False
         used = self._paths[self._used]
-        doubtful = not used.stands or used.awaited(now) > DOUBT_MS
+        doubtful = not used.stands or used.awaited(now) > PING_LATE_MS
         return path.carries or doubtful or now - self._refused_at < REFUSED_MS

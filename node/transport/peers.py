@@ -20,27 +20,34 @@ from typing import Final, cast
 from coordinator.addresses import split_address
 from coordinator.tls import Credentials
 from node.replication.messages import Message
-from node.transport.frames import MESSAGES, PREFACE, QUESTION, FrameError, FrameReader, OtherFormat
+from node.transport.frames import (
+    MESSAGES,
+    PING,
+    PREFACE,
+    FrameError,
+    FrameReader,
+    WireFormatMismatch,
+)
 from node.transport.handshake import (
     ANSWER,
     OPENING,
     OPENING_BYTES,
     Hello,
+    LogRateLimiter,
     Refusal,
-    Sparingly,
     Welcome,
     other_format,
     wrong_certificate,
 )
-from node.transport.paths import Paths
+from node.transport.paths import PathSelector
 
-TEND_S: Final = 0.05
+PATH_CHECK_S: Final = 0.05
 
 WAITING_BYTES: Final = 4_194_304
 """With more than this on its way to the kernel, a connection takes no further message."""
 
 RETRY_S: Final = 0.005
-RETRY_MOST_S: Final = 0.5
+RETRY_MAX_S: Final = 0.5
 """How soon one tries again: at once, then each time later, up to this. A process that was killed
 takes a moment until it refuses connections; later, all that try to reach it take the processor from
 those that settle."""
@@ -49,7 +56,7 @@ REJECTED_S: Final = 0.25
 CONNECT_S: Final = 2.0  # a busy machine needs some time for a TLS handshake
 WELCOME_S: Final = 2.0
 
-UNHEARD_MS: Final = 2_000
+TCP_USER_TIMEOUT_MS: Final = 2_000
 """A connection ends when what was sent has not reached the peer's host for so long: TCP may wait
 many seconds before it tries again, a new connection is there as soon as the way is."""
 
@@ -78,8 +85,8 @@ class PeerLink:
         self._on_refused = on_refused
         self._on_rejected = on_rejected
         self._now_s = now_s
-        self._sparingly = Sparingly(now_s)
-        self.paths = Paths(len(addresses))
+        self._log_limiter = LogRateLimiter(now_s)
+        self.paths = PathSelector(len(addresses))
         self._connections = tuple(
             Connection(node, address, hello, self, number, tls)
             for number, address in enumerate(addresses)
@@ -129,7 +136,9 @@ class PeerLink:
         for number in self.paths.stuck(now):
             self._connections[number].anew()
         busy = self.paths.busy(now)
-        self._tending = asyncio.get_running_loop().call_later(TEND_S, self._look) if busy else None
+        self._tending = (
+            asyncio.get_running_loop().call_later(PATH_CHECK_S, self._look) if busy else None
+        )
 
     # -- what its connections tell --------------------------------------------------------------
 
@@ -146,7 +155,7 @@ class PeerLink:
 
     def rejected(self, reason: str) -> None:
         """The peer will not hear us, or is not the one meant."""
-        if self._sparingly.may_say(reason):
+        if self._log_limiter.allow(reason):
             self._on_rejected(self.node, reason)
 
     def _now_ms(self) -> float:
@@ -189,7 +198,7 @@ class Connection(asyncio.Protocol):
     def ask(self) -> None:
         """Ask whether the peer still answers here."""
         if self._transport is not None:
-            self._transport.write(QUESTION)
+            self._transport.write(PING)
 
     def anew(self) -> None:
         """Give the present connection up for another one."""
@@ -216,7 +225,7 @@ class Connection(asyncio.Protocol):
                 if self._transport is not None:
                     began_s = loop.time()
                     await self._ended.wait()
-                    if loop.time() - began_s > RETRY_MOST_S:  # else it may be ended at once again
+                    if loop.time() - began_s > RETRY_MAX_S:  # else it may be ended at once again
                         pause_s = 0.0
             except ConnectionRefusedError:
                 self._link.refused()
@@ -231,7 +240,7 @@ class Connection(asyncio.Protocol):
                 self._link.rejected(self._problem)
                 pause_s = REJECTED_S
             await asyncio.sleep(pause_s)
-            pause_s = min(max(RETRY_S, 2 * pause_s), RETRY_MOST_S)
+            pause_s = min(max(RETRY_S, 2 * pause_s), RETRY_MAX_S)
 
     async def _open(self) -> None:
         """Connect, and wait for an answer or the end. Raises `OSError`."""
@@ -251,7 +260,7 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Say who we are."""
         self._opened = cast(asyncio.Transport, transport)
-        notice_loss(self._opened, UNHEARD_MS)
+        enable_keepalive(self._opened, TCP_USER_TIMEOUT_MS)
         self._opened.write(PREFACE + OPENING.encode(self._hello()))
 
     def data_received(self, data: bytes) -> None:
@@ -264,7 +273,7 @@ class Connection(asyncio.Protocol):
             if not bodies:
                 return
             self._problem = self._judge(ANSWER.decode(bodies[0]))
-        except OtherFormat as other:
+        except WireFormatMismatch as other:
             self._problem = other_format(other.number, self._node, self._hello().node)
         except FrameError:
             self._problem = self._misled("is not a replication port")
@@ -326,7 +335,7 @@ class Peers:
         await asyncio.gather(*(link.stop() for link in self._links.values()))
 
 
-def notice_loss(transport: asyncio.Transport, unheard_ms: int = 0) -> None:
+def enable_keepalive(transport: asyncio.Transport, unheard_ms: int = 0) -> None:
     """Have the connection ended when the other host is gone without a word, in any case when
     something sent has not reached it for `unheard_ms`.
     """

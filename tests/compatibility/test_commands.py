@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import psutil
 import pytest
 
-from coordinator.keyvalue import RegistryError
+from coordinator.keyvalue import EtcdRequestError
 from coordinator.records import EventRecord
 from deploy.local.folder import Folder
 from deploy.local.program import Program
@@ -70,7 +70,7 @@ def test_confirm_does_not_imply_that_the_old_site_is_off(more, off, monkeypatch)
 
     def ask_whether_off(promotion):
         answers.append(promotion.confirmed("Is it off?", "a"))
-        raise RegistryError("stop here")
+        raise EtcdRequestError("stop here")
 
     monkeypatch.setattr("deploy.operations.forced_promotion.Promotion.run", ask_whether_off)
     with known(TWO) as option:
@@ -80,7 +80,7 @@ def test_confirm_does_not_imply_that_the_old_site_is_off(more, off, monkeypatch)
 
 def test_events_follow_prints_each_event_once_across_an_outage(monkeypatch):
     a, b, c = (EventRecord(1000, "a1", "a", "evicted", 5, 40, why) for why in "abc")
-    outage = RegistryError("timeout")
+    outage = EtcdRequestError("timeout")
     polls = Mock(side_effect=[[a, b], outage, outage, [a, b, c], [b, c], KeyboardInterrupt])
     monkeypatch.setattr("deploy.cli.cluster.with_etcd", polls)
     monkeypatch.setattr("deploy.cli.cluster._FOLLOW_INTERVAL_S", 0)

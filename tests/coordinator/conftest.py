@@ -24,7 +24,7 @@ from coordinator.election_messages import (
     LeaderSeen,
     Won,
 )
-from coordinator.etcd import Registry
+from coordinator.etcd import EtcdClient
 from coordinator.keyvalue import Put
 from coordinator.records import Keys, NodeRecord
 from coordinator.session import Session
@@ -62,7 +62,7 @@ class Replica:
     """A session and all it has been told."""
 
     def __init__(
-        self, registry: Registry, session: Session, me: ReplicaId, told: list[ElectionEvent]
+        self, registry: EtcdClient, session: Session, me: ReplicaId, told: list[ElectionEvent]
     ) -> None:
         self.registry = registry
         self.session = session
@@ -107,7 +107,7 @@ class Replica:
 
 
 def a_session(
-    registry: Registry,
+    registry: EtcdClient,
     cluster: str,
     node: str,
     tell: Callable[[ElectionEvent], None],
@@ -133,7 +133,7 @@ class World:
         self.etcd = etcd
         self.cluster = f"test{next(_names)}"
         self.keys = Keys(self.cluster)
-        self.registry = Registry(etcd.endpoints, 800)
+        self.registry = EtcdClient(etcd.endpoints, 800)
         self._sessions: list[Session] = []
         self._registries = [self.registry]
 
@@ -149,7 +149,7 @@ class World:
         self, node: str, *, endpoints: list[str] | None = None, deadline_ms: int = 800
     ) -> Replica:
         told: list[ElectionEvent] = []
-        registry = Registry(endpoints or self.etcd.endpoints, deadline_ms)
+        registry = EtcdClient(endpoints or self.etcd.endpoints, deadline_ms)
         self._registries.append(registry)
         session = a_session(registry, self.cluster, node, told.append, deadline_ms)
         await session.start()

@@ -5,7 +5,7 @@ from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
 from coordinator.addresses import join_address, split_address
-from coordinator.settings import over_each
+from coordinator.settings import path_addresses
 
 
 @seed(1)
@@ -24,4 +24,4 @@ def test_a_malformed_address_is_refused(address):
 
 
 def test_paths_may_mix_address_families():
-    assert over_each("127.0.0.1:7101", ["::1"]) == ("127.0.0.1:7101", "[::1]:7101")
+    assert path_addresses("127.0.0.1:7101", ["::1"]) == ("127.0.0.1:7101", "[::1]:7101")

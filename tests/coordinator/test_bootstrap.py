@@ -6,12 +6,12 @@ import asyncio
 
 import pytest
 
-from coordinator.bootstrap import InitialiseError, Plan, existing, initialise
+from coordinator.bootstrap import BootstrapPlan, InitialiseError, existing, initialise
 from coordinator.configuration import Configuration, ReplicaId, plan
 from coordinator.records import NodeRecord
 from tests.coordinator.conftest import SITE, World
 
-PLAN = Plan({SITE: ["a", "b"]}, SITE, 2, "id-1")
+PLAN = BootstrapPlan({SITE: ["a", "b"]}, SITE, 2, "id-1")
 
 
 async def publish(
@@ -22,7 +22,7 @@ async def publish(
     await world.registry.put(world.keys.node(node), record.to_json())
 
 
-async def made(world: World, plan: Plan = PLAN) -> Configuration:
+async def made(world: World, plan: BootstrapPlan = PLAN) -> Configuration:
     """What is made of the plan without waiting for anybody."""
     return await initialise(world.registry, world.cluster, plan, 0)
 
@@ -63,7 +63,7 @@ async def test_e1_two_at_once_make_one(world: World) -> None:
     """And it stays, whatever is asked for later."""
     await publish(world, "a")
     await publish(world, "b")
-    plans = [Plan(PLAN.sites, SITE, 2, f"id-{number}") for number in range(4)]
+    plans = [BootstrapPlan(PLAN.sites, SITE, 2, f"id-{number}") for number in range(4)]
     first, *others = await asyncio.gather(*(made(world, plan) for plan in plans))
     assert others == [first] * 3
     await publish(world, "a", last_index=99)
@@ -72,7 +72,7 @@ async def test_e1_two_at_once_make_one(world: World) -> None:
 
 # --- Two sites --------------------------------------------------------------------------------
 
-TWO = Plan({"east": ["a1", "a2", "a3"], "west": ["b1", "b2", "b3"]}, "east", 2, "id-1")
+TWO = BootstrapPlan({"east": ["a1", "a2", "a3"], "west": ["b1", "b2", "b3"]}, "east", 2, "id-1")
 
 
 async def publish_both(
@@ -99,7 +99,7 @@ async def test_e1_a_node_started_in_the_wrong_site_is_named_and_nothing_is_made(
 async def test_e1_a_site_that_is_fed_in_batches_begins_uncounted_and_is_waited_for(
     world: World,
 ) -> None:
-    legacy = Plan(TWO.sites, "east", 1, "id-1", in_batches=frozenset({"west"}))
+    legacy = BootstrapPlan(TWO.sites, "east", 1, "id-1", in_batches=frozenset({"west"}))
     await publish(world, "a1", site="east")
     with pytest.raises(InitialiseError, match=r"not registered .*: a2, a3, b1, b2, b3;"):
         await made(world, legacy)

@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from coordinator.clocks import AwakeClock, comes
+from coordinator.clocks import AwakeClock, wait_for_event
 
 
 def test_it_goes_with_the_time_and_stands_still_where_nobody_looked() -> None:
@@ -20,15 +20,15 @@ def test_it_goes_with_the_time_and_stands_still_where_nobody_looked() -> None:
 
 async def test_an_event_comes_or_not() -> None:
     event = asyncio.Event()
-    assert not await comes(event, 0.001)
+    assert not await wait_for_event(event, 0.001)
     event.set()
-    assert await comes(event, 60.0)
+    assert await wait_for_event(event, 60.0)
 
 
 @pytest.mark.parametrize("turns", range(3))
 async def test_who_is_cancelled_as_the_event_comes_ends(turns: int) -> None:
     event = asyncio.Event()
-    waiting = asyncio.ensure_future(comes(event, 60.0))
+    waiting = asyncio.ensure_future(wait_for_event(event, 60.0))
     for _ in range(3):
         await asyncio.sleep(0)
     event.set()

@@ -23,13 +23,13 @@ from coordinator.records import Keys, LeaderRecord
 from coordinator.transactions import (
     Answered,
     Confirm,
+    EtcdState,
     LeaderChanged,
     NotDone,
     Output,
     PutLeader,
     ReadBack,
     Request,
-    Seen,
     Unknown,
     transaction,
 )
@@ -57,9 +57,9 @@ def seen(
     *,
     revision_of_configuration: int = 5,
     value: Configuration | None = None,
-) -> Seen:
+) -> EtcdState:
     """etcd at `revision`, led by `leader` (whose epoch it carries) or by nobody."""
-    return Seen(
+    return EtcdState(
         revision=revision,
         epoch=leader.epoch if leader else 0,
         leader=leader,
@@ -143,7 +143,7 @@ def test_e2_one_transaction_compares_leader_and_configuration_and_is_bound_to_th
         (seen(9, revision_of_configuration=9), "the configuration is at 9"),
     ],
 )
-def test_e2_another_leader_or_configuration_loses_the_campaign(found: Seen, why: str) -> None:
+def test_e2_another_leader_or_configuration_loses_the_campaign(found: EtcdState, why: str) -> None:
     out = campaigning().hears(Answered(put(), False, found))
     assert [type(event) for event in out.events[:-1]] == [LeaderSeen, ConfigurationSeen]
     assert out.events[-1] == CampaignLost("t1", why)

@@ -29,10 +29,10 @@ from coordinator.keyvalue import Delete, LeaseGone, Put
 from coordinator.records import Keys
 from coordinator.transactions import (
     Answered,
+    EtcdState,
     NotDone,
     PutLeader,
     Request,
-    Seen,
     Unknown,
     seen_in_change,
     seen_in_listing,
@@ -84,7 +84,7 @@ class Elections(RuleBasedStateMachine):
         self.count += 1
         return self.count
 
-    def seen(self) -> Seen:
+    def seen(self) -> EtcdState:
         return seen_in_listing(KEYS, self.etcd.list(KEYS.prefix))
 
     def be_born(self, me: ReplicaId) -> Node:

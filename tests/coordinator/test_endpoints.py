@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 
 from coordinator import etcd_endpoints
-from coordinator.etcd_endpoints import Finder
+from coordinator.etcd_endpoints import MemberSelector
 from coordinator.keyvalue import Unavailable
 from tests.coordinator.conftest import PATIENCE_S, soon
 
@@ -57,16 +57,16 @@ def cluster() -> Cluster:
 
 
 @pytest_asyncio.fixture
-async def finder(cluster: Cluster) -> AsyncIterator[Finder[str]]:
+async def finder(cluster: Cluster) -> AsyncIterator[MemberSelector[str]]:
     """Of three members, `a` in use."""
-    finder = Finder(("a", "b", "c"), cluster.look, SOON_S)
+    finder = MemberSelector(("a", "b", "c"), cluster.look, SOON_S)
     async with asyncio.timeout(PATIENCE_S):
         yield finder
     await finder.close()
 
 
 async def test_the_member_in_use_is_enough_where_it_answers_and_is_looked_at_once(
-    cluster: Cluster, finder: Finder[str]
+    cluster: Cluster, finder: MemberSelector[str]
 ) -> None:
     cluster.answer("a", "b", "c")
     assert [await finder.serving() for _ in range(2)] == ["a", "a"]
@@ -74,7 +74,7 @@ async def test_the_member_in_use_is_enough_where_it_answers_and_is_looked_at_onc
 
 
 async def test_an_answered_request_is_as_good_as_a_look(
-    cluster: Cluster, finder: Finder[str]
+    cluster: Cluster, finder: MemberSelector[str]
 ) -> None:
     finder.heard("a")
     assert await finder.serving() == "a"
@@ -84,7 +84,7 @@ async def test_an_answered_request_is_as_good_as_a_look(
 
 
 async def test_where_it_is_silent_the_first_of_the_others_that_answers_is_used(
-    cluster: Cluster, finder: Finder[str]
+    cluster: Cluster, finder: MemberSelector[str]
 ) -> None:
     left = finder.left
     cluster.answer("c")
@@ -98,12 +98,14 @@ async def test_where_it_is_silent_the_first_of_the_others_that_answers_is_used(
 async def test_where_it_refuses_the_others_are_looked_at_without_waiting(cluster: Cluster) -> None:
     cluster.refuse("a")
     cluster.answer("b")
-    finder = Finder(("a", "b"), cluster.look, 2 * PATIENCE_S)
+    finder = MemberSelector(("a", "b"), cluster.look, 2 * PATIENCE_S)
     async with asyncio.timeout(PATIENCE_S):
         assert await finder.serving() == "b"
 
 
-async def test_one_that_is_merely_slow_stays_in_use(cluster: Cluster, finder: Finder[str]) -> None:
+async def test_one_that_is_merely_slow_stays_in_use(
+    cluster: Cluster, finder: MemberSelector[str]
+) -> None:
     waiting = asyncio.ensure_future(finder.serving())
     await cluster.looked_at("c", 1)
     left = finder.left
@@ -113,7 +115,7 @@ async def test_one_that_is_merely_slow_stays_in_use(cluster: Cluster, finder: Fi
 
 
 async def test_one_in_doubt_that_alone_answers_stays_in_use(
-    cluster: Cluster, finder: Finder[str]
+    cluster: Cluster, finder: MemberSelector[str]
 ) -> None:
     cluster.answer("a")
     finder.doubt("a")
@@ -124,7 +126,9 @@ async def test_one_in_doubt_that_alone_answers_stays_in_use(
     assert not left.done()
 
 
-async def test_where_nobody_serves_each_says_why(cluster: Cluster, finder: Finder[str]) -> None:
+async def test_where_nobody_serves_each_says_why(
+    cluster: Cluster, finder: MemberSelector[str]
+) -> None:
     cluster.refuse("a", "b", "c")
     with pytest.raises(Unavailable, match="a: no leader; b: no leader; c: no leader"):
         await finder.serving()
@@ -132,7 +136,7 @@ async def test_where_nobody_serves_each_says_why(cluster: Cluster, finder: Finde
 
 
 async def test_all_who_ask_meanwhile_share_one_search(
-    cluster: Cluster, finder: Finder[str]
+    cluster: Cluster, finder: MemberSelector[str]
 ) -> None:
     asking = [asyncio.ensure_future(finder.serving()) for _ in range(5)]
     await asyncio.sleep(0)
@@ -144,9 +148,9 @@ async def test_all_who_ask_meanwhile_share_one_search(
 
 
 async def test_while_all_is_well_nobody_is_looked_at(
-    cluster: Cluster, finder: Finder[str], monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, finder: MemberSelector[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(etcd_endpoints, "LOOK_EVERY_S", 0.0)
+    monkeypatch.setattr(etcd_endpoints, "CHECK_INTERVAL_S", 0.0)
     cluster.answer("a")
     tending = asyncio.ensure_future(finder.tend())
     for _ in range(10):
@@ -165,9 +169,9 @@ async def test_while_all_is_well_nobody_is_looked_at(
 
 
 async def test_tending_turns_away_before_anybody_asks(
-    cluster: Cluster, finder: Finder[str], monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, finder: MemberSelector[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(etcd_endpoints, "LOOK_EVERY_S", 0.0)
+    monkeypatch.setattr(etcd_endpoints, "CHECK_INTERVAL_S", 0.0)
     cluster.answer("a")
     await finder.serving()
     finder.watch_closely(True)
@@ -183,7 +187,7 @@ async def test_tending_turns_away_before_anybody_asks(
 
 
 async def test_a_defect_in_a_look_is_not_taken_for_silence(
-    cluster: Cluster, finder: Finder[str]
+    cluster: Cluster, finder: MemberSelector[str]
 ) -> None:
     cluster.defect = ZeroDivisionError()
     with pytest.raises(ZeroDivisionError):
@@ -191,7 +195,7 @@ async def test_a_defect_in_a_look_is_not_taken_for_silence(
 
 
 async def test_closing_ends_the_search_and_all_who_wait_for_it(
-    cluster: Cluster, finder: Finder[str]
+    cluster: Cluster, finder: MemberSelector[str]
 ) -> None:
     waiting = asyncio.ensure_future(finder.serving())
     await cluster.looked_at("c", 1)

@@ -14,15 +14,15 @@ import grpc.aio
 import pytest
 
 from coordinator.election_messages import GuardPassed, GuardUnknown, Won
-from coordinator.etcd import Registry, WatchStream
+from coordinator.etcd import EtcdClient, WatchStream
 from coordinator.keyvalue import (
     Changed,
+    EtcdRequestError,
     Get,
     LeaseGone,
     Listing,
     OutcomeUnknown,
     Put,
-    RegistryError,
     Unavailable,
     Unchanged,
     UnsupportedVersion,
@@ -40,7 +40,7 @@ DEADLINE_MS = 800
 class Follower:
     """A watcher, and everything it delivered."""
 
-    def __init__(self, registry: Registry, prefix: str) -> None:
+    def __init__(self, registry: EtcdClient, prefix: str) -> None:
         self.listings: list[Listing] = []
         self.changes: list[Changed] = []
         watcher = Watcher(registry, prefix, self._deliver, DEADLINE_MS)
@@ -81,7 +81,7 @@ async def test_a_put_under_a_lease_that_is_gone_is_definitely_refused(world: Wor
 
 
 async def test_what_nobody_was_asked_is_definitely_not_done() -> None:
-    registry = Registry(free_addresses(3), DEADLINE_MS)
+    registry = EtcdClient(free_addresses(3), DEADLINE_MS)
     with pytest.raises(Unavailable):
         await registry.put("/kessai/nobody/x", b"1")
     await registry.close()
@@ -91,7 +91,7 @@ async def test_a_paused_member_leaves_the_outcome_unknown_and_is_not_asked_again
     world: World, etcd: EtcdCluster
 ) -> None:
     asleep = etcd.a_follower()
-    registry = Registry(etcd.from_member(asleep), DEADLINE_MS)
+    registry = EtcdClient(etcd.from_member(asleep), DEADLINE_MS)
     key = world.keys.events + "x"
     await registry.put(key, b"1")
     etcd.pause(asleep)
@@ -104,7 +104,7 @@ async def test_a_paused_member_leaves_the_outcome_unknown_and_is_not_asked_again
 
 async def test_a_read_goes_round_a_paused_member(world: World, etcd: EtcdCluster) -> None:
     asleep = etcd.a_follower()
-    registry = Registry(etcd.from_member(asleep), DEADLINE_MS)
+    registry = EtcdClient(etcd.from_member(asleep), DEADLINE_MS)
     await registry.put(world.keys.events + "x", b"1")
     etcd.pause(asleep)
     listing = await registry.list(world.keys.prefix)
@@ -117,7 +117,7 @@ async def test_a_lost_answer_leaves_the_outcome_unknown_though_it_was_done(
 ) -> None:
     key = world.keys.events + "x"
     async with Relay(etcd.endpoints[0]) as relay:
-        registry = Registry([relay.endpoint], DEADLINE_MS)  # it turns from a slow one to others
+        registry = EtcdClient([relay.endpoint], DEADLINE_MS)  # it turns from a slow one to others
         await registry.put(key, b"1")
         relay.swallow_answers()
         with pytest.raises(OutcomeUnknown):
@@ -134,7 +134,7 @@ async def test_without_a_majority_a_write_is_refused_or_unknown_in_bounded_time(
     etcd.kill(0)
     etcd.kill(1)
     for _ in range(3):
-        with pytest.raises(RegistryError):
+        with pytest.raises(EtcdRequestError):
             async with asyncio.timeout(PATIENCE_S):
                 await world.registry.put(world.keys.events + "x", b"2")
     etcd.heal()
@@ -172,7 +172,7 @@ async def a_member_that_says(version: str) -> AsyncIterator[str]:
 @pytest.mark.parametrize("version", ["3.4.23", "3.5.1", "3.5.15", "3.5.16-rc.0", "unknown"])
 async def test_an_old_etcd_is_refused_by_endpoint_and_version(version: str) -> None:
     async with a_member_that_says(version) as endpoint:
-        registry = Registry([endpoint], DEADLINE_MS)
+        registry = EtcdClient([endpoint], DEADLINE_MS)
         with pytest.raises(UnsupportedVersion, match=rf"{endpoint}.*{re.escape(version)}"):
             await registry.check_versions()
         await registry.close()
@@ -181,14 +181,14 @@ async def test_an_old_etcd_is_refused_by_endpoint_and_version(version: str) -> N
 @pytest.mark.parametrize("version", ["3.5.16", "3.5.30", "3.6.0", "4.0.0"])
 async def test_a_newer_etcd_is_accepted(version: str) -> None:
     async with a_member_that_says(version) as endpoint:
-        registry = Registry([endpoint], DEADLINE_MS)
+        registry = EtcdClient([endpoint], DEADLINE_MS)
         await registry.check_versions()
         await registry.close()
 
 
 async def test_an_old_member_that_was_away_at_first_is_left_out(etcd: EtcdCluster) -> None:
     async with a_member_that_says("3.4.23") as endpoint:
-        registry = Registry([endpoint, etcd.endpoints[0]], DEADLINE_MS)
+        registry = EtcdClient([endpoint, etcd.endpoints[0]], DEADLINE_MS)
         await registry.list("/kessai/none/")
         assert registry.endpoint == etcd.endpoints[0]
         await registry.close()
@@ -201,7 +201,7 @@ PATIENT_MS = 8000
 
 
 @asynccontextmanager
-async def tended(registry: Registry) -> AsyncIterator[Registry]:
+async def tended(registry: EtcdClient) -> AsyncIterator[EtcdClient]:
     """The registry, looked after as in a disturbance, and closed in the end."""
     registry.watch_closely(True)
     tending = asyncio.ensure_future(registry.tend())
@@ -220,7 +220,7 @@ async def test_a_member_that_lost_its_leader_is_left_before_anything_is_asked_of
     # connections, and has no leader.
     with EtcdCluster(tmp_path, size=2) as cut_off:
         lost = cut_off.endpoints[0]
-        async with tended(Registry([lost, *etcd.endpoints], PATIENT_MS)) as registry:
+        async with tended(EtcdClient([lost, *etcd.endpoints], PATIENT_MS)) as registry:
             await registry.put("/kessai/turning/x", b"1")
             assert registry.endpoint == lost
             cut_off.kill(1)
@@ -231,7 +231,7 @@ async def test_a_member_that_lost_its_leader_is_left_before_anything_is_asked_of
 
 async def test_a_watch_moves_with_the_member_in_use(world: World, etcd: EtcdCluster) -> None:
     asleep = etcd.a_follower()
-    async with tended(Registry(etcd.from_member(asleep), PATIENT_MS)) as registry:
+    async with tended(EtcdClient(etcd.from_member(asleep), PATIENT_MS)) as registry:
         await registry.list(world.keys.events)
         stream = await registry.watch(world.keys.events, 0)
         assert await stream.read(PATIENCE_S) == ()
@@ -265,14 +265,14 @@ async def test_a_leader_whose_member_falls_silent_makes_its_change_at_another(
 async def test_no_event_is_lost_or_doubled_while_members_die_and_sleep(
     world: World, etcd: EtcdCluster
 ) -> None:
-    registries = [Registry(etcd.from_member(n), DEADLINE_MS) for n in range(3)]
+    registries = [EtcdClient(etcd.from_member(n), DEADLINE_MS) for n in range(3)]
     followers = [Follower(registry, world.keys.events) for registry in registries]
     for follower in followers:
         await follower.until_listed(1)
 
     async def write(some: int) -> None:
         for _ in range(some):
-            with suppress(RegistryError):  # perhaps written, perhaps not: etcd says at the end
+            with suppress(EtcdRequestError):  # perhaps written, perhaps not: etcd says at the end
                 await world.registry.put(f"{world.keys.events}{next(numbers)}", b"x")
 
     numbers = itertools.count()
@@ -319,7 +319,7 @@ async def test_an_idle_watch_gets_progress_and_no_old_event(world, monkeypatch):
 
 
 async def test_a_listing_may_exceed_four_mebibytes(etcd):
-    async with tended(Registry(etcd.endpoints, PATIENT_MS)) as registry:
+    async with tended(EtcdClient(etcd.endpoints, PATIENT_MS)) as registry:
         for number in range(5):
             await registry.put(f"/large/{number}", bytes(1_000_000))
         assert len((await registry.list("/large/")).pairs) == 5
@@ -327,7 +327,7 @@ async def test_a_listing_may_exceed_four_mebibytes(etcd):
 
 async def test_a_full_etcd_is_reported_once_and_its_member_kept(etcd):
     reports = []
-    async with tended(Registry(etcd.endpoints, PATIENT_MS)) as registry:
+    async with tended(EtcdClient(etcd.endpoints, PATIENT_MS)) as registry:
         registry.on_full = reports.append
         with nospace(etcd.endpoints[0]):
             for _ in range(2):
@@ -340,7 +340,7 @@ async def test_a_full_etcd_is_reported_once_and_its_member_kept(etcd):
 
 async def test_compacted_history_is_listed_again(world: World, etcd: EtcdCluster) -> None:
     async with Relay(etcd.endpoints[0]) as relay:
-        registry = Registry([relay.endpoint], DEADLINE_MS)
+        registry = EtcdClient([relay.endpoint], DEADLINE_MS)
         follower = Follower(registry, world.keys.events)
         await follower.until_listed(1)
         first = await world.registry.put(world.keys.events + "1", b"x")
@@ -367,7 +367,7 @@ async def test_compacted_history_is_listed_again(world: World, etcd: EtcdCluster
 class Holder:
     """A lease keeper, and what it said."""
 
-    def __init__(self, registry: Registry, ttl_s: int) -> None:
+    def __init__(self, registry: EtcdClient, ttl_s: int) -> None:
         self.granted: list[int] = []
         self.gone: list[int] = []
         self.keeper = LeaseKeeper(registry, ttl_s, self.granted.append, self.gone.append)
@@ -380,7 +380,7 @@ class Holder:
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 async def test_a_lease_outlives_the_member_it_was_renewed_at(etcd: EtcdCluster, fault: str) -> None:
     first = etcd.a_follower()
-    registry = Registry(etcd.from_member(first), DEADLINE_MS)
+    registry = EtcdClient(etcd.from_member(first), DEADLINE_MS)
     holder = Holder(registry, 2)
     await holder.until_granted(1)
     getattr(etcd, fault)(first)

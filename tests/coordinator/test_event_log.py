@@ -10,8 +10,8 @@ import pytest
 
 from coordinator import event_log
 from coordinator.clocks import wall_ms
-from coordinator.etcd import Registry
-from coordinator.event_log import EVENTS_KEPT, WAITING_MAX, Recorder, events, record
+from coordinator.etcd import EtcdClient
+from coordinator.event_log import EVENTS_KEPT, WAITING_MAX, EventRecorder, events, record
 from coordinator.keyvalue import OutcomeUnknown, Put
 from coordinator.records import EventRecord
 from tests.coordinator.conftest import PATIENCE_S, World
@@ -25,10 +25,10 @@ def an_event(at_ms: int, why: str = "") -> EventRecord:
 
 @asynccontextmanager
 async def recording(
-    world: World, clock_ms: Callable[[], int] = wall_ms, registry: Registry | None = None
-) -> AsyncIterator[Recorder]:
+    world: World, clock_ms: Callable[[], int] = wall_ms, registry: EtcdClient | None = None
+) -> AsyncIterator[EventRecorder]:
     """What a1 says is written down, to the end."""
-    recorder = Recorder(registry or world.registry, world.keys, "a1", "a", clock_ms)
+    recorder = EventRecorder(registry or world.registry, world.keys, "a1", "a", clock_ms)
     running = asyncio.ensure_future(recorder.run())
     yield recorder
     assert registry or await recorder.flush(PATIENCE_S)
@@ -61,7 +61,7 @@ async def test_a_clock_set_back_does_not_turn_the_order_round(world: World) -> N
 async def test_while_etcd_is_away_nothing_blocks_and_what_does_not_fit_is_counted(
     world: World,
 ) -> None:
-    registry = Registry(free_addresses(1), 100)
+    registry = EtcdClient(free_addresses(1), 100)
     async with recording(world, registry=registry) as recorder:
         for number in range(WAITING_MAX + 7):
             recorder.say("kind", str(number))

@@ -21,7 +21,7 @@ from coordinator.election_messages import (
     Resign,
     Won,
 )
-from coordinator.etcd import Registry
+from coordinator.etcd import EtcdClient
 from coordinator.event_log import events
 from coordinator.keyvalue import Get, KeyValue, UnsupportedVersion
 from coordinator.records import LeaderRecord, NodeRecord
@@ -57,7 +57,7 @@ async def alone(
     endpoints: list[str], cluster: str, on_event: Callable[[ElectionEvent], None]
 ) -> AsyncIterator[Session]:
     """A session that has not been started."""
-    registry = Registry(endpoints, 300)
+    registry = EtcdClient(endpoints, 300)
     try:
         yield a_session(registry, cluster, "a", on_event, 300)
     finally:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from coordinator.clocks import stamp
 from coordinator.configuration import Configuration, ReplicaId, SwitchRefused, plan, plan_with_loss
-from coordinator.etcd import Registry
+from coordinator.etcd import EtcdClient
 from coordinator.event_log import events
 from coordinator.keyvalue import Get, OutcomeUnknown, Put
 from coordinator.pause import pause, resume
@@ -123,7 +123,7 @@ def test_x4_a_refusal_says_why(
 # --- The transaction --------------------------------------------------------------------------
 
 
-async def switched(world: World, registry: Registry | None = None, **more: Any) -> Switched:
+async def switched(world: World, registry: EtcdClient | None = None, **more: Any) -> Switched:
     said = {"by": "taro", "why": "", "stamp": stamp(), **more}
     return await switch(registry or world.registry, world.cluster, "b", **said)
 
@@ -179,7 +179,7 @@ async def test_pause_and_resume_are_idempotent_and_name_the_operator(world):
     assert (await switched(world, automatic=True)).configuration.active_site == "b"
 
 
-class Interfering(Registry):
+class Interfering(EtcdClient):
     """Before the first transaction that writes, somebody else writes `value` to `key`."""
 
     key = ""
@@ -224,14 +224,14 @@ async def test_e5_without_a_configuration_there_is_nothing_to_switch(world: Worl
 async def test_e5_a_switch_whose_answer_is_lost_is_found_by_its_own_event(world: World) -> None:
     revision = await put(world, BOTH)
     async with Relay(world.etcd.endpoints[0]) as relay:
-        registry = Registry([relay.endpoint, world.etcd.endpoints[1]], 300)
+        registry = EtcdClient([relay.endpoint, world.etcd.endpoints[1]], 300)
         await registry.transact((), (Get(world.keys.configuration),))  # connected and checked
         planned = plan(BOTH, "b")
 
         async def losing(guards, then, otherwise=()):  # type: ignore[no-untyped-def]
             if guards:
                 relay.swallow_answers()
-            return await Registry.transact(registry, guards, then, otherwise)
+            return await EtcdClient.transact(registry, guards, then, otherwise)
 
         registry.transact = losing  # type: ignore[method-assign]
         done = await switched(world, registry)
@@ -248,7 +248,7 @@ async def promote(
     planned: Configuration,
     epoch: int,
     *,
-    registry: Registry | None = None,
+    registry: EtcdClient | None = None,
     why: str = "",
 ) -> Switched:
     return await promote_with_loss(
@@ -266,7 +266,7 @@ async def promote(
 async def test_e5_where_nobody_knows_it_says_so(world: World) -> None:
     await put(world, BOTH)
     async with Relay(world.etcd.endpoints[0]) as relay:
-        registry = Registry([relay.endpoint], 200)
+        registry = EtcdClient([relay.endpoint], 200)
         await registry.transact((), (Get(world.keys.configuration),))
         told = asyncio.ensure_future(promote(world, 1, plan(BOTH, "b"), 1, registry=registry))
         relay.swallow_answers()

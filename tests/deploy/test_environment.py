@@ -59,9 +59,9 @@ def test_the_cli_connects_directly(corporate, etcd):
 import kessai
 kessai.main  # loading the CLI drops the gRPC variables
 import asyncio
-from coordinator.etcd import Registry
+from coordinator.etcd import EtcdClient
 async def main():
-    client = Registry({etcd.endpoints}, 10_000)
+    client = EtcdClient({etcd.endpoints}, 10_000)
     await client.list("/nothing/")
     await client.close()
 asyncio.run(main())

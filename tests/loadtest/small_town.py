@@ -21,7 +21,7 @@ from loadtest.evidence import bundle
 from loadtest.evidence.ledger import Audit, Evidence
 from loadtest.load.traffic import TrafficGenerator
 from node.api import messages as front
-from node.engine import Current
+from node.engine import InquiryResult
 from node.ledger.admission import Refusal, admit
 from node.ledger.apply import apply_payload, inquire
 from node.ledger.audit import digest
@@ -30,7 +30,7 @@ from node.ledger.tables import MemoryStorage
 from node.replication.log import GENESIS_HASH, Entry, chain_hash
 from node.storage.export import lines
 from node.storage.schema import Meta
-from node.storage.snapshot import Frozen
+from node.storage.snapshot import FrozenLedger
 
 NODES = ("a1", "a2", "a3")
 
@@ -72,9 +72,9 @@ class Town:
         (folder / bundle.REPLICAS).write_text(json.dumps(replicas))
         return folder
 
-    def _frozen(self, node: str) -> Frozen:
+    def _frozen(self, node: str) -> FrozenLedger:
         meta = Meta(f"disk-{node}", cluster_id="c")
-        return Frozen(
+        return FrozenLedger(
             meta, self.entries[-1], self.storage, lambda: iter(self.entries), lambda: None
         )
 
@@ -140,7 +140,7 @@ def _answer(town: Town, request: Request) -> AttemptResult:
         return decode(pb.InterimReply())
     if isinstance(message, pb.InquireRequest):
         found = inquire(town.storage, message.idempotency_key)
-        return decode(front.inquire_reply(Current(found, len(town.entries))))
+        return decode(front.inquire_reply(InquiryResult(found, len(town.entries))))
     command = (
         front.close_command(message)
         if isinstance(message, pb.CloseRequest)

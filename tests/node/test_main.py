@@ -15,7 +15,7 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
-from coordinator.settings import dump, over_each
+from coordinator.settings import dump, path_addresses
 from coordinator.tls import Credentials
 from deploy.tls import certificates
 from deploy.topology import find
@@ -92,7 +92,10 @@ async def test_with_certificates_a_node_listens_at_each_of_its_addresses(tmp_pat
     )
     for server in served:
         await server.start()
-    for address in (*over_each(terminals, settings.paths), *over_each(peers, settings.paths)):
+    for address in (
+        *path_addresses(terminals, settings.paths),
+        *path_addresses(peers, settings.paths),
+    ):
         host, port = address.split(":")
         socket.create_connection((host, int(port)), timeout=30).close()
     for server in served:

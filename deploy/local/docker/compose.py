@@ -11,7 +11,7 @@ from zlib import crc32
 
 import msgspec
 
-from coordinator.bootstrap import Order
+from coordinator.bootstrap import BootstrapRequest
 from coordinator.configuration import majority
 from coordinator.log_rotation import BACKUPS, MAX_MIB
 from deploy.local import etcd
@@ -59,7 +59,7 @@ def document(topology: Topology, root: Path, image: str) -> dict[str, Any]:
     topology = msgspec.structs.replace(topology, tls=str(root / "certificates"))
     folder = Folder(root)
     folder.prepare(topology, in_use=False)
-    order = Order(
+    order = BootstrapRequest(
         topology.cluster,
         topology.etcd_endpoints,
         topology.timings.etcd_deadline_ms,

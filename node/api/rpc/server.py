@@ -12,7 +12,7 @@ import grpc
 import grpc._cython.cygrpc as cygrpc
 import grpc.aio
 
-from coordinator.clocks import comes
+from coordinator.clocks import wait_for_event
 from node.api.errors import DETAILS_KEY, of_engine, status_details
 from node.api.rpc import throttle
 from node.api.rpc.calls import BACKLOG_POLL_S, Handler, Status, StreamingCall, UnaryCall, reject
@@ -112,7 +112,7 @@ class RpcServer(grpc.aio.Server):
 
     async def wait_for_termination(self, timeout: float | None = None) -> bool:  # noqa: ASYNC109
         """Returns whether the timeout passed first."""
-        await (self._stopped.wait() if timeout is None else comes(self._stopped, timeout))
+        await (self._stopped.wait() if timeout is None else wait_for_event(self._stopped, timeout))
         return not self._stopped.is_set()
 
     def _bind(self, address: str, credentials: Any) -> int:

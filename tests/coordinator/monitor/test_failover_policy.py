@@ -10,14 +10,14 @@ from msgspec.structs import replace
 from coordinator.configuration import Configuration, ReplicaId
 from coordinator.monitor.failover_policy import (
     ELECTION_MS,
-    FAILOVER_MS,
-    SETTLE_MS,
+    FAILOVER_COOLDOWN_MS,
     STALLED_MS,
+    STARTUP_GRACE_MS,
     Decision,
-    judge,
+    decide,
 )
 from coordinator.monitor.settings import Mode, Switching
-from coordinator.monitor.site_health import Heard
+from coordinator.monitor.site_health import AgedReport
 from coordinator.records import NodeSight, Reach, ReportRecord
 
 REVISION = 100
@@ -78,14 +78,14 @@ def lost(place: str, unserved_ms: int = AGREE_MS, revision: int = REVISION) -> R
 
 def judged(
     mine: ReportRecord,
-    *others: ReportRecord | Heard,
+    *others: ReportRecord | AgedReport,
     configuration: Configuration | None = BOTH,
     switching: Switching = SWITCHING,
     revision: int = REVISION,
 ) -> Decision:
     """The decision; a bare report has just changed."""
-    heard = [each if isinstance(each, Heard) else Heard(each, 100.0) for each in others]
-    return judge(configuration, revision, mine, heard, switching)
+    heard = [each if isinstance(each, AgedReport) else AgedReport(each, 100.0) for each in others]
+    return decide(configuration, revision, mine, heard, switching)
 
 
 # --- Two of three places ----------------------------------------------------------------------
@@ -129,9 +129,9 @@ TWO_SILENT = {"a1": Reach.SILENT, "a2": Reach.SILENT}
         ("", [lost("b", 2500), *STALLING]),
         ("b", [report(place, STALLED, unserved_ms=STALLED_MS) for place in ("a", "witness")]),
         # Whose word counts: fresh, of this configuration, and of a place that reaches the standby.
-        ("b", [LOST_B, Heard(LOST_WITNESS, SWITCHING.fresh_ms)]),
-        ("", [LOST_B, Heard(LOST_WITNESS, SWITCHING.fresh_ms + 1.0)]),
-        ("", [LOST_B, Heard(LOST_WITNESS, None)]),
+        ("b", [LOST_B, AgedReport(LOST_WITNESS, SWITCHING.fresh_ms)]),
+        ("", [LOST_B, AgedReport(LOST_WITNESS, SWITCHING.fresh_ms + 1.0)]),
+        ("", [LOST_B, AgedReport(LOST_WITNESS, None)]),
         ("", [LOST_B, lost("witness", revision=REVISION - 1)]),
         ("", [LOST_B, CUT_OFF]),
         ("", [CUT_OFF, report("a"), report("b")]),
@@ -140,11 +140,11 @@ TWO_SILENT = {"a1": Reach.SILENT, "a2": Reach.SILENT}
         ("", both(LEADER_SILENT, ELECTION_MS + AGREE_MS - 1)),
         ("b", both(LEADER_SILENT, ELECTION_MS + AGREE_MS)),
         ("b", both(TWO_SILENT, AGREE_MS)),
-        ("", both(A_SILENT, SETTLE_MS - 1, awaited=True)),
-        ("b", both(A_SILENT, SETTLE_MS, awaited=True)),
+        ("", both(A_SILENT, STARTUP_GRACE_MS - 1, awaited=True)),
+        ("b", both(A_SILENT, STARTUP_GRACE_MS, awaited=True)),
         # After a failover the next one has to wait.
-        ("", both(A_SILENT, 20_000, failover_ms=FAILOVER_MS - 1)),
-        ("b", both(A_SILENT, 20_000, failover_ms=FAILOVER_MS)),
+        ("", both(A_SILENT, 20_000, failover_ms=FAILOVER_COOLDOWN_MS - 1)),
+        ("b", both(A_SILENT, 20_000, failover_ms=FAILOVER_COOLDOWN_MS)),
     ],
 )
 def test_what_is_done(to: str, seen: list[Any]) -> None:

@@ -16,7 +16,7 @@ import pytest
 from coordinator.event_log import events
 from coordinator.keyvalue import Delete, Put
 from coordinator.monitor.__main__ import main
-from coordinator.monitor.settings import CoordinatorSettings, Mode, Watched
+from coordinator.monitor.settings import CoordinatorSettings, Mode, MonitoredNode
 from coordinator.records import EventRecord, Keys, ReportRecord
 from coordinator.settings import dump
 from loadtest.simulator.events import EventKind
@@ -60,7 +60,7 @@ def test_the_loss_of_a_site_and_of_its_place_switches_exactly_once(day: Automati
     (event,) = day.events("site-switch")
     assert event.source in ("watch-b", "watch-w")
     assert event.why.startswith("site b is active instead of a: site a is unavailable")
-    for words in ("seen from b (", "and w (", "a1 silent", "a2 silent", "a3 silent"):
+    for words in ("unavailable from b (", "and w (", "a1 silent", "a2 silent", "a3 silent"):
         assert words in event.why
     assert {each.site for each in day.events("unserved")} == {"b", "w"}
     served = [each.why for each in day.events("served")]
@@ -142,7 +142,7 @@ def test_a_coordinator_without_processor_does_not_take_that_for_silence_of_a_sit
 
 
 async def test_its_beginning_and_its_end_are_on_record(world: World, tmp_path: Path) -> None:
-    nobody = Watched("a1", "a", f"127.0.0.1:{free_port()}")
+    nobody = MonitoredNode("a1", "a", f"127.0.0.1:{free_port()}")
     settings = CoordinatorSettings(world.cluster, "ca", "a", tuple(world.etcd.endpoints), (nobody,))
     path = tmp_path / "ca.json"
     path.write_bytes(dump(settings))

@@ -11,8 +11,8 @@ import grpc
 import pytest
 import pytest_asyncio
 
-from coordinator.monitor.probe import LATE_S, NOBODY_THERE, GrpcLine, Probe, meaning
-from coordinator.monitor.site_health import Answer
+from coordinator.monitor.probe import LATE_S, UNREACHABLE, GrpcProbeChannel, Probe, classify_failure
+from coordinator.monitor.site_health import ProbeResult
 from coordinator.records import PROBE_KEY, Reach
 from node.api import errors
 from node.engine import (
@@ -45,12 +45,12 @@ async def node(engine: FakeEngine) -> AsyncIterator[str]:
         yield address
 
 
-def ignore(_: Answer) -> None:
+def ignore(_: ProbeResult) -> None:
     """Nobody waits for what comes late."""
 
 
-async def answer_of(endpoint: str) -> Answer:
-    probe = Probe([GrpcLine(endpoint)], DEADLINE_MS, ignore)
+async def answer_of(endpoint: str) -> ProbeResult:
+    probe = Probe([GrpcProbeChannel(endpoint)], DEADLINE_MS, ignore)
     try:
         return await probe.ask()
     finally:
@@ -62,35 +62,35 @@ async def serves(probe: Probe) -> bool | None:
 
 
 async def test_a_leader_that_does_not_know_the_key_serves(node: str, engine: FakeEngine) -> None:
-    assert await answer_of(node) == Answer(Reach.SERVES)
+    assert await answer_of(node) == ProbeResult(Reach.SERVES)
     assert engine.reads == [PROBE_KEY]
     engine.read_error = NotLeader()
-    assert await answer_of(node) == Answer(Reach.ANSWERS, "NOT_LEADER")
+    assert await answer_of(node) == ProbeResult(Reach.ANSWERS, "NOT_LEADER")
 
 
 @pytest.mark.parametrize(
     ("error", "answer"),
     [
-        (NotProposed(), Answer(Reach.ANSWERS, "NOT_PROPOSED")),
-        (OutcomeUnknown(), Answer(Reach.ANSWERS, "OUTCOME_UNKNOWN")),
-        (StorageDown("full"), Answer(Reach.ANSWERS, "STORAGE_DOWN")),
-        (EngineError(), Answer(Reach.ANSWERS, "UNFORESEEN")),
-        (Overloaded(), Answer(Reach.SERVES, "OVERLOADED")),
-        (NoQuorum("alone"), Answer(Reach.STALLS, "NO_QUORUM")),
+        (NotProposed(), ProbeResult(Reach.ANSWERS, "NOT_PROPOSED")),
+        (OutcomeUnknown(), ProbeResult(Reach.ANSWERS, "OUTCOME_UNKNOWN")),
+        (StorageDown("full"), ProbeResult(Reach.ANSWERS, "STORAGE_DOWN")),
+        (EngineError(), ProbeResult(Reach.ANSWERS, "UNFORESEEN")),
+        (Overloaded(), ProbeResult(Reach.SERVES, "OVERLOADED")),
+        (NoQuorum("alone"), ProbeResult(Reach.STALLS, "NO_QUORUM")),
     ],
 )
-def test_a_refusal_by_the_node_is_an_answer(error: EngineError, answer: Answer) -> None:
+def test_a_refusal_by_the_node_is_an_answer(error: EngineError, answer: ProbeResult) -> None:
     rejection = errors.of_engine(error)
-    assert meaning(rejection.code, errors.status_details(rejection)) == answer
-    assert meaning(grpc.StatusCode.INTERNAL, b"") == Answer(Reach.ANSWERS, "INTERNAL")
-    assert meaning(grpc.StatusCode.UNAVAILABLE, b"") == NOBODY_THERE
+    assert classify_failure(rejection.code, errors.status_details(rejection)) == answer
+    assert classify_failure(grpc.StatusCode.INTERNAL, b"") == ProbeResult(Reach.ANSWERS, "INTERNAL")
+    assert classify_failure(grpc.StatusCode.UNAVAILABLE, b"") == UNREACHABLE
 
 
 async def test_a_leader_that_cannot_prove_its_lead_in_time_stalls(
     node: str, engine: FakeEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(engine, "inquire", lambda key: asyncio.Event().wait())
-    assert await answer_of(node) == Answer(Reach.STALLS, "leadership check timed out")
+    assert await answer_of(node) == ProbeResult(Reach.STALLS, "leadership check timed out")
 
 
 async def test_a_host_from_which_nothing_comes_back_is_silent() -> None:
@@ -99,13 +99,13 @@ async def test_a_host_from_which_nothing_comes_back_is_silent() -> None:
         full.listen(0)
         with socket.create_connection(full.getsockname()):
             endpoint = f"127.0.0.1:{full.getsockname()[1]}"
-            assert await answer_of(endpoint) == Answer(Reach.SILENT, "timed out")
+            assert await answer_of(endpoint) == ProbeResult(Reach.SILENT, "timed out")
 
 
 async def test_one_probe_sees_a_node_go_and_come_back(engine: FakeEngine) -> None:
     address = f"127.0.0.1:{free_port()}"
-    probe = Probe([GrpcLine(address)], DEADLINE_MS, ignore)
-    assert await probe.ask() == NOBODY_THERE
+    probe = Probe([GrpcProbeChannel(address)], DEADLINE_MS, ignore)
+    assert await probe.ask() == UNREACHABLE
     for _ in range(2):
         async with served(engine, address=address):
             await eventually(lambda: serves(probe))
@@ -116,7 +116,7 @@ async def test_one_probe_sees_a_node_go_and_come_back(engine: FakeEngine) -> Non
 async def test_a_connection_that_swallows_everything_is_left_for_a_new_one(node: str) -> None:
     """Whoever takes connections and says nothing may only be busy."""
     async with Relay(node) as relay:
-        line = GrpcLine(relay.endpoint)
+        line = GrpcProbeChannel(relay.endpoint)
         probe = Probe([line], 100, ignore)
         await eventually(lambda: serves(probe))
         relay.swallow_answers()
@@ -130,10 +130,10 @@ async def test_a_connection_that_swallows_everything_is_left_for_a_new_one(node:
 
 # --- A node that is reached over two network switches, with lines that are made up ------------
 
-SERVES = Answer(Reach.SERVES)
-ELSEWHERE = Answer(Reach.ANSWERS, "NOT_LEADER")
-STALLS = Answer(Reach.STALLS, "NO_QUORUM")
-NO_ANSWER = Answer(Reach.SILENT, "timed out")
+SERVES = ProbeResult(Reach.SERVES)
+ELSEWHERE = ProbeResult(Reach.ANSWERS, "NOT_LEADER")
+STALLS = ProbeResult(Reach.STALLS, "NO_QUORUM")
+NO_ANSWER = ProbeResult(Reach.SILENT, "timed out")
 
 LONG_MS = 3_600_000
 SHORT_MS = 40
@@ -146,24 +146,24 @@ class FakeLine:
     `there`: does anybody answer when asked whether anybody is there? None: nothing is heard.
     """
 
-    answer: Answer | None = SERVES
+    answer: ProbeResult | None = SERVES
     there: bool | None = None
     asked: list[str] = field(default_factory=list)
     renewed: int = 0
     closed: bool = False
-    _waiting: list[asyncio.Future[Answer]] = field(default_factory=list)
+    _waiting: list[asyncio.Future[ProbeResult]] = field(default_factory=list)
 
-    async def inquire(self, key: str, within_s: float) -> Answer:
+    async def inquire(self, key: str, within_s: float) -> ProbeResult:
         self.asked.append(key)
         if self.answer is not None:
             return self.answer
-        heard: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        heard: asyncio.Future[ProbeResult] = asyncio.get_running_loop().create_future()
         self._waiting.append(heard)
         try:
             async with asyncio.timeout(within_s):
                 return await heard
         except TimeoutError:
-            return NOBODY_THERE
+            return UNREACHABLE
 
     async def is_there(self, within_s: float) -> bool:
         if self.there is None:
@@ -176,7 +176,7 @@ class FakeLine:
     async def close(self) -> None:
         self.closed = True
 
-    def speak(self, answer: Answer) -> None:
+    def speak(self, answer: ProbeResult) -> None:
         """Answer what was asked so far."""
         for heard in self._waiting:
             if not heard.done():
@@ -189,10 +189,10 @@ class Ways:
 
     first: FakeLine = field(default_factory=FakeLine)
     second: FakeLine = field(default_factory=FakeLine)
-    late: list[Answer] = field(default_factory=list)
+    late: list[ProbeResult] = field(default_factory=list)
     probe: Probe | None = None
 
-    async def ask(self, deadline_ms: int = LONG_MS) -> Answer:
+    async def ask(self, deadline_ms: int = LONG_MS) -> ProbeResult:
         """One probe; the first one makes it."""
         if self.probe is None:
             self.probe = Probe([self.first, self.second], deadline_ms, self.late.append)
@@ -212,7 +212,7 @@ async def ways() -> AsyncIterator[Ways]:
 @pytest.mark.parametrize("answer", [SERVES, ELSEWHERE, STALLS])
 @pytest.mark.parametrize("dead", ["first", "second"])
 async def test_a_path_without_answer_holds_up_nothing(
-    ways: Ways, dead: str, answer: Answer
+    ways: Ways, dead: str, answer: ProbeResult
 ) -> None:
     working = ways.second if dead == "first" else ways.first
     getattr(ways, dead).answer, working.answer = None, answer
@@ -228,10 +228,10 @@ async def test_the_other_path_is_not_asked_while_one_brings_answers(ways: Ways) 
 
 
 @pytest.mark.parametrize(
-    ("first", "speaks"), [(NOBODY_THERE, "second"), (None, "first")], ids=["refused", "late"]
+    ("first", "speaks"), [(UNREACHABLE, "second"), (None, "first")], ids=["refused", "late"]
 )
 async def test_a_path_that_is_still_silent_may_answer(
-    ways: Ways, first: Answer | None, speaks: str
+    ways: Ways, first: ProbeResult | None, speaks: str
 ) -> None:
     ways.first.answer, ways.second.answer = first, None
     asking = asyncio.ensure_future(ways.ask())
@@ -241,16 +241,16 @@ async def test_a_path_that_is_still_silent_may_answer(
 
 
 async def test_a_node_is_silent_when_no_path_brings_an_answer(ways: Ways) -> None:
-    ways.first.answer, ways.second.answer = NOBODY_THERE, None
+    ways.first.answer, ways.second.answer = UNREACHABLE, None
     assert await ways.ask(SHORT_MS) == NO_ANSWER
-    ways.second.answer = NOBODY_THERE
-    assert await ways.ask() == NOBODY_THERE
+    ways.second.answer = UNREACHABLE
+    assert await ways.ask() == UNREACHABLE
 
 
 async def test_a_node_stalls_when_it_is_there_over_one_path_and_proves_nothing(ways: Ways) -> None:
     ways.first.answer = ways.second.answer = None
     ways.second.there = True
-    assert await ways.ask(SHORT_MS) == Answer(Reach.STALLS, "leadership check timed out")
+    assert await ways.ask(SHORT_MS) == ProbeResult(Reach.STALLS, "leadership check timed out")
 
 
 async def test_a_path_that_was_left_is_asked_again_when_the_other_one_fails(ways: Ways) -> None:
@@ -272,7 +272,7 @@ async def test_a_dead_path_is_made_anew_though_the_other_one_answers(ways: Ways)
 
 
 async def test_an_answer_that_is_late_is_heard_over_any_path(ways: Ways) -> None:
-    ways.first.answer, ways.second.answer = NOBODY_THERE, None
+    ways.first.answer, ways.second.answer = UNREACHABLE, None
     assert await ways.ask(SHORT_MS) == NO_ANSWER
     ways.second.speak(SERVES)
     await soon(lambda: ways.late)

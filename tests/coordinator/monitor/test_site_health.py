@@ -5,16 +5,16 @@ from __future__ import annotations
 import pytest
 
 from coordinator.keyvalue import KeyValue
-from coordinator.monitor.site_health import Answer, Heard, Reports, SiteHealth
+from coordinator.monitor.site_health import AgedReport, ProbeResult, ReportTracker, SiteHealth
 from coordinator.records import Reach
 from tests.coordinator.monitor.test_failover_policy import report
 
 NODES = {"a1": "a", "a2": "a", "b1": "b", "b2": "b"}
 AGREE_MS = 1200.0
-SERVES = Answer(Reach.SERVES)
-ELSEWHERE = Answer(Reach.ANSWERS, "NOT_LEADER")
-SILENT = Answer(Reach.SILENT, "connection refused")
-STALLS = Answer(Reach.STALLS, "NO_QUORUM")
+SERVES = ProbeResult(Reach.SERVES)
+ELSEWHERE = ProbeResult(Reach.ANSWERS, "NOT_LEADER")
+SILENT = ProbeResult(Reach.SILENT, "connection refused")
+STALLS = ProbeResult(Reach.STALLS, "NO_QUORUM")
 
 
 def sight() -> SiteHealth:
@@ -41,7 +41,7 @@ A1_SILENT = ("a1", SILENT, 1250.0, 1750.0)
     ],
 )
 def test_for_how_long_nobody_in_the_active_site_has_served(
-    seen: list[tuple[str, Answer, float, float]], now_ms: float, unserved_ms: int
+    seen: list[tuple[str, ProbeResult, float, float]], now_ms: float, unserved_ms: int
 ) -> None:
     place = sight()
     for each in seen:
@@ -139,14 +139,14 @@ def test_a_report_is_as_old_as_its_last_change(
     looks: list[tuple[int, float, float | None]],
 ) -> None:
     """Without comparing clocks."""
-    book = Reports(FRESH_MS)
+    book = ReportTracker(FRESH_MS)
     for revision, at_ms, age_ms in looks:
         heard = book.look([pair(revision)] if revision else [], at_ms)
-        assert heard == ((Heard(B, age_ms),) if revision else ())
+        assert heard == ((AgedReport(B, age_ms),) if revision else ())
 
 
 def test_each_place_has_an_age_of_its_own_and_what_cannot_be_read_is_left_out() -> None:
-    book = Reports(FRESH_MS)
+    book = ReportTracker(FRESH_MS)
     book.look([pair(5), pair(6, "witness"), KeyValue("reports/x", b"{", 7)], 0.0)
     heard = book.look([pair(5), pair(8, "witness"), KeyValue("reports/x", b"{", 9)], 300.0)
     assert [(each.report.place, each.age_ms) for each in heard] == [("b", None), ("witness", 0.0)]

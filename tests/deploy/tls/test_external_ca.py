@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from coordinator.keyvalue import RegistryError
+from coordinator.keyvalue import EtcdRequestError
 from coordinator.tls import CertificateError, Credentials, Role
 from deploy.clusters.cluster_status import with_etcd
 from deploy.local.folder import Folder
@@ -74,7 +74,7 @@ def test_a_cluster_takes_a_payment_on_rsa_intermediates_and_writes_nothing(compa
 
         # The gateway's CA has the same root as the cluster's, but etcd does not accept it.
         shutil.copytree(company / "gateway", tmp_path / "merchant/operator")
-        with pytest.raises(RegistryError):
+        with pytest.raises(EtcdRequestError):
             with_etcd(
                 replace(topology, tls=str(tmp_path / "merchant")), lambda etcd: etcd.list("/")
             )

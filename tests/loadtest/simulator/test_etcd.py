@@ -13,20 +13,20 @@ from typing import Any, Final, TypeVar
 import msgspec
 import pytest
 
-from coordinator.etcd import Registry as RealRegistry
+from coordinator.etcd import EtcdClient as RealRegistry
 from coordinator.keyvalue import (
     Changed,
     Compacted,
     Delete,
     Get,
     KeyValue,
+    KeyValueStore,
     LeaseGone,
     Listing,
     Operation,
     Outcome,
     OutcomeUnknown,
     Put,
-    Registry,
     Unavailable,
     Unchanged,
 )
@@ -229,14 +229,14 @@ def test_a_watcher_hears_everything_in_order_over_a_network_that_loses_and_overt
 KEYS: Final = tuple(f"/likeness/k{number}" for number in range(5))
 STEPS: Final = 250
 
-Ask = Callable[[Registry, Sequence[int]], Coroutine[Any, Any, Any]]
+Ask = Callable[[KeyValueStore, Sequence[int]], Coroutine[Any, Any, Any]]
 """Is given a registry, and its leases in the order they were granted; the first is none."""
 
 
 class Twins:
     """A real and a simulated etcd, both new, that are asked the same."""
 
-    def __init__(self, real: Registry) -> None:
+    def __init__(self, real: KeyValueStore) -> None:
         self.scene = Scene()
         self._host = self.scene.host()
         self._real = real
@@ -295,7 +295,7 @@ def transaction(draw: random.Random, revision: int, leases: int) -> Ask:
     ]
     number, seed = draw.randrange(leases), draw.random()
 
-    def ask(registry: Registry, leases: Sequence[int]) -> Coroutine[Any, Any, Outcome]:
+    def ask(registry: KeyValueStore, leases: Sequence[int]) -> Coroutine[Any, Any, Outcome]:
         again = random.Random(seed)
         then, otherwise = operations(again, leases[number]), operations(again, leases[number])
         return registry.transact(guards, then, otherwise)
@@ -303,11 +303,11 @@ def transaction(draw: random.Random, revision: int, leases: int) -> Ask:
     return ask
 
 
-async def revoke(number: int, registry: Registry, leases: Sequence[int]) -> None:
+async def revoke(number: int, registry: KeyValueStore, leases: Sequence[int]) -> None:
     await registry.revoke(leases[number])
 
 
-async def history(start: int, registry: Registry, _: Sequence[int]) -> tuple[Changed, ...]:
+async def history(start: int, registry: KeyValueStore, _: Sequence[int]) -> tuple[Changed, ...]:
     """All changes from a revision on."""
     watching = await registry.watch("/likeness/", start)
     changes: tuple[Changed, ...] = ()

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from coordinator.monitor.site_health import Answer
+from coordinator.monitor.site_health import ProbeResult
 from coordinator.records import PROBE_KEY, Reach
 from kessai_wire.control_pb2 import FenceReply
 from loadtest.simulator.coordinators import SimProbeChannel
@@ -102,10 +102,10 @@ def test_X4_an_epoch_that_no_promotion_has_taken_fences_nobody(day: Ruled) -> No
     line = SimProbeChannel(day, "watch-w", day.leader())
     loop = day.watches["w"].loop
     assert loop is not None
-    asked: list[asyncio.Task[Answer]] = []
+    asked: list[asyncio.Task[ProbeResult]] = []
     loop.enter(lambda: asked.append(loop.create_task(line.inquire(PROBE_KEY, 1))))
     day.go(1_500)
-    assert asked[0].result() == Answer(Reach.SERVES)
+    assert asked[0].result() == ProbeResult(Reach.SERVES)
 
 
 def test_X4_nobody_is_fenced_while_etcd_cannot_be_asked(day: Ruled) -> None:

@@ -17,7 +17,7 @@ from kessai_wire.control_pb2 import (
     WindowsReply,
 )
 from node.api.shedding import AdmissionQueue
-from node.engine import Current, EngineError
+from node.engine import EngineError, InquiryResult
 from node.ledger.admission import Refusal
 from node.ledger.apply import Interim
 from node.ledger.commands import Command, Outcome, Receipt, ServiceTotal, State
@@ -102,11 +102,11 @@ class FakeEngine:
             else:
                 future.set_result(answer)
 
-    async def inquire(self, key: str) -> Current:
+    async def inquire(self, key: str) -> InquiryResult:
         self.reads.append(key)
         if self.read_error is not None:
             raise self.read_error
-        return Current(self.inquiry, 41)
+        return InquiryResult(self.inquiry, 41)
 
     async def interim(self, terminal: str, service: int) -> Interim:
         self.reads.append((terminal, service))

@@ -14,7 +14,7 @@ from kessai_wire import control_pb2 as pb
 from kessai_wire.control_pb2 import NodeStatus, PeerStatus
 from kessai_wire.control_pb2_grpc import ControlStub
 from node.api.server import ListenError, build_server, listen
-from node.engine import AuditUnavailable, EngineError, EtcdAway, StorageDown
+from node.engine import AuditUnavailable, EngineError, EtcdUnavailable, StorageDown
 from tests.node.api.fake_engine import FakeEngine, altered
 from tests.node.api.front import front, refused
 
@@ -59,7 +59,7 @@ async def test_handovers_and_switches_go_to_whom_they_name(named: str, taken: st
     [
         ("Audit", AuditUnavailable("index 12 has passed"), REFUSED, "", "index 12 has passed"),
         ("Fence", StorageDown("the disk is full"), DOWN, "STORAGE_DOWN", "the disk is full"),
-        ("Fence", EtcdAway("it is away"), DOWN, "ETCD_AWAY", "nothing was done: retry"),
+        ("Fence", EtcdUnavailable("it is away"), DOWN, "ETCD_AWAY", "nothing was done: retry"),
     ],
 )
 async def test_what_cannot_be_done_says_why(
@@ -71,7 +71,7 @@ async def test_what_cannot_be_done_says_why(
     assert told.code == code
     assert reason in ("", told.reason)
     assert message in told.message
-    assert bool(told.retry_after_ms) is isinstance(error, EtcdAway)
+    assert bool(told.retry_after_ms) is isinstance(error, EtcdUnavailable)
 
 
 @pytest.mark.parametrize("error", [None, AuditUnavailable("index 3 has passed"), StorageDown("")])

@@ -10,7 +10,7 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from coordinator.monitor.probe import GrpcLine
+from coordinator.monitor.probe import GrpcProbeChannel
 from coordinator.records import PROBE_HEADER, PROBE_KEY, Reach
 from coordinator.tls import dial
 from kessai_wire import settlement_pb2 as pb
@@ -102,7 +102,7 @@ async def test_probes_and_health_checks_skip_the_queue():
     async with served(engine) as address, dial(address) as channel:
         await refused(SettlementStub(channel).Inquire(pb.InquireRequest(idempotency_key=KEY)))
         health = await health_pb2_grpc.HealthStub(channel).Check(health_pb2.HealthCheckRequest())
-        line = GrpcLine(address)
+        line = GrpcProbeChannel(address)
         answer = await line.inquire(PROBE_KEY, 30)
         await line.close()
     assert health.status == health_pb2.HealthCheckResponse.SERVING

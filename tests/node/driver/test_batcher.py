@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 from msgspec.structs import replace
 
-from node.batcher import BACKLOG_S, Batcher, Stamps
+from node.batcher import BACKLOG_S, Batcher
 from node.engine import NotProposed, OutcomeUnknown, Overloaded, StorageDown
 from node.group_commit import HISTORY, PIPELINE_AFTER_S, SPACING
 from node.ledger.admission import Refusal, RefusalKind
@@ -16,6 +16,7 @@ from node.ledger.commands import Command, Receipt, decode_batch, newest_format
 from node.replication.interface import NotProposed as CoreNotProposed
 from node.replication.interface import Placed
 from node.settings import Limits
+from node.timestamps import TimestampSource
 from tests.node.api.fake_engine import approved
 from tests.node.storage.parts import sale
 
@@ -42,7 +43,7 @@ class Bench:
             prove=self._prove,
             leader_endpoint=lambda: "127.0.0.1:7102",
             log_format=newest_format,
-            stamps=Stamps(lambda: 1000, lambda: 0.0, lambda words: None),
+            stamps=TimestampSource(lambda: 1000, lambda: 0.0, lambda words: None),
             limits=Limits(waiting_commands, 64, batches_under_way, batch_interval_ms),
         )
 

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from coordinator.clocks import wall_ms
 from coordinator.configuration import ReplicaId
-from node.batcher import AHEAD_MS, Stamps
 from node.ledger.commands import Receipt, Type
 from node.replication.interface import Event
 from node.replication.messages import Fence, Message, Promise
+from node.timestamps import MAX_CLOCK_AHEAD_MS, TimestampSource
 from tests.node.driver import alone
 from tests.node.driver.alone import leading
 from tests.node.driver.test_under_way import asked
@@ -30,7 +30,9 @@ class Clocks:
         self.wall_ms = wall_ms
         self.steady_ms = 7.5
         self.alarms: list[str] = []
-        self.stamps = Stamps(lambda: self.wall_ms, lambda: self.steady_ms, self.alarms.append)
+        self.stamps = TimestampSource(
+            lambda: self.wall_ms, lambda: self.steady_ms, self.alarms.append
+        )
 
     def after(self, passed_ms: int, *, set_by_ms: int = 0) -> int:
         """The stamp of an entry that is made so much later."""
@@ -96,7 +98,7 @@ def test_C3_whatever_is_done_to_the_clock_no_stamp_runs_ahead_by_more_than_secon
     for passed_ms, set_by_ms in turns:
         due += passed_ms
         stamp = clocks.after(passed_ms, set_by_ms=set_by_ms)
-        assert last <= stamp <= due + AHEAD_MS
+        assert last <= stamp <= due + MAX_CLOCK_AHEAD_MS
         last = stamp
 
 

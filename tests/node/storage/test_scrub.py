@@ -173,7 +173,7 @@ def test_after_an_error_all_is_read(stopped: Path) -> None:
 def test_a_long_look_is_put_off_while_much_is_written(
     stopped: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scrub, "_LOOK_STEPS", 1)
+    monkeypatch.setattr(scrub, "_POLL_STEPS", 1)
     monkeypatch.setattr(scrub, "_PUT_OFF_S", 0.0)
     monkeypatch.setattr(scrub, "WAL_BYTES_KEPT", -1)
     looks = 0
@@ -194,7 +194,7 @@ def test_a_long_look_is_put_off_while_much_is_written(
 
 
 def test_closing_ends_a_long_look(stopped: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scrub, "_LOOK_STEPS", 1)
+    monkeypatch.setattr(scrub, "_POLL_STEPS", 1)
     monkeypatch.setattr(scrub, "SHARE", 1e-9)  # it would rest for hours
     store, ear, _ = opened(stopped)
     store.close()

@@ -4,8 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from coordinator.settings import over_each
-from node.transport.paths import ASK_MS, HALVED_MS, LEAVE_MS, REFUSED_MS, STUCK_MS, Paths
+from coordinator.settings import path_addresses
+from node.transport.paths import (
+    HALF_LIFE_MS,
+    PING_INTERVAL_MS,
+    REFUSED_MS,
+    STUCK_MS,
+    SWITCH_MARGIN_MS,
+    PathSelector,
+)
 
 STEP_MS = 10.0
 
@@ -15,7 +22,7 @@ class Peer:
 
     def __init__(self, *takes: float | None) -> None:
         self.takes = list(takes)
-        self.paths = Paths(len(takes))
+        self.paths = PathSelector(len(takes))
         self.now = 0.0
         self.used: list[int] = []
         self.asked: list[int] = []
@@ -45,8 +52,11 @@ class Peer:
 
 
 def test_the_other_addresses_have_the_same_port() -> None:
-    assert over_each("198.18.1.1:7201", ()) == ("198.18.1.1:7201",)
-    assert over_each("198.18.1.1:7201", ("198.18.65.1",)) == ("198.18.1.1:7201", "198.18.65.1:7201")
+    assert path_addresses("198.18.1.1:7201", ()) == ("198.18.1.1:7201",)
+    assert path_addresses("198.18.1.1:7201", ("198.18.65.1",)) == (
+        "198.18.1.1:7201",
+        "198.18.65.1:7201",
+    )
 
 
 def test_a_path_that_falls_silent_is_left_within_a_quarter_of_a_second() -> None:
@@ -100,7 +110,7 @@ def test_a_connection_that_ends_is_left_at_once_and_none_is_no_way() -> None:
 def test_while_it_answers_only_the_path_in_use_is_asked() -> None:
     peer = Peer(1, 1, 1)
     peer.runs(10_000)
-    assert peer.asked.count(0) == pytest.approx(10_000 / ASK_MS, rel=0.1)
+    assert peer.asked.count(0) == pytest.approx(10_000 / PING_INTERVAL_MS, rel=0.1)
     assert set(peer.asked) == {0}
     peer.asked.clear()
     peer.runs(10_000, sends=False)
@@ -126,13 +136,13 @@ def test_what_was_slow_is_remembered_over_a_new_connection_and_forgotten_in_time
     peer.paths.began(0)
     peer.paths.ended(1)
     assert peer.paths.choose(peer.now) == 2
-    peer.now += 10 * HALVED_MS
+    peer.now += 10 * HALF_LIFE_MS
     peer.paths.ended(2)
     assert peer.paths.choose(peer.now) == 0
 
 
 def test_refused_where_nothing_else_stands_the_process_is_gone() -> None:
-    paths = Paths(3)
+    paths = PathSelector(3)
     assert paths.refused(0.0)
 
 
@@ -143,6 +153,6 @@ def test_refused_while_another_connection_only_seems_to_stand_it_is_soon_known()
     peer.takes = [None, None, None]
     peer.paths.ended(2)
     assert not peer.paths.refused(peer.now)
-    peer.runs(ASK_MS + LEAVE_MS + 2 * STEP_MS, sends=False)
+    peer.runs(PING_INTERVAL_MS + SWITCH_MARGIN_MS + 2 * STEP_MS, sends=False)
     assert peer.now - 3_000 < REFUSED_MS
     assert peer.paths.refused(peer.now)

@@ -22,18 +22,18 @@ from deploy.tls import certificates
 from deploy.topology import find
 from node.replication.log import Entry
 from node.replication.messages import Ack, Append, Message
-from node.transport.frames import FRAME_BYTES, MAGIC, MESSAGES, PREFACE, QUESTION, WIRE_FORMAT
+from node.transport.frames import FRAME_BYTES, MAGIC, MESSAGES, PING, PREFACE, WIRE_FORMAT
 from node.transport.handshake import (
     ALIVE_S,
     ANSWER,
     OPENING,
     Hello,
+    LogRateLimiter,
     SnapshotRequest,
-    Sparingly,
     Welcome,
 )
 from node.transport.listener import Listener
-from node.transport.peers import RETRY_MOST_S, WAITING_BYTES, PeerLink, Peers
+from node.transport.peers import RETRY_MAX_S, WAITING_BYTES, PeerLink, Peers
 from tests.node.transport.test_frames import messages_of
 from tests.ports import free_port
 
@@ -270,7 +270,7 @@ LONG_NAME = with_fields(A2, node="a" * 1000)  # strangers are logged and remembe
         b"GET /metrics HTTP/1.1\r\n\r\n",
         PREFACE + b"\0\0\0\2\xff\xff",
         PREFACE + b"\xff\xff\xff\xff",
-        PREFACE + QUESTION,
+        PREFACE + PING,
         PREFACE + MESSAGES.encode(Ack(1, 1, 1)),
         PREFACE + OPENING.encode(LONG_NAME),
     ],
@@ -321,11 +321,11 @@ async def test_what_is_no_message_ends_the_connection_and_nothing_else(
 async def test_every_question_is_answered_and_only_messages_are_handed_on() -> None:
     ear = Ear()
     async with receiving(ear) as address, calling(address) as (reader, writer):
-        writer.write(PREFACE + OPENING.encode(A2) + QUESTION)
+        writer.write(PREFACE + OPENING.encode(A2) + PING)
         welcome = PREFACE + ANSWER.encode(Welcome("a1", "disk-a1"))
-        assert await reader.readexactly(len(welcome) + 4) == welcome + QUESTION
-        writer.write(MESSAGES.encode(Ack(1, 1, 7)) + QUESTION)
-        assert await reader.readexactly(4) == QUESTION
+        assert await reader.readexactly(len(welcome) + 4) == welcome + PING
+        writer.write(MESSAGES.encode(Ack(1, 1, 7)) + PING)
+        assert await reader.readexactly(4) == PING
     assert ear.heard == [(ReplicaId("a2", "disk-a2"), Ack(1, 1, 7))]
 
 
@@ -408,7 +408,7 @@ async def test_a_peer_that_ends_each_connection_is_called_ever_more_rarely(
     monkeypatch.setattr(asyncio, "sleep", pause)
     async with server, speaking(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", A2):
         await until(lambda: calls == 12)
-    assert max(pauses) == RETRY_MOST_S
+    assert max(pauses) == RETRY_MAX_S
 
 
 @given(st.lists(st.one_of([messages_of(kind) for kind in get_args(Message)]), max_size=30))
@@ -509,7 +509,7 @@ async def test_nothing_is_sent_to_a_peer_whose_certificate_is_revoked(tmp_path: 
 
 def test_what_lasts_is_said_once_in_a_while() -> None:
     now = [0.0]
-    sparingly = Sparingly(lambda: now[0], every_s=5)
+    sparingly = LogRateLimiter(lambda: now[0], every_s=5)
     assert [sparingly.may_say("a") for _ in range(3)] == [True, False, False]
     assert sparingly.may_say("b")
     now[0] = 5
