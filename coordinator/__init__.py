@@ -1,6 +1,6 @@
-"""etcd, and everything that stands above a single node.
+"""Cluster coordination through etcd: membership, leader election and site failover.
 
-`configuration` says which replicas count. `session` keeps a node's lease, watch and record in etcd
-and takes part in the `election`; `site_switch` makes another site the active one, `event_log` keeps
-the operators' events, and `monitor` is the program that watches the sites from three places.
+`configuration` defines the in-sync sets. `session` maintains a node's lease, watch and record, and
+runs its `election`. `site_switch` changes the active site, `event_log` stores events for operators,
+and `monitor` is the coordinator process that detects a site failure.
 """

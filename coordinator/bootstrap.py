@@ -1,6 +1,6 @@
-"""The first configuration of a cluster (E1): made once, by a person's command, never by a node.
+"""Creates a cluster's initial configuration (E1). An operator does this once; nodes never do.
 
-`python -m coordinator.bootstrap ORDER.json` makes it where there is nothing else but nodes.
+Without the CLI, run `python -m coordinator.bootstrap REQUEST.json`.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ from coordinator.tls import credentials
 _POLL_S: Final = 0.2
 
 WAIT_MS: Final = 20_000
-"""How long nodes may take to publish themselves."""
+"""Maximum time to wait for the nodes to register in etcd."""
 
 
 class InitialiseError(Exception):
-    """The cluster cannot be initialised (yet); the message says what stands in the way."""
+    """The cluster cannot be initialised, or not yet. The message gives the reason."""
 
 
 class BootstrapPlan(msgspec.Struct, frozen=True):
-    """What is to be made: the nodes of each site, and the settings of the first configuration.
+    """The nodes and settings of a new cluster's initial configuration.
 
-    `cluster_id` is new and random. `in_batches`: the sites of which nobody counts, since they are
-    fed in batches (X6).
+    `cluster_id` is new and random. `in_batches` lists the asynchronous standby sites, whose in-sync
+    sets start empty (X6).
     """
 
     sites: Mapping[str, Sequence[str]]
@@ -52,9 +52,9 @@ class BootstrapPlan(msgspec.Struct, frozen=True):
 
 
 async def existing(registry: KeyValueStore, cluster: str) -> Configuration | None:
-    """The configuration that the cluster has.
+    """Read the cluster's configuration, if it has one.
 
-    Raises `InitialiseError` for one that cannot be read, `EtcdRequestError` where etcd is away.
+    Raises `InitialiseError` if it is invalid, or `EtcdRequestError` if etcd is unavailable.
     """
     key = Keys(cluster).configuration
     pair = (await registry.transact((), (Get(key),))).found.get(key)
@@ -67,11 +67,11 @@ async def existing(registry: KeyValueStore, cluster: str) -> Configuration | Non
 async def initialise(
     registry: KeyValueStore, cluster: str, plan: BootstrapPlan, wait_ms: int = WAIT_MS
 ) -> Configuration:
-    """Make the first configuration, once every node of the plan has published and all are empty.
+    """Create the initial configuration once all planned nodes are registered and empty.
 
-    Where there is one it is left as it is; its cluster id tells whether this plan made it. Waits up
-    to `wait_ms` for the nodes. Raises `InitialiseError` naming those that are missing or
-    not empty; `EtcdRequestError` where etcd is away.
+    An existing configuration is returned unchanged; its cluster id shows whether this plan created
+    it. Raises `InitialiseError` for nodes that are not empty or still missing after `wait_ms`, or
+    `EtcdRequestError` if etcd is unavailable.
     """
     if not plan.sites.get(plan.active_site):
         raise InitialiseError(f"the active site {plan.active_site!r} has no nodes")
@@ -132,7 +132,7 @@ def _configuration(plan: BootstrapPlan, nodes: Mapping[str, NodeRecord]) -> Conf
 
 
 class BootstrapRequest(msgspec.Struct, frozen=True):
-    """The plan, and where etcd is reached; `tls` is the folder of the operator's certificate."""
+    """The bootstrap command's input file: a plan, etcd endpoints and a certificate directory."""
 
     cluster: str
     etcd: tuple[str, ...]

@@ -1,4 +1,4 @@
-"""The machine's clocks, the stamps made of them, and a clock that stands still with its process."""
+"""Wall, monotonic and pause-aware clocks."""
 
 from __future__ import annotations
 
@@ -16,29 +16,29 @@ def wall_ms() -> int:
 
 
 def steady_ms() -> float:
-    """Milliseconds since this machine was started. Nobody sets this clock, and it goes on while the
-    machine is suspended."""
+    """Monotonic milliseconds since boot, including time suspended."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) / 1_000_000
 
 
 class EventStamp(msgspec.Struct, frozen=True):
-    """`at_ms` is the sender's wall clock (Unix milliseconds); no other stamp has this `serial`
-    (without a slash)."""
+    """The time (Unix milliseconds) and unique serial that identify an event in etcd.
+
+    `serial` must not contain a slash.
+    """
 
     at_ms: int
     serial: str
 
 
 def stamp() -> EventStamp:
-    """A new one, of now."""
+    """Create a stamp for the current time."""
     return EventStamp(wall_ms(), secrets.token_hex(8))
 
 
 async def wait_for_event(event: asyncio.Event, within_s: float) -> bool:
-    """Wait for `event`, `within_s` seconds at most: did it come?
+    """Wait for `event`; return False on timeout.
 
-    Whoever is cancelled meanwhile ends, which `asyncio.wait_for` forgets before Python 3.12 where
-    the event comes at the same moment.
+    Before Python 3.12, `asyncio.wait_for` loses a cancellation that coincides with the event.
     """
     try:
         async with asyncio.timeout(within_s):
@@ -48,11 +48,10 @@ async def wait_for_event(event: asyncio.Event, within_s: float) -> bool:
 
 
 class AwakeClock:
-    """Milliseconds in which this process could hear: while it is stopped, or gets no processor, it
-    hears nobody, and that is no silence of theirs.
+    """A monotonic clock that excludes time in which the process was paused or starved of CPU.
 
-    Its owner looks at it every `look_ms` or more often. Of a longer time between two looks no more
-    than twice that counts.
+    This keeps a local pause from looking like a peer's failure. Read it at least every `look_ms`; a
+    longer gap advances it by at most twice that.
     """
 
     def __init__(self, time_s: Callable[[], float], look_ms: float) -> None:
@@ -62,7 +61,7 @@ class AwakeClock:
         self._looked_ms = self._now_ms = time_s() * 1000
 
     def now_ms(self) -> float:
-        """Look at it."""
+        """Advance the clock and return its time."""
         at_ms = self._time_s() * 1000
         self._now_ms += min(at_ms - self._looked_ms, self._most_ms)
         self._looked_ms = at_ms

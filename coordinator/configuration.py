@@ -1,7 +1,7 @@
-"""The configuration record and its arithmetic: which replicas count, and how many are enough.
+"""Cluster membership and quorum arithmetic, as defined in docs/protocol.md. No I/O.
 
-Pure. The names and numbers are those of docs/protocol.md ("Words"): a write quorum is a majority
-of *both* sites' in-sync sets, a takeover quorum meets every write quorum inside one site.
+A write quorum is a majority of *both* sites' in-sync sets. A takeover quorum intersects every write
+quorum within one site.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import msgspec
 
 
 class ReplicaId(msgspec.Struct, frozen=True, order=True):
-    """One copy of the log: a node and the disk it is on. Another disk is another replica."""
+    """Identifies a replica by node and disk id. A node with a new disk is a new replica."""
 
     node: str
     disk: str
@@ -30,15 +30,15 @@ class ReplicaId(msgspec.Struct, frozen=True, order=True):
 
 
 class ConfigurationError(ValueError):
-    """A configuration that breaks its own rules, or bytes that are not one."""
+    """A cluster configuration is inconsistent or cannot be decoded."""
 
 
 class Configuration(msgspec.Struct, frozen=True):
-    """What etcd holds under `configuration`: who counts, where, how few copies may do, and in which
-    format the leader writes log entries (E6).
+    """Cluster membership as stored in etcd: active site, in-sync sets and log format.
 
-    `in_sync` maps each site's name to its in-sync set; the active site's is never empty.
-    `given_up`: disks that a promotion with loss has left behind (X4); they never count again.
+    `in_sync` maps each site to its set; the active site's is never empty. `copies_min` is the
+    minimum number of copies per commit. `given_up` lists the replicas that a forced failover has
+    permanently discarded (X4).
     """
 
     cluster_id: str
@@ -69,7 +69,7 @@ class Configuration(msgspec.Struct, frozen=True):
 
     @property
     def members(self) -> frozenset[ReplicaId]:
-        """Every replica that counts, in either site."""
+        """The in-sync replicas of both sites."""
         return frozenset().union(*self.in_sync.values())
 
     def with_set(self, site: str, members: Collection[ReplicaId]) -> Configuration:
@@ -117,7 +117,7 @@ class Configuration(msgspec.Struct, frozen=True):
 
 
 class _StoredConfiguration(msgspec.Struct, frozen=True):
-    """A configuration in etcd; each replica is written node/disk."""
+    """The JSON form of a configuration in etcd, with replicas written as `node/disk`."""
 
     cluster_id: str
     active_site: str
@@ -132,12 +132,12 @@ def _replicas(written: Set[str]) -> frozenset[ReplicaId]:
 
 
 def majority(size: int) -> int:
-    """`size // 2 + 1`, and 0 for an empty set, which asks for nothing."""
+    """`size // 2 + 1`, or 0 for an empty set."""
     return size // 2 + 1 if size else 0
 
 
 def takeover_size(size: int) -> int | None:
-    """How many members meet every majority of `size`; None for an empty set: it cannot be had."""
+    """The number of members that intersects every majority of `size`; None for an empty set."""
     return size - majority(size) + 1 if size else None
 
 
@@ -152,7 +152,7 @@ def is_write_quorum(configuration: Configuration, replicas: Collection[ReplicaId
 def is_takeover_quorum(
     configuration: Configuration, site: str, replicas: Collection[ReplicaId]
 ) -> bool:
-    """Does `replicas` meet every write quorum inside `site`? (`R_X(C)`)"""
+    """Whether `replicas` intersects every write quorum within `site` (`R_X(C)`)."""
     members = configuration.in_sync.get(site, frozenset())
     needed = takeover_size(len(members))
     return needed is not None and len(members & frozenset(replicas)) >= needed
@@ -173,7 +173,7 @@ def quorum_index(configuration: Configuration, durable: Mapping[ReplicaId, int])
 
 
 def switch_refusal(configuration: Configuration, to: str) -> str:
-    """Why the active site may not become `to` just now, in words; "" where it may (E5)."""
+    """The reason why a switchover to `to` is not allowed now, or "" (E5)."""
     refusal = target_refusal(configuration, to)
     if refusal:
         return refusal
@@ -190,7 +190,7 @@ def switch_refusal(configuration: Configuration, to: str) -> str:
 
 
 def target_refusal(configuration: Configuration, to: str) -> str:
-    """Why `to` is no site that could become the active one, in words; "" where it is one."""
+    """The reason why `to` is not a standby site, or ""."""
     sites = sorted(configuration.in_sync)
     if to not in configuration.in_sync:
         there = f"there are {' and '.join(sites)}" if len(sites) > 1 else f"there is {sites[0]}"
@@ -201,7 +201,7 @@ def target_refusal(configuration: Configuration, to: str) -> str:
 
 
 class SwitchRefused(Exception):
-    """The switch was not made, and this one never will be; `reason` says why, and what to do."""
+    """A change of the active site was rejected and will not take effect later."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -209,9 +209,9 @@ class SwitchRefused(Exception):
 
 
 def plan(configuration: Configuration, to: str) -> Configuration:
-    """`configuration` with `to` as its active site.
+    """Return `configuration` with `to` as its active site.
 
-    Raises `SwitchRefused` for a site there is not, the active one, and one that is not in sync.
+    Raises `SwitchRefused` if that site is unknown, already active or not in sync.
     """
     refusal = switch_refusal(configuration, to)
     if refusal:
@@ -225,11 +225,11 @@ def plan_with_loss(
     survivors: Set[ReplicaId],
     others: Set[ReplicaId] = frozenset(),
 ) -> Configuration:
-    """`configuration` with `to` active and `survivors` as its set; the old site's disks given up.
+    """Return the configuration after a forced failover to the `survivors` in site `to`.
 
-    `others`: disks of the old site that did not count, but may hold what is given up. With fewer
-    survivors than make `copies_min` copies nothing is settled until more have caught up (S6).
-    Raises `SwitchRefused` as `plan` does, and where nothing needs to be lost.
+    The old site's members are discarded, and so are `others`, its non-members that may have lost
+    entries. With too few survivors for `copies_min`, writes wait until more catch up (S6). Raises
+    `SwitchRefused` for an invalid target, or if a lossless switchover is possible.
     """
     refusal = target_refusal(configuration, to)
     if refusal:

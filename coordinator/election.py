@@ -1,7 +1,7 @@
-"""The election: who holds the leader key, as one replica sees it and takes part in it. Pure.
+"""One replica's leader election, as a state machine without I/O.
 
-`Campaigns` try for the key, `ConfigurationChanges` carry out what a leader changes, and `Election`
-steps both with what etcd answers and shows.
+`Campaigns` acquires the leader key, `ConfigurationChanges` writes a leader's configuration changes,
+and `Election` drives both with etcd's responses and watch events.
 """
 
 from __future__ import annotations
@@ -37,8 +37,10 @@ from coordinator.transactions import (
 
 
 class Attempt(msgspec.Struct):
-    """One try to carry out `put`. While it is awaited a request is under way, or `retry_at_ms` or a
-    lease is waited for."""
+    """One attempt to acquire the leader key, with its retry state.
+
+    While awaited, it has a request in flight or is waiting for `retry_at_ms` or a lease.
+    """
 
     name: str
     put: PutLeader
@@ -52,10 +54,10 @@ class Attempt(msgspec.Struct):
 
 
 class Campaigns:
-    """All tries of one life for the leader key (E2), also those whose answer is lost (E3). At most
-    one, the newest, is awaited by the replica.
+    """Tracks this process's attempts to acquire the leader key (E2).
 
-    `record` is what this life puts, but for the nonce, which is `life` and the attempt's name.
+    Attempts with an unknown outcome are kept (E3), but the replica awaits only the newest. Each
+    writes `record` with a nonce built from `life` and the attempt's name.
     """
 
     def __init__(self, record: LeaderRecord, life: str, *, campaign_ms: int, retry_ms: int) -> None:
@@ -69,7 +71,7 @@ class Campaigns:
 
     @property
     def wake_ms(self) -> int | None:
-        """When `tick` has something to do; None for not before another input."""
+        """When `tick` is next due, if at all."""
         if self._awaited is None:
             return None
         retry_at_ms = self._awaited.retry_at_ms
@@ -77,7 +79,7 @@ class Campaigns:
         return give_up_ms if retry_at_ms is None else min(retry_at_ms, give_up_ms)
 
     def ask(self, asked: Campaign, now_ms: int, out: Output) -> None:
-        """The replica wants the key; whatever it wanted before is lost."""
+        """Start a campaign, superseding any earlier one."""
         if self._awaited is not None:
             self.lose(self._awaited, "superseded by a newer campaign", out)
         record = msgspec.structs.replace(self._record, nonce=f"{self._life}.{asked.attempt}")
@@ -87,13 +89,13 @@ class Campaigns:
         self._send(attempt, out)
 
     def lease_granted(self, lease: int, out: Output) -> None:
-        """What is put from now on is bound to `lease`."""
+        """Attach later attempts to `lease`."""
         self._lease = lease
         if self._awaited is not None and not self._awaited.under_way:
             self._send(self._awaited, out)
 
     def lease_lost(self, lease: int) -> None:
-        """What was bound to `lease` cannot arrive any more, so those tries cannot win."""
+        """Forget attempts that can no longer win because their lease expired."""
         if lease == self._lease:
             self._lease = 0
         for attempt in list(self._able.values()):
@@ -101,7 +103,7 @@ class Campaigns:
                 del self._able[attempt.put.record.nonce]
 
     def take_winner(self, nonce: str) -> Attempt | None:
-        """The try that put `nonce` in the leader key, if it is one of these; it is one no more."""
+        """Remove and return the attempt with this nonce, if any."""
         attempt = self._able.pop(nonce, None)
         if attempt is self._awaited:
             self._awaited = None
@@ -126,7 +128,7 @@ class Campaigns:
             self._send(attempt, out)
 
     def put_failed(self, nonce: str, unknown: bool, reason: str, now_ms: int, out: Output) -> None:
-        """The transaction brought no answer; `unknown` where it may yet be carried out."""
+        """Handle a failed transaction; `unknown` means that it may still commit."""
         attempt = self._able.get(nonce)
         if attempt is None:
             return
@@ -142,7 +144,7 @@ class Campaigns:
             attempt.retry_at_ms = now_ms + self._retry_ms
 
     def read_failed(self, nonce: str, now_ms: int) -> None:
-        """The read brought no answer: read again."""
+        """Schedule a retry of the read."""
         attempt = self._able.get(nonce)
         if attempt is not None:
             attempt.under_way = False
@@ -184,10 +186,10 @@ class Campaigns:
 
 
 class ConfigurationChanges:
-    """Guarded changes of the configuration under way (E4, E5), by number.
+    """Tracks a leader's in-flight configuration transactions in etcd (E4, E5).
 
-    "Not made" is said only where nothing can still make the change; in doubt the replica is told to
-    send the same again (S4), after `retry_ms` at the soonest.
+    Failure is reported only when the change can no longer commit. If the outcome is unknown, the
+    replica is told to retry after `retry_ms` (S4).
     """
 
     def __init__(self, retry_ms: int) -> None:
@@ -197,11 +199,11 @@ class ConfigurationChanges:
 
     @property
     def wake_ms(self) -> int | None:
-        """When `tick` has something to say; None for not before another input."""
+        """When `tick` is next due, if at all."""
         return min(self._unknown_at_ms.values(), default=None)
 
     def ask(self, request: ChangeConfiguration, out: Output) -> None:
-        """The replica wants this change, for the first time or again."""
+        """Send or resend a change."""
         self._open[request.change] = request
         self._unknown_at_ms.pop(request.change, None)
         out.requests.append(request)
@@ -231,8 +233,7 @@ class ConfigurationChanges:
             self._settle(GuardFailed(request.change), out)
 
     def seen(self, epoch: int, revision: int, configuration: Configuration, out: Output) -> None:
-        """etcd has `configuration` since `revision`, and had the leader key at `epoch` then: a
-        change that asked for just this, in that epoch, is made, whatever becomes of its answer."""
+        """Complete any change that etcd shows as applied while the leader key was at its epoch."""
         for request in list(self._open.values()):
             ours = request.epoch == epoch and not request.switches
             if ours and revision > request.revision and configuration == request.configuration:
@@ -244,12 +245,12 @@ class ConfigurationChanges:
             out.requests.append(ReadBack(request))
 
     def unheard(self, request: ChangeConfiguration, now_ms: int) -> None:
-        """Nothing has told what became of it; soon the replica shall ask again."""
+        """Schedule `GuardUnknown`, so that the replica retries."""
         if request.change in self._open:
             self._unknown_at_ms[request.change] = now_ms + self._retry_ms
 
     def tick(self, now_ms: int, out: Output) -> None:
-        """Say what is due."""
+        """Emit the `GuardUnknown` events that are due."""
         for number, at_ms in list(self._unknown_at_ms.items()):
             if now_ms >= at_ms:
                 self._settle(GuardUnknown(number), out)
@@ -261,19 +262,19 @@ class ConfigurationChanges:
 
 
 class LeaseGranted(msgspec.Struct, frozen=True):
-    """This process holds `lease`."""
+    """Election input: etcd granted this process a lease."""
 
     lease: int
 
 
 class LeaseLost(msgspec.Struct, frozen=True):
-    """`lease` is gone, and every key bound to it."""
+    """Election input: the lease expired, deleting the keys attached to it."""
 
     lease: int
 
 
 class Ticked(msgspec.Struct, frozen=True):
-    """Time has passed."""
+    """Election input: a timer fired."""
 
 
 Input = (
@@ -291,7 +292,7 @@ Input = (
 
 
 class _Win(msgspec.Struct):
-    """The key is ours at some epoch; the configuration must be read before that counts (T3)."""
+    """An acquired leader key that still awaits the membership check (T3)."""
 
     attempt: Attempt
     give_up_ms: int
@@ -299,11 +300,11 @@ class _Win(msgspec.Struct):
 
 
 class Election:
-    """The state of one life of the replica `me`.
+    """The leader election state machine of one replica process.
 
-    `life` is random and new with every start: it makes this life's nonces known from all others'.
-    A campaign has an outcome within `campaign_ms` (twice that if the key was won on the last
-    occasion); what fails is tried again every `retry_ms`.
+    `life` is a random incarnation id that makes nonces unique. A campaign completes within
+    `campaign_ms`, or twice that after a last-moment win. Failed requests are retried every
+    `retry_ms`.
     """
 
     def __init__(
@@ -339,7 +340,7 @@ class Election:
 
     @property
     def wake_ms(self) -> int | None:
-        """When to step with `Ticked` next; None for not before another input."""
+        """When the next `Ticked` is due, if at all."""
         times = [self._campaigns.wake_ms, self._changes.wake_ms, *self._deleting.values()]
         for win in self._wins.values():
             times += [win.retry_at_ms, win.give_up_ms]

@@ -1,7 +1,4 @@
-"""What a replica asks of etcd, and what it is told: who leads, and which replicas count.
-
-Pure. `coordinator.session` takes the requests and brings the events.
-"""
+"""Requests and events between a replica and its election, carried by `coordinator.session`."""
 
 from __future__ import annotations
 
@@ -13,9 +10,10 @@ from coordinator.configuration import Configuration
 
 
 class Campaign(msgspec.Struct, frozen=True):
-    """Try for the leader key (E2): `suspected` is the epoch to replace, 0 for an absent key.
+    """Request to acquire the leader key (E2).
 
-    `attempt` is unique in this life. `Won` or `CampaignLost` follows, in bounded time.
+    `suspected` is the epoch to replace, or 0 for an absent key. `attempt` is unique within this
+    incarnation. `Won` or `CampaignLost` follows in bounded time.
     """
 
     attempt: str
@@ -24,16 +22,17 @@ class Campaign(msgspec.Struct, frozen=True):
 
 
 class Resign(msgspec.Struct, frozen=True):
-    """Delete the leader key if it is still at `epoch`. Harmless to repeat."""
+    """Request to delete the leader key if it is still at `epoch`. Idempotent."""
 
     epoch: int
 
 
 class ChangeConfiguration(msgspec.Struct, frozen=True):
-    """E4, S3: put `configuration` if the leader key is at `epoch` and the old one at `revision`.
+    """Request to replace the configuration in etcd by compare-and-swap (E4, S3).
 
-    `switches`: to another active site, so the leader key goes in the same transaction (E5).
-    `GuardPassed`, `GuardFailed` or `GuardUnknown` follows.
+    It requires the leader key at `epoch` and the old configuration at `revision`. `switches` marks
+    a change of the active site, which also deletes the leader key (E5). `GuardPassed`,
+    `GuardFailed` or `GuardUnknown` follows.
     """
 
     change: int
@@ -50,10 +49,10 @@ ElectionRequest = Campaign | Resign | ChangeConfiguration
 
 
 class Won(msgspec.Struct, frozen=True):
-    """The campaign `attempt` took the leader key at `epoch`; the configuration was read after (T3).
+    """Election event: this replica acquired the leader key at `epoch`.
 
-    May come after a `CampaignLost` of the same attempt: a late win (E3). Who can no longer use it
-    resigns the epoch.
+    The configuration was read afterwards (T3). A late win may follow a `CampaignLost` for the same
+    attempt (E3); a replica that cannot use it resigns.
     """
 
     attempt: str
@@ -63,14 +62,14 @@ class Won(msgspec.Struct, frozen=True):
 
 
 class CampaignLost(msgspec.Struct, frozen=True):
-    """The campaign `attempt` did not take the key, or not in time; `reason` is for people."""
+    """Election event: an attempt to acquire the leader key failed or timed out."""
 
     attempt: str
     reason: str
 
 
 class LeaderSeen(msgspec.Struct, frozen=True):
-    """The leader key as etcd had it at `revision`: `epoch` 0, with empty names, for nobody.
+    """Election event: the leader key's holder at `revision`; epoch 0 if the key is absent.
 
     `revision` is the `mod_revision` of the put (then it equals `epoch`) or of the deletion; for a
     key absent from a listing it is the listing's. It tells a deletion that came before one's own
@@ -93,27 +92,27 @@ class LeaderSeen(msgspec.Struct, frozen=True):
 
 
 class ConfigurationSeen(msgspec.Struct, frozen=True):
-    """The configuration as etcd has it now, at its `mod_revision`."""
+    """Election event: the current configuration in etcd, with its `mod_revision`."""
 
     configuration: Configuration
     revision: int
 
 
 class GuardPassed(msgspec.Struct, frozen=True):
-    """The guarded change `change` was made, at `revision` (S4)."""
+    """Election event: a configuration change committed at `revision` (S4)."""
 
     change: int
     revision: int
 
 
 class GuardFailed(msgspec.Struct, frozen=True):
-    """The guard of `change` did not hold: the epoch or the configuration is another's."""
+    """Election event: a configuration change failed on a stale epoch or revision."""
 
     change: int
 
 
 class GuardUnknown(msgspec.Struct, frozen=True):
-    """Nobody knows whether `change` was made: send the same again (S4)."""
+    """Election event: a configuration change has an unknown outcome and must be retried (S4)."""
 
     change: int
 

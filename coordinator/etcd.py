@@ -1,11 +1,11 @@
-"""The only module that talks to etcd: its v3 calls over grpc.aio, and what their failures mean.
+"""The etcd v3 client over grpc.aio. No other module calls etcd.
 
-One channel an endpoint, made once. Every call has a deadline, and goes to a member that has
-answered lately (`coordinator.etcd_endpoints`); one that is away, silent or without a leader is left
-for another, and whoever finds that out first turns all others with it.
-What matters most is kept apart in the exceptions of `coordinator.keyvalue`: a request that was
-*never begun* (`Unavailable`), and one *whose outcome nobody knows* (`OutcomeUnknown`). A write is
-sent at most once; only reads are repeated.
+There is one channel per endpoint. Every call has a deadline and goes to a recently responsive
+member (`coordinator.etcd_endpoints`). If that member is down, times out or has no leader, all
+callers move to another.
+
+Errors distinguish a request that was never executed (`Unavailable`) from one that may have been
+(`OutcomeUnknown`). A write that may have been executed is never retried.
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ _OPTIONS: Final = (
 
 
 class Member:
-    """An endpoint (`host:port`), its only channel, and the calls that can be made over it.
+    """The gRPC channel and stubs for one etcd member.
 
-    `checked`: its version is known to be good. `refusal`: why it must not be used.
+    `checked` is set once its version is known to be supported, and `refusal` if it is not.
     """
 
     def __init__(self, endpoint: str, tls: Credentials | None = None) -> None:
@@ -73,14 +73,14 @@ class Member:
         self.maintenance: Any = rpc.MaintenanceStub(self.channel)
 
     def renew(self) -> None:
-        """Take a new channel where our certificate is a new one."""
+        """Reopen the channel if our certificate has changed."""
         if self._tls is not None and self._tls.version != self._version:
             self._open()
 
     async def connect(self, within_s: float) -> bool:
-        """Is the channel up now, or soon? False at once where the connection is refused.
+        """Wait for the channel to be ready; return False on timeout or a refused connection.
 
-        Asked before every call: what fails *here* was never sent, which no status code tells.
+        A failure here proves that nothing was sent, which no status code does.
         """
         try:
             async with asyncio.timeout(within_s):
@@ -96,7 +96,7 @@ class Member:
 
 
 class Stream:
-    """A call in both directions at `member`, which ends when another one is in use."""
+    """A bidirectional etcd stream that ends when the client moves to another member."""
 
     def __init__(self, call: Any, finder: MemberSelector[Member], member: Member) -> None:
         self._call = call
@@ -138,7 +138,7 @@ class Stream:
 
 
 class WatchStream(Stream):
-    """One watch, which delivers the events from revision `start` on."""
+    """An etcd watch stream that delivers events from revision `start` on."""
 
     def __init__(
         self, call: Any, finder: MemberSelector[Member], member: Member, start: int
@@ -189,7 +189,7 @@ class WatchStream(Stream):
 
 
 class RenewalStream(Stream):
-    """Renewals of one lease."""
+    """The keep-alive stream of one etcd lease."""
 
     def __init__(
         self, call: Any, finder: MemberSelector[Member], member: Member, lease: int
@@ -198,7 +198,7 @@ class RenewalStream(Stream):
         self._renewal = rpc.LeaseKeepAliveRequest(ID=lease)
 
     async def renew(self, within_s: float) -> int:
-        """The seconds the lease has from now on; 0 or less: it is gone. Raises `Unavailable`."""
+        """Return the new TTL in seconds, 0 or less if expired. Raises `Unavailable`."""
         await self._answer(self._call.write(self._renewal), within_s)
         answer = await self._answer(self._call.read(), within_s)
         self._finder.heard(self._member)
@@ -209,25 +209,25 @@ VERSION_MIN: Final = (3, 5, 16)
 """Older members revoke leases they should not, or lose data (etcd#15247; docs/decisions)."""
 
 _HAS_LEADER: Final = (("hasleader", "true"),)
-"""Whoever has no leader refuses at once: etcd looks before it begins (its rpc interceptor)."""
+"""Makes a member without a leader reject the request before executing it."""
 
 _HEALTH_CHECK: Final = rpc.RangeRequest(key=b"/kessai", count_only=True)
-"""Linearizable, so it is answered only by a member that has heard of a majority after it came."""
+"""A linearizable read, which only a member in contact with a quorum can serve."""
 
 _TRIES: Final = 2
-"""How often a request is sent that may be sent again."""
+"""Maximum attempts for a request that is safe to retry."""
 
 _FULL_REPORT_INTERVAL_S: Final = 60.0
 
 _HEDGE_FRACTION: Final = 1 / 8
-"""The share of the deadline after which a member that says nothing is not waited for alone."""
+"""The fraction of the deadline after which the other members are checked too."""
 
 
 class EtcdClient:
-    """An etcd cluster, reached through whichever of its endpoints answers: the first one, to begin.
+    """An etcd client that fails over between endpoints, starting with the first.
 
-    `deadline_ms` bounds one request to one member, and before it the search for one that answers.
-    A read is sent twice at most. Made and used on one running event loop.
+    `deadline_ms` bounds each request and, separately, the search for a healthy member. Create and
+    use it on one running event loop.
     """
 
     def __init__(
@@ -257,10 +257,9 @@ class EtcdClient:
         await asyncio.gather(*(member.channel.close() for member in self._members))
 
     async def check_versions(self) -> None:
-        """Ask every member that answers for its version.
+        """Raise `UnsupportedVersion` if a reachable member is too old.
 
-        Raises `UnsupportedVersion` naming endpoint and version. A member that is away is asked
-        when it is first used, and left out then if it is too old.
+        An unreachable member is checked on first use, and skipped if it is too old.
         """
 
         async def ask(member: Member) -> None:
@@ -341,7 +340,7 @@ class EtcdClient:
         return RenewalStream(call, self._finder, member, lease)
 
     async def _look(self, member: Member) -> None:
-        """Does it serve? Raises `EtcdRequestError`, within the deadline."""
+        """Health-check a member within the deadline. Raises `EtcdRequestError`."""
         member.renew()
         try:
             async with asyncio.timeout(self._deadline_s):

@@ -1,8 +1,8 @@
-"""Which member of an etcd cluster is asked, and what its failures mean.
+"""Selects a healthy etcd member and classifies failed calls.
 
-A failed call falls into one of four: never begun, refused, outcome unknown, or a lease or history
-that is gone. In doubt it is *unknown*: only then may a write be read back, and never sent again
-unguarded.
+A call was either not executed, rejected, refers to an expired lease or compacted history, or has an
+unknown outcome. The default is unknown: such a write must be read back, and never retried without a
+guard.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _NOT_EXECUTED: Final = ("etcdserver: no leader", "etcdserver: too many requests"
 
 
 def failure(problem: grpc.aio.AioRpcError, endpoint: str) -> EtcdRequestError:
-    """What a failed call means for the request. In doubt, its outcome is unknown."""
+    """Map a gRPC error to a `EtcdRequestError`, by default `OutcomeUnknown`."""
     code, details = problem.code(), problem.details() or ""
     words = f"etcd at {endpoint}: {details or code.name}"
     if code is grpc.StatusCode.NOT_FOUND and "lease not found" in details:
@@ -59,7 +59,7 @@ def failure(problem: grpc.aio.AioRpcError, endpoint: str) -> EtcdRequestError:
 
 
 def describe_error(problem: Exception) -> str:
-    """A stream's failure in a few words, for people."""
+    """A short description of a stream error."""
     if isinstance(problem, grpc.aio.AioRpcError):
         return problem.details() or problem.code().name
     return "timed out" if isinstance(problem, TimeoutError) else str(problem)
@@ -68,19 +68,19 @@ def describe_error(problem: Exception) -> str:
 M = TypeVar("M")
 
 CHECK_INTERVAL_S: Final = 0.25
-"""How often the member in use is looked at while something is wrong."""
+"""Health-check interval for the current member while a fault is suspected."""
 
 FRESH_S: Final = 2.0
-"""A member that has answered within this long is asked without a look: leases are renewed, and
-coordinators report, more often than that."""
+"""A member that responded this recently needs no health check. Lease renewals and coordinator
+reports are more frequent.
+"""
 
 
 class MemberSelector(Generic[M]):
-    """The members of one etcd cluster, of which one is in use: the first one, to begin.
+    """Chooses the etcd member to use, and fails over when it stops responding.
 
-    `look` returns when a member has answered, and raises `EtcdRequestError` when it has not, in
-    bounded time. The others are looked at `soon_s` after the one in use. Made and used on one
-    running event loop.
+    `look` is a health check that returns or raises `EtcdRequestError` in bounded time. The other
+    members are checked `soon_s` after the current one. Create and use it on one running event loop.
     """
 
     def __init__(
@@ -103,23 +103,20 @@ class MemberSelector(Generic[M]):
         """Done as soon as another member is in use than now."""
 
     async def serving(self) -> M:
-        """A member that has answered lately, if need be after a search.
-
-        Raises `Unavailable` when the looks at all members have failed.
-        """
+        """Return a recently responsive member. Raises `Unavailable` if all health checks fail."""
         if not self._doubted and self._loop.time() - self._heard_at <= FRESH_S:
             return self.in_use
         return await self._found()
 
     def watch_closely(self, closely: bool) -> None:
-        """Is something wrong, so that an answer of a while ago does not tell enough?"""
+        """Turn continuous health checks on or off."""
         if closely:
             self._closely.set()
         else:
             self._closely.clear()
 
     async def tend(self) -> None:
-        """Keep a serving member in use while it is to be watched closely, until cancelled."""
+        """Run the continuous health checks until cancelled."""
         while True:
             await self._closely.wait()
             with contextlib.suppress(Unavailable):
@@ -127,23 +124,23 @@ class MemberSelector(Generic[M]):
             await asyncio.sleep(CHECK_INTERVAL_S)
 
     def heard(self, member: M) -> None:
-        """`member` has answered a request, which is as good as a look."""
+        """Record a successful response, which counts as a health check."""
         if member is self.in_use:
             self._heard_at = self._loop.time()
 
     def doubt(self, member: M) -> None:
-        """`member` has failed somebody: find another, or hear from it that it serves after all."""
+        """Record a failure, so that the next call searches for a healthy member."""
         if member is self.in_use:
             self._doubted = True
 
     async def close(self) -> None:
-        """End the search under way; whoever waits for it is cancelled."""
+        """Cancel the running search and its waiters."""
         if self._search is not None:
             self._search.cancel()
             await asyncio.gather(self._search, return_exceptions=True)
 
     async def _found(self) -> M:
-        """What the search under way finds. It goes on when one who waits for it is cancelled."""
+        """Join the shared search, which survives the cancellation of a waiter."""
         if self._search is None or self._search.done():
             self._search = asyncio.ensure_future(self._find())
             self._search.add_done_callback(_ended)
@@ -200,6 +197,6 @@ async def _first(looks: dict[asyncio.Task[None], M], within_s: float | None) -> 
 
 
 def _ended(search: asyncio.Task[M]) -> None:
-    """Nobody may be left to hear how a search ended."""
+    """Retrieve the exception of a search that may have no waiters left."""
     if not search.cancelled():
         search.exception()

@@ -1,8 +1,7 @@
-"""The operators' records: events in etcd, the newest 500 of all sources, in the order of time.
+"""The cluster's event log in etcd: the newest 500 events of all processes, in time order.
 
-A recorder must never hold up whoever has something to say, so it queues, within bounds. What did
-not fit is counted, and the count stands where the gap is. Writing an event twice is harmless: its
-key is made when it is said.
+Recording never blocks. Events wait in a bounded queue, and those that overflow are replaced by a
+count. Keys are assigned on queuing, so retries are idempotent.
 """
 
 from __future__ import annotations
@@ -30,13 +29,13 @@ EVENTS_KEPT: Final = 500
 """How many events etcd keeps; a few more for a moment."""
 
 WAITING_MAX: Final = 1000
-"""How many events one source keeps while etcd is away."""
+"""Maximum events that a process queues while etcd is unavailable."""
 
 WHY_MAX: Final = 2000
-"""Longer sentences are cut: nothing may make an event too large to be written."""
+"""Descriptions are truncated to this length, so that every event fits in a request."""
 
 FLUSH_S: Final = 0.5
-"""How long a program that stops waits for what it still has to say."""
+"""Maximum time to wait for queued events at shutdown."""
 
 _BATCH: Final = 50
 _PRUNE_EVERY: Final = 20
@@ -45,9 +44,9 @@ _TRIES: Final = 3
 
 
 class EventRecorder:
-    """Writes what `source`, standing in `site`, has to say. `run` it on the loop that says it.
+    """Queues one process's events and writes them to etcd in the background.
 
-    `clock_ms` is the wall clock, in Unix milliseconds.
+    Call `run` and `say` on the same event loop. `clock_ms` returns Unix milliseconds.
     """
 
     def __init__(
@@ -73,10 +72,7 @@ class EventRecorder:
         self._written = _PRUNE_EVERY - 1  # the first event of a life also clears up
 
     def say(self, kind: str, why: str, epoch: int = 0, index: int = 0) -> None:
-        """Record an event: `kind` is a short fixed word, `why` a sentence. Never blocks.
-
-        Dropped, and counted, where `WAITING_MAX` events wait for an etcd that is away.
-        """
+        """Queue an event without blocking. If the queue is full, drop and count it."""
         if len(self._waiting) >= WAITING_MAX:
             self._dropped += 1
             return
@@ -109,11 +105,11 @@ class EventRecorder:
                     self._written = 0
 
     async def flush(self, within_s: float = FLUSH_S) -> bool:
-        """Wait until etcd has everything, `within_s` seconds at most. Did it get it?"""
+        """Wait for the queue to drain; return False on timeout."""
         return await wait_for_event(self._empty, within_s)
 
     def _report_dropped(self) -> None:
-        """Say how much was dropped, once there is room to."""
+        """Queue an event with the number of dropped events, if any."""
         if self._dropped:
             dropped, self._dropped = self._dropped, 0
             why = f"{dropped} events of {self._source} were dropped: etcd was unreachable"
@@ -139,10 +135,7 @@ async def events(registry: KeyValueStore, cluster: str) -> list[EventRecord]:
 
 
 async def record(registry: KeyValueStore, cluster: str, event: EventRecord) -> None:
-    """Write one event, for those who have no `EventRecorder`. Raises `EtcdRequestError`.
-
-    An unknown outcome is settled by writing the same again, a few times at most.
-    """
+    """Write one event directly, retrying an unknown outcome. Raises `EtcdRequestError`."""
     keys = Keys(cluster)
     key = keys.event(event.at_ms, event.source, secrets.token_hex(8))
     for attempt in range(_TRIES):

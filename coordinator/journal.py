@@ -1,4 +1,4 @@
-"""What a program says on stderr, one JSON object a line."""
+"""Structured logging to stderr, one JSON object per line."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from coordinator.clocks import wall_ms
 from coordinator.log_rotation import LOG_FILE, rotate_stderr
 
 DETAIL_CHARACTERS: Final = 2000
-"""Longer sentences are cut: a stranger may have had a part in them."""
+"""Messages are truncated to this length because they may contain untrusted input."""
 
 NO_FACTS: Final[Mapping[str, int | str]] = {}
 
@@ -25,9 +25,9 @@ _JST: Final = timezone(timedelta(hours=9))
 
 
 class Journal:
-    """Writes events with the writer's name and the wall-clock time (Unix milliseconds and JST).
+    """A non-blocking JSON logger that adds the process name and time to each event.
 
-    What cannot be written is dropped, and the next line that can be says how much that was.
+    Lines that cannot be written are dropped, and the next successful write reports how many.
     """
 
     def __init__(self, role: str, name: str, out: io.RawIOBase | None = None) -> None:
@@ -44,8 +44,7 @@ class Journal:
         self._torn = False
 
     def say(self, kind: str, detail: str, facts: Mapping[str, int | str] = NO_FACTS) -> None:
-        """Write one event; `kind` is a short fixed word, `detail` a sentence for people, and
-        `facts` what programs read."""
+        """Log an event: a fixed `kind`, a human-readable `detail` and machine-readable `facts`."""
         if self._log_file:
             rotate_stderr(Path(self._log_file))
         if self._dropped and self._write("dropped", f"{self._dropped} events before this one"):
@@ -77,6 +76,6 @@ class Journal:
 
 
 def print_error(words: str) -> None:
-    """Tell whoever started this process, on standard error, if that can be written."""
+    """Print to stderr, ignoring write errors."""
     with contextlib.suppress(OSError, ValueError):
         print(words, file=sys.stderr, flush=True)

@@ -1,7 +1,6 @@
-"""What the project asks of etcd, and in which words: transactions, leases, watches.
+"""The interface to etcd: transactions, leases, watches and their errors. No I/O.
 
-Pure. `coordinator.etcd` is the `KeyValueStore` over gRPC, and tells more about each call; the simulator
-has one in virtual time.
+`coordinator.etcd` implements it over gRPC, and the simulator in virtual time.
 """
 
 from __future__ import annotations
@@ -13,15 +12,15 @@ import msgspec
 
 
 class EtcdRequestError(Exception):
-    """A request to etcd that brought no answer to build on."""
+    """Base class for failed etcd requests."""
 
 
 class Unavailable(EtcdRequestError):
-    """Definite: the request was never handed to a server, or a server refused to begin it."""
+    """The etcd request was not executed: it was never sent, or the server did not start it."""
 
 
 class OutcomeUnknown(EtcdRequestError):
-    """Ambiguous: the request may have been carried out, or may still be. Read back (E3, S4)."""
+    """The etcd request may have been executed, or may still be. Read back to find out (E3, S4)."""
 
 
 class QuotaExceeded(OutcomeUnknown):
@@ -29,23 +28,23 @@ class QuotaExceeded(OutcomeUnknown):
 
 
 class Refused(EtcdRequestError):
-    """Definite: etcd looked at the request and will not do it; trying again changes nothing."""
+    """etcd rejected the request, and a retry will not help."""
 
 
 class LeaseGone(Refused):
-    """Definite: the lease named in the request does not exist any more."""
+    """The etcd lease in the request has expired or was revoked."""
 
 
 class UnsupportedVersion(EtcdRequestError):
-    """A member runs an etcd too old to be trusted; the message names endpoint and version."""
+    """An etcd member is older than the minimum supported version."""
 
 
 class Compacted(EtcdRequestError):
-    """The history asked for is gone: list again."""
+    """The requested etcd revision was compacted. List the keys again."""
 
 
 class KeyValue(msgspec.Struct, frozen=True):
-    """A key as etcd has it: `mod_revision` is that of its last change, `lease` 0 if it has none."""
+    """An etcd key with its value, last modified revision and lease (0 for none)."""
 
     key: str
     value: bytes
@@ -54,14 +53,14 @@ class KeyValue(msgspec.Struct, frozen=True):
 
 
 class Listing(msgspec.Struct, frozen=True):
-    """Everything under a prefix, as of `revision`."""
+    """All etcd keys under a prefix, as of `revision`."""
 
     revision: int
     pairs: tuple[KeyValue, ...]
 
 
 class Changed(msgspec.Struct, frozen=True):
-    """One change under a watched prefix; `value` is None where the key was deleted."""
+    """An etcd watch event; `value` is None for a deletion."""
 
     key: str
     value: bytes | None
@@ -69,14 +68,14 @@ class Changed(msgspec.Struct, frozen=True):
 
 
 class Unchanged(msgspec.Struct, frozen=True):
-    """A transaction's guard: `key` is still at `mod_revision`; 0 means that it does not exist."""
+    """An etcd transaction guard: `key` is still at `mod_revision` (0 for absent)."""
 
     key: str
     mod_revision: int
 
 
 class Put(msgspec.Struct, frozen=True):
-    """Write `key`; it goes when `lease` goes, if that is not 0."""
+    """An etcd transaction operation that writes `key`, optionally attached to a lease."""
 
     key: str
     value: bytes
@@ -84,13 +83,13 @@ class Put(msgspec.Struct, frozen=True):
 
 
 class Delete(msgspec.Struct, frozen=True):
-    """Remove `key`; no error if there is none."""
+    """An etcd transaction operation that deletes `key` if it exists."""
 
     key: str
 
 
 class Get(msgspec.Struct, frozen=True):
-    """Read `key`, inside the transaction."""
+    """An etcd transaction operation that reads `key`."""
 
     key: str
 
@@ -99,7 +98,7 @@ Operation = Put | Delete | Get
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """What a transaction did: which branch ran, at which revision, and what its `Get`s found."""
+    """The result of an etcd transaction: the branch taken, the revision and the keys read."""
 
     succeeded: bool
     revision: int
@@ -107,46 +106,46 @@ class Outcome(msgspec.Struct, frozen=True):
 
 
 class Watch(Protocol):
-    """A watch of a prefix, from a revision on."""
+    """A stream of changes to the etcd keys under a prefix."""
 
     async def read(self, within_s: float) -> tuple[Changed, ...] | None:
-        """The next changes in order, () for a mere sign of life, None for silence.
+        """Return the next changes, () for a progress notification, or None on timeout.
 
-        Raises `Compacted` when the changes asked for are gone, `Unavailable` when the stream is.
+        Raises `Compacted`, or `Unavailable` if the stream is broken.
         """
 
     async def ask_progress(self, within_s: float) -> None:
-        """Ask for a sign of life, which `read` then brings. Raises `Unavailable`."""
+        """Request a progress notification. Raises `Unavailable`."""
 
     def silent(self) -> None:
-        """This member says nothing: have everybody look for another."""
+        """Report the member as unresponsive, so that the client fails over."""
 
     def close(self) -> None:
-        """End it."""
+        """Cancel the watch."""
 
 
 class LeaseRenewals(Protocol):
-    """Renewals of one lease."""
+    """The keep-alive stream of one etcd lease."""
 
     async def renew(self, within_s: float) -> float:
-        """The seconds the lease has from now on; 0 or less: it is gone. Raises `Unavailable`."""
+        """Return the new TTL in seconds, 0 or less if expired. Raises `Unavailable`."""
 
     def close(self) -> None:
-        """End it; the lease lives on for its time."""
+        """Close the stream without revoking the lease."""
 
 
 class KeyValueStore(Protocol):
-    """An etcd cluster."""
+    """The etcd operations that Kessai uses, implemented by the real and simulated clients."""
 
     @property
     def endpoint(self) -> str:
         """The member in use."""
 
     def watch_closely(self, closely: bool) -> None:
-        """Is something wrong? Then `tend` looks at the member in use again and again."""
+        """Turn the continuous health checks of `tend` on or off."""
 
     async def tend(self) -> None:
-        """Keep a member in use that serves, until cancelled. Streams at one that is left end."""
+        """Run health checks until cancelled. A failover ends the old member's streams."""
 
     async def check_versions(self) -> None:
         """Raises `UnsupportedVersion` if a member that answers is too old."""
@@ -182,4 +181,4 @@ class KeyValueStore(Protocol):
         """A stream of renewals of `lease`. Raises `Unavailable`."""
 
     async def close(self) -> None:
-        """End all that is under way."""
+        """Cancel all calls and close the connections."""

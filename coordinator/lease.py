@@ -1,7 +1,7 @@
-"""A lease, kept alive: granted, renewed, and granted anew once etcd says that it is gone.
+"""Keeps a process's etcd lease alive.
 
-Only etcd says when a lease is gone. While no member answers, the old one is renewed on and on: a
-new etcd leader gives every lease its full time again, and with it the leader key.
+Only etcd decides that a lease has expired. During an outage renewals are retried indefinitely,
+because a new etcd leader resets every lease's TTL, which preserves the leader key.
 """
 
 from __future__ import annotations
@@ -15,11 +15,10 @@ from coordinator.watch import BACKOFF_S
 
 
 class LeaseKeeper:
-    """Holds a lease of `ttl_s` seconds (etcd may grant more).
+    """Acquires and renews an etcd lease, and replaces it if it expires.
 
-    Renews every third of its time; each renewal is answered within a quarter of it, or another
-    member is asked, at once the first time. `granted` and `gone` are called with the lease's id, in
-    turns.
+    It renews every third of the TTL with a timeout of a quarter, then tries another member.
+    `granted` and `gone` are called alternately with the lease id. etcd may grant more than `ttl_s`.
     """
 
     def __init__(
@@ -40,7 +39,7 @@ class LeaseKeeper:
         """Whether etcd answered the last grant or renewal."""
 
     def deny(self, lease: int) -> None:
-        """Some other request was told that `lease` is gone: do not wait for the next renewal."""
+        """Report that another request found `lease` expired, so that it is replaced at once."""
         if lease == self.lease:
             self._denied.set()
 
@@ -54,7 +53,7 @@ class LeaseKeeper:
             self._gone(lost)
 
     async def release(self) -> None:
-        """Give the lease back, so that its keys go at once. Raises `EtcdRequestError`."""
+        """Revoke the lease, which deletes its keys. Raises `EtcdRequestError`."""
         lease, self.lease = self.lease, 0
         if lease:
             await self._registry.revoke(lease)

@@ -1,7 +1,7 @@
-"""The keys under `/kessai/<cluster>/` and the records in them, as canonical JSON.
+"""The etcd keys under `/kessai/<cluster>/` and their JSON records. No I/O.
 
-Pure. Unknown fields in a record are ignored, so that a newer node may say more than an older one
-understands; with a missing or mistyped field it is none.
+Unknown fields are ignored for forward compatibility. A missing or mistyped field makes a record
+invalid.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ from typing import Final, Self
 import msgspec
 
 PROBE_KEY: Final = "KESSAI-PROBE.20000101.000001.0200"
-"""An idempotency key that no terminal has: terminals' names are given out, and not this one."""
+"""The idempotency key used by probes. Its terminal id is never assigned."""
 
 PROBE_HEADER: Final = ("kessai-probe", "1")
 """gRPC metadata that lets a coordinator's probe skip a node's admission queue."""
 
 
 class RecordError(ValueError):
-    """A name that cannot be part of a key."""
+    """A name or time is not valid in an etcd key."""
 
 
 class Keys:
-    """The key layout of one cluster. Raises `RecordError` for a name that would break it."""
+    """The etcd key layout of one cluster. Raises `RecordError` for an invalid name."""
 
     def __init__(self, cluster: str) -> None:
         self.prefix = f"/kessai/{_part(cluster)}/"
@@ -80,7 +80,7 @@ def written(keys: Keys, key: str, value: bytes) -> tuple[str, int] | None:
 
 
 class Record(msgspec.Struct, frozen=True):
-    """What is written under a key."""
+    """Base class for JSON values stored in etcd."""
 
     def to_json(self) -> bytes:
         """Canonical bytes for etcd."""
@@ -96,9 +96,9 @@ class Record(msgspec.Struct, frozen=True):
 
 
 class LeaderRecord(Record, frozen=True, omit_defaults=True):
-    """The leader key: who holds it, where terminals find it, and which attempt won it.
+    """The value of the leader key: its holder, payment endpoint and election nonce.
 
-    `epoch` is the key's `mod_revision`: known to whoever read it, so 0 inside etcd.
+    `epoch` is not stored; readers fill it in from the key's `mod_revision`.
     """
 
     node: str
@@ -114,7 +114,7 @@ class LeaderRecord(Record, frozen=True, omit_defaults=True):
 
 
 class NodeRecord(Record, frozen=True):
-    """What a node says of itself under `nodes/`, for as long as it renews its lease.
+    """A node's registration in etcd, which lasts as long as its lease.
 
     `terminals` and `peers` are `host:port`; `last_index` is the end of its log, 0 when empty.
     `log_format`: the newest format of log entries that it reads (E6).
@@ -131,10 +131,10 @@ class NodeRecord(Record, frozen=True):
 
 
 class EventRecord(Record, frozen=True):
-    """Something an operator wants to find again: a switch, a set change, an alarm, a consent.
+    """An entry of the cluster's event log, such as a failover, membership change or alarm.
 
-    `at_ms` is the source's wall clock (Unix milliseconds); `site` the place it stands in; `kind` a
-    short fixed word; `epoch` and `index` are 0 where they mean nothing; `why` is a sentence.
+    `at_ms` is the source's wall clock (Unix milliseconds) and `site` its location. `why` is the
+    description. `epoch` and `index` are 0 if they do not apply.
     """
 
     at_ms: int
@@ -155,7 +155,7 @@ class PauseRecord(Record, frozen=True):
 
 
 class Reach(StrEnum):
-    """How a node answers a terminal that asks it a real question."""
+    """A node's availability to terminals, as determined by a probe."""
 
     SERVES = "serves"  # it leads, and proved it
     STALLS = "stalls"  # it leads or seems to, but proves nothing now: its write quorum is away
@@ -164,7 +164,7 @@ class Reach(StrEnum):
 
 
 class NodeSight(msgspec.Struct, frozen=True):
-    """One node as seen from one place: how it answers, since when, and its own words for it."""
+    """A node's probe result in a coordinator's report, with its duration and reason."""
 
     node: str
     site: str
@@ -174,12 +174,11 @@ class NodeSight(msgspec.Struct, frozen=True):
 
 
 class View(Record, frozen=True):
-    """The sites as seen from one place; durations are by its own clock.
+    """The health of both sites as observed and timed by one coordinator.
 
-    `revision` is the configuration's. `unserved_ms`: for how long nobody in `active_site` has
-    served a terminal; `awaited`: nobody there has since it became active, or since this place began
-    to look. `failover_ms`: how long ago the active site changed while the former one had long
-    served nobody, -1 where this place has seen no such change.
+    `revision` is the configuration's. `unserved_ms` is the active site's current downtime.
+    `awaited` means that it has not served since it became active or monitoring started.
+    `failover_ms` is the time since the last observed failover, or -1.
     """
 
     revision: int
@@ -191,9 +190,9 @@ class View(Record, frozen=True):
 
 
 class ReportRecord(View, frozen=True):
-    """What one place has seen, written over and over under `reports/`.
+    """The health report that a coordinator periodically writes to etcd.
 
-    `etcd` is the member in use; `at_ms` the wall clock, for people only: nothing is judged by it.
+    `etcd` is the member in use. `at_ms` is its wall clock, which the failover policy ignores.
     """
 
     place: str

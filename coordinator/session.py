@@ -30,11 +30,14 @@ from coordinator.transactions import Answered, NotDone, PutLeader, Request, Unkn
 from coordinator.watch import Watcher
 
 RETRY_S: Final = 0.2
-"""How soon a record is written again that did not come through."""
+"""Delay before retrying a failed write of the node's record."""
 
 
 class Publisher:
-    """Keeps `record` under `key`, bound to the lease of now. `deny` hears of one that is gone."""
+    """Keeps a node's registration in etcd up to date under its current lease.
+
+    `deny` is called if a write finds the lease expired.
+    """
 
     def __init__(
         self, registry: KeyValueStore, key: str, record: NodeRecord, deny: Callable[[int], None]
@@ -47,14 +50,14 @@ class Publisher:
         self._news = asyncio.Event()
 
     def say(self, last_index: int, health: str) -> None:
-        """The end of the log, and the node's health in a word or a short sentence."""
+        """Update the published last index and health."""
         said = msgspec.structs.replace(self._record, last_index=last_index, health=health)
         if said != self._record:
             self._record = said
             self._news.set()
 
     def bind(self, lease: int) -> None:
-        """Write it all again under `lease`; 0: there is none now, so wait."""
+        """Republish under `lease`, or pause if it is 0."""
         self._lease = lease
         self._news.set()
 
@@ -80,17 +83,16 @@ CAMPAIGN_DEADLINES: Final = 3
 """How many etcd deadlines a campaign may take: a send, a read back, and a second send."""
 
 RETRY_MS: Final = 100
-"""How soon a request that did not come through is tried again."""
+"""Delay before retrying a failed election request."""
 
 
 class Session:
-    """One life of a replica, made and used on one running event loop.
+    """A node's etcd session: runs its lease, watch, election, registration and event log.
 
-    `registry` is the caller's, who closes it after `stop`. `me` is what others find in etcd as soon
-    as there is a lease. `on_event` is called on the loop, in order, and may call back into the
-    session. `life` is random and new with every start; `clock_ms` is the wall clock, for records
-    only. A campaign is answered within `CAMPAIGN_DEADLINES` times `deadline_ms`, or twice that if
-    the key was won late.
+    Create and use it on one running event loop. The caller closes `registry` after `stop`.
+    `on_event` is called in order and may re-enter the session. `life` is a random incarnation id;
+    `clock_ms` is the wall clock, used only for records. A campaign completes within
+    `CAMPAIGN_DEADLINES` times `deadline_ms`, or twice that after a late win.
     """
 
     def __init__(
@@ -144,10 +146,9 @@ class Session:
         return self._lease.reachable
 
     async def start(self) -> None:
-        """Begin, whether etcd answers or not. Call once.
+        """Start the session, even if etcd is unreachable. Call once.
 
-        Raises `UnsupportedVersion`, naming endpoint and version, if a member that answers is too
-        old; one that does not answer now is left out later, should it be.
+        Raises `UnsupportedVersion` if a reachable member is too old.
         """
         await self._registry.check_versions()
         self._over = self._loop.create_future()
@@ -156,15 +157,13 @@ class Session:
         self._spawn(self._registry.tend())
 
     async def wait(self) -> None:
-        """Return after `stop`. Raises what a loop of this session, or `on_event`, died of."""
+        """Wait for `stop`. Re-raises a failure of a background task or of `on_event`."""
         if self._over is None:
             raise RuntimeError("the session has not been started")
         await asyncio.shield(self._over)
 
     async def stop(self) -> None:
-        """End: write down what was recorded, for a moment at most, and give the lease back, and
-        with it this node's record and its leader key, if any.
-        """
+        """Flush events briefly, then revoke the lease, deleting the node and leader keys."""
         if self._over is None:
             return
         if not self._over.done():
@@ -195,12 +194,11 @@ class Session:
         return seen.epoch if seen.leader is not None and not seen.leader.node else 0
 
     def watch_closely(self, closely: bool) -> None:
-        """Is something wrong among the nodes? Then an etcd member that falls silent is left before
-        the watch, or a campaign, hangs on it."""
+        """Health-check etcd continuously, so that a failed member cannot delay an election."""
         self._registry.watch_closely(closely)
 
     def publish(self, last_index: int, health: str) -> None:
-        """Say how this node is: each news of it is a write to etcd."""
+        """Update this node's record. Each change costs an etcd write."""
         self._publisher.say(last_index, health)
 
     def record(self, kind: str, why: str, epoch: int, index: int) -> None:
@@ -302,7 +300,7 @@ class Session:
             self._die(problem)
 
     def _die(self, problem: BaseException) -> None:
-        """A defect, here or in the owner: going on would mean acting on half of what was said."""
+        """Fail the session after an unexpected exception, since its state may be inconsistent."""
         if self._over is not None and not self._over.done():
             self._over.set_exception(problem)
             # The lease must not be renewed for an owner that no longer listens.

@@ -1,4 +1,4 @@
-"""How a program's settings are read: one JSON file, checked whole before anything is opened."""
+"""Reads and validates the JSON settings file of a node or coordinator."""
 
 from __future__ import annotations
 
@@ -34,6 +34,5 @@ def dump(settings: msgspec.Struct) -> bytes:
 
 
 def path_addresses(address: str, paths: Iterable[str]) -> tuple[str, ...]:
-    """`host:port`, then the same port at each of the host's other IP addresses: a host may be wired
-    to more than one network."""
+    """`address`, followed by the same port at each other IP address of a multi-homed host."""
     return (address, *(join_address(path, split_address(address)[1]) for path in paths))

@@ -1,8 +1,7 @@
-"""Switches of the active site from outside (E5), and promotion with loss (X4).
+"""Changes the active site without the leader: failover (E5) and forced failover (X4).
 
-Anybody entitled may send one: the guard on the configuration's revision, not a lock, keeps it
-safe. The transaction also writes the event that tells of it, under a key of its own; whoever finds
-that key knows that this very switch was made, also where its answer was lost.
+A guard on the configuration's revision makes concurrent attempts safe. The transaction also writes
+an event under a unique key, which proves that it committed if the response is lost.
 """
 
 from __future__ import annotations
@@ -28,13 +27,13 @@ from coordinator.records import EventRecord, Keys, LeaderRecord
 from coordinator.transactions import EtcdState, seen_in_outcome
 
 _ATTEMPTS: Final = 5
-"""How often a switch is sent, or read back, before its outcome is left unknown."""
+"""Attempts before the outcome is reported as unknown."""
 
 _PAUSE_S: Final = 0.1
 
 
 class Switched(msgspec.Struct, frozen=True):
-    """The switch was made: the configuration since `revision`."""
+    """The configuration and etcd revision after a change of the active site."""
 
     configuration: Configuration
     revision: int
@@ -77,10 +76,10 @@ async def switch(
 async def take_key(
     registry: KeyValueStore, cluster: str, site: str, *, by: str, stamp: EventStamp
 ) -> int:
-    """Take the leader key away from whoever holds it; its revision is the epoch to fence with (X4).
+    """Overwrite the leader key, and return its revision as the fencing epoch (X4).
 
-    As long as the key stays there nobody leads anew, which `promote_with_loss` then relies on. Left
-    behind, it is suspected and replaced like that of any silent leader. Raises `EtcdRequestError`.
+    No leader is elected while the key remains, which `promote_with_loss` relies on. If abandoned,
+    it is replaced like the key of an unresponsive leader. Raises `EtcdRequestError`.
     """
     record = LeaderRecord("", "", site, "", f"promotion/{by}/{stamp.serial}")
     key = Keys(cluster).leader
@@ -96,7 +95,7 @@ async def take_key(
 
 
 async def return_key(registry: KeyValueStore, cluster: str, epoch: int) -> None:
-    """Give the leader key taken at `epoch` free, if it is still that. Raises `EtcdRequestError`."""
+    """Delete the leader key if it is still at `epoch`. Raises `EtcdRequestError`."""
     key = Keys(cluster).leader
     await registry.transact((Unchanged(key, epoch),), (Delete(key),))
 
@@ -112,7 +111,7 @@ async def promote_with_loss(
     why: str,
     stamp: EventStamp,
 ) -> Switched:
-    """Put what `configuration.plan_with_loss` made of the configuration at `revision` (X4).
+    """Commit a forced failover that `plan_with_loss` planned at `revision` (X4).
 
     The caller has taken the leader key at `epoch` (`take_key`), and fenced a takeover quorum of the
     old site at it, or a person has confirmed that the site is off; nothing here can. Refused if the
@@ -134,9 +133,9 @@ async def _send(
     stamp: EventStamp,
     *more: Unchanged,
 ) -> Switched:
-    """The guarded transaction. After an unknown outcome it is sent again, which is the read too.
+    """Send the guarded transaction, and retry while its outcome is unknown.
 
-    Its guard lets one copy win at most, and where it fails the event tells whether a copy did.
+    At most one attempt commits. If the guard fails, the event key shows whether an earlier one did.
     """
     note = keys.event(event.at_ms, event.source, stamp.serial)
     guards = (Unchanged(keys.configuration, revision), *more)

@@ -1,7 +1,6 @@
-"""The election's transactions in etcd: what it asks, and what it learns from the answers. Pure.
+"""Builds the election's etcd transactions and interprets their results. No I/O.
 
-Each also reads the leader key and the configuration, whether its guards hold or not: so whatever
-happens the election learns how things stand.
+Every transaction reads the leader key and the configuration, whether or not its guards hold.
 """
 
 from __future__ import annotations
@@ -31,8 +30,11 @@ from coordinator.records import Keys, LeaderRecord
 
 
 class PutLeader(msgspec.Struct, frozen=True):
-    """E2: put `record`, bound to `lease`, if the key is still at `suspected` (0: absent) and the
-    configuration still at `configuration_revision`."""
+    """The etcd transaction that acquires the leader key (E2).
+
+    It requires the key at `suspected` (0 for absent) and the configuration at
+    `configuration_revision`.
+    """
 
     record: LeaderRecord
     suspected: int
@@ -41,14 +43,14 @@ class PutLeader(msgspec.Struct, frozen=True):
 
 
 class Confirm(msgspec.Struct, frozen=True):
-    """T3: read the configuration after winning `epoch` with `nonce`."""
+    """The etcd read that rechecks membership after winning an election (T3)."""
 
     nonce: str
     epoch: int
 
 
 class ReadBack(msgspec.Struct, frozen=True):
-    """E3, S4: a linearizable read, to learn what became of a transaction."""
+    """A linearizable etcd read that resolves a transaction's unknown outcome (E3, S4)."""
 
     about: PutLeader | ChangeConfiguration
 
@@ -57,7 +59,7 @@ Request = PutLeader | Resign | ChangeConfiguration | Confirm | ReadBack
 
 
 class Output(msgspec.Struct):
-    """What one step of the election asks of etcd, and tells the replica; each in order."""
+    """The etcd requests and replica events produced by one election step, in order."""
 
     requests: list[Request] = msgspec.field(default_factory=list)
     events: list[ElectionEvent] = msgspec.field(default_factory=list)
@@ -94,10 +96,9 @@ def transaction(keys: Keys, request: Request) -> Transaction:
 
 
 class EtcdState(msgspec.Struct, frozen=True):
-    """Leader key and configuration as they were at `revision`, read together.
+    """A consistent read of the leader key and the configuration at `revision`.
 
-    `epoch` is 0 where nobody leads; `leader` is None then, and where the record cannot be read.
-    `configuration` is None where there is none, or none that can be read.
+    `epoch` is 0 without a leader. `leader` and `configuration` are None if absent or invalid.
     """
 
     revision: int
@@ -108,7 +109,7 @@ class EtcdState(msgspec.Struct, frozen=True):
 
 
 class LeaderChanged(msgspec.Struct, frozen=True):
-    """The watch: the leader key changed at `revision`; `epoch` 0: it was deleted."""
+    """A watch event for the leader key; `epoch` is 0 for a deletion."""
 
     revision: int
     epoch: int
@@ -116,7 +117,7 @@ class LeaderChanged(msgspec.Struct, frozen=True):
 
 
 class Answered(msgspec.Struct, frozen=True):
-    """The request was carried out: `succeeded` if its guard held (always, for a read)."""
+    """Election input: etcd executed a request; `succeeded` if its guards held."""
 
     request: Request
     succeeded: bool
@@ -124,14 +125,14 @@ class Answered(msgspec.Struct, frozen=True):
 
 
 class NotDone(msgspec.Struct, frozen=True):
-    """Definite: the request was not carried out, and never will be."""
+    """Election input: an etcd request was not executed and never will be."""
 
     request: Request
     reason: str
 
 
 class Unknown(msgspec.Struct, frozen=True):
-    """Ambiguous: it may have been carried out, or may still be."""
+    """Election input: an etcd request may have been executed, or may still be."""
 
     request: Request
     reason: str

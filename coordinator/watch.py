@@ -1,4 +1,4 @@
-"""A watch that loses nothing: it lists, follows, and resumes where its last event left off.
+"""A resumable etcd watch that misses no events.
 
 After a lost stream it resumes at the last delivered event's `mod_revision` + 1, never at a header's
 revision, which may be ahead of what was delivered. Where the history is compacted it lists again.
@@ -13,17 +13,17 @@ from typing import Final
 from coordinator.keyvalue import Changed, Compacted, EtcdRequestError, KeyValueStore, Listing
 
 PROGRESS_INTERVAL_S: Final = 1.0
-"""A stream quiet for this long is asked for its progress."""
+"""Idle time after which a progress notification is requested."""
 
 IDLE_TIMEOUT_S: Final = 2.0
-"""A stream that gives no sign of life for this long is given up, and its member doubted."""
+"""Idle time after which the stream is closed and its member reported as unresponsive."""
 
 BACKOFF_S: Final = (0.05, 0.1, 0.2)
-"""Waits between fruitless attempts to reach any member; the last one repeats."""
+"""Delays between failed attempts to reach etcd; the last one repeats."""
 
 
 class Watcher:
-    """Follows every key under `prefix`.
+    """Lists and then watches the etcd keys under `prefix`, reconnecting as needed.
 
     `deliver` gets one `Listing` first, and again when history was lost; in between, each event
     exactly once, in order, all of one revision together.

@@ -1,7 +1,6 @@
-"""One settlement node as a process: `python -m node SETTINGS.json [--new-disk]`.
+"""Runs a settlement node: `python -m node SETTINGS.json [--new-disk]`.
 
-Opens the disk and runs the node on it (`node.process`). A full disk is waited out: once there is
-room the process begins a new life by itself, and nothing it vouched for is lost.
+If the disk fills up, the node waits for space and restarts itself. No acknowledged data is lost.
 """
 
 from __future__ import annotations
@@ -29,20 +28,17 @@ from node.settings import Settings, load
 from node.storage import Recovered, Store, StoreFull, StoreRefused, set_aside
 
 DISK_FULL_RETRY_S = 1.0
-"""How often a full disk is looked at again."""
+"""Interval between attempts to open a full disk."""
 
 SWITCH_INTERVAL_S = 0.0005
 """How long a thread may hold the interpreter: the store must not wait 5 ms for the event loop."""
 
 GARBAGE_THRESHOLD = 20_000
-"""Objects made before cycles are searched for; Python's own 700 is a search every few requests."""
+"""Allocations between GC runs. The default of 700 collects every few requests."""
 
 
 def main() -> int:
-    """The process: 0 after a clean stop, 2 when it may not start, 1 when it had to stop.
-
-    A node whose disk is full neither starts nor stops: it waits for room and begins again.
-    """
+    """Return 0 after a clean stop, 2 if startup was refused, or 1 after a failure."""
     parser = argparse.ArgumentParser(prog="python -m node", description=__doc__)
     parser.add_argument("settings", type=Path)
     parser.add_argument(
@@ -78,15 +74,13 @@ def main() -> int:
 
 
 def raise_file_limit() -> None:
-    """Open as many files as the system allows: each terminal's connection is one, and 1,024, which
-    most processes begin with, are soon used up.
-    """
+    """Raise the open-file limit to its maximum, since each terminal needs a connection."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
 def _open(settings: Settings) -> tuple[Store, Recovered]:
-    """The disk, as soon as there is room on it. Raises `StoreRefused`."""
+    """Open the store, waiting for disk space if necessary. Raises `StoreRefused`."""
     told = False
     while True:
         try:

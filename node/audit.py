@@ -1,4 +1,4 @@
-"""Log and ledger at one index, off the event loop: audits, exports, and what came since."""
+"""Async wrappers that run the store's audits and exports off the event loop."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ from node.storage import (
 )
 
 EXPORT_LINES: Final = 500
-"""How many lines of an export travel together."""
+"""Lines per streamed export chunk."""
 
 LOG_BYTES: Final = 4_194_304
 """How much of the log is read at a time."""
 
 EXPORT_IDLE_TIMEOUT_S: Final = 30.0
-"""An export whose reader takes nothing for so long ends."""
+"""An export is aborted if its client reads nothing for this long."""
 
 
 class _Line(msgspec.Struct, frozen=True):
-    """What is looked at in a line of an export."""
+    """The fields by which `since` filters export lines."""
 
     kind: str
     index: int = 0
@@ -58,7 +58,7 @@ async def audit(store: Storage, node: str, at_index: int, incremental: bool = Fa
 async def export(
     store: Storage, at_index: int, patience_s: float = EXPORT_IDLE_TIMEOUT_S
 ) -> AsyncIterator[list[str]]:
-    """What `Engine.export` answers."""
+    """Implements `Engine.export`."""
     loop = asyncio.get_running_loop()
     ended = False
     with _store_errors():
@@ -87,7 +87,7 @@ async def export(
 
 
 async def since(store: Storage, after_index: int) -> AsyncIterator[list[str]]:
-    """What `Engine.since` answers."""
+    """Implements `Engine.since`."""
     applied = after_index
     async for lines in export(store, 0):
         found: list[str] = []

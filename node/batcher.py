@@ -1,9 +1,9 @@
-"""Waiting requests become batches, batches become log entries, and their receipts the answers.
+"""Batches commands into log entries and returns each receipt to its callers.
 
-A batch forms while the one before is on its way. Keys are looked up among everything here, a repeat
-waits for the commit of what it repeats (C1), and the end of a leadership tells each command what
-can be known of it (T9). Replayed commands never reach the log, nor do refused ones, unless
-something under way here may prove the refusal wrong (C5). Each batch bears the leader's time (C3).
+A batch forms while the previous one is in flight, and carries the leader's timestamp (C3). A retry
+waits for its original's commit (C1). Replays never reach the log, and rejected commands do only if
+a command in flight could change the result (C5). When the leader steps down, commands fail as
+unknown or not proposed (T9).
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ Answer = Receipt | Refusal
 
 @dataclass(slots=True, eq=False)
 class Pending:
-    """One command and everybody who waits for its answer; the first is who sent it first.
+    """An in-flight command and the callers waiting for it, in arrival order.
 
-    `over` is done when the command is not under way any more; made when somebody asks for it.
+    `over` is created on demand, and resolves when the command is no longer in flight.
     """
 
     command: Command
@@ -52,7 +52,7 @@ class Pending:
         return any(not future.done() for future in self.futures)
 
     def answer(self, answer: Answer) -> None:
-        """Tell everybody; whoever only repeated hears that it is a replay."""
+        """Resolve all callers; all but the first get the receipt marked as replayed."""
         first = True
         for future in self.futures:
             if not future.done():
@@ -63,7 +63,7 @@ class Pending:
             first = False
 
     def fail(self, error: Callable[[], EngineError]) -> None:
-        """Tell everybody that there is no answer; each gets an exception of its own."""
+        """Fail all callers, each with its own exception instance."""
         for future in self.futures:
             if not future.done():
                 future.set_exception(error())
@@ -71,7 +71,7 @@ class Pending:
 
 @dataclass(slots=True, eq=False)
 class Batch:
-    """Commands that travel together; `payload` once admitted and encoded."""
+    """Commands that share one log entry; `payload` is set once they are encoded."""
 
     pending: list[Pending]
     started_at: float = 0.0
@@ -79,7 +79,7 @@ class Batch:
 
 
 class Batcher:
-    """Owns every command between the front and its answer. All of it on the event loop."""
+    """Groups commands into log entries and tracks them until they complete. Event loop only."""
 
     def __init__(
         self,
@@ -125,7 +125,7 @@ class Batcher:
         return len(self._by_key)
 
     def submit(self, command: Command) -> asyncio.Future[Answer]:
-        """Take one command; the future holds its answer. Raises `Overloaded` over the bound."""
+        """Queue a command and return its future. Raises `Overloaded` if the queue is full."""
         future: asyncio.Future[Answer] = self._loop.create_future()
         known = self._by_key.get(command.key)
         if known is not None:
@@ -156,7 +156,7 @@ class Batcher:
         return bool(self._waiting) and self._loop.time() - self._waiting[0].submitted_at > BACKLOG_S
 
     async def settled(self, key: str) -> None:
-        """Return once no command with this key is under way here, whatever became of it (C5)."""
+        """Wait until no command with this key is in flight (C5)."""
         pending = self._by_key.get(key)
         if pending is None:
             return
@@ -178,14 +178,14 @@ class Batcher:
             pending.over.set_result(None)
 
     def _may_change(self, pending: Pending, answer: Refusal) -> bool:
-        """May a command under way here make the ledger answer otherwise? (C5)"""
+        """Whether a command in flight could invalidate this rejection (C5)."""
         original = pending.command.original_key
         return answer.kind in MAY_CHANGE and (original in self._by_key or self._acts[original] > 1)
 
     # -- the way in -----------------------------------------------------------------------------
 
     def _pump_soon(self) -> None:
-        """Once the loop has taken everything that is already there: it all joins the batch."""
+        """Defer batching by one loop iteration, so that ready requests can join."""
         if not self._pump_due:
             self._pump_due = True
             self._loop.call_soon(self._pump)
@@ -206,14 +206,13 @@ class Batcher:
             self._prepare(Batch(taken, now))
 
     def _one_waits(self) -> bool:
-        """Is there a next command? One whose deadline has passed before it was proposed never
-        happened."""
+        """Drop cancelled commands from the head of the queue; return whether any remain."""
         while self._waiting and not self._waiting[0].is_waited_for():
             self._forget(self._waiting.popleft())
         return bool(self._waiting)
 
     def _goes_alone(self) -> bool:
-        """Is the next command an order of the centre, or comes after one? That is judged by it."""
+        """Whether the next command is or follows a control command, which is batched alone."""
         return self._ordering or self._waiting[0].command.type == Type.ORDER
 
     def _is_complete(self) -> bool:
@@ -235,7 +234,7 @@ class Batcher:
         self._pump()
 
     def _prepare(self, batch: Batch) -> None:
-        """Ask the ledger what it already says at this time; what is left gets its bytes."""
+        """Resolve replays and rejections from the ledger, then encode and propose the rest."""
         stamp_ms = self.stamps.next()
         try:
             answers = self._admit([pending.command for pending in batch.pending], stamp_ms)
@@ -268,8 +267,9 @@ class Batcher:
         self.propose_admitted()
 
     def _refuse_when_proven(self, refused: list[tuple[Pending, Refusal]]) -> None:
-        """A refusal is drawn from the ledger, so it is a read that must be current (R1): a leader
-        that was fenced without knowing it would refuse a void of what its successor has settled.
+        """Send rejections only after confirming leadership (R1).
+
+        A deposed leader could otherwise reject the void of a sale that its successor committed.
         """
 
         def proven(proof: asyncio.Future[None]) -> None:
@@ -284,7 +284,7 @@ class Batcher:
         self._prove().add_done_callback(proven)
 
     def propose_admitted(self) -> None:
-        """Hand what is ready to the core, in order; during a move it stays here (H1, H2)."""
+        """Propose the encoded batches in order, unless a transfer is in progress (H1, H2)."""
         while self._admitted and self._may_propose():
             batch = self._admitted.popleft()
             self._tickets += 1
@@ -297,7 +297,7 @@ class Batcher:
     # -- the way out ----------------------------------------------------------------------------
 
     def on_placed(self, placed: Placed) -> None:
-        """The batch has its place in the log."""
+        """Record the log index assigned to a batch."""
         self._placed[placed.index] = self._proposing.pop(placed.ticket)
 
     def on_not_proposed(self, refused: CoreNotProposed) -> None:
@@ -308,7 +308,7 @@ class Batcher:
             self._fail(batch, self._not_proposed())
 
     def on_receipts(self, receipts: Sequence[tuple[int, tuple[Receipt, ...]]]) -> None:
-        """Entries are applied: answer those of ours."""
+        """Complete the commands of applied entries."""
         for index, answers in receipts:
             batch = self._placed.pop(index, None)
             if batch is None:
@@ -322,7 +322,7 @@ class Batcher:
             self._pump_soon()
 
     def on_abandon(self) -> None:
-        """The leadership is over: placed is *unknown*, everything else never happened (T9)."""
+        """On step-down, fail appended commands as unknown and the rest as not proposed (T9)."""
         endpoint = self._leader_endpoint()
         placed, self._placed = self._placed, {}
         for batch in placed.values():

@@ -1,7 +1,7 @@
-"""The one owner of one Replica: feeds its inputs, performs its outputs, on the event loop.
+"""Connects the replication state machine to storage, the network, etcd and timers.
 
-The duties of `node/replication/__init__.py` are met here, in the order written there. The
-store calls back from its own thread, once a transaction; everything else is already on the loop.
+It implements the caller's contract in `node/replication/__init__.py`. The store calls back from its
+writer thread; everything else runs on the event loop.
 """
 
 from __future__ import annotations
@@ -44,26 +44,25 @@ from node.replication.messages import Message, Offer, Promise
 from node.storage import SnapshotFile, Storage, StoreClosed, StoreFailed
 
 URGENT_MS = 20
-"""How soon the next tick comes while the replica waits for time to pass; else every heartbeat."""
+"""Tick interval while the replica awaits a timeout; otherwise it is one heartbeat."""
 
 LATE = 1.2
-"""So many heartbeats after one was heard the next is late."""
+"""Heartbeat intervals after which a follower's next heartbeat is overdue."""
 
 
 Progress = Callable[[int, int], None]
 FetchFile = Callable[[str, Offer, Path, Progress], Awaitable[None]]
-"""Fetch an offer from a node into a file, telling bytes here and bytes in all. Raises where the
-file could not be had whole."""
+"""Downloads a snapshot, reporting received and total bytes. Raises if it is incomplete."""
 
 Receipts = list[tuple[int, tuple[Receipt, ...]]]
 """Index and receipts of each entry that was applied."""
 
 
 class Driver:
-    """Owns `replica`. Everything here runs on the event loop, but for the store's callbacks.
+    """Feeds inputs to a `Replica` and performs the I/O that it requests.
 
-    Whoever waits for answers sets `on_answer`, `on_receipts`, `on_abandon` (the leadership is over)
-    and `on_step` (inputs have been taken: roles and indices may have moved).
+    The owner sets the callbacks `on_answer`, `on_receipts`, `on_abandon` (the leader stepped down)
+    and `on_step` (the role or indices may have changed).
     """
 
     def __init__(
@@ -114,7 +113,7 @@ class Driver:
             self._ticking = None
 
     def now_ms(self) -> float:
-        """The core's time, in milliseconds: only that in which this process could hear."""
+        """The core's time in milliseconds, excluding process pauses."""
         return self._awake.now_ms()
 
     def feed(self, *inputs: Input) -> None:
@@ -133,8 +132,7 @@ class Driver:
         self._hurry()
 
     def hear(self, sender: ReplicaId, messages: Sequence[Message]) -> None:
-        """Take what another replica has sent; who follows then looks at the time, too, rather than
-        wake up once more for that."""
+        """Feed a peer's messages. A follower also runs a nearly due tick, saving a wake-up."""
         for message in messages:
             if isinstance(message, Promise):
                 self.on_clock(sender.node, message.wall_ms)
@@ -149,7 +147,7 @@ class Driver:
             self._tick(LATE)
 
     def _step(self, input: Input) -> Output:
-        """A leader whose steps fail must not stay leader: better nobody than half of one."""
+        """Step the replica, halting it on an exception so that a broken leader is replaced."""
         try:
             return self.replica.step(input, self.now_ms())
         except Exception as problem:
@@ -179,7 +177,7 @@ class Driver:
         self._loop.call_soon_threadsafe(self.feed, Persisted(number))
 
     def failed(self, reason: str) -> None:
-        """Store listener: nothing more will be vouched for."""
+        """Store listener: the store has failed permanently."""
         self._loop.call_soon_threadsafe(self.feed, StorageFailed(reason))
 
     def _on_applied(self, index: int, receipts: Receipts) -> None:
@@ -250,10 +248,9 @@ class Driver:
 
 
 class Snapshots:
-    """Snapshots of the ledger: made for a peer, fetched from one, handed to the store (M4).
+    """Creates, downloads and installs ledger snapshots on the replica's request (M4).
 
-    The files belong to the store, the bytes travel on connections of their own (node/transport);
-    here is who asks whom, and what the replica hears of it. Used on the event loop.
+    The store owns the files and `node.transport` transfers them. Event loop only.
     """
 
     def __init__(
@@ -273,7 +270,7 @@ class Snapshots:
         """The snapshot on its way here, in words; empty when there is none."""
 
     def make(self, node: str) -> None:
-        """Have one ready for `node`; `SnapshotMade` follows."""
+        """Create a snapshot for `node`; `SnapshotMade` follows."""
 
         def made(future: Future[SnapshotFile]) -> None:
             problem = future.exception()
@@ -308,7 +305,7 @@ class Snapshots:
             self._feed(StorageFailed(f"the snapshot's file cannot be found: {problem}"))
 
     async def stop(self) -> None:
-        """Fetch no more."""
+        """Cancel any download."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)

@@ -1,8 +1,7 @@
-"""The interface between the gRPC front and what settles: one verb, a few reads, what may go wrong.
+"""The interface between the API server and the replicated ledger, and its errors.
 
-The front knows nothing of logs, quorums or files. It checks a request, hands a `Command` to an
-`Engine` and waits; the engine answers many waiting requests in one burst. What operators ask for is
-answered in the messages of proto/control.proto, whose fields are explained there.
+The server validates a request, submits a `Command` and waits; it knows nothing of logs, quorums or
+files. Operator calls return the messages documented in proto/control.proto.
 """
 
 from __future__ import annotations
@@ -29,14 +28,14 @@ from node.ledger.tables import Record
 
 
 class EngineError(Exception):
-    """The engine has no answer of its own: nothing here is a fact about the payment itself."""
+    """Base class for failures to process a request. None of them means a declined payment."""
 
     leader_endpoint = ""  # where the leader is; "" where that is not known, or does not help
     retry_after_ms = 0
 
 
 class LeaderElsewhere(EngineError):
-    """This node does not lead, or leads no more."""
+    """Base class for errors that redirect the client to the current leader."""
 
     def __init__(self, leader_endpoint: str = "") -> None:
         super().__init__(leader_endpoint)
@@ -44,31 +43,31 @@ class LeaderElsewhere(EngineError):
 
 
 class NotLeader(LeaderElsewhere):
-    """This node does not lead; the command never reached a log."""
+    """This node is not the leader; the command was not logged."""
 
 
 class NotProposed(LeaderElsewhere):
-    """The leadership ended while the command still waited: it never reached a log (T9)."""
+    """The leader stepped down while the command was queued; it was not logged (T9)."""
 
 
 class OutcomeUnknown(LeaderElsewhere):
-    """The command was proposed and its leader lost the lead: it may or may not be settled (T9)."""
+    """The leader stepped down after proposing the command, which may still commit (T9)."""
 
 
 class NoQuorum(EngineError):
-    """No write quorum, so nothing can be settled or read as current; nothing was proposed."""
+    """The leader has no write quorum; the command was not proposed."""
 
     retry_after_ms = 200
 
 
 class Overloaded(EngineError):
-    """The bounded queue is full; the command never entered it."""
+    """The request was rejected because its queue is full."""
 
     retry_after_ms = 50
 
 
 class StorageDown(EngineError):
-    """This node's disk can vouch for nothing; another node may."""
+    """This node's storage has failed; another node may be able to serve the request."""
 
     def __init__(self, reason: str, leader_endpoint: str = "") -> None:
         super().__init__(reason)
@@ -76,39 +75,37 @@ class StorageDown(EngineError):
 
 
 class EtcdUnavailable(EngineError):
-    """What is asked for needs a word from etcd, which does not answer; nothing was done."""
+    """The operation needs etcd, which is unreachable. Nothing was changed."""
 
     retry_after_ms = 1000
 
 
 class AuditUnavailable(EngineError):
-    """The audit asked for cannot be made: its index is not reached in time, or already passed."""
+    """An audit or export timed out, or the ledger is already past its index."""
 
 
 class InquiryResult(msgspec.Struct, frozen=True):
-    """A read that was current when it was answered (R1): `record` is None for an unknown key."""
+    """The result of a linearizable lookup (R1); `record` is None for an unknown key."""
 
     record: Record | None
     commit_index: int
 
 
 class Engine(Protocol):
-    """What the front asks of the thing that settles. All of it is called on the event loop."""
+    """The payment and operator calls that the API server makes, all on the event loop."""
 
     def submit(self, command: Command) -> asyncio.Future[Receipt | Refusal]:
-        """Ask for one settlement; never blocks.
+        """Submit a command without blocking.
 
-        The future holds a `Receipt` (approved, declined, replayed), a `Refusal` (nothing went into
-        the log), or one of the `EngineError`s above. `NotLeader`, `NoQuorum`, `Overloaded` and
-        `StorageDown` may also be raised at once, which costs less than a future. Cancelling the
-        future says that nobody waits any more (the caller's deadline has passed, or its connection
-        is gone): the engine drops such a command unless it is already proposed, and must expect to
-        find the future cancelled when it has the answer.
+        The future resolves to a `Receipt` (approved, declined or replayed) or a `Refusal` (not
+        logged), or fails with an `EngineError`. `NotLeader`, `NoQuorum`, `Overloaded` and
+        `StorageDown` may also be raised directly, which is cheaper. The caller may cancel the
+        future at any time; the command is then dropped unless it was already proposed.
         """
         ...
 
     async def inquire(self, key: str) -> InquiryResult:
-        """What became of `key`, never older than any answer already given (R1).
+        """Look up an idempotency key with a linearizable read (R1).
 
         Raises `NotLeader`, `NoQuorum`, `OutcomeUnknown` (the lead was lost while reading),
         `Overloaded`, `StorageDown`.
@@ -124,7 +121,7 @@ class Engine(Protocol):
         ...
 
     def status(self) -> NodeStatus:
-        """What this node says of itself now."""
+        """This node's current status."""
         ...
 
     async def handover(self, target: str) -> MoveReply:
@@ -150,12 +147,11 @@ class Engine(Protocol):
         ...
 
     async def finish_upgrade(self, copies_min: int = 0) -> FinishUpgradeReply:
-        """Have the cluster write the newest format of log entries, if every node reads it, and hold
-        so many copies at least (E6)."""
+        """Raise `copies_min` and the log format, if every node supports the newest (E6)."""
         ...
 
     async def course(self, after_index: int) -> CourseReply:
-        """The newest entries above this one, and how long requests have waited here."""
+        """Statistics of recent entries after this index, and this node's latency histogram."""
         ...
 
     async def read_windows(self) -> WindowsReply:
@@ -163,11 +159,11 @@ class Engine(Protocol):
         ...
 
     async def order_windows(self, text: bytes) -> WindowsReply:
-        """Put these into force (node/ledger/windows.py); says why not, where they are not."""
+        """Replace the service windows, or reply with the reason for rejecting them."""
         ...
 
     async def fence(self, epoch: int) -> FenceReply:
-        """Vow, durably, to obey nobody below `epoch`, if a promotion holds that in etcd (X4).
+        """Durably promise `epoch`, if a forced failover holds the leader key at it (X4).
 
         Raises `StorageDown`, `EtcdUnavailable`.
         """

@@ -1,7 +1,6 @@
-"""A running node: its parts, how they are joined, and how they are taken apart.
+"""Assembles, starts and stops the components of a node.
 
-On SIGTERM or SIGINT the leadership is handed over first, then everything is closed in the other
-order.
+On SIGTERM or SIGINT the node hands over leadership, then closes them in reverse order.
 """
 
 from __future__ import annotations
@@ -60,8 +59,7 @@ def make_servers(
     tls: Credentials | None = None,
     access_checks: Sequence[Access | None] = (None, None),
 ) -> tuple[grpc.aio.Server, ...]:
-    """Both gRPC servers, listening but not started: terminals, then operators. Each listens at
-    every address of this host that others may come to.
+    """Bind the payment and operator gRPC servers to all addresses, without starting them.
 
     Raises `ListenError` for an address in use.
     """
@@ -95,23 +93,23 @@ RECORDED = frozenset(
     {"alarm", "breach", "fenced", "follower", "handover", "in-sync", "rolled-back", "serving"}
     | {"failover", "halted", "overload", "set-change", "snapshot", "switch", "window", "windows"}
 )
-"""Events of the core that operators find in etcd, not only in the node's own log."""
+"""Event kinds that are written to etcd as well as to the node's log."""
 
 
 ALIVE_S = 1.0
-"""How often the file `alive` in the node's folder is touched: by its age it is seen, without a
-question, that the event loop runs. It says nothing of quorums: a lost one restarts nobody."""
+"""How often the liveness file `alive` is touched. Its age shows only that the event loop runs, so a
+lost quorum causes no restarts.
+"""
 
 _ALIVE_A_RECORD = 5
-"""Touches of that file until the node's record in etcd is brought up to date, too, which costs a
-write there."""
+"""Liveness intervals between updates of the node's record in etcd."""
 
 DISK_FULL = 75
-"""Exit code of a node that stopped for want of room on its disk (EX_TEMPFAIL of sysexits.h)."""
+"""Exit code for a full disk (EX_TEMPFAIL in sysexits.h)."""
 
 
 class Node:
-    """The parts of one node and how they are joined."""
+    """A running node: owns its replica, store, servers, peer connections and etcd session."""
 
     def __init__(
         self, settings: Settings, store: Store, recovered: Recovered, tls: Credentials | None
@@ -243,7 +241,7 @@ class Node:
     # -- who we are ----------------------------------------------------------------------------
 
     def _access_checks(self, session: Session) -> tuple[Access | None, Access | None]:
-        """Who checks the callers of terminals' and of operators' port."""
+        """The access checks for the payment port and the operator port."""
         if self._tls is None:
             return None, None
         path = Path(self._settings.folder) / REVOKED_FILE
@@ -339,8 +337,7 @@ class Node:
             waiting.cancel()
 
     async def _publish_liveness(self, session: Session) -> None:
-        """Keep the file `alive` young, and what etcd says of this node near the truth: for people,
-        when nobody can be asked."""
+        """Periodically touch the liveness file and update this node's record in etcd."""
         alive = Path(self._settings.folder) / "alive"
         while True:
             for _ in range(_ALIVE_A_RECORD):

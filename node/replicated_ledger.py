@@ -1,7 +1,7 @@
-"""The replicated ledger as an engine: what the gRPC front sees of driver, batcher and store.
+"""Implements the API server's `Engine` with the driver, the batcher and the store.
 
-Refusals that need no log (not the leader, no write quorum, queue full, disk lost) are raised at
-once; everything else is a future that the batcher answers.
+Errors that need no log access (not the leader, no quorum, queue full, storage failed) are raised
+immediately. Other results are futures that the batcher resolves.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ T = TypeVar("T")
 
 
 class ReplicatedLedger:
-    """Implements `node.engine.Engine` over one replica. Everything is called on the event loop."""
+    """Serves payments, reads and operator calls from one replica. Event loop only."""
 
     def __init__(
         self,
@@ -128,7 +128,7 @@ class ReplicatedLedger:
         return self.driver.replica
 
     def leader_endpoint(self) -> str:
-        """Where terminals should go, "" when not known (or when it is known not to be here)."""
+        """The payment address of the current or incoming leader, or "" if unknown."""
         return self._terminals.get(self._replica.leader or self._heir, "")
 
     def _does_not_lead(self) -> str:
@@ -145,7 +145,7 @@ class ReplicatedLedger:
         return not self._no_quorum and self.batcher.is_backlogged()
 
     def _must_serve(self) -> None:
-        """Raise why nothing can be settled or read as current here just now, if so."""
+        """Raise an `EngineError` unless this node is a serving leader with a quorum."""
         if self._serving:
             if self._no_quorum:
                 raise NoQuorum(self._no_quorum)
@@ -171,14 +171,14 @@ class ReplicatedLedger:
         return InquiryResult(await read(self._store.inquire, key), commit_index)
 
     def prove(self) -> asyncio.Future[None]:
-        """Done once what the ledger says is known to be current as of now (R1).
+        """Return a future that resolves once a ledger read is linearizable (R1).
 
-        It holds `OutcomeUnknown` if the leadership ends before that.
+        It fails with `OutcomeUnknown` if the leader steps down first.
         """
         return self._ask(core.Inquired)
 
     def _ask(self, question: Callable[[int], core.Input]) -> asyncio.Future[Any]:
-        """Ask the replica something, under a number of its own."""
+        """Send the replica a numbered request and return a future for its result."""
         self._questions += 1
         number = self._questions
         answer: asyncio.Future[Any] = self._loop.create_future()
@@ -237,7 +237,7 @@ class ReplicatedLedger:
         return self._move(core.SwitchAsked(site))
 
     def _move(self, asked: core.HandoverAsked | core.SwitchAsked) -> MoveReply:
-        """Ask for a planned move: has it begun, with whom to lead then, or why not."""
+        """Start a leadership transfer; reply with its target or the reason for rejecting it."""
         leader = self._replica.role
         if not isinstance(leader, Leader):
             return MoveReply(reason=self._does_not_lead())
@@ -287,7 +287,10 @@ class ReplicatedLedger:
         return reply
 
     async def _is_taken(self, epoch: int) -> bool:
-        """Does a promotion hold the leader key at `epoch`? Nobody could lead below one made up."""
+        """Whether a forced failover holds the leader key at `epoch`.
+
+        Promising a fabricated epoch would lock out every leader below it.
+        """
         if self.driver.session is None:
             raise EtcdUnavailable("this node is still starting")
         try:
@@ -386,7 +389,7 @@ class ReplicatedLedger:
         self.batcher.on_receipts(receipts)
 
     def _on_order(self, key: str) -> None:
-        """Before anything is judged that comes after it."""
+        """Reload the service windows after a control entry, before later requests are checked."""
         before, self.windows = self.windows, self._store.windows()
         if self.windows != before:
             ids = " ".join(each.id for each in self.windows.windows)
@@ -412,8 +415,7 @@ class ReplicatedLedger:
             self._edge_ms = 0  # this leader, if it still is one, tries again
 
     def _is_new(self, index: int) -> bool:
-        """Has another leader made this entry just now? Whoever catches up, or takes over, applies
-        older ones, too."""
+        """Whether the current leader just wrote this entry, as opposed to catch-up traffic."""
         role, state = self._replica.role, self._replica.state
         if not isinstance(role, Follower) or state.configuration is None:
             return False
@@ -458,8 +460,7 @@ class ReplicatedLedger:
 
 
 def _cannot_read(node: str, log_format: int) -> str:
-    """Why an upgrade cannot be finished, and what to do: `node` reads up to this format, 0 for one
-    that is away."""
+    """Explain why `node` blocks an upgrade; `log_format` is its newest, or 0 if it is down."""
     if log_format:
         return f"{node} reads log entries up to format {log_format} only: upgrade it"
     return f"{node} is down, so its supported log format is unknown: start it"

@@ -1,4 +1,4 @@
-"""What one node is told at start: its name, folder, addresses, peers and timings."""
+"""A node's settings file: name, data directory, addresses, peers, timeouts and limits."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from coordinator.settings import Positive, SettingsError, read
 
 
 class Peer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Another node: `replication` is where it hears replicas, `terminals` where it settles.
+    """The site and addresses of another node in the cluster.
 
-    `paths`: more IP addresses of its host, each over a network of its own; the ports are the same.
-    `batch_every_ms`: while its site is the standby it is never counted, and sent entries once in so
-    long only; 0: in real time.
+    `terminals` is its payment address. `paths` lists its host's IP addresses on other networks,
+    with the same ports. `batch_every_ms` is its asynchronous replication interval while its site is
+    the standby, or 0 for synchronous replication.
     """
 
     node: str
@@ -27,7 +27,10 @@ class Peer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Timings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """All in milliseconds. `suspicion_ms` is stretched at random up to twice before it is used."""
+    """A node's configurable timeouts and intervals, in milliseconds.
+
+    `suspicion_ms` is multiplied by a random factor between 1 and 2.
+    """
 
     heartbeat_ms: Positive = 50
     suspicion_ms: Positive = 200
@@ -39,7 +42,7 @@ class Timings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Bounds that keep a burst from becoming a collapse."""
+    """A node's limits on queues, batches, messages and log retention."""
 
     waiting_commands: Positive = 16_384  # after a failover all terminals call at once
     batch_commands: Positive = 256
@@ -54,8 +57,11 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Gateway(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Whom the gateway `name` may speak for: SHOP/TERMINAL each, `*` standing for anything. It may
-    call each node `calls_s` times a second; 0: as often as it likes."""
+    """The terminals that a gateway may act for, and its rate limit.
+
+    `terminals` holds MERCHANT/TERMINAL patterns with `*` wildcards. `calls_s` is the limit per node
+    and second, or 0 for none.
+    """
 
     name: str
     terminals: tuple[str, ...]
@@ -63,13 +69,12 @@ class Gateway(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One node's settings. Addresses are `host:port`: `terminals` for settlement, `peers` for
-    operators, `replication` for the other replicas, `metrics` for Prometheus. `folder` holds its
-    data, made if absent.
+    """The contents of a node's settings file.
 
-    `paths`: more IP addresses of this host, to be listened at with the same ports. `services`: what
-    is offered while this node's site settles; none named: all. `batch_every_ms`: of this node's own
-    site, as `Peer` has it of the others'.
+    Addresses are `host:port`: `terminals` for payments, `peers` for operators, `replication` for
+    other replicas and `metrics` for Prometheus. `folder` is the data directory, created if absent.
+    `services` lists what this site offers while active; empty means all. For `paths` and
+    `batch_every_ms`, see `Peer`.
     """
 
     cluster: str

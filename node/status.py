@@ -1,4 +1,4 @@
-"""What a node says of itself: replica, store and connections in one `NodeStatus`."""
+"""Builds a node's `NodeStatus` from its replica, store and peer connections."""
 
 from __future__ import annotations
 
@@ -27,10 +27,7 @@ def node_status(
     reason: str,
     settled: int,
 ) -> NodeStatus:
-    """The status now. `cluster_id` is the one on disk, `terminals` maps each node's name to where
-    it settles, `connected` tells to which peers a connection stands; the rest is the engine's own
-    knowledge.
-    """
+    """Build the current status. `terminals` maps node names to payment addresses."""
     replica, state = driver.replica, driver.replica.state
     configuration, role = state.configuration, replica.role
     status = NodeStatus(
@@ -84,9 +81,9 @@ def node_status(
 
 
 def mode(configuration: Configuration | None, batches: Collection[str]) -> str:
-    """How settlements are replicated: "in sync", "degraded" (the standby does not count, X2),
-    "batches" (it is one of the sites that are fed so, X6), or "one site"; "" before there is a
-    configuration.
+    """The replication mode: "in sync", "degraded" (X2), "batches" (X6) or "one site".
+
+    Empty until the cluster has a configuration.
     """
     if configuration is None:
         return ""
@@ -99,7 +96,7 @@ def mode(configuration: Configuration | None, batches: Collection[str]) -> str:
 
 
 def manoeuvre(replica: Replica) -> str:
-    """What is under way, its phase and why, in words; "" for nothing."""
+    """Describe the takeover, membership change or transfer in progress, if any."""
     role = replica.role
     if isinstance(role, Takeover):
         phase = "fencing" if role.donor is None else f"fetching from {role.donor.node}"

@@ -8,11 +8,14 @@ from statistics import median_low
 from typing import Final
 
 MAX_CLOCK_AHEAD_MS: Final = 5000
-"""So far a wall clock may run ahead and still be believed: time services set clocks by less."""
+"""The largest forward jump of the wall clock that is trusted. NTP corrections are smaller."""
 
 
 class TimestampSource:
-    """Gives stamps while this node leads, and learns from those of others while it follows."""
+    """Issues non-decreasing timestamps for log entries, ignoring wall clock jumps.
+
+    While the node is a follower, it tracks the leader's timestamps as a reference.
+    """
 
     def __init__(
         self,
@@ -20,8 +23,8 @@ class TimestampSource:
         steady_ms: Callable[[], float],
         alarm: Callable[[str], None],
     ) -> None:
-        """`clock_ms` is the wall clock; `steady_ms` is never set, and goes on while the machine is
-        suspended. `alarm` is told once when the wall clock is not believed any more.
+        """`clock_ms` is the wall clock; `steady_ms` is monotonic and includes time suspended.
+        `alarm` is called once each time the wall clock becomes untrusted.
         """
         self._clock_ms = clock_ms
         self._steady_ms = steady_ms
@@ -32,7 +35,7 @@ class TimestampSource:
         self.last_ms = 0
 
     def next(self) -> int:
-        """The stamp of an entry that is made now."""
+        """Return the timestamp for a new entry."""
         wall_ms, steady_ms = self._clock_ms(), self._steady_ms()
         if self._offset_ms == -inf:
             self._offset_ms = max(self._believed(wall_ms - steady_ms), self.last_ms - steady_ms)
@@ -50,22 +53,23 @@ class TimestampSource:
         return self.last_ms
 
     def seen(self, stamp_ms: int) -> None:
-        """An entry with this stamp is applied: no later one may have less."""
+        """Record an applied entry's timestamp as a lower bound."""
         self.last_ms = max(self.last_ms, stamp_ms)
 
     def told(self, who: str, wall_ms: int) -> None:
-        """The wall clock of `who` shows this now."""
+        """Record the current wall clock of another process."""
         self._others[who] = wall_ms - self._steady_ms()
 
     def _believed(self, own_ms: float) -> float:
-        """Which offset to begin with where no leader's stamp has been heard: the whole cluster may
-        have been off for days, so the log's last one tells nothing."""
+        """Choose the initial offset when no leader's timestamp has been observed.
+
+        The log's last timestamp is no guide, because the cluster may have been down for days.
+        """
         others = self._others.values()
         if not others or any(abs(own_ms - each) <= MAX_CLOCK_AHEAD_MS for each in others):
             return own_ms
         return median_low([own_ms, *others])  # of two the earlier: time can be put on, not back
 
     def heard(self, stamp_ms: int) -> None:
-        """Another leader has stamped this just now: should this node lead, that time goes on. If
-        that one's clock is slow, the time of those before it does."""
+        """Use another leader's fresh timestamp as the reference, unless ours is later."""
         self._offset_ms = max(self._offset_ms, stamp_ms - self._steady_ms())

@@ -30,7 +30,7 @@ from node.storage.log_table import newest_stamp
 from node.timestamps import TimestampSource
 
 _TRIES: Final = 3
-"""How often a leader that is to stop tries to hand over."""
+"""Handover attempts before a leader shuts down."""
 
 _LOOKS: Final = 50
 _LOOK_S: Final = 0.01
@@ -45,8 +45,10 @@ def make_replica(
     random: Callable[[], float],
     build: Callable[..., Replica] = Replica,
 ) -> Replica:
-    """The replica this disk is, in a new life. `now` is the loop's time in milliseconds; `life` is
-    random, `random` draws from [0, 1).
+    """Build a replica from its recovered state.
+
+    `now` is the loop's time in milliseconds, `life` a random incarnation id, and `random` draws
+    from [0, 1).
     """
     meta = recovered.meta
     return build(
@@ -70,7 +72,7 @@ def make_replica(
 
 
 def core_timings(timings: node_settings.Timings, limits: Limits) -> Timings:
-    """What the protocol's core needs to know of these."""
+    """Extract the settings that the replication core uses."""
     return Timings(
         heartbeat_ms=timings.heartbeat_ms,
         suspicion_ms=timings.suspicion_ms,
@@ -85,7 +87,7 @@ def core_timings(timings: node_settings.Timings, limits: Limits) -> Timings:
 
 
 def _batches(settings: Settings) -> dict[str, int]:
-    """Each site that is fed in batches while it is the standby, and how often, in milliseconds."""
+    """The replication interval of each asynchronous standby site, in milliseconds."""
     every = {peer.site: peer.batch_every_ms for peer in settings.others}
     every[settings.site] = settings.batch_every_ms
     return {site: every_ms for site, every_ms in every.items() if every_ms}
@@ -106,10 +108,9 @@ def make_engine(
     clock_ms: Callable[[], int],
     steady_ms: Callable[[], float],
 ) -> ReplicatedLedger:
-    """Join driver and batcher of `replica` over `store`, on the running event loop.
+    """Build the driver, batcher and engine for `replica`, on the running event loop.
 
-    `connected` tells to which peers a connection stands; for the clocks see `TimestampSource`. The driver
-    has no session with etcd yet, and does not tick.
+    The driver is not started and has no etcd session yet. For the clocks, see `TimestampSource`.
     """
 
     def tell(node: str, message: Message) -> None:
@@ -160,7 +161,7 @@ def make_engine(
 
 
 async def hand_over(driver: Driver) -> None:
-    """Pass the lead on, if this node has it, before it stops: nobody is refused then (H1)."""
+    """Transfer leadership before shutdown, so that no request fails (H1)."""
     for _ in range(_TRIES):
         if not isinstance(driver.replica.role, Leader):
             break

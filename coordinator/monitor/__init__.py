@@ -1,1 +1,1 @@
-"""The program that watches the sites from three places, and switches between them."""
+"""The coordinator process: monitors the sites from three locations and triggers failover."""

@@ -1,6 +1,6 @@
-"""One coordinator as a process: `python -m coordinator.monitor SETTINGS.json`.
+"""Runs a coordinator: `python -m coordinator.monitor SETTINGS.json`.
 
-SIGTERM or SIGINT ends it. It holds no state that anybody would miss: it may be killed at any time.
+SIGTERM or SIGINT stops it. It has no durable state and may be killed at any time.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from coordinator.tls import CertificateError, Credentials, checked_credentials
 
 
 def main() -> int:
-    """The process: 0 after a clean stop, 2 when it may not start, 1 when it had to stop."""
+    """Return 0 after a clean stop, 2 if startup was refused, or 1 after a failure."""
     parser = argparse.ArgumentParser(prog="python -m coordinator.monitor", description=__doc__)
     parser.add_argument("settings", type=Path)
     try:

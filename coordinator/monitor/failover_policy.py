@@ -1,10 +1,10 @@
-"""What is to be done about the active site, given what the places report. Pure.
+"""Decides from the coordinators' reports whether to fail over. No I/O.
 
-A place complains when terminals there have been served by nobody for long enough. How long is
-enough depends on what the site can still do for itself: nothing when it is silent; elect another
-leader while a takeover quorum answers; drop a standby that is cut off while its leader stalls. A
-majority of the places must complain, of the same configuration, in fresh reports; and a place that
-reaches the standby no better has no say, since it may be cut off itself.
+A coordinator reports an outage when the active site has been unavailable for longer than a timeout.
+The timeout is longer if the site can still recover, by electing a leader or by evicting a
+partitioned standby. A majority of coordinators must agree, in fresh reports about the same
+configuration. One that cannot reach the standby either has no vote, since it may be partitioned
+itself.
 """
 
 from __future__ import annotations
@@ -20,23 +20,22 @@ from coordinator.monitor.site_health import AgedReport
 from coordinator.records import NodeSight, Reach, ReportRecord, View
 
 STALLED_MS: Final = 5000
-"""Patience with a leader that answers but proves nothing: first it evicts whoever is silent (S6:
-`eviction_ms`), in a transaction that may meet an election inside etcd."""
+"""Timeout for a reachable leader without a quorum. It allows for an eviction (S6) that is delayed
+by an election within etcd.
+"""
 
 STARTUP_GRACE_MS: Final = 10_000
-"""Patience with a site that has not served yet since it became active, or since we looked."""
+"""Timeout for a site that has not served since it became active or monitoring started."""
 
 FAILOVER_COOLDOWN_MS: Final = 30_000
-"""After a failover no other one for so long: it would lead back to where nobody was served, and a
-cluster that is merely overloaded must not be driven to and fro."""
+"""Minimum time between failovers, so that an overloaded cluster does not flap between sites."""
 
 ELECTION_MS: Final = 700
-"""More patience with a site that can elect another leader: for the suspicion (T2), the election
-and the takeover."""
+"""Extra time for a site that can elect a new leader: suspicion (T2), election and takeover."""
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """Make `to` the active site, or tell the operator, under the event's word; else do nothing."""
+    """The failover policy's result: fail over to site `to`, record `event`, or do nothing."""
 
     why: str
     to: str = ""
@@ -52,7 +51,7 @@ def decide(
     *,
     paused: bool = False,
 ) -> Decision:
-    """What to do now: judged by every place for itself, on the same rules.
+    """Apply the failover policy. Each coordinator does so independently.
 
     `revision` is the configuration's; a report made on another one does not count. While
     `paused`, a failover is proposed to the operator instead.
@@ -93,7 +92,7 @@ def decide(
 
 
 def describe_outage(report: View, configuration: Configuration, switching: Switching) -> str:
-    """Why this place holds that the active site serves nobody, in words; "" if it does not."""
+    """Describe the active site's outage if this report is a vote for failover; otherwise ""."""
     active = configuration.active_site
     if report.unserved_ms < patience_ms(report, configuration, switching):
         return ""
@@ -110,7 +109,7 @@ def describe_outage(report: View, configuration: Configuration, switching: Switc
 
 
 def patience_ms(report: View, configuration: Configuration, switching: Switching) -> float:
-    """How long terminals here must be served by nobody before this place complains."""
+    """How long the active site must be unavailable before this location votes for failover."""
     if report.awaited:
         return max(STARTUP_GRACE_MS, switching.agree_ms)
     there = [node for node in report.nodes if node.site == configuration.active_site]

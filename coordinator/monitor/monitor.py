@@ -1,12 +1,11 @@
 """The monitor loop: probe every node, publish a report, apply the failover policy to all reports.
 
-Each node is probed by a task of its own, so that a silent one holds up nobody. All else is done in
-rounds, one after another: a slow etcd makes them rarer, never more of them at once. None of the
-places is in charge: whoever sees a majority of them agree sends the guarded switch, and the guard
-lets one win.
+Each node has its own probe task, so a timeout delays no other. The rest runs in sequential rounds,
+so a slow etcd never piles up requests. Coordinators have no leader: any that sees a majority sends
+the guarded transaction, and only one succeeds.
 
-While all is well only the leader is asked often. As soon as nobody serves, or the leader is late
-with its answer, all nodes of its site are, a round begins, and rounds follow one another faster.
+Normally only the leader is probed often. When it is unavailable or slow, all nodes of its site are,
+and rounds become more frequent.
 """
 
 from __future__ import annotations
@@ -37,24 +36,23 @@ from coordinator.site_switch import switch
 from coordinator.transactions import seen_in_outcome
 
 REPORT_MS: Final = 300
-"""How often a round begins while something is wrong, unless etcd takes longer."""
+"""Interval between rounds while a fault is suspected, unless etcd takes longer."""
 
 HEALTHY_REPORT_MS: Final = 1000
-"""How often while all is well."""
+"""Interval between rounds while the cluster is healthy."""
 
 FOLLOWER_PROBE_MS: Final = 3000
-"""How often nodes are asked then that do not serve."""
+"""Probe interval for non-leaders while the cluster is healthy."""
 
 CLOCK_POLL_MS: Final = 50
-"""How often it is made sure, while something is wrong, that this process gets to hear anything;
-half as often while all is well: of a longer time between two looks no more than that counts."""
+"""How often the `AwakeClock` is read during a suspected fault; otherwise half as often."""
 
 
 class Monitor:
-    """One coordinator. `run` it once, on the loop it was made on.
+    """A coordinator's main loop: probes the nodes, reports to etcd and triggers site failover.
 
-    `log` is `Journal.say`; `dial` connects to a node's port for terminals; `stamp` makes a new one
-    each time.
+    Call `run` once, on the event loop that created it. `log` is `Journal.say`, and `dial` connects
+    to a node's payment port.
     """
 
     def __init__(
@@ -93,7 +91,7 @@ class Monitor:
         self._paused = False
 
     async def run(self) -> None:
-        """Look, report and act until cancelled. Raises only what is a defect."""
+        """Probe, report and act until cancelled. Any exception is a bug."""
         async with asyncio.TaskGroup() as tasks:
             for node in self._settings.nodes:
                 tasks.create_task(self._watch(node))
@@ -101,7 +99,7 @@ class Monitor:
             tasks.create_task(self._stay_awake())
 
     async def _watch(self, node: MonitoredNode) -> None:
-        """Ask one node again and again."""
+        """Probe one node repeatedly."""
 
         def late(answer: ProbeResult) -> None:
             now_ms = self._awake.now_ms()
@@ -128,12 +126,12 @@ class Monitor:
             await probe.close()
 
     def _weigh(self) -> None:
-        """Is something wrong, as far as is known?"""
+        """Adjust the probe and health-check rates to the current state."""
         self._warn(not self._health.served or self._away_since_ms is not None)
         self._registry.watch_closely(self._trouble.is_set())
 
     def _warn(self, trouble: bool) -> None:
-        """Look often, or no longer: at the site that should serve."""
+        """Turn frequent probing of the active site on or off."""
         for site, often in ((None, self._trouble), *self._asked_often.items()):
             if trouble and site in (None, self._health.active_site):
                 often.set()
@@ -141,7 +139,7 @@ class Monitor:
                 often.clear()
 
     async def _stay_awake(self) -> None:
-        """Notice time that this process did not get; and a complaint, as soon as there is one."""
+        """Poll the pause-aware clock, and start a round as soon as an outage is detected."""
         while True:
             begun_ms, now_ms = _now_ms(), self._awake.now_ms()
             if self._trouble.is_set() and not self._complained and self._configuration is not None:
@@ -164,7 +162,7 @@ class Monitor:
             await _until(begun_ms + HEALTHY_REPORT_MS, self._trouble)
 
     async def _round(self) -> None:
-        """One report, one look at the others', one judgement. Raises `EtcdRequestError`."""
+        """Publish our report, read the others and act on them. Raises `EtcdRequestError`."""
         keys, own = self._keys, self._keys.report(self._settings.place)
         report = self._report()
         reads = (Get(keys.configuration), Get(keys.leader), Get(keys.pause))
@@ -244,7 +242,7 @@ class Monitor:
     def _note_complaint(
         self, mine: ReportRecord, configuration: Configuration | None, epoch: int
     ) -> None:
-        """Write down when terminals here begin to be served by nobody, and when that ends."""
+        """Record the start and end of an outage as seen from this location."""
         if self._complained:
             if mine.awaited or mine.unserved_ms:
                 return

@@ -1,4 +1,4 @@
-"""Asks a node what a terminal would ask: does it settle just now?"""
+"""Probes whether a node can process payments, with the same inquiry that a terminal sends."""
 
 from __future__ import annotations
 
@@ -30,27 +30,27 @@ _TRANSPORT_CODES: Final = frozenset(
         grpc.StatusCode.CANCELLED,
     }
 )
-"""Statuses that the channel makes up by itself where no node answered."""
+"""Status codes that gRPC generates locally when no node responds."""
 
 
 class ProbeChannel(Protocol):
-    """A connection to the port of a node at which terminals ask; the simulator has its own."""
+    """A coordinator's connection to a node's payment port, real or simulated."""
 
     async def inquire(self, key: str, within_s: float) -> ProbeResult:
         """How the node answers an inquiry for `key`; SILENT after `within_s` seconds."""
 
     async def is_there(self, within_s: float) -> bool:
-        """Does anybody listen on this port? The host's kernel says so, however busy it is."""
+        """Whether the port accepts TCP connections, which it does even if the node is busy."""
 
     async def anew(self) -> None:
-        """Let this connection go, with all that is under way on it, and make another."""
+        """Reconnect, cancelling the calls in flight."""
 
     async def close(self) -> None:
-        """Nothing is asked or heard any more."""
+        """Close the connection."""
 
 
 class GrpcProbeChannel:
-    """The `ProbeChannel` to `endpoint` (`host:port`)."""
+    """Sends health probes over gRPC to the node at `endpoint` (`host:port`)."""
 
     def __init__(self, endpoint: str, tls: Credentials | None = None) -> None:
         self._endpoint = endpoint
@@ -98,7 +98,7 @@ _REACHES: Final = {
 
 
 def classify_failure(code: grpc.StatusCode, details: bytes) -> ProbeResult:
-    """What a failed inquiry says of the node; `details` is a google.rpc.Status, or empty."""
+    """Classify a failed inquiry. `details` is a serialized google.rpc.Status, or empty."""
     info = error_details_pb2.ErrorInfo()
     with suppress(DecodeError):
         any(detail.Unpack(info) for detail in status_pb2.Status.FromString(details).details)
@@ -117,25 +117,23 @@ def _details(problem: grpc.aio.AioRpcError) -> bytes:
 T = TypeVar("T")
 
 UNREACHABLE: Final = ProbeResult(Reach.SILENT, "no connection")
-"""What an inquiry says that no node answered."""
+"""The result of a probe that reached no node."""
 
 LATE_S: Final = 0.1
-"""An answer that takes longer is sought over the other ways, too."""
+"""After this long, a probe is also sent over the other network paths."""
 
 LATENCY_FACTOR: Final = 3.0
-"""Where answers take long, one is late, and at last given up, after so many times as much: a busy
-node that is asked more is busier."""
+"""Timeouts grow to this multiple of recent latency, to avoid adding load to a busy node."""
 
 _STUCK: Final = 4
-"""After so many probes without an answer in time the connection is made anew: TCP may wait many
-seconds before it tries a healed path again."""
+"""Consecutive timeouts before reconnecting. TCP can take many seconds to retry a restored path."""
 
 _LATE: Final = 4
-"""An inquiry is given up for good after so many deadlines."""
+"""An inquiry is cancelled after this many probe deadlines."""
 
 
 class _Path(msgspec.Struct):
-    """One line to the node, and what is known of it."""
+    """The probe state of one network path to a node."""
 
     line: ProbeChannel
     newest: int = 0  # the newest inquiry over it that came to an end
@@ -143,11 +141,10 @@ class _Path(msgspec.Struct):
 
 
 class Probe:
-    """Asks the node at the other end of `lines` as a terminal would, over the one that brought the
-    last answer, and closes them at the end.
+    """Health-checks one node, with hedged requests over its network paths.
 
-    Where that one is late, all are asked, and the first answer counts, whichever way it comes.
-    `late` hears answers that come after `ask` has called the node silent.
+    It uses the path that responded last. If that is slow, it tries all paths and takes the first
+    response. `late` receives responses that arrive after `ask` has timed out.
     """
 
     def __init__(
@@ -173,11 +170,11 @@ class Probe:
         return self._patience_s(self._least_s)
 
     def _patience_s(self, least_s: float) -> float:
-        """So long, or longer where answers take long."""
+        """A timeout of at least `least_s`, scaled to recent latency."""
         return max(least_s, min(LATENCY_FACTOR * self.usual_s, _LATE * self._least_s))
 
     async def ask(self) -> ProbeResult:
-        """How the node answers now; within the deadline, or a little later. Never raises."""
+        """Probe the node, in about one deadline at most. Never raises."""
         self._asked += 1
         first = self._in_use
         asked = [self._begin(self._ask_over(first, self._asked))]
@@ -194,7 +191,7 @@ class Probe:
         return answer
 
     async def close(self) -> None:
-        """Close the lines; nothing is heard any more."""
+        """Cancel all probes and close the channels."""
         for task in tuple(self._tasks):
             task.cancel()
         for path in self._paths:

@@ -1,4 +1,4 @@
-"""What a coordinator is told at start: where it stands, whom it watches, when it may act."""
+"""A coordinator's settings file: its location, the nodes to probe and the failover policy."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from coordinator.settings import Positive, SettingsError, read
 
 
 class Mode(StrEnum):
-    """What coordinators do when two of three places agree that the active site serves nobody."""
+    """What coordinators do when a majority finds the active site unavailable."""
 
     AUTOMATIC = "automatic"
     MANUAL = "manual"  # they propose the switch to the operator
@@ -20,9 +20,9 @@ class Mode(StrEnum):
 
 
 class Switching(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """When a site is switched. All times in milliseconds.
+    """The mode and timeouts of site failover, in milliseconds.
 
-    `agree_ms`: how long the active site must have served no terminal, as seen from two places.
+    `agree_ms` is how long the active site must be unavailable from two locations.
     """
 
     mode: Mode = Mode.AUTOMATIC
@@ -33,10 +33,10 @@ class Switching(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class MonitoredNode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A node to probe: `terminals` is where it settles.
+    """A node that a coordinator probes at its payment address, `terminals`.
 
-    `paths`: more IP addresses of its host, each reached over a network switch of its own; the port
-    is the same there.
+    `paths` lists the host's other IP addresses, each behind its own network switch, with the same
+    port.
     """
 
     node: str
@@ -46,7 +46,7 @@ class MonitoredNode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class CoordinatorSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One coordinator's settings. `place`: with what it fails (a site's name), or the witness."""
+    """One coordinator's settings. `place` is its failure domain: a site or the witness."""
 
     cluster: str
     name: str

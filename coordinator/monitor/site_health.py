@@ -1,4 +1,4 @@
-"""What this place has seen of the nodes, and what the other places report. Pure."""
+"""Tracks a coordinator's own probe results and the other coordinators' reports. No I/O."""
 
 from __future__ import annotations
 
@@ -11,23 +11,25 @@ from coordinator.records import NodeSight, Reach, ReportRecord, View
 
 
 class ProbeResult(msgspec.Struct, frozen=True):
-    """How a node answered a probe, and its words for it."""
+    """The result of probing a node, with the reason that it gave."""
 
     reach: Reach
     reason: str = ""
 
 
 class _NodeState(msgspec.Struct):
+    """A node's latest probe result and how long it has applied."""
+
     site: str
     answer: ProbeResult
     for_ms: float = 0.0
 
 
 class SiteHealth:
-    """How the active site does, as seen from one place that probes `nodes` (name to site).
+    """Tracks the active site's availability as seen from one coordinator.
 
-    `agree_ms`: a site that served nobody for so long and is then not the active one any more has
-    failed over; a planned switch takes less.
+    `nodes` maps node names to sites. A site change after at least `agree_ms` of downtime counts as
+    a failover; a planned switchover is faster.
     """
 
     def __init__(self, nodes: Mapping[str, str], agree_ms: float, now_ms: float) -> None:
@@ -44,16 +46,16 @@ class SiteHealth:
 
     @property
     def served(self) -> bool:
-        """Does anybody in the active site serve terminals, as far as is known?"""
+        """Whether any node of the active site is known to be serving."""
         return any(map(self.serves, self._nodes))
 
     def serves(self, node: str) -> bool:
-        """Does this one, in the active site?"""
+        """Whether this node is serving and in the active site."""
         seen = self._nodes[node]
         return seen.site == self.active_site and seen.answer.reach is Reach.SERVES
 
     def configured(self, revision: int, active_site: str, now_ms: float) -> None:
-        """etcd has this configuration. Another active site begins with a clean slate."""
+        """Record the current configuration. A new active site resets the downtime."""
         self._advance(now_ms)
         self._revision = revision
         if active_site != self.active_site:
@@ -64,9 +66,9 @@ class SiteHealth:
             self._awaited = not self.served
 
     def saw(self, node: str, answer: ProbeResult, asked_ms: float, now_ms: float) -> None:
-        """A probe of `node`, begun at `asked_ms`, ended now.
+        """Record the result of a probe that started at `asked_ms`.
 
-        One that ended badly counts from its beginning, or from the last good answer.
+        Downtime counts from the start of the failed probe or the last success, whichever is later.
         """
         self._advance(now_ms)
         took_ms = now_ms - asked_ms
@@ -84,7 +86,7 @@ class SiteHealth:
             self._unserved_ms = min(took_ms, now_ms - self._served_at_ms)
 
     def view(self, now_ms: float) -> View:
-        """The picture now."""
+        """A snapshot of the current state."""
         self._advance(now_ms)
         return View(
             revision=self._revision,
@@ -109,14 +111,17 @@ class SiteHealth:
 
 
 class AgedReport(msgspec.Struct, frozen=True):
-    """A report, and the milliseconds since it last changed; None: nobody saw it change."""
+    """A coordinator's report and the time since it changed; None if no change was observed."""
 
     report: ReportRecord
     age_ms: float | None
 
 
 class ReportTracker:
-    """The reports under one prefix. `fresh_ms`: after so long a look away nothing is known."""
+    """Measures the age of coordinators' reports by the local clock.
+
+    A change first seen after more than `fresh_ms` without polling has an unknown age.
+    """
 
     def __init__(self, fresh_ms: float) -> None:
         self._fresh_ms = fresh_ms

@@ -1,0 +1,1 @@
+"""The deterministic ledger: request validation, payment rules, tables and audits. No I/O."""

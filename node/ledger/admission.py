@@ -1,4 +1,4 @@
-"""What is refused before the log: a key used twice, a wrong original, a service not offered."""
+"""Checks before logging: replays, reused keys, invalid originals and unavailable services."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ from node.ledger.tables import (
 
 
 class RefusalKind(enum.StrEnum):
-    """What is wrong, against what the committed ledger says, or what this site offers.
+    """The reasons for rejecting a well-formed request without logging it.
 
     KEY_REUSED is ALREADY_EXISTS, ORIGINAL_NOT_FOUND is NOT_FOUND, SERVICE_NOT_OFFERED and
     SERVICE_RESTRICTED are FAILED_PRECONDITION in gRPC; all others are bad input, INVALID_ARGUMENT.
@@ -69,8 +69,7 @@ MAY_CHANGE: Final = frozenset(
         RefusalKind.AMOUNT_DIFFERS,
     }
 )
-"""What may be otherwise once a command that is under way has been applied: the original is there
-then, or captured. The others are for good."""
+"""Rejections that a command in flight could invalidate, by creating or changing the original."""
 
 DECLINE_CODE: Final[dict[RefusalKind, str]] = {
     RefusalKind.KEY_REUSED: KEY_REUSED,
@@ -90,13 +89,13 @@ _REFUSAL_CODE: Final[dict[RefusalKind, str]] = {
     RefusalKind.SERVICE_NOT_OFFERED: NOT_OFFERED,
     RefusalKind.SERVICE_RESTRICTED: NOT_OFFERED,
 }
-"""What a terminal hears when it is refused; every other kind is bad input."""
+"""Response codes for rejections; the default is `BAD_INPUT`."""
 
 
 class Refusal(msgspec.Struct, frozen=True):
-    """One refusal: `field` as in proto/settlement.proto.
+    """A request's rejection, which unlike a decline is not stored in the ledger.
 
-    `facts`: names and values that a program may look for, beside the message for people.
+    `field` is named as in proto/settlement.proto. `facts` holds machine-readable details.
     """
 
     kind: RefusalKind
@@ -106,7 +105,7 @@ class Refusal(msgspec.Struct, frozen=True):
 
     @property
     def response_code(self) -> str:
-        """What the terminal hears, ISO 8583 field 39."""
+        """The ISO 8583 response code (field 39)."""
         return _REFUSAL_CODE.get(self.kind, BAD_INPUT)
 
 
@@ -138,10 +137,10 @@ _REVERSIBLE_CLASSES: Final = (".0100", ".0200")
 def examine_original(
     command: Command, original: Record | None, log_format: int = newest_format()
 ) -> Refusal | None:
-    """What is wrong with `command` acting on `original`; None when nothing is.
+    """Check a follow-up command against its original; return None if it is valid.
 
-    The command's type is one that names an original and is allowed for its service. Whether an
-    authorisation has expired is not judged here: it depends on the entry's stamp.
+    The command's type must refer to an original and be allowed for its service. Expiry is not
+    checked here, because it depends on the entry's timestamp.
     """
     if original is None:
         return _examine_absent(command)
@@ -152,7 +151,7 @@ def examine_original(
 
 
 def charges_nothing(original: Record) -> bool:
-    """Whether it is at its end, and nobody pays for it: a reversal of it has nothing to do."""
+    """Whether the transaction ended without a charge, so that reversing it is a no-op."""
     return original.state in _CHARGES_NOTHING
 
 
@@ -167,7 +166,7 @@ def _examine_absent(command: Command) -> Refusal | None:
 
 
 def examine_identity(command: Command, original: Record, log_format: int) -> Refusal | None:
-    """What is wrong with `command` being of `original`, whatever became of that."""
+    """Check that `command` may refer to `original`, regardless of its state."""
     if original.merchant != command.merchant and command.type != Type.ADVICE:
         return _not_found(command)
     if not original.type:  # a tombstone
@@ -200,7 +199,7 @@ def examine_identity(command: Command, original: Record, log_format: int) -> Ref
 
 
 def _examine_offer(stated: Dcc | None, offered: Dcc | None, log_format: int) -> Refusal | None:
-    """The holder has agreed to one currency and one rate: every act is in them."""
+    """Check that a DCC follow-up uses the currency and rate that the cardholder accepted."""
     if stated is None or offered is None:
         return None
     if stated.card_currency != offered.card_currency:
@@ -285,19 +284,18 @@ def _not_found(command: Command) -> Refusal:
 
 
 def wrong_state(original: Record) -> Refusal:
-    """What is said where the original cannot be acted upon any more, or not yet."""
+    """The rejection for an original whose state does not allow the command."""
     return Refusal(
         RefusalKind.WRONG_STATE, "original_key", f"the original is {State(original.state).name}"
     )
 
 
 def admit(storage: LedgerStorage, commands: Sequence[Command]) -> list[Receipt | Refusal | None]:
-    """One answer a command, in order; one `get` for all.
+    """Check commands against the ledger with one read, and return a result for each.
 
-    A `Receipt`: the key is settled, this is its first answer (`replayed` set). A `Refusal`: it
-    cannot be, nothing of it goes in the log. None: propose it; apply judges again, and there it is
-    final. Only apply checks funds, coupons, receipts, terminal ownership, test tokens and expiry;
-    it stores a decline.
+    A `Receipt` is a replay, a `Refusal` is not logged, and None means that the command should be
+    proposed. Apply checks again and is final. Only apply checks funds, coupons, receipts, terminal
+    ownership, test tokens and expiry; it stores a decline.
     """
     keys = {command.key for command in commands}
     keys.update(command.original_key for command in commands if command.original_key)
@@ -329,7 +327,7 @@ def _admit(command: Command, records: dict[str, bytes]) -> Receipt | Refusal | N
 
 _WITHOUT_SERVICE: Final = frozenset({Type.CLOSE, Type.ORDER})
 ALWAYS: Final = frozenset({Type.REVERSAL, Type.ADVICE, Type.ORDER, Type.CLOSE})
-"""Types that are taken also where their service is not offered: what is begun can be ended."""
+"""Types accepted even for an unavailable service, so that open transactions can finish."""
 
 Answer = Receipt | Refusal | None
 Admit = Callable[[Sequence[Command]], list[Answer]]
@@ -356,10 +354,7 @@ def supported_only(log_format: Callable[[], int], admit: Admit) -> Admit:
 
 
 def offered_only(site: str, services: Sequence[str], admit: Admit) -> Admit:
-    """`admit` for a node of `site`, which offers only `services` (names of `Service`; none: all).
-
-    Asked only while this node leads, and so while its site is the one that settles.
-    """
+    """Wrap `admit` to reject services that `site` does not offer; no `services` means all."""
     if not services:
         return admit
     refusals = _refusals(site, {Service[name] for name in services})

@@ -1,4 +1,4 @@
-"""Applying a log entry to the ledger; daily closes (日計); what inquiries read."""
+"""Applies log entries to the ledger, including daily closes (日計), and serves ledger reads."""
 
 from __future__ import annotations
 
@@ -32,17 +32,14 @@ from node.ledger.tables import (
 
 
 def open_totals(till: TerminalTotals, service: int) -> tuple[ServiceTotal, ...]:
-    """What a terminal has open, in order of service.
-
-    One service: its total, also when nothing was done. `service` 0, all: those with any act.
-    """
+    """A terminal's open totals for one service, or for all that have activity if `service` is 0."""
     if service:
         return (till.get(service, OpenTotal(service)).total(),)
     return tuple(till[number].total() for number in sorted(till) if till[number].count)
 
 
 def agree(totals: tuple[ServiceTotal, ...], expected: tuple[ServiceTotal, ...]) -> bool:
-    """Whether both say the same; a service that is not named counts as nothing done."""
+    """Whether two sets of totals match, treating a missing service as zero."""
     ours = {total.service: total for total in totals if total != ServiceTotal(total.service)}
     theirs = {total.service: total for total in expected if total != ServiceTotal(total.service)}
     return ours == theirs
@@ -74,7 +71,7 @@ def close(ledger: WorkingSet, command: Command, approval_code: str) -> Receipt:
 
 
 def apply_control(ledger: WorkingSet, command: Command) -> Receipt:
-    """Take an order of the centre, which the leader has checked; one without text is a mark."""
+    """Apply a control command: new service windows or, without a memo, a time marker."""
     ledger.windows = command.memo or ledger.windows
     receipt = _receipt(ledger, command, Outcome.APPROVED, "", (), ())
     ledger.keep(Record(receipt, "", 0, command.type, int(State.DONE), 0))
@@ -142,7 +139,7 @@ def apply_payload(storage: LedgerStorage, index: int, payload: bytes) -> tuple[R
 
 
 def approval_code(index: int, position: int) -> str:
-    """Six digits that look drawn by lot, from a command's place in the log (ISO 8583 field 38)."""
+    """Derive a random-looking six-digit code from the log position (ISO 8583 field 38)."""
     return f"{(index * 4096 + position) * 736_339 % 1_000_000:06d}"
 
 
@@ -234,7 +231,7 @@ def inquire(storage: LedgerStorage, key: str) -> Record | None:
 
 
 class Interim(msgspec.Struct, frozen=True):
-    """A terminal's totals since its last close, of all that was settled up to `index`.
+    """A terminal's totals since its last close, as of log entry `index`.
 
     `as_of_ms` is the leader's time of the newest settlement, or earlier where a snapshot was
     installed since. `merchant` owns the totals; it is empty if the ledger does not record that.

@@ -1,4 +1,4 @@
-"""Does the ledger add up? Digests to compare replicas, and sums to compare one with itself."""
+"""Ledger consistency checks, and digests for comparing replicas."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from node.ledger.tables import (
 from node.ledger.windows import decode_windows
 
 PROBLEMS_MAX: Final = 100
-"""Enough to see what is wrong; a ledger spoilt throughout would fill the memory with the rest."""
+"""Limits the memory used to report on a badly corrupted ledger."""
 
 _UNDOES: Final = frozenset({Type.VOID, Type.CANCEL, Type.REVERSAL, Type.ADVICE})
 _UNDONE: Final = frozenset({State.VOIDED, State.REVERSED, State.NOT_DONE})
@@ -50,7 +50,7 @@ _Place = tuple[str, int, int]
 
 
 class FollowUpSums(msgspec.Struct, array_like=True):
-    """What approved acts did to one transaction."""
+    """The sums of the approved captures, refunds and cancellations of one transaction."""
 
     captured_minor: int = 0
     refunded_minor: int = 0
@@ -59,7 +59,10 @@ class FollowUpSums(msgspec.Struct, array_like=True):
 
 
 class AuditSums(msgspec.Struct):
-    """Sums from the records alone. A place is terminal, service and close number."""
+    """Totals and balances recomputed from the records, and the problems found.
+
+    `sums` is keyed by terminal, service and close number.
+    """
 
     sums: dict[_Place, ServiceTotal] = msgspec.field(default_factory=dict)
     acts: dict[str, FollowUpSums] = msgspec.field(default_factory=dict)
@@ -76,7 +79,7 @@ class AuditSums(msgspec.Struct):
 
 
 def verify(storage: LedgerStorage) -> list[str]:
-    """Everything that does not add up, in words; empty when all does.
+    """Check the ledger's internal consistency and return the problems found.
 
     Checked: each record stands under its own key; refunds are within what was captured, and one
     void or reversal at most undid it; every act is in exactly one close or open line, and each
@@ -168,7 +171,7 @@ def _add_record(books: AuditSums, place: _Place, record: Record) -> None:
 
 
 def check_record(books: AuditSums, key: str, record: Record) -> None:
-    """One record against the acts on it, which are then struck from the list."""
+    """Check a record against its follow-ups, and remove those from `books`."""
     acts = books.acts.pop(key, FollowUpSums())
     if record.type not in BEGINS or record.receipt.outcome != Outcome.APPROVED:
         if acts.captured_minor or acts.refunded_minor or acts.undone > (not record.type):
@@ -318,10 +321,10 @@ def rederive(
 
 
 def unlogged(storage: LedgerStorage, index: int, entries: Iterable[tuple[int, bytes]]) -> list[str]:
-    """Where the records made after entry `index` are not what `entries`, all after it, say; empty
-    when all are. For a log whose beginning was pruned: it cannot make the ledger again.
+    """Compare the records created after `index` with `entries`, and return the differences.
 
-    The rest of the ledger is held against the records by `verify`. Raises as `rederive`.
+    Used for a pruned log, which cannot be replayed. `verify` checks the other tables against the
+    records. Raises `PayloadError`.
     """
     problems: list[str] = []
     logged: set[str] = set()

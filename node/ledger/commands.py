@@ -1,4 +1,4 @@
-"""What goes into the log and what comes out: commands, receipts, and their bytes.
+"""Commands, receipts and the encoding of log entries.
 
 A batch of commands is encoded once, by the leader, with the time it stamped (C3); every replica
 decodes the same bytes and reaches the same receipts. MessagePack arrays: small, and both ways in C.
@@ -50,8 +50,10 @@ class Service(enum.IntEnum):
 
 
 class Type(enum.IntEnum):
-    """Transaction types; 1 to 12 as in proto/settlement.proto, CLOSE is a request of its own, and
-    ORDER is the centre's, never a terminal's (node/ledger/windows.py)."""
+    """Transaction types; 1 to 12 as in proto/settlement.proto.
+
+    CLOSE has its own RPC. ORDER is an internal control command (node/ledger/windows.py).
+    """
 
     AUTHORISE = 1
     CAPTURE = 2
@@ -70,7 +72,7 @@ class Type(enum.IntEnum):
 
 
 class CardWrite(enum.IntEnum):
-    """What an e-money terminal knows of the card write; UNKNOWN is 処理未了."""
+    """The result of an e-money terminal's write to the card; UNKNOWN is 処理未了."""
 
     NONE = 0
     UNKNOWN = 1
@@ -79,7 +81,7 @@ class CardWrite(enum.IntEnum):
 
 
 class Outcome(enum.IntEnum):
-    """What a stored answer says; numbers as in proto/settlement.proto."""
+    """The result of a logged command; numbers as in proto/settlement.proto."""
 
     APPROVED = 1
     DECLINED = 2
@@ -87,7 +89,7 @@ class Outcome(enum.IntEnum):
 
 
 class State(enum.IntEnum):
-    """Where a transaction stands; numbers as in proto/settlement.proto."""
+    """A transaction's lifecycle state; numbers as in proto/settlement.proto."""
 
     AUTHORISED = 1
     CAPTURED = 2
@@ -102,7 +104,10 @@ class State(enum.IntEnum):
 
 
 class Dcc(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The holder's side of a DCC payment. `rate` is decimal text, card currency per JPY."""
+    """The cardholder's amount and currency in a dynamic currency conversion (DCC) payment.
+
+    `rate` is a decimal string, in card currency per JPY.
+    """
 
     card_amount_minor: int
     card_currency: str
@@ -120,7 +125,7 @@ class ServiceTotal(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Command(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One checked request. `service` 0 is "all services", for CLOSE only.
+    """A validated request as stored in the log. For CLOSE, `service` 0 means all services.
 
     `expected` is a CLOSE's own totals; None when the terminal sent none.
     """
@@ -146,7 +151,7 @@ class Command(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Receipt(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The stored answer to a command. `totals` are a CLOSE's own."""
+    """The stored response to a command, replayed on retries. Only a CLOSE has `totals`."""
 
     key: str
     fingerprint: bytes

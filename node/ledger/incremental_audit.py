@@ -41,8 +41,11 @@ class SumStorage(Protocol):
 
 
 class ServiceSums(msgspec.Struct):
-    """Sums over all audited records: `totals` as `audit.totals` returns them, and by service the
-    amount that is captured and neither undone nor refunded."""
+    """Per-service running sums over all audited records.
+
+    `totals` is as in `audit.totals`. `live_minor` is the amount captured and neither undone nor
+    refunded.
+    """
 
     totals: dict[str, dict[str, int]] = msgspec.field(
         default_factory=lambda: audit.totals(tables.MemoryStorage())
@@ -58,7 +61,7 @@ class _Original(msgspec.Struct, array_like=True):
 
 
 class _Sums(Generic[T]):
-    """One kind of running sum, decoded."""
+    """Typed access to one kind of running sum in the audit checkpoint."""
 
     def __init__(self, storage: SumStorage, kind: str, shape: type[T]) -> None:
         self._storage, self._kind, self._shape = storage, kind, shape
@@ -80,7 +83,9 @@ class _Sums(Generic[T]):
 
 
 class IncrementalAudit:
-    """Call `add` with the rows inserted since the previous audit, in any order, then `check`.
+    """Checks the ledger rows that changed since the previous audit.
+
+    Call `add` with the inserted rows, in any order, then `check`.
 
     Updates `storage` and `sums`. Discard those updates if there are problems, so that the next
     audit reports them again. Memory use is bounded by the size of one batch.

@@ -1,4 +1,4 @@
-"""What a rule decides about one command."""
+"""The business rules for each transaction type."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ from node.ledger.validation import part
 
 
 class Verdict(msgspec.Struct, frozen=True, gc=False):
-    """What becomes of a command: what it did, or why it is declined.
+    """The result of a payment rule: a command's effect, or the reason for declining it.
 
-    `close_number` 0: no value moved. `dcc`: the holder's side. `code`: ISO 8583 field 39; a decline
-    says `reason`, and the balance where one is kept.
+    `close_number` is 0 if no value moved. `code` is ISO 8583 field 39. A decline includes the
+    balance if the service keeps one.
     """
 
     state: int
@@ -55,7 +55,7 @@ class Verdict(msgspec.Struct, frozen=True, gc=False):
 
 
 def declined(code: str, reason: str, balance_minor: int | None = None) -> Verdict:
-    """The verdict on a command that does nothing."""
+    """Build the verdict for a declined command."""
     return Verdict(_DECLINED, balance_minor=balance_minor, code=code, reason=reason)
 
 
@@ -74,7 +74,7 @@ _SIGN: Final[dict[int, int]] = {Type.SALE: -1, Type.REDEEM: -1, Type.TOP_UP: 1, 
 
 
 def begin(ledger: WorkingSet, command: Command) -> Verdict:
-    """SALE, TOP_UP, REDEEM, and EARN in time: captured at once."""
+    """SALE, TOP_UP, REDEEM and a valid EARN: capture the amount immediately."""
     if command.card_token.endswith(TEST_ENDINGS):
         return _test_decline(command)
     amount = command.amount_minor
@@ -131,7 +131,7 @@ def authorise(ledger: WorkingSet, command: Command) -> Verdict:
 
 
 def balance(ledger: WorkingSet, command: Command) -> Verdict:
-    """BALANCE: what the account holds; one never used holds 0."""
+    """BALANCE: return the account's balance, which is 0 for a new account."""
     if command.card_token.endswith(TEST_ENDINGS):
         return _test_decline(command)
     account = ledger.account(command.service, command.card_token)
@@ -139,7 +139,7 @@ def balance(ledger: WorkingSet, command: Command) -> Verdict:
 
 
 def capture(ledger: WorkingSet, command: Command) -> Verdict:
-    """CAPTURE: once, up to what was authorised; the rest is let go."""
+    """CAPTURE: once, up to the authorised amount; the remainder is released."""
     original = _original(ledger, command)
     if isinstance(original, Verdict):
         return original
@@ -162,7 +162,7 @@ def capture(ledger: WorkingSet, command: Command) -> Verdict:
 
 
 def void(ledger: WorkingSet, command: Command) -> Verdict:
-    """VOID, and CANCEL of points and coupons: the whole, once."""
+    """VOID, or CANCEL for points and coupons: undo the full amount, once."""
     original = _original(ledger, command)
     if isinstance(original, Verdict):
         return original
@@ -200,8 +200,9 @@ def refund(ledger: WorkingSet, command: Command) -> Verdict:
 
 
 def reverse(ledger: WorkingSet, command: Command) -> Verdict:
-    """REVERSAL: the original charges nothing, whatever became of it; one that was refunded is for
-    people to look at. Not here yet: a tombstone will refuse it when it comes.
+    """REVERSAL: ensure that the original charges nothing.
+
+    If it has not arrived, a tombstone declines it later. A refunded original needs manual review.
     """
     original = ledger.records.get(command.original_key)
     old = ledger.log_format < 3
@@ -224,10 +225,10 @@ def reverse(ledger: WorkingSet, command: Command) -> Verdict:
 
 
 def advise(ledger: WorkingSet, command: Command) -> Verdict:
-    """ADVICE: what became of the card write.
+    """ADVICE: record the result of an e-money card write.
 
-    UNKNOWN (処理未了) leaves the value where it is until somebody knows; WRITTEN confirms it;
-    NOT_WRITTEN takes it back, in the books of the terminal that began it.
+    UNKNOWN (処理未了) leaves the value unchanged, WRITTEN confirms it, and NOT_WRITTEN undoes it
+    in the totals of the original's terminal.
     """
     original = _original(ledger, command)
     if isinstance(original, Verdict):
@@ -309,7 +310,7 @@ def _original(ledger: WorkingSet, command: Command) -> Record | Verdict:
 
 
 def _expire(ledger: WorkingSet, original: Record) -> bool:
-    """Whether the authorisation has run out by the entry's stamp; if so, it is written down."""
+    """Whether the authorisation has expired by the entry's timestamp; if so, store that."""
     if ledger.stamp_ms - original.receipt.settled_at_ms < AUTHORISATION_LIFE_MS:
         return False
     ledger.keep(_replace(original, state=int(State.EXPIRED)))

@@ -1,4 +1,4 @@
-"""What each service allows, and the response codes and words for what it does not."""
+"""Each service's transaction types, limits, response codes and fallback instructions."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ PAIRS: Final = frozenset(
 """The same as pairs of numbers."""
 
 BEGINS: Final = frozenset({Type.AUTHORISE, Type.SALE, Type.TOP_UP, Type.EARN, Type.REDEEM})
-"""Types that begin a transaction with a life of its own: it can be undone, refunded or captured."""
+"""Types that start a transaction, which can later be captured, refunded or undone."""
 
 NAMES_ORIGINAL: Final = frozenset(
     {Type.CAPTURE, Type.VOID, Type.REFUND, Type.REVERSAL, Type.CANCEL, Type.ADVICE}

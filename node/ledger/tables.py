@@ -13,7 +13,7 @@ from node.ledger.services import KEEPS_ACCOUNT
 
 
 class Table(enum.StrEnum):
-    """What the ledger keeps.
+    """The names of the ledger's tables.
 
     RECORD: one row an idempotency key. BALANCE: one row an account or coupon. TOTAL: one row a
     terminal, what is open since its last closes. CLOSING: one row a close of a service. WINDOWS:
@@ -35,7 +35,7 @@ class Table(enum.StrEnum):
 
 
 class LedgerStorage(Protocol):
-    """Rows of the ledger. Reads see the puts made before them in the same transaction."""
+    """Key-value access to the ledger's tables. Reads see earlier writes in the transaction."""
 
     def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
         """The rows that exist among `keys`; a missing key is absent from the answer."""
@@ -51,14 +51,12 @@ class LedgerStorage(Protocol):
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Table RECORD: what became of one idempotency key, and what may still be done with it.
+    """The ledger row for one idempotency key: its receipt and the transaction's current state.
 
-    `receipt` is the first answer, word for word; `state` is where the transaction stands now.
-    `amount_minor` is what the act moved or held. `close_number` is the close of the booking
-    terminal and service that the act counts in, 0 where no value moved: so it is in exactly one.
-    `dcc` is the holder's side of the act, made by the centre where there is an original.
-    `type` 0 and an empty fingerprint in the receipt: a tombstone, left by a reversal that came
-    before its original.
+    `receipt` is the original response. `amount_minor` is the amount moved or held. `close_number`
+    identifies the one close that includes it, or is 0 if no value moved. For a follow-up, `dcc` is
+    computed from the original. A record with `type` 0 and an empty fingerprint is a tombstone, left
+    by a reversal that arrived before its original.
     """
 
     receipt: Receipt
@@ -85,7 +83,7 @@ class Account(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class OpenTotal(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One service of a terminal, open since its last close. `close_number`: the next close's."""
+    """A terminal's running totals for one service, to be included in close `close_number`."""
 
     service: int
     close_number: int = 1
@@ -95,18 +93,18 @@ class OpenTotal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     refunded_minor: int = 0
 
     def total(self) -> ServiceTotal:
-        """The same sums, as a terminal hears them."""
+        """The sums as reported to a terminal."""
         return ServiceTotal(
             self.service, self.count, self.captured_minor, self.voided_minor, self.refunded_minor
         )
 
 
 TerminalTotals = dict[int, OpenTotal]
-"""Table TOTAL: the lines of one terminal, by service."""
+"""Table TOTAL: a terminal's open totals, by service."""
 
 
 class Closing(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Table CLOSING: one service's totals as the close `key` took them."""
+    """The ledger row with one service's final totals at a terminal's daily close."""
 
     terminal: str
     close_number: int
@@ -167,7 +165,7 @@ def replay_receipt(record: Record, fingerprint: bytes) -> Receipt | None:
 
 
 class MemoryStorage:
-    """`LedgerStorage` over one dictionary a table."""
+    """In-memory ledger storage, with one dictionary per table."""
 
     def __init__(self, rows: LedgerStorage | None = None) -> None:
         """Empty, or a copy of everything in `rows`."""
@@ -197,10 +195,10 @@ def read_texts(storage: LedgerStorage, table: Table, keys: Collection[str]) -> d
 
 
 class WorkingSet:
-    """Rows under change while a batch is applied; a command sees what those before it did.
+    """Caches the ledger rows that one batch reads and changes, until `write`.
 
-    `stamp_ms`, `log_format` and `index` are the entry's; `rrn` is the reference of the command now
-    at work.
+    Each command sees the changes of earlier ones. `stamp_ms`, `log_format` and `index` are the
+    entry's; `rrn` is the current command's retrieval reference number.
     """
 
     def __init__(self, storage: LedgerStorage, batch: Batch, index: int) -> None:
@@ -251,7 +249,7 @@ class WorkingSet:
         self._changed_records.add(key)
 
     def till(self, terminal: str) -> TerminalTotals:
-        """The open lines of a terminal."""
+        """A terminal's open totals."""
         till = self._tills.get(terminal)
         if till is None:
             till = self._tills[terminal] = {}

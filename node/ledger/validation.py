@@ -1,4 +1,4 @@
-"""What a request must look like, before anything is looked up."""
+"""Stateless validation of request fields."""
 
 from __future__ import annotations
 
@@ -114,11 +114,11 @@ def dcc_problem(amount_minor: int, dcc: Dcc) -> tuple[str, str] | None:
 
 
 def part(dcc: Dcc | None, whole_minor: int, before_minor: int, amount_minor: int) -> Dcc | None:
-    """The holder's side of an act for `amount_minor` of the `whole_minor` JPY that were paid as
-    `dcc` says, after others for `before_minor`.
+    """The cardholder's share of a partial DCC capture or refund.
 
-    The first n JPY are n / `whole_minor` of the card amount, rounded down; an act is what it adds
-    to those before it. So parts never make more than the whole, and all of them make exactly it.
+    The first n of `whole_minor` JPY map to the same fraction of the card amount, rounded down. A
+    follow-up gets the increase from `before_minor`, so the parts never exceed the whole and finally
+    add up to it exactly.
     """
     if dcc is None:
         return None
@@ -136,7 +136,7 @@ SEARCHED_CHARACTERS: Final = 64
 
 
 class FieldProblem(NamedTuple):
-    """One field at fault, and what it should be."""
+    """An invalid request field and a description of the expected value."""
 
     field: str
     description: str
@@ -149,7 +149,7 @@ _TOKEN: Final = re.compile(r"[A-Z0-9a-z_-]{4,64}").fullmatch
 _MADE_TOKEN: Final = re.compile(
     r"[0-9A-Fa-f]{8}(?:-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12}|[0-9A-Fa-f]{64}"
 ).fullmatch
-"""A UUID, or a hash of 256 bits: their digits are chance. 32 could be those of a card's track 2."""
+"""UUIDs and 256-bit hashes are exempt from the card number check. 32 digits could be track 2."""
 _LAST4: Final = re.compile(r"[0-9]{4}").fullmatch
 _KEY: Final = re.compile(r"[A-Z0-9a-z-]{1,13}\.[0-9]{8}\.[0-9]{6}\.[0-9]{4}").fullmatch
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]").search

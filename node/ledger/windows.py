@@ -1,8 +1,7 @@
-"""Service windows (利用制限): hours in which the centre does not offer some services.
+"""Service windows (利用制限): scheduled periods in which some services are unavailable.
 
-They stand in the ledger, where an order in the log has put them, and an entry is judged by its own
-stamp (C3): so every replica sees the same window, whatever its clock says. Times are milliseconds
-since 1970; replicas know no time zone.
+A control entry stores them in the ledger. Each entry is checked against its own timestamp (C3), so
+all replicas agree regardless of their clocks. Times are Unix milliseconds.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ Name = Annotated[str, msgspec.Meta(pattern="^[A-Za-z0-9-]{1,40}$")]
 
 
 class Act(enum.StrEnum):
-    """What a window can stop. PAY is every type but REVERSAL and ADVICE, which always pass."""
+    """Operations that a service window can block. PAY excludes REVERSAL and ADVICE."""
 
     PAY = "PAY"
     CLOSE = "CLOSE"
@@ -35,9 +34,9 @@ class Act(enum.StrEnum):
 
 
 class Stop(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """From `start_ms` to the end of its window these acts are refused. No services: of all.
+    """A restriction that blocks some operations from `start_ms` until its service window ends.
 
-    `passes`: as a window's, for these acts alone.
+    Empty `services` means all. `passes` lists the terminal id prefixes exempt from this stop.
     """
 
     start_ms: Time
@@ -47,10 +46,10 @@ class Stop(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Window(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One window, which holds from `start_ms` up to `end_ms`, not at it.
+    """A service window from `start_ms` (inclusive) to `end_ms` (exclusive).
 
-    `reserve_ms`: when it begins if it is postponed (予備日). Terminals whose id begins with one of
-    `passes` are served all the same.
+    `reserve_ms` is the fallback start if it is postponed (予備日). `passes` lists exempt terminal
+    id prefixes.
     """
 
     id: Name
@@ -61,7 +60,7 @@ class Window(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     passes: tuple[Name, ...] = ()
 
     def is_open(self, at_ms: int) -> bool:
-        """Does it hold at this moment?"""
+        """Whether the window is active at this time."""
         return self.start_ms <= at_ms < self.end_ms
 
     def edges_ms(self) -> tuple[int, ...]:
@@ -82,7 +81,7 @@ class Window(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Windows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """All windows that the centre has ordered; each order makes the next revision."""
+    """The cluster's schedule of service windows. Each change increments `revision`."""
 
     revision: int = 0
     windows: tuple[Window, ...] = ()
@@ -105,7 +104,7 @@ class Windows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return max((edge for edge in edges if edge <= at_ms), default=0)
 
     def open_at(self, at_ms: int) -> tuple[str, ...]:
-        """The ids of those that hold."""
+        """The ids of the windows active at this time."""
         return tuple(each.id for each in self.windows if each.is_open(at_ms))
 
     def refusal(self, wanted: Windows, at_ms: int) -> str:
@@ -137,18 +136,18 @@ def decode_windows(text: str | bytes) -> Windows:
 
 
 def encode_windows(windows: Windows) -> bytes:
-    """As they stand in an order, in the ledger, and in what operators are told."""
+    """Encode the schedule as JSON, for the log, the ledger and the operator API."""
     return msgspec.json.encode(windows)
 
 
 def stored(rows: LedgerStorage) -> Windows:
-    """Those in a ledger."""
+    """Read the schedule from the ledger."""
     row = rows.get(Table.WINDOWS, (WINDOWS_KEY,)).get(WINDOWS_KEY)
     return Windows() if row is None else _decode(row)
 
 
 def order(windows: Windows) -> Command:
-    """The command that puts `windows` into force. Two orders of one revision have one key."""
+    """The control command that stores a schedule. Its key is derived from the revision."""
     return _command(f"windows.{windows.revision}", encode_windows(windows).decode())
 
 
@@ -173,11 +172,11 @@ def _command(key: str, text: str) -> Command:
 
 
 AdmitAt = Callable[[Sequence[Command], int], list[Answer]]
-"""`Admit` at the time that is stamped on what passes."""
+"""`Admit` with the batch's timestamp."""
 
 
 def within_hours(windows: Callable[[], Windows], admit: Admit) -> AdmitAt:
-    """`admit`, with what a window stops refused. Whoever repeats hears the first answer as ever."""
+    """Wrap `admit` to reject what a service window blocks. Replays still get their receipt."""
 
     def admit_at(commands: Sequence[Command], stamp_ms: int) -> list[Answer]:
         answers, now = admit(commands), windows()
@@ -200,7 +199,7 @@ def _judge(windows: Windows, command: Command, stamp_ms: int) -> Refusal | None:
 
 
 def refused(windows: Windows, act: Act, service: int, terminal: str, at_ms: int) -> Refusal | None:
-    """What a window says to this act; `service` 0: to all services."""
+    """The rejection if a window blocks this operation; `service` 0 means all services."""
     found = windows.find(act, (service,) if service else (), terminal, at_ms)
     if found is None:
         return None

@@ -1,7 +1,6 @@
-"""Following: take entries, or a snapshot, from the leader, and notice when there is none any more.
+"""The follower role: accepts entries and snapshots (M1, M2) and detects leader failure (T1, T2).
 
-The receiver's rules for Append are here (M1, M2), and the timers that decide when to try for the
-leadership (T1, T2). Timers are never about safety: whoever tries too early loses or is refused.
+Timeouts never affect safety: a premature campaign loses or is rejected.
 """
 
 from __future__ import annotations
@@ -17,9 +16,7 @@ from node.replication.state import PeerViolation, ProtocolViolation, State
 
 
 def on_offer(state: State, sender: ReplicaId, offer: Offer) -> None:
-    """Fetch it, unless one is on its way already or the own log has got there. One of an epoch that
-    is over is fetched in vain, and while one is being installed its file must be left alone.
-    """
+    """Fetch a needed snapshot of the promised epoch, unless one is downloading or installing."""
     busy = state.fetching is not None and state.fetching.epoch == state.promised
     installing = state.durable_index < state.log.base_index
     if offer.epoch == state.promised and not (busy or installing) and _is_wanted(state, offer):
@@ -29,7 +26,7 @@ def on_offer(state: State, sender: ReplicaId, offer: Offer) -> None:
 
 
 def on_snapshot_fetched(state: State, fetched: SnapshotFetched, *, follows: bool) -> None:
-    """Install it, unless its epoch is over, or the log has got there by itself meanwhile."""
+    """Install the snapshot, unless its epoch is over or the log has caught up meanwhile."""
     offer = fetched.offer
     if state.fetching != offer:
         return
@@ -44,7 +41,7 @@ def on_snapshot_fetched(state: State, fetched: SnapshotFetched, *, follows: bool
 
 
 def on_snapshot_missed(state: State, missed: SnapshotMissed) -> None:
-    """It did not come whole: the leader offers again."""
+    """Handle a failed download. The leader will repeat its offer."""
     if state.fetching == missed.offer:
         state.fetching = None
         state.missed += 1
@@ -52,15 +49,15 @@ def on_snapshot_missed(state: State, missed: SnapshotMissed) -> None:
 
 
 def _tell(state: State, words: str) -> None:
-    """Of the first tries, then ever more rarely: who has no room is offered one twice a second, and
-    all else would soon be gone from the operators' record."""
+    """Log with exponential backoff. A full disk fails twice a second and would flood the log."""
     if not state.missed & (state.missed - 1):
         state.event("snapshot", words)
 
 
 def _is_wanted(state: State, offer: Offer) -> bool:
-    """Is the offer beyond what is known to be committed here, and not in the log? Then whatever
-    the log has at its index, an uncommitted suffix of an older epoch, will not be kept anyhow.
+    """Whether the snapshot's entry is beyond the commit index and not in the log.
+
+    Any local entry at that index is then an uncommitted one of an older epoch, and safe to drop.
     """
     log = state.log
     return offer.index > state.commit and not log.matches(
@@ -69,16 +66,16 @@ def _is_wanted(state: State, offer: Offer) -> bool:
 
 
 DISTRUST = 10
-"""For how many eviction times nothing is taken from a leader that has sent what none can send: long
-enough to replace it, and not for good, since one wrong bit on the way is enough."""
+"""Eviction timeouts for which a leader is ignored after an invalid message: long enough to replace
+it, but finite, because one corrupted bit can cause this.
+"""
 
 
 def accept(state: State, leader: str, append: Append) -> None:
-    """Judge an Append of the promised epoch by M1 and M2, persist what is new, vow the answer.
+    """Check an Append (M1, M2), persist its new entries, and reply once they are durable.
 
-    The caller has refused lower epochs and promised a higher one (in memory; this makes it
-    durable with the same write). Raises `PeerViolation` for what no leader can send, before anything
-    is changed: committed entries are never replaced.
+    The caller has rejected lower epochs and promised a higher one in memory; the same write
+    persists that promise. Raises `PeerViolation` for an invalid message, before changing anything.
     """
     log = state.log
     promise_is_new = state.promised > state.writes_promised
@@ -112,8 +109,11 @@ def accept(state: State, leader: str, append: Append) -> None:
 
 
 def _contradiction(state: State, what: str) -> PeerViolation | ProtocolViolation:
-    """One of two logs is wrong. Ours is not, if it is whole and counts; one that does not count may
-    hold what a promotion with loss has given up (X4), and must vouch for nothing any more."""
+    """Decide which side is at fault when two logs conflict in a way that the protocol forbids.
+
+    A member with an intact log blames the leader. A non-member may have entries that a forced
+    failover discarded (X4), and must halt.
+    """
     state.check_log()
     if state.configuration is None or state.me in state.configuration.members:
         return PeerViolation(f"the leader {what}")
@@ -138,11 +138,11 @@ def _before_epoch(state: State, index: int) -> int:
 
 
 class Follower(msgspec.Struct):
-    """Follows `leader` of `leader_epoch`, or waits for one. Times are the caller's milliseconds.
+    """The follower role: monitors the leader and campaigns when it fails.
 
-    `usual_ms` is for how long the leader was silent at most, of late.
-    `called` is the epoch whose leader has asked us to take over from it (H1, H2); that of the epoch
-    `distrusted` is not heard before `distrusted_until` (M2).
+    `usual_ms` is the longest recent gap between the leader's messages. `patience` is a random
+    timeout factor. `called` is the epoch whose leader requested a transfer to us (H1, H2). The
+    leader of epoch `distrusted` is ignored until `distrusted_until` (M2). Times are milliseconds.
     """
 
     state: State
@@ -185,15 +185,14 @@ class Follower(msgspec.Struct):
         self.votes.clear()
 
     def distrust(self, leader: ReplicaId, epoch: int, breach: PeerViolation, now: float) -> None:
-        """Hear nothing from this leader any more. To us it is silent, then: if it is to the others,
-        too, it is replaced (T1); if not, it evicts us (S6)."""
+        """Ignore this leader. It is replaced if the others agree (T1), or else evicts us (S6)."""
         self.distrusted = epoch
         self.distrusted_until = now + DISTRUST * self.state.timings.eviction_ms
         self.state.fetching = None
         self.state.event("breach", f"rejected leader {leader} of epoch {epoch}: {breach}")
 
     def distrusts(self, epoch: int, now: float) -> bool:
-        """Is what the leader of `epoch` says to be dropped unheard?"""
+        """Whether messages from the leader of `epoch` are being ignored."""
         return epoch == self.distrusted and now < self.distrusted_until
 
     def on_leader_seen(self, seen: LeaderSeen, now: float) -> None:
@@ -218,9 +217,9 @@ class Follower(msgspec.Struct):
             self.refused = True
 
     def on_suspect(self, asker: ReplicaId, epoch: int, now: float) -> None:
-        """A peer asks whether the leader of `epoch` is gone for us, too (T1).
+        """Vote on whether the leader of `epoch` has failed (T1).
 
-        Of an epoch that etcd has not told us of we learn so, and wait for its leader from now on.
+        If the epoch is new to us, its suspicion timeout starts now.
         """
         if epoch > self.leader_epoch:
             self._new_epoch("", epoch)
@@ -231,13 +230,13 @@ class Follower(msgspec.Struct):
         self.state.send(asker.node, Suspicion(epoch, agreed))
 
     def on_suspicion(self, sender: ReplicaId, suspicion: Suspicion, now: float) -> None:
-        """A peer's answer; a yes is good for one suspicion time."""
+        """Record a peer's vote, which is valid for one suspicion timeout."""
         if suspicion.agreed and suspicion.epoch == self.leader_epoch:
             self.votes[sender] = now
             self._campaign_if_due(now)
 
     def on_campaign_lost(self, lost: CampaignLost, now: float) -> None:
-        """Somebody else won, or etcd did not answer: wait longer each time, at random (T2)."""
+        """Back off with jitter after a lost or timed-out campaign (T2)."""
         if lost.attempt == self.campaigning:
             self.campaigning = ""
             self._be_quiet(now)
@@ -258,7 +257,7 @@ class Follower(msgspec.Struct):
                 self.answer_call(now)  # etcd's news may have been faster than this word
 
     def step_back(self, now: float) -> None:
-        """We could not lead with this log: let somebody else try first."""
+        """Delay the next campaign after a failed takeover, so that another replica goes first."""
         self.quiet_until = now + self.state.timings.suspicion_ms * self.patience
 
     def on_tick(self, now: float) -> None:
@@ -271,19 +270,18 @@ class Follower(msgspec.Struct):
         self._campaign_if_due(now)
 
     def is_urgent(self, now: float) -> bool:
-        """Is a leader missed, by one who may replace it?"""
+        """Whether the leader may have failed and this replica is eligible to replace it."""
         missed = self.refused or self.key_absent_since is not None or self.misses_leader(now)
         return missed and self.state.is_member()
 
     def misses_leader(self, now: float) -> bool:
-        """Has it been silent for longer than it uses to be? On a busy machine all are slow, and
-        looking closer makes them slower."""
+        """Whether the leader is unusually late. Adaptive, since fast ticks slow a busy host."""
         return now - self.heard_at > max(self.state.timings.watchful_ms, 2 * self.usual_ms)
 
     # -- what it concludes ----------------------------------------------------------------------
 
     def suspects(self, now: float) -> bool:
-        """Is it time to think that the leader is gone? (T2)"""
+        """Whether the leader has timed out or refused a connection (T2)."""
         if not self.leader_epoch:
             return False
         if self.refused:
@@ -328,7 +326,7 @@ class Follower(msgspec.Struct):
             )
 
     def answer_call(self, now: float) -> None:
-        """News from etcd: is it time to do what the last leader has asked for (H1, H2)?"""
+        """Campaign if a requested transfer has now become possible (H1, H2)."""
         if self.called:
             self._campaign_if_due(now)
 

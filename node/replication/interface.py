@@ -1,7 +1,7 @@
-"""What goes into `Replica.step`, and what comes out of it.
+"""The inputs and outputs of `Replica.step`.
 
-Inputs: time, messages, proposals, the disk, and what etcd said. Outputs: what the driver is to do,
-in the order told in `node/replication/__init__.py`.
+Inputs come from timers, peers, clients, storage and etcd. The driver performs the outputs in the
+order given in `node/replication/__init__.py`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from node.replication.messages import Message, Offer, Promise, Refuse
 
 
 class Write(msgspec.Struct, frozen=True):
-    """One durable step. `truncate_after` (when not None) drops every entry above it first."""
+    """An atomic storage write: the promised epoch, an optional truncation, then new entries."""
 
     number: int
     promised: int
@@ -27,7 +27,7 @@ class Write(msgspec.Struct, frozen=True):
 
 
 class Install(msgspec.Struct, frozen=True):
-    """A durable step like `Write`: ledger and log become those of the fetched `offer` (M4).
+    """An atomic storage write that replaces the ledger and log with a fetched snapshot (M4).
 
     The log then begins after `offer.index`; disk id and cluster id stay this disk's own.
     """
@@ -39,18 +39,17 @@ class Install(msgspec.Struct, frozen=True):
 
 
 class Send(msgspec.Struct, frozen=True):
-    """A message for a node's process; whatever disk it is on will say so in its answer."""
+    """Replica output: send a message to a node, whichever disk it runs on."""
 
     node: str
     message: Message
 
 
 class Load(msgspec.Struct, frozen=True):
-    """Read entries from disk, from `first` on, bounded by the driver, for the peer `node` (M3).
+    """Replica output: read log entries from disk for a peer, starting at `first` (M3).
 
-    `last` is the last index that is on disk as it is in memory, and will never change: a cut of
-    what follows may still wait for its sync. `epoch` is the leadership it is for; `fetch` tells a
-    donor's answer (T5) from a leader's feed.
+    The driver bounds the size. Entries after `last` are unusable, because their truncation may be
+    pending. `fetch` distinguishes a donor's reply (T5) from a leader's catch-up in `epoch`.
     """
 
     node: str
@@ -61,7 +60,7 @@ class Load(msgspec.Struct, frozen=True):
 
 
 class Placed(msgspec.Struct, frozen=True):
-    """The proposal `ticket` is now entry `index` of `epoch`."""
+    """Replica output: proposal `ticket` was appended to the log at `index`."""
 
     ticket: int
     index: int
@@ -69,27 +68,27 @@ class Placed(msgspec.Struct, frozen=True):
 
 
 class NotProposed(msgspec.Struct, frozen=True):
-    """The proposal `ticket` never reached the log: try the leader named (T9)."""
+    """Replica output: proposal `ticket` was not logged; retry at `leader` (T9)."""
 
     ticket: int
     leader: str
 
 
 class ReadReady(msgspec.Struct, frozen=True):
-    """The read may be answered from the ledger as it now is (R1)."""
+    """Replica output: a linearizable read may now be served from the ledger (R1)."""
 
     read: int
 
 
 class Fenced(msgspec.Struct, frozen=True):
-    """Answer to `FenceAsked`: `promise`, durable, or what was promised before, when higher (X4)."""
+    """Replica output: the durable promise or the refusal in reply to `FenceAsked` (X4)."""
 
     ticket: int
     promise: Promise | Refuse
 
 
 class ReadRefused(msgspec.Struct, frozen=True):
-    """The read cannot be current here: ask the leader named."""
+    """Replica output: a linearizable read cannot be served here; retry at `leader`."""
 
     read: int
     leader: str
@@ -99,10 +98,7 @@ Answer = Placed | NotProposed | ReadReady | ReadRefused | Fenced
 
 
 class Event(msgspec.Struct, frozen=True):
-    """Something an operator would want in the log: `kind` is one of a small fixed set.
-
-    `detail` is a sentence for people; what programs need to know of it stands in `facts`.
-    """
+    """A log event for operators: a fixed `kind`, readable `detail` and structured `facts`."""
 
     kind: str
     detail: str
@@ -110,7 +106,7 @@ class Event(msgspec.Struct, frozen=True):
 
 
 class Output(msgspec.Struct):
-    """What one step asks the driver to do. The order inside each list is the order to do it in.
+    """The actions that one replica step requires of the driver, each list in order.
 
     `make_snapshot` names peers that need one (M4), `fetch_snapshot` the offer to fetch and from
     whom; `prune` (0: nothing to do) says up to which index the log is not needed any more.
@@ -132,43 +128,43 @@ class Output(msgspec.Struct):
 
 
 class Tick(msgspec.Struct, frozen=True):
-    """Time has passed; `now` says how much."""
+    """Replica input: a timer tick, which drives heartbeats and timeouts."""
 
 
 class Received(msgspec.Struct, frozen=True):
-    """A peer's message, as it came."""
+    """Replica input: a message from a peer."""
 
     sender: ReplicaId
     message: Message
 
 
 class Proposed(msgspec.Struct, frozen=True):
-    """One encoded batch of commands, to become one entry; `ticket` is the driver's name for it."""
+    """Replica input: an encoded batch to append to the log, identified by `ticket`."""
 
     ticket: int
     payload: bytes
 
 
 class Inquired(msgspec.Struct, frozen=True):
-    """A read that must be current (R1)."""
+    """Replica input: a request for a linearizable read (R1)."""
 
     read: int
 
 
 class Persisted(msgspec.Struct, frozen=True):
-    """Every write up to this number is on disk (D2)."""
+    """Replica input: every write up to this number is durable (D2)."""
 
     write: int
 
 
 class Applied(msgspec.Struct, frozen=True):
-    """The ledger stands at `index`."""
+    """Replica input: the ledger has applied the log up to `index`."""
 
     index: int
 
 
 class Loaded(msgspec.Struct, frozen=True):
-    """Entries read back from disk, as `load` asked: from `load.first` on, without gaps."""
+    """Replica input: the consecutive log entries that a `Load` read from disk."""
 
     load: Load
     entries: tuple[Entry, ...]
@@ -180,46 +176,45 @@ class Loaded(msgspec.Struct, frozen=True):
 
 
 class StorageFailed(msgspec.Struct, frozen=True):
-    """The store will vouch for nothing any more."""
+    """Replica input: the store has failed permanently."""
 
     reason: str
 
 
 class PeerRefused(msgspec.Struct, frozen=True):
-    """The peer's process does not take connections: it is not running (T2)."""
+    """Replica input: a peer refused a connection, so its process is down (T2)."""
 
     node: str
 
 
 class HandoverAsked(msgspec.Struct, frozen=True):
-    """An operator, or a stopping process, asks for a planned change of leader (H1)."""
+    """Replica input: a request to transfer leadership within the site (H1)."""
 
     target: str
 
 
 class SwitchAsked(msgspec.Struct, frozen=True):
-    """An operator, or a coordinator, asks for a planned switch to the other site (H2)."""
+    """Replica input: a request for a planned switchover to the other site (H2)."""
 
     site: str
 
 
 class UpgradeAsked(msgspec.Struct, frozen=True):
-    """An operator has the cluster write log entries of this format, and hold so many copies at
-    least, from now on (E6)."""
+    """Replica input: a request to raise the cluster's log format and `copies_min` (E6)."""
 
     log_format: int
     copies_min: int
 
 
 class FenceAsked(msgspec.Struct, frozen=True):
-    """A promotion with loss fences this replica at `epoch`, which is no leader's (X4)."""
+    """Replica input: a forced failover fences this replica at a leaderless epoch (X4)."""
 
     ticket: int
     epoch: int
 
 
 class SnapshotMade(msgspec.Struct, frozen=True):
-    """A snapshot at `index` is ready to be fetched by `node`, as `make_snapshot` asked (M4).
+    """Replica input: the snapshot requested for `node` is ready to be offered (M4).
 
     `entry_epoch` and `hash` are those of the entry at `index`.
     """
@@ -231,13 +226,13 @@ class SnapshotMade(msgspec.Struct, frozen=True):
 
 
 class SnapshotFetched(msgspec.Struct, frozen=True):
-    """The file of this offer is here, whole, and bears the offer's index, epoch and hash."""
+    """Replica input: an offered snapshot was downloaded and verified."""
 
     offer: Offer
 
 
 class SnapshotMissed(msgspec.Struct, frozen=True):
-    """The offered snapshot could not be fetched: another offer may be."""
+    """Replica input: the download of an offered snapshot failed."""
 
     offer: Offer
     reason: str

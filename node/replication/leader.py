@@ -1,7 +1,7 @@
-"""Leading: place proposals, count acknowledgements, commit, and keep the in-sync sets true.
+"""The leader role: appends proposals, counts acknowledgements, commits and manages membership.
 
-Commit is one line of arithmetic (`count`): durable on the write quorum of the configuration
-and, while one is changing, of the next (T7, S1); the leader's own disk counts like any (D4).
+`Leader.count` commits what is durable on the write quorum, or on both quorums during a membership
+change (T7, S1). The leader's own disk counts like any other (D4).
 """
 
 from __future__ import annotations
@@ -33,17 +33,22 @@ HEARTBEAT_SHARE = 0.9
 """A heartbeat is due after this part of its interval: ticks come about once in an interval."""
 
 KEPT_FOR_SNAPSHOTS = 64
-"""How many times more of the log than otherwise is kept for those who catch up by a snapshot:
-whoever never installs it, for want of room, say, must not fill this disk, too."""
+"""Bounds the log retained for snapshot receivers, as a multiple of normal retention, so that a
+stuck receiver cannot fill the leader's disk.
+"""
 
 INSTALLING_MS = 3_600_000.0
-"""For how long the log is kept for a replica that says nothing: while it installs a snapshot, which
-takes minutes where the ledger is large, it can vouch for nothing."""
+"""How long the log is retained for an unresponsive snapshot receiver. It sends no acknowledgements
+while installing, which can take minutes.
+"""
 
 
 class Read(msgspec.Struct, frozen=True):
-    """A read that must be current (R1). It waits for Acks from a write quorum to `round`, the first
-    sent after it came in, and until `index`, committed then, is applied."""
+    """A pending linearizable read (R1).
+
+    It waits for a write quorum to acknowledge `round`, the first sent after it arrived, and for
+    `index`, the commit index at that time, to be applied.
+    """
 
     read: int
     round: int
@@ -51,9 +56,10 @@ class Read(msgspec.Struct, frozen=True):
 
 
 class Leader(msgspec.Struct):
-    """Leads `epoch`. `start_index` is where its EpochStart stands; `deposed` says why it must end.
+    """The leader role: replicates and commits entries, confirms reads and changes membership.
 
-    `serving` turns true once EpochStart is committed and applied (T6). Times are milliseconds.
+    `serving` is set once the EpochStart at `start_index` is committed and applied (T6). A non-empty
+    `deposed` is the reason to step down. Times are milliseconds.
     """
 
     state: State
@@ -90,14 +96,14 @@ class Leader(msgspec.Struct):
     # -- proposals and reads --------------------------------------------------------------------
 
     def propose(self, ticket: int, payload: bytes, now: float) -> None:
-        """Give a batch its place; the driver has asked `Replica.accepting` before."""
+        """Append and replicate a batch. Requires `Replica.accepting`."""
         entry = self.state.log.follow(self.epoch, payload)
         self.state.write(entries=(entry,))
         self.state.out.answer.append(Placed(ticket, entry.index, self.epoch))
         self._feed(now)
 
     def inquire(self, read: int, now: float) -> None:
-        """Start the proof a current read needs (R1)."""
+        """Start confirming leadership for a linearizable read (R1)."""
         if not self.serving:
             self.state.out.answer.append(ReadRefused(read, ""))
             return
@@ -126,11 +132,11 @@ class Leader(msgspec.Struct):
         self._feed(now)
 
     def on_persisted(self, now: float) -> None:
-        """The own disk has moved."""
+        """Recompute the commit index after a local fsync."""
         self.count(now)
 
     def on_applied(self, now: float) -> None:
-        """The ledger has moved: perhaps serving starts, perhaps reads are ready."""
+        """Start serving and release reads, if the applied index allows."""
         if not self.serving and self.state.applied >= self.start_index:
             self.serving = True
             words = f"epoch {self.epoch} from index {self.start_index}"
@@ -152,7 +158,7 @@ class Leader(msgspec.Struct):
             peer.on_snapshot_made(Offer(self.epoch, made.index, made.entry_epoch, made.hash), now)
 
     def on_tick(self, now: float) -> None:
-        """Heartbeats, stalls, evictions and admissions, a change or a move that drags on."""
+        """Run heartbeats, retransmission, membership changes, transfer timeouts and pruning."""
         for peer in self.peers.values():
             peer.check_stall(now)
             peer.tend_snapshot(now)
@@ -178,8 +184,7 @@ class Leader(msgspec.Struct):
     # -- planned moves: one at a time, and none while the in-sync sets are being changed ----------
 
     def transfer(self, now: float, *, wanted: str = "", site: str | None = None) -> None:
-        """Begin a handover, to `wanted` or whoever is fit (H1), or a switch to `site` (H2); or say
-        in `move_refused` and in an event why not."""
+        """Start a handover (H1) or a switchover to `site` (H2), or set `move_refused`."""
         target = self._move_refusal() or transfer.choose_target(
             self.state, self.configuration, self.peers.values(), wanted, site
         )
@@ -201,8 +206,7 @@ class Leader(msgspec.Struct):
         self.move.advance(now)
 
     def upgrade(self, asked: UpgradeAsked, now: float) -> None:
-        """Have entries of this format written, and so many copies held (E6), or say in
-        `move_refused` why not."""
+        """Start changing the log format and `copies_min` (E6), or set `move_refused`."""
         target = msgspec.structs.replace(
             self.configuration, log_format=asked.log_format, copies_min=asked.copies_min
         )
@@ -215,7 +219,7 @@ class Leader(msgspec.Struct):
             self._begin_change(target, words, now)
 
     def _move_refusal(self) -> str:
-        """Why no planned move can begin just now, in words; "" where one can."""
+        """The reason why no transfer or upgrade can start now, or ""."""
         if not self.serving:
             return "this leader is still starting"
         if self.move is not None:
@@ -225,7 +229,7 @@ class Leader(msgspec.Struct):
         return ""
 
     def _tend_move(self, now: float) -> None:
-        """Go on with the move under way, or call it off when its time has run out."""
+        """Advance the transfer in progress, or abort it on timeout."""
         move = self.move
         if move is not None:
             move.advance(now)
@@ -233,7 +237,7 @@ class Leader(msgspec.Struct):
                 self._call_off("the target did not take over in time")
 
     def _call_off(self, why: str) -> None:
-        """Call the move off: proposals are taken again."""
+        """Abort the transfer and accept proposals again."""
         if self.move is not None:
             self.state.event(self.move.kind, f"{why}: resuming as leader")
         self.move = None
@@ -241,7 +245,7 @@ class Leader(msgspec.Struct):
     # -- the in-sync sets -----------------------------------------------------------------------
 
     def _tend_sets(self, now: float) -> None:
-        """Go on with the change under way, or begin one that is due."""
+        """Advance the membership change in progress, or start one that is due."""
         change = self.change
         if change is not None:
             if change.may_be_given_up(now):
@@ -265,7 +269,7 @@ class Leader(msgspec.Struct):
             self._begin_change(*due, now)
 
     def _begin_batches(self, now: float) -> None:
-        """Begin the batches that are due, for those who are fed so (X6)."""
+        """Start the batches that are due for asynchronous standbys (X6)."""
         for peer in self.peers.values():
             every_ms = self.state.identity.batch_every_ms(peer.node)
             if not every_ms:
@@ -283,23 +287,27 @@ class Leader(msgspec.Struct):
             self.deposed = f"site {self.move.site} is active now"
 
     def on_guard_failed(self, change: int) -> None:
-        """The epoch or the configuration is another's: the leadership is over (S4)."""
+        """Step down after a rejected membership change (S4), or abort a switchover (H2)."""
         if self.change is not None and change == self.change.number:
             self.deposed = "etcd rejected a membership change"
         elif self.move is not None and change == self.move.number:
             self._call_off("etcd rejected the switchover")
 
     def on_configuration_seen(self, seen: ConfigurationSeen) -> None:
-        """What our change would make of it may be a later leader's, too: its own answer tells (S4).
-        Anything else is somebody else's."""
+        """Step down if another process changed the configuration.
+
+        Seeing our own target proves nothing, since a later leader may have written it (S4).
+        """
         change = self.change
         sent = change.target if change is not None and change.sent_at is not None else None
         if seen.revision > self.revision and seen.configuration != sent:
             self.deposed = "the configuration was changed by another process"
 
     def answering(self, now: float, within_ms: float | None = None) -> set[ReplicaId]:
-        """Who has answered within the suspicion time, or so many ms, this replica included. What a
-        disk says that was rolled back is no answer (D5)."""
+        """This replica and the peers that replied recently, except rolled-back ones (D5).
+
+        `within_ms` defaults to the suspicion timeout.
+        """
         since = now - (self.state.timings.suspicion_ms if within_ms is None else within_ms)
         return {self.state.me} | {
             peer.replica
@@ -308,7 +316,7 @@ class Leader(msgspec.Struct):
         }
 
     def missing_quorum(self, now: float) -> str:
-        """Why nothing can be settled just now, in words; "" when a write quorum answers."""
+        """The reason why nothing can commit now, or "" if a write quorum is responsive."""
         if self.state.disk_hangs(now):
             return self.state.hang_words(now)
         live = self.answering(now, self.state.timings.eviction_ms)
@@ -325,7 +333,7 @@ class Leader(msgspec.Struct):
         return ""
 
     def counts(self, node: str) -> bool:
-        """Is a disk of `node` a member, also of what a change under way would make?"""
+        """Whether `node` has a member replica in the current or the pending configuration."""
         return any(m.node == node for c in self._configurations() for m in c.members)
 
     # -- inside ---------------------------------------------------------------------------------
@@ -338,7 +346,7 @@ class Leader(msgspec.Struct):
         )
 
     def durable(self) -> dict[ReplicaId, int]:
-        """What each replica has vouched for in this epoch; the own disk like any other (D4)."""
+        """Each replica's acknowledged index in this epoch, including our own (D4)."""
         durable = {
             peer.replica: peer.match for peer in self.peers.values() if peer.replica is not None
         }
@@ -358,7 +366,7 @@ class Leader(msgspec.Struct):
             self.move.advance(now)
 
     def _floor(self) -> int:
-        """What every member of both configurations has on disk, and whoever may soon be one."""
+        """The highest index durable on all members and on replicas close to admission (M5)."""
         durable = self.durable()
         members = frozenset().union(*(c.members for c in self._configurations()))
         members |= {p.replica for p in self.peers.values() if p.close and p.replica is not None}
@@ -367,11 +375,10 @@ class Leader(msgspec.Struct):
         return floor
 
     def _kept_for_snapshots(self, floor: int, now: float) -> Iterable[int]:
-        """What follows a snapshot must be there until whoever installs it has caught up: else it
-        would need another, and so for ever.
+        """Prune floors that retain the log after each snapshot until its receiver catches up.
 
-        As a floor: the entries kept beyond it come on top. The snapshot's own last entry is kept,
-        too: what is read from disk for a peer begins with the entry before (M1).
+        Otherwise it could need new snapshots forever. The values compensate for the normal
+        retention, and keep the snapshot's last entry, which the next Append refers to (M1).
         """
         keep = self.state.timings.log_keep_entries
         least = floor - KEPT_FOR_SNAPSHOTS * keep
@@ -399,7 +406,7 @@ class Leader(msgspec.Struct):
                 peer.heartbeat(self.round, floor, now)
 
     def _is_left_behind(self, peer: Progress) -> bool:
-        """Is it on a disk that was given up (X4), or may be, for all we have heard of it?"""
+        """Whether the peer runs, or may run, on a disk discarded by a forced failover (X4)."""
         given_up = self.configuration.given_up
         return (peer.replica is None or peer.replica in given_up) and any(
             disk.node == peer.node for disk in given_up

@@ -1,4 +1,4 @@
-"""The log: entries, each hashed over the one before, and the end of them that is in memory."""
+"""Hash-chained log entries and the in-memory tail of the log."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ EPOCH_START: Final = b""
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One place in the log. `hash` chains it to everything before."""
+    """One entry of the replicated log. `hash` chains it to all earlier entries."""
 
     index: Count
     epoch: Count
@@ -39,7 +39,7 @@ def chain_hash(previous: bytes, index: int, epoch: int, payload: bytes) -> bytes
 
 
 class Log:
-    """Entries `base_index + 1 .. last_index`, without gaps, hash-chained from the base.
+    """The in-memory tail of the replicated log: entries `base_index + 1 .. last_index`.
 
     The base is the last entry below that window; everything at or below it is applied and on disk.
     Truncation never reaches it.

@@ -1,10 +1,9 @@
-"""Who counts: the in-sync sets, and how the leader changes them (S1 to S6, X2, X6).
+"""Membership changes: how the leader maintains the in-sync sets (S1 to S6, X2, X6).
 
-Replicas that stopped answering are evicted, those that caught up are admitted, one change at a
-time. From its first moment a change is *joint*: an index needs the write quorums of both
-configurations (S1). It is *covering* until everything committed is durable on the new quorum (S2),
-then *sent* to etcd (S3) until etcd's answer is certain (S4). A standby fed in batches never counts
-(X6).
+It evicts unresponsive replicas and admits those that have caught up, one change at a time. During a
+change, commits need both write quorums (S1). The change is *covering* until all committed entries
+are durable on the new quorum (S2), then *sent* to etcd (S3) until its outcome is certain (S4). An
+asynchronous standby is never admitted (X6).
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from node.replication.state import State
 
 
 class Change(msgspec.Struct):
-    """A change under way from the leader's configuration (at `revision`) to `target`."""
+    """A membership change in progress, from the configuration at `revision` to `target`."""
 
     state: State
     number: int
@@ -33,7 +32,7 @@ class Change(msgspec.Struct):
 
     @property
     def phase(self) -> str:
-        """How far it has come, in words."""
+        """The current phase, for status output."""
         return "covering" if self.sent_at is None else "sent"
 
     def advance(self, durable: Mapping[ReplicaId, int], cover: int, now: float) -> None:
@@ -48,7 +47,7 @@ class Change(msgspec.Struct):
             self._send(now)
 
     def may_be_given_up(self, now: float) -> bool:
-        """Never sent, and too long on its way (S4)."""
+        """Whether the change timed out before it was ever sent (S4)."""
         return self.sent_at is None and now - self.started_at > self.state.timings.eviction_ms
 
     def _send(self, now: float) -> None:
@@ -59,9 +58,7 @@ class Change(msgspec.Struct):
 
 
 def evicting(configuration: Configuration, gone: Set[ReplicaId]) -> Configuration | None:
-    """The configuration without these, or None if there is nothing to do or the copies left would
-    be fewer than `copies_min` (S6): then writes stop and nothing is lost.
-    """
+    """The configuration without `gone`; None if unchanged or below `copies_min` (S6)."""
     target = configuration
     for site, members in configuration.in_sync.items():
         if members & gone:
@@ -71,10 +68,9 @@ def evicting(configuration: Configuration, gone: Set[ReplicaId]) -> Configuratio
 
 
 def admitting(configuration: Configuration, site: str, replica: ReplicaId) -> Configuration | None:
-    """The configuration with `replica` a member in `site`, or None if it is one already, or its
-    disk was given up (X4).
+    """The configuration with `replica` added; None if it is a member or discarded (X4).
 
-    It takes the place of another disk of its node: no node counts twice.
+    It replaces any other replica of the same node.
     """
     members = configuration.in_sync.get(site, frozenset())
     if replica in members or replica in configuration.given_up:
@@ -84,10 +80,10 @@ def admitting(configuration: Configuration, site: str, replica: ReplicaId) -> Co
 
 
 class MembershipView(msgspec.Struct, frozen=True):
-    """What the leader knows of the replicas when it asks whether the sets are still true.
+    """The leader's view of its peers, from which it decides evictions and admissions.
 
-    `answering`: who answered within the suspicion time; `live`: within the eviction time.
-    `caught_up_at`: whoever is to be admitted has at least this index.
+    `answering` replied within the suspicion timeout, and `live` within the eviction timeout.
+    Admission requires at least index `caught_up_at`.
     """
 
     configuration: Configuration
@@ -125,9 +121,9 @@ def next_change(state: State, seen: MembershipView, now: float) -> tuple[Configu
 def _admission(
     state: State, seen: MembershipView, peer: Progress, now: float
 ) -> Configuration | None:
-    """S6: only a live replica that has caught up in this epoch; S2 covers the rest.
+    """The configuration that admits `peer`, if it is live and caught up in this epoch (S6).
 
-    It has what others may have pruned already: who counts never needs that from anybody.
+    It must have every entry that others may have pruned. S2 covers the rest.
     """
     caught_up = peer.close and peer.match >= seen.caught_up_at
     if peer.replica is None or not caught_up or peer.is_silent(peer.replica, now):
@@ -144,7 +140,7 @@ def _admission(
 
 
 def report_standby_mode(state: State, before: Configuration, after: Configuration) -> None:
-    """Tell the operator whether the standby has ceased to count, or counts again (X2, X6)."""
+    """Emit an event if the standby site has left or rejoined the quorum (X2, X6)."""
     standby = after.standby_site
     if standby is None:
         return

@@ -1,4 +1,4 @@
-"""What replicas send one another.
+"""The messages of the replication protocol.
 
 A message's sender is not in the message but beside it, in `Received`. On the wire a message is an
 array: its tag, then its fields in order (node/transport/frames.py).
@@ -12,17 +12,20 @@ from node.replication.log import Count, Entry
 
 
 class Fence(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
-    """A winner of `epoch` asks for obedience. `configuration_revision`: what it read (T4, W2)."""
+    """An election winner's request that replicas reject all lower epochs (T4).
+
+    `configuration_revision` is the revision that the winner read (W2).
+    """
 
     epoch: Count
     configuration_revision: Count
 
 
 class Promise(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=17):
-    """The vow, with the end of the log it was made on (D3), and where that log begins.
+    """A replica's durable promise to reject lower epochs, with the extent of its log (D3).
 
-    `floor`: this much is known to be on every disk that counts (D5). `wall_ms`: what the sender's
-    wall clock showed when it was sent; the driver knows (C3).
+    `floor` is known to be durable on every member (D5). `wall_ms` is the sender's wall clock, added
+    on sending (C3).
     """
 
     epoch: Count
@@ -35,8 +38,10 @@ class Promise(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=17):
 
 
 class Refuse(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):
-    """ "I have promised a higher epoch", or, with `promised` below `epoch`, "you read an older
-    configuration than I have seen" (W2)."""
+    """A replica's rejection of a message from a stale epoch.
+
+    If `promised` is below `epoch`, the sender's configuration is stale instead (W2).
+    """
 
     epoch: Count
     promised: Count
@@ -44,10 +49,9 @@ class Refuse(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):
 
 
 class Append(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
-    """Entries after `prev_index`, or a heartbeat without any (M3). `round` is echoed (R1).
+    """The leader's replication message: entries after `prev_index`, or a heartbeat (M3).
 
-    `floor`: durable on every in-sync replica of both sites, so that no more of the log need be
-    kept for them.
+    Replies echo `round` (R1). `floor` is durable on all members of both sites, and permits pruning.
     """
 
     epoch: Count
@@ -61,7 +65,7 @@ class Append(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):
-    """Durable and matched against the leader up to `index` (M1)."""
+    """A follower's acknowledgement that its log is durable and matches up to `index` (M1)."""
 
     epoch: Count
     round: Count
@@ -69,7 +73,7 @@ class Ack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):
 
 
 class Mismatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=21):
-    """The entry before is not here; try again from `hint_index`."""
+    """A follower's reply that it lacks an Append's previous entry; retry from `hint_index`."""
 
     epoch: Count
     round: Count
@@ -77,7 +81,7 @@ class Mismatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=21):
 
 
 class Fetch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=22):
-    """A recovering leader asks for what follows an entry it names (T5)."""
+    """A new leader's request for the log entries that it lacks (T5)."""
 
     epoch: Count
     prev_index: Count
@@ -86,7 +90,7 @@ class Fetch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=22):
 
 
 class Entries(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=23):
-    """Answer to Fetch; `matched` is False where the donor has no such entry."""
+    """Log entries in reply to a Fetch; `matched` is False if the previous entry differs."""
 
     epoch: Count
     prev_index: Count
@@ -96,13 +100,13 @@ class Entries(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=23):
 
 
 class Suspect(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=24):
-    """Do you, too, think the leader of `epoch` is gone? (T1)"""
+    """A pre-vote request: asks a peer whether it also suspects the leader of `epoch` (T1)."""
 
     epoch: Count
 
 
 class Suspicion(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=25):
-    """Answer to Suspect."""
+    """A peer's vote on whether the leader has failed, in reply to Suspect."""
 
     epoch: Count
     agreed: bool
@@ -115,9 +119,9 @@ class Handover(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=26):
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=27):
-    """What the receiver needs is pruned: here is a snapshot at `index`, to be fetched (M4).
+    """The leader's offer of a snapshot to a peer whose next entries are pruned (M4).
 
-    `entry_epoch` and `hash` are those of the entry at `index`: what is fetched must bear them.
+    `entry_epoch` and `hash` identify the entry at `index`; the fetched file must match them.
     """
 
     epoch: Count

@@ -1,7 +1,7 @@
-"""Feeding one peer: what it has, what is on its way, and when to start over (M1, M3).
+"""Replication to one peer: match index, flow control and retransmission (M1, M3).
 
-Appends are pipelined up to a bound; past it, and after a mismatch or a silence, the peer is fed
-from the log again, which may mean from disk.
+Appends are pipelined up to a bound. Beyond it, or after a mismatch or timeout, the peer catches up
+from the log, from disk if necessary.
 """
 
 from __future__ import annotations
@@ -16,16 +16,17 @@ from node.replication.state import State
 
 
 class Progress(msgspec.Struct):
-    """The leader's picture of one node. `next` is the index it is sent next; times are ms.
+    """The leader's replication state for one peer. Times are milliseconds.
 
-    `before` is the last entry read from disk for it, which the next ones read must follow.
-    `vouched` is the last entry that it is known to have acknowledged, to this leader or a former
-    one. `doubted_round`: Appends of later rounds go out there, to settle a doubt about its disk.
-    `wants_snapshot`: what it needs is pruned here; until it has got there, it is fed nothing but
-    `offer` (M4). `kept`: from when it wants one until it has caught up, the log after this index is
-    kept for it. `close`: it reached the commit index of at most a retransmission time ago (S6).
-    `patience`: how long an answer may take; a busy peer that is sent all again is busier.
-    `until`: it is sent nothing beyond this index before `batch_at`; None: fed in real time (X6).
+    - `next`: the next index to send.
+    - `before`: the last entry read from disk for it, which the next read must follow.
+    - `vouched`: the last entry that it acknowledged, to this or an earlier leader.
+    - `doubted_round`: later rounds probe at `vouched` to test for a rollback (D5).
+    - `wants_snapshot`: its next entries are pruned, so it is sent only `offer` (M4).
+    - `kept`: the log after this index is retained until it catches up from the snapshot.
+    - `close`: it reached the commit index of at most one retransmission timeout ago (S6).
+    - `patience`: the adaptive retransmission timeout, which spares a busy peer.
+    - `until`: the last index to send before `batch_at`; None if synchronous (X6).
     """
 
     state: State
@@ -83,11 +84,11 @@ class Progress(msgspec.Struct):
     def on_mismatch(
         self, sender: ReplicaId, mismatch: Mismatch, round_now: int, now: float
     ) -> bool:
-        """Start over from the hint. Returns False if the disk came back below what it vouched for.
+        """Resume from the hint. Return False if the peer has lost acknowledged entries.
 
-        Only an Append sent *after* the Ack came in, and at its index, proves that (D5): older ones
-        may cross it, and one further on may hit an old suffix whose epoch reaches below the match.
-        What it acknowledged is remembered for that, whatever of the log is still here.
+        Only an Append sent *after* the Ack arrived, and at its index, proves that (D5). An older
+        one may have crossed the Ack, and one at a later index may hit a stale suffix whose epoch
+        starts below the match.
         """
         self._hear(sender, now)
         if self.rolled_back:
@@ -112,9 +113,9 @@ class Progress(msgspec.Struct):
         return True
 
     def is_silent(self, member: ReplicaId, now: float) -> bool:
-        """Has `member`, which belongs to this node, not answered for the eviction time (S6)?
+        """Whether `member`, a replica of this node, has exceeded the eviction timeout (S6).
 
-        A disk that came back rolled back is silent for good: nothing it says counts (D5).
+        A rolled-back replica is treated as permanently unresponsive (D5).
         """
         if self.replica is not None and self.replica != member:
             return now - self.replica_since > self.state.timings.eviction_ms
@@ -135,7 +136,7 @@ class Progress(msgspec.Struct):
 
     @property
     def feed_state(self) -> str:
-        """How it is fed, in words."""
+        """The replication state, for status output."""
         if self.wants_snapshot:
             return "snapshot"
         if self.loading or self.probing:
@@ -149,11 +150,10 @@ class Progress(msgspec.Struct):
         return last if self.until is None else min(last, self.until)
 
     def pursue(self, commit: int, now: float) -> None:
-        """Measure how far behind it is: does it reach `commit` within a retransmission time? (S6)
+        """Update `close`: whether the peer reaches `commit` within a retransmission timeout (S6).
 
-        Under load the commit index of this very moment is never reached by anybody but those who
-        make it; rounds like these are (Ongaro 2014, 4.2.1). Whoever is fed in batches is never
-        close: it is not to be admitted, and the log is not kept for it.
+        Under load only quorum members have the current commit index, so catch-up is measured in
+        rounds (Ongaro 2014, 4.2.1). An asynchronous standby is never close.
         """
         if self.until is not None:
             self.close = False
@@ -166,13 +166,13 @@ class Progress(msgspec.Struct):
             self.kept = None
 
     def on_snapshot_made(self, offer: Offer, now: float) -> None:
-        """One is ready: offer it."""
+        """Offer the snapshot if the peer still needs it."""
         if self.wants_snapshot:
             self.offer, self.offered_at, self.kept = offer, now, offer.index
             self.state.send(self.node, offer)
 
     def tend_snapshot(self, now: float) -> None:
-        """Ask for one, and for another after a while: fetching may have failed, files go."""
+        """Request a snapshot periodically while one is needed, since a download can fail."""
         if self.wants_snapshot and now - self.offered_at > self.state.timings.eviction_ms:
             self.offered_at = now
             self.state.out.make_snapshot.append(self.node)
@@ -224,7 +224,7 @@ class Progress(msgspec.Struct):
         self._send(round_, self.vouched if self.doubted_round else before, (), floor, now)
 
     def knock(self, round_: int, now: float) -> None:
-        """An empty Append after nothing: it changes no log, and whoever is there says so (X4)."""
+        """Send an empty Append at index 0, which identifies the peer but changes no log (X4)."""
         self._send(round_, BEGINNING, (), 0, now)
 
     def on_loaded(self, entries: tuple[Entry, ...], round_: int, floor: int, now: float) -> None:

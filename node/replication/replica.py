@@ -1,4 +1,4 @@
-"""One replica: `step(input, now) -> Output`. It has a role, and knows which role answers what.
+"""The replica state machine, which dispatches each input to the current role.
 
 The caller's duties are numbered in `node/replication/__init__.py`.
 """
@@ -65,7 +65,7 @@ from node.replication.takeover import Takeover
 
 
 class Halted:
-    """Its disk failed, or the protocol was breached: it answers nobody and leads nothing."""
+    """The final role after a storage failure or protocol violation. It rejects all requests."""
 
     role = "halted"
 
@@ -78,7 +78,7 @@ class Halted:
         return False
 
     def refuse(self, input: Input) -> None:
-        """Turn away what waits for an answer; give a late win back; ignore everything else."""
+        """Reject requests, resign a late election win, and ignore everything else."""
         match input:
             case Proposed(ticket, _):
                 self.state.out.answer.append(NotProposed(ticket, ""))
@@ -97,7 +97,10 @@ Role = Follower | Takeover | Leader | Halted
 
 
 class Replica:
-    """A replica as a state machine. All times are the caller's monotonic milliseconds."""
+    """The replication state machine of one node, without I/O: `step(input, now) -> Output`.
+
+    All times are the caller's monotonic milliseconds.
+    """
 
     def __init__(
         self,
@@ -113,7 +116,7 @@ class Replica:
         bound: bool = False,
         pruned: int = 0,
     ) -> None:
-        """A process has just started: what its disk held is durable, what is applied committed.
+        """Start from recovered state: `log` is durable, and committed up to `applied`.
 
         `random` gives floats in [0, 1); `bound`: does the disk already belong to a cluster? If not
         it promises nothing (E1). The log on disk begins after `pruned`.
@@ -163,8 +166,7 @@ class Replica:
         return self.role.is_urgent(now)
 
     def misses_somebody(self, now: float) -> bool:
-        """Has the leader, or to a leader somebody who counts, been silent for so long that etcd may
-        be needed soon?"""
+        """Whether the leader or a member is so late that etcd may soon be needed."""
         role, watchful_ms = self.role, self.state.timings.watchful_ms
         if isinstance(role, Leader):
             return any(
@@ -178,9 +180,9 @@ class Replica:
     # -- the one way in -------------------------------------------------------------------------
 
     def step(self, input: Input, now: float) -> Output:
-        """Take one input; returns everything the driver must do about it, in order.
+        """Process one input and return the actions for the driver.
 
-        A breach of the protocol halts the replica for good and is told as an event.
+        A protocol violation halts the replica permanently and emits an event.
         """
         self.state.out = Output()
         try:
@@ -191,7 +193,7 @@ class Replica:
         return self.state.out
 
     def fail(self, reason: str) -> Output:
-        """A step ended in a fault of the program: what it left half done must vouch for nothing."""
+        """Halt after an exception in `step`, discarding that step's partial output."""
         self.state.out = Output()
         self.halt(f"internal error: {reason}")
         return self.state.out
@@ -363,7 +365,7 @@ class Replica:
         return self.role
 
     def on_won(self, won: Won, now: float) -> None:
-        """The key is ours: fence, unless it came too late or to somebody who may not lead."""
+        """Start the takeover, or resign if the win is stale or we are not a member."""
         role, state = self.role, self.state
         expected = isinstance(role, Follower) and role.campaigning == won.attempt
         state.see_configuration(won.configuration, won.revision)
@@ -377,10 +379,10 @@ class Replica:
         self.role.begin(now)
 
     def _resign_if_disk_hangs(self, role: Leader | Takeover, now: float) -> None:
-        """T10: give the key back, once a hang, if those who answer could take over without us.
+        """Resign once per disk hang, if the responsive peers can take over without us (T10).
 
-        The role ends when etcd says that the key is gone (T8), not before: while etcd is away
-        nobody could take over, and the disk may come back first (W1).
+        The role ends only when etcd confirms it (T8). During an etcd outage no peer could take
+        over, and the disk may recover first (W1).
         """
         state = self.state
         if not state.disk_hangs(now):
@@ -395,15 +397,13 @@ class Replica:
             state.out.ask_registry.append(Resign(role.epoch))
 
     def _be_fenced(self, epoch: int, now: float) -> None:
-        """Lead no more. The key stays ours and is not renewed by anybody: suspect ourselves, so
-        that a promotion that comes to nothing does not leave the site without a leader.
-        """
+        """Step down and time out our own epoch, so an aborted failover ends in a new election."""
         self.become_follower(now, "fenced for a promotion of the other site")
         assert isinstance(self.role, Follower)
         self.role.on_leader_sign(self.state.me.node, epoch, now)
 
     def _settle_role(self, now: float) -> None:
-        """What a step's end may mean for the role."""
+        """Make any role transition that the step has caused."""
         role = self.role
         if isinstance(role, Takeover) and role.ready:
             leader = Leader(self.state, role.epoch, role.configuration, self.state.revision)
@@ -418,14 +418,14 @@ class Replica:
             self.give_up(role.epoch, role.deposed, now)
 
     def give_up(self, epoch: int, why: str, now: float) -> None:
-        """Give the key of `epoch` back, and lead no more if it was the present one."""
+        """Release the leader key of `epoch`, and step down unless we hold a later epoch."""
         self.state.out.ask_registry.append(Resign(epoch))
         if isinstance(self.role, Leader | Takeover) and epoch < self.role.epoch:
             return  # late news of an attempt before the one that won
         self.become_follower(now, f"resigned epoch {epoch}: {why}")
 
     def become_follower(self, now: float, why: str) -> None:
-        """End whatever else it was. An epoch once ended is never resumed (T8)."""
+        """Step down or stop campaigning. An ended epoch is never resumed (T8)."""
         role = self.role
         if isinstance(role, Leader):
             self._end_leadership(role)
@@ -436,7 +436,7 @@ class Replica:
             role.campaigning = ""
 
     def halt(self, reason: str) -> None:
-        """Stop vouching: no vow leaves any more, and a held leader key is given back."""
+        """Stop permanently: drop pending writes and messages, and release the leader key."""
         role = self.role
         if isinstance(role, Halted):
             return

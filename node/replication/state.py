@@ -1,7 +1,7 @@
-"""What a replica is, whatever its role: its vows, its log, what is on disk, what it knows of etcd.
+"""The replica state that all roles share: promise, log, durability and configuration.
 
-Here lives write-before-answer: a vow (Promise, Ack, Mismatch) is withheld until every write
-issued before it is on disk (D2, D3). Roles never send one any other way.
+`State.vow` withholds a Promise, Ack or Mismatch until all earlier writes are durable (D2, D3).
+Roles never send these messages in any other way.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ from node.replication.messages import Ack, Message, Mismatch, Offer, Promise
 
 
 class ProtocolViolation(Exception):
-    """Something happened that the protocol says cannot: the replica must stop and say so (M2)."""
+    """A protocol invariant is broken on this replica, which must halt (M2)."""
 
 
 class PeerViolation(Exception):
-    """A peer has sent what the protocol says nobody can send: refuse that, and the peer (M2)."""
+    """A peer sent a message that the protocol forbids; both are rejected (M2)."""
 
 
 BUSY_DISK_MS = 1500.0
-"""A disk that others keep busy, too, may take so long for one write."""
+"""Minimum hung-disk timeout. One write can take this long on a busy shared disk."""
 
 
 _STEPS = 8
-"""A prune is worth its transaction once it frees a part like this of what is kept."""
+"""Prune only when it frees at least 1/`_STEPS` of the retained entries."""
 
 
 class Timings(msgspec.Struct, frozen=True):
-    """All in milliseconds; they decide when somebody *tries*, never what is safe."""
+    """Timeouts and size limits of the replication core. They affect liveness, never safety."""
 
     heartbeat_ms: int = 50
     suspicion_ms: int = 500
@@ -49,15 +49,15 @@ class Timings(msgspec.Struct, frozen=True):
 
     @property
     def watchful_ms(self) -> float:
-        """Silence after which one looks closer, before it is time to suspect anybody."""
+        """Time without contact after which checks become more frequent, ahead of suspicion."""
         return max(2 * self.heartbeat_ms, 0.75 * self.suspicion_ms)
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """Who this replica is. `life` is random for each start of the process (an epoch is one life's).
+    """A replica's id, site and peers, fixed for the lifetime of the process.
 
-    `peers` maps every other node's name to its site. `batches`: the sites that are fed in batches
-    while they are the standby, and the milliseconds between two (X6).
+    `life` is a random incarnation id. `peers` maps node names to sites. `batches` maps asynchronous
+    standby sites to their replication interval in milliseconds (X6).
     """
 
     replica: ReplicaId
@@ -67,20 +67,21 @@ class Identity(msgspec.Struct, frozen=True):
     batches: Mapping[str, int] = msgspec.field(default_factory=dict)
 
     def batch_every_ms(self, node: str) -> int:
-        """How often the peer `node` is sent entries while this site is the active one; 0: in real
-        time, as whoever is in the same site always is."""
+        """The replication interval to `node` while our site is active; 0 if synchronous."""
         site = self.peers.get(node, self.site)
         return 0 if site == self.site else self.batches.get(site, 0)
 
 
 class State(msgspec.Struct):
-    """The replica's state apart from its role. `applied <= commit <= last index`, always.
+    """The replica state that all roles share. Always `applied <= commit <= last index`.
 
-    `random` returns floats in [0, 1); `revision` is the highest configuration revision seen,
-    `writes_promised` the promise named by the last write issued. `floor` is the last entry known to
-    be on every disk that counts (D5), as far as this process has heard. The log on disk begins
-    after `pruned`; `fetching` is the snapshot on its way here (M4), `missed` how many in a row did
-    not come. `disk_done_at`: when the disk last did something, or had nothing to do (T10).
+    - `random`: returns floats in [0, 1).
+    - `revision`: the highest configuration revision seen.
+    - `writes_promised`: the promised epoch in the last write issued.
+    - `floor`: the last entry that this process knows to be durable on all members (D5).
+    - `pruned`: the log on disk starts after this index.
+    - `fetching`, `missed`: the snapshot being downloaded, and consecutive failures (M4).
+    - `disk_done_at`: when the disk last completed work or was idle (T10).
     """
 
     identity: Identity
@@ -122,8 +123,7 @@ class State(msgspec.Struct):
         return min(self.log.base_index, self.durable_index)
 
     def check_log(self) -> None:
-        """Another's log contradicts ours, where none can: is ours whole, as far as memory goes?
-        Else the fault is here. Raises `ProtocolViolation`."""
+        """Raise `ProtocolViolation` if the in-memory log's hash chain is broken."""
         log = self.log
         base, *entries = log.between(log.base_index, log.last_index)
         if not is_chain(base.index, base.hash, entries):
@@ -139,21 +139,21 @@ class State(msgspec.Struct):
         return self.configuration is not None and self.me in self.configuration.active_set
 
     def next_attempt(self) -> int:
-        """A number no other campaign, or change of the sets, of this life has."""
+        """A campaign or change id that is unique within this incarnation."""
         self.attempts += 1
         return self.attempts
 
     def event(self, kind: str, detail: str, **facts: int | str) -> None:
-        """Tell the operator; the last one is also the `reason` in status."""
+        """Emit an event. The latest is also the `reason` in the node's status."""
         self.last_change = f"{kind}: {detail}"
         self.out.events.append(Event(kind, detail, facts))
 
     def tell_rolled_back(self, replica: ReplicaId) -> None:
-        """Tell the operator of a disk that has lost what it vouched for (D5)."""
+        """Report a replica that has lost acknowledged entries (D5)."""
         self.event("rolled-back", f"{replica} lost acknowledged entries: excluded from quorums")
 
     def send(self, node: str, message: Message) -> None:
-        """Send what vouches for nothing."""
+        """Send a message that makes no claim about durability."""
         self.out.send.append(Send(node, message))
 
     def vow(self, node: str, message: Promise | Ack | Mismatch) -> None:
@@ -161,7 +161,7 @@ class State(msgspec.Struct):
         self._withhold(Send(node, message))
 
     def vow_answer(self, fenced: Fenced) -> None:
-        """Answer once every write issued so far is on disk: X4's fence is a vow like any other."""
+        """Reply to a forced failover's fence once all earlier writes are durable (X4)."""
         self._withhold(fenced)
 
     def _withhold(self, vow: Send | Fenced) -> None:
@@ -169,7 +169,7 @@ class State(msgspec.Struct):
         self._release()
 
     def write(self, truncate_after: int | None = None, entries: Sequence[Entry] = ()) -> int:
-        """Issue one durable step: promise and revision as they now are, a cut, entries.
+        """Issue an atomic write of the current promise and revision, a truncation and entries.
 
         The log in memory is changed by the caller. Returns the write's number.
         """
@@ -189,7 +189,7 @@ class State(msgspec.Struct):
         return self.writes_issued
 
     def take(self, entries: Sequence[Entry]) -> None:
-        """Append these, after dropping what the log has in their place: one durable step."""
+        """Append entries, truncating any conflicting suffix in the same write."""
         cut = None
         if entries and entries[0].index <= self.log.last_index:
             cut = entries[0].index - 1
@@ -200,10 +200,10 @@ class State(msgspec.Struct):
         self.write(truncate_after=cut, entries=entries)
 
     def install(self, offer: Offer) -> None:
-        """Issue the durable step that makes log and ledger those of `offer` (M4).
+        """Issue the write that replaces the log and ledger with the snapshot (M4).
 
-        The caller has checked that nothing is lost by it: beyond the commit index the own log is
-        another, or ends below. What it had there vouches for nothing any more, as after a cut.
+        The caller has checked that the log diverges or ends before the snapshot's index. As after a
+        truncation, entries beyond the commit index no longer count as durable.
         """
         self.writes_issued += 1
         self.durable_index = min(self.durable_index, self.commit)
@@ -225,16 +225,16 @@ class State(msgspec.Struct):
         self._release()
 
     def watch_disk(self, now: float) -> None:
-        """At every tick: a disk that has nothing to do does not hang."""
+        """Reset the hung-disk timer if the disk is idle. Called on every tick."""
         if self.writes_persisted == self.writes_issued and self.applied == self.apply_asked:
             self.disk_done_at = now
 
     def disk_hangs(self, now: float) -> bool:
-        """Has the disk done nothing for longer than a busy one may take, though asked? (T10)"""
+        """Whether the disk has pending work but completed none within the timeout (T10)."""
         return now - self.disk_done_at > max(self.timings.eviction_ms, BUSY_DISK_MS)
 
     def hang_words(self, now: float) -> str:
-        """What is wrong then."""
+        """Describe the disk hang, for events and status."""
         waited_ms = now - self.disk_done_at
         return f"the disk of {self.me.node} hangs: nothing was written for {waited_ms:.0f} ms"
 
@@ -248,13 +248,13 @@ class State(msgspec.Struct):
                 self.out.send.append(vow)
 
     def promise(self, epoch: int) -> None:
-        """Vow, in memory, to obey `epoch`; the caller issues the write that makes it durable."""
+        """Promise `epoch` in memory; the caller issues the write that makes it durable."""
         if epoch < self.promised:
             raise ProtocolViolation(f"promise of epoch {epoch} after {self.promised}")
         self.promised = epoch
 
     def see_configuration(self, configuration: Configuration, revision: int) -> bool:
-        """Take note of what etcd holds. Returns whether it was news; older news is ignored."""
+        """Adopt a configuration from etcd unless it is stale; return whether it was new."""
         self.bound = True
         known = self.revision if self.configuration is not None else self.revision - 1
         if revision <= known:
@@ -276,7 +276,7 @@ class State(msgspec.Struct):
         self.apply_asked = index
 
     def on_applied(self, index: int, now: float) -> None:
-        """The ledger stands at `index`; entries far below it need not stay in memory."""
+        """Record the applied index, and trim old entries from memory."""
         self.disk_done_at = now
         self.applied = max(self.applied, index)
         surplus = self.log.last_index - self.timings.entries_in_memory
@@ -285,10 +285,10 @@ class State(msgspec.Struct):
             self.log.trim(min(surplus, self.applied, self.durable_index))
 
     def prune(self, floor: int) -> None:
-        """Take note of the floor: what every in-sync replica of both sites has on disk, told by the
-        leader in every Append. Nobody who counts asks for that, and who does not count and needs it
-        gets a snapshot (M4). Have it pruned if that is worth it, but for a configured number of
-        entries, and never what is not applied here.
+        """Record the leader's floor, and request pruning once enough can be freed (M5).
+
+        No member needs entries up to the floor, and non-members get a snapshot (M4). Unapplied
+        entries and `log_keep_entries` more are always retained.
         """
         everywhere = min(floor, self.applied)
         if everywhere > self.floor.index and self.log.holds(everywhere):

@@ -1,8 +1,7 @@
-"""Taking over: from a won epoch to a log that holds everything ever acknowledged (T4, T5).
+"""Takeover: an election winner fences the replicas and recovers all committed entries (T4, T5).
 
-The winner sends Fence and waits for a takeover quorum of promises; where another log is longer, it
-fetches what it lacks from there. At the end it is `ready`, and leads. The other side is here, too:
-whom a replica promises, and how it gives entries away.
+It waits for a takeover quorum of promises, fetches missing entries from the most up-to-date log,
+and is then `ready` to lead. This module also has the receivers' side of Fence and Fetch.
 """
 
 from __future__ import annotations
@@ -19,16 +18,14 @@ from node.replication.state import ProtocolViolation, State
 
 
 def may_promise(state: State, fence: Fence) -> bool:
-    """A higher epoch that has read no older configuration than was seen here (W2), or a repeat
-    of the epoch promised already: epochs are unique, so it is the same attempt.
-    """
+    """Whether to accept a Fence: a higher epoch with a current configuration (W2), or a retry."""
     if fence.epoch == state.promised:
         return True
     return fence.epoch > state.promised and fence.configuration_revision >= state.revision
 
 
 def make_promise(state: State) -> Promise:
-    """What is promised, and the log on which it is."""
+    """Build a Promise from the current epoch and log."""
     log, floor = state.log, state.floor.index
     return Promise(
         state.promised, log.last.epoch, log.last_index, state.commit, state.pruned, floor
@@ -43,10 +40,9 @@ def send_promise(state: State, leader: str) -> None:
 
 
 def on_fence_asked(state: State, asked: FenceAsked) -> None:
-    """X4: vow, for a promotion with loss, to obey nobody below the epoch asked for.
+    """Durably promise a forced failover's epoch (X4).
 
-    It is no leader's epoch, so nothing follows: a replica of the old site that has vowed helps its
-    old leader to nothing any more, and only an epoch won later, whoever wins it, is obeyed again.
+    That epoch has no leader. The replica rejects its old leader and accepts only a later epoch.
     """
     if asked.epoch <= state.promised:
         refuse = Refuse(asked.epoch, state.promised, state.revision)
@@ -77,8 +73,9 @@ def on_fetch(state: State, sender: ReplicaId, fetch: Fetch) -> None:
 
 
 def on_fetch_loaded(state: State, loaded: Loaded) -> None:
-    """Entries read from disk for a fetch. Below the window all is committed, so the asker's
-    committed entry before them is the same as ours: it matched.
+    """Reply to a Fetch with entries read from disk.
+
+    Everything below the in-memory log is committed, so the requester's previous entry matches.
     """
     load = loaded.load
     if load.epoch == state.promised:
@@ -97,8 +94,9 @@ FETCH_TRIES = 3
 
 
 class Takeover(msgspec.Struct):
-    """One attempt to lead `epoch`, in the configuration read after winning it (T3).
+    """The role between winning an election and leading: fences peers and recovers the log.
 
+    `configuration` was read after the win (T3). `donor` is the replica whose log is being fetched.
     Times are milliseconds.
     """
 
@@ -129,7 +127,7 @@ class Takeover(msgspec.Struct):
         self._fence(now)
 
     def on_tick(self, now: float) -> None:
-        """Repeat Fence, which is also the sign of life (T2); chase a donor that is slow."""
+        """Repeat Fence, which doubles as a heartbeat (T2), and retry a slow Fetch."""
         if now - self.fenced_at >= self.state.timings.heartbeat_ms:
             self._fence(now)
         if self.donor is not None and now - self.fetch_at >= self.state.timings.retransmit_ms:
@@ -137,7 +135,7 @@ class Takeover(msgspec.Struct):
         self._choose(now)
 
     def is_urgent(self, now: float) -> bool:
-        """Always: nobody settles meanwhile."""
+        """Always true, because the cluster is unavailable during a takeover."""
         return True
 
     def answering(self, now: float) -> Set[ReplicaId]:
@@ -152,12 +150,11 @@ class Takeover(msgspec.Struct):
         self._choose(now)
 
     def on_promise(self, sender: ReplicaId, promise: Promise, now: float) -> None:
-        """A member's vow, and where its log ends. No other's log may be chosen (T5): it may be on a
-        disk that a promotion with loss has given up without knowing of it (X4).
+        """Record a member's promise.
 
-        Whose log ends below what is known to be on every disk that counts has lost what it vouched
-        for, and perhaps what only it and the last leader had: it does not count (D5). Raises
-        `ProtocolViolation` if that is the own disk.
+        Non-members are ignored (T5): a forced failover may have abandoned them unknowingly (X4). A
+        log that ends below the floor has lost acknowledged entries and does not count (D5). Raises
+        `ProtocolViolation` if that log is ours.
         """
         counts = sender in self.configuration.members
         if not counts or promise.epoch != self.epoch or self.ready:
@@ -241,8 +238,7 @@ class Takeover(msgspec.Struct):
         self._ask(now)
 
     def _is_unsure(self, now: float) -> bool:
-        """Is there only the word of a disk that may have been rolled back, since this process does
-        not remember what it had (D5)? Whoever else is there says soon what it knows."""
+        """Whether to wait for a second promise, which could reveal a local rollback (D5)."""
         alone = len(self.promises) == 1 < len(self.configuration.members)
         waited = now - self.started_at
         return alone and not self.state.floor.index and waited < self.state.timings.suspicion_ms
@@ -262,7 +258,7 @@ class Takeover(msgspec.Struct):
         self.state.send(self.donor.node, fetch)
 
     def _chase(self, now: float) -> None:
-        """Ask again; give a vanished donor up if a takeover quorum remains without it (T5)."""
+        """Retry the Fetch, or skip an unresponsive donor if a quorum remains without it (T5)."""
         self.fetch_tries += 1
         if self.fetch_tries > FETCH_TRIES and self._quorum_without_donor():
             self._pass_over(f"{self.donor} is unresponsive", now)
@@ -274,14 +270,13 @@ class Takeover(msgspec.Struct):
         return is_takeover_quorum(self.configuration, self.state.identity.site, others)
 
     def _refuse(self, what: str, now: float) -> None:
-        """The donor has sent what nobody can send: its log is not taken. Raises `ProtocolViolation` if
-        it is the own one that is wrong."""
+        """Reject a donor that sent invalid data. Raises `ProtocolViolation` if our log is bad."""
         self.state.check_log()
         self.state.event("breach", f"{self.donor} {what}: its log is refused")
         self._pass_over(f"the log of {self.donor} is refused", now)
 
     def _pass_over(self, why: str, now: float) -> None:
-        """Give the donor up, if a quorum remains without it; else another must lead: it, say."""
+        """Skip the donor if a quorum remains without it; otherwise abandon the takeover."""
         assert self.donor is not None
         if not self._quorum_without_donor():
             self.unfit = why

@@ -1,8 +1,8 @@
-"""Planned transfer of the leadership: to another replica (H1), or to the other site (H2).
+"""Planned leadership transfer: a handover within the site (H1) or a site switchover (H2).
 
-Stop proposing, wait until all is committed and acknowledged by the target, then ask it to campaign;
-for a site, after etcd has made that site active and taken the leader key away in one transaction.
-If nothing comes of it in time, go on as if nothing had been asked.
+The leader stops proposing, waits until everything is committed and acknowledged by the target, and
+asks it to campaign. For a switchover, one etcd transaction activates the site and deletes the
+leader key. On timeout, the leader resumes.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ from node.replication.state import State
 
 
 class Transfer(msgspec.Struct):
-    """One transfer under way, to `target`. `site`: which is to become active; "" for a handover.
+    """A leadership transfer in progress to `target`.
 
-    `number` names the transaction. Times are milliseconds.
+    `site` is the site to activate, or "" for a handover. `number` identifies the etcd transaction.
+    Times are milliseconds.
     """
 
     state: State
@@ -36,12 +37,12 @@ class Transfer(msgspec.Struct):
 
     @property
     def kind(self) -> str:
-        """What operators call it."""
+        """The event kind for this transfer."""
         return "switch" if self.site else "handover"
 
     @property
     def phase(self) -> str:
-        """How far a switch has come, in words."""
+        """The phase of a switchover, for status output."""
         return "draining" if self.asked_at is None else "asking etcd"
 
     def advance(self, now: float) -> None:
@@ -62,7 +63,7 @@ class Transfer(msgspec.Struct):
         self.state.event(self.kind, words, to=self.target.node)
 
     def is_over(self, now: float) -> bool:
-        """Has the time for draining, or for what was asked then, run out?"""
+        """Whether the current phase has timed out."""
         timings = self.state.timings
         if self.asked_at is None:
             return now - self.started_at > timings.handover_ms
@@ -77,8 +78,10 @@ def choose_target(
     wanted: str,
     site: str | None,
 ) -> Progress | str:
-    """Who is to lead next: the in-sync peer `wanted`, else the one that is furthest ahead, in this
-    site or in `site`. Or why there can be nobody."""
+    """Select the next leader, or return the reason why there is none.
+
+    It is the in-sync peer `wanted`, or else the most up-to-date one in `site` (by default ours).
+    """
     if site is not None:
         every_ms = state.identity.batches.get(site, 0)
         if every_ms and not configuration.in_sync.get(site):

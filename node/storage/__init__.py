@@ -1,11 +1,10 @@
-"""One replica's disk: log, ledger and promise in SQLite, and a high-water record beside it.
+"""A replica's durable state: log, ledger and promise in SQLite, plus a high-water record.
 
-The only package that speaks to SQLite. `store` is what the rest of the node uses: a thread that
-works through what it is asked. `rounds` says in which order; `database` is what they write to, with
-the tables in `schema`, `log_table` and `ledger_tables`, and the record in `hard_state` (D5).
-`recovery` opens and verifies a disk, `scrub` reads all of it. `snapshot` brings a ledger to another
-replica (M4). `faults` makes a disk misbehave in drills. `audit_job` runs the full `audit` or the
-`routine_audit`.
+No other package uses SQLite. `store` is the entry point and runs the writer thread. `rounds` orders
+its writes to `database`, whose tables are in `schema`, `log_table` and `ledger_tables`;
+`hard_state` is the high-water record (D5). `recovery` verifies the files at startup and `scrub`
+reads them in full. `snapshot` copies the ledger for another replica (M4), `faults` injects disk
+faults, and `audit_job` runs the full `audit` or the `routine_audit`.
 """
 
 from __future__ import annotations

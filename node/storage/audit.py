@@ -26,7 +26,7 @@ _PASSES: Final = 5
 
 
 class AuditReport(msgspec.Struct, frozen=True):
-    """Log and ledger at `index`. `problem` is empty if the replica is consistent with itself.
+    """The result of auditing one replica at `index`; `problem` is empty if it is consistent.
 
     `chain_hash`, `totals_json` and `records` are equal on all healthy replicas, and so is
     `ledger_digest` among audits of one kind. A full audit hashes every row. A routine one

@@ -38,7 +38,7 @@ class CheckpointDamaged(AuditFailed):
 
 
 class Checkpoint:
-    """A `SumStorage` inside one transaction, which is rolled back unless `commit` is called."""
+    """The routine audit's running sums in `audit.db`; changes are rolled back without `commit`."""
 
     def __init__(self, connection: apsw.Connection, poll: Callable[[], None]) -> None:
         self._connection = connection

@@ -39,7 +39,7 @@ _POLL_S: Final = 0.1
 
 
 class WorkerMessage(msgspec.Struct, omit_defaults=True):
-    """A line from the worker. The first one means that its read transaction is open."""
+    """Progress or a result from the audit process. The first means that its read view is open."""
 
     percent: int = 0
     report: AuditReport | None = None

@@ -1,4 +1,4 @@
-"""SQLite's database and the high-water record beside it: the disk that `rounds` write to."""
+"""A replica's SQLite database and high-water record, and a pool of read connections."""
 
 from __future__ import annotations
 
@@ -28,15 +28,15 @@ HIGH_WATER: Final = "high-water"
 
 _CACHE_KIB: Final = 65536
 READERS: Final = 6
-"""So many read at once."""
+"""The size of the read connection pool."""
 _CHECKPOINT_PAGES: Final = 2000
 """Pages in the write-ahead log before they are copied into the database."""
 
 
 class Database:
-    """`rounds.Disk` in the folder of one disk. `commits` and `commit_seconds` count.
+    """The writer's access to a replica's SQLite database and high-water record.
 
-    `vfs` is what other connections to `file` must be opened by.
+    Implements `rounds.Disk`. Other connections to `file` must use the same `vfs`.
     """
 
     def __init__(self, folder: Path, fault_file: Path | None = None) -> None:
@@ -143,10 +143,7 @@ class Database:
             self._pages = 0
 
     def give_up(self, *, doubted: bool) -> None:
-        """After an error. `doubted`: has all of it read at the next start, if that can be written.
-
-        An open transaction is ended; where that fails SQLite has done it, or will at opening.
-        """
+        """Rolls back after an error. With `doubted`, tries to force a full check at next start."""
         with contextlib.suppress(apsw.Error):
             if self.connection.in_transaction:
                 self.connection.execute("ROLLBACK").fetchall()
@@ -155,7 +152,7 @@ class Database:
                 self.high_water.become(DOUBTED)
 
     def close(self, *, tidy: bool) -> None:
-        """`tidy`: empties the write-ahead log, too; else it stays for whoever looks into it."""
+        """Closes the files. Without `tidy`, the write-ahead log is kept for diagnosis."""
         if tidy:
             self.connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
             self.connection.close()
@@ -180,8 +177,10 @@ class Database:
 
 
 class Readers:
-    """Connections for reading. All are there from the start: when all terminals connect at once, as
-    after a failover, there may be no file descriptor left to open another with.
+    """A fixed pool of read-only SQLite connections.
+
+    They are opened up front, because a reconnect storm after a failover can exhaust file
+    descriptors.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""What can go wrong with a disk: refused, failed, damaged, full."""
+"""Storage errors and disk space checks."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ import apsw
 
 
 class StoreRefused(Exception):
-    """A data folder that must not be used as it is; nothing in it was changed.
+    """The data directory cannot be opened safely. Nothing in it was changed.
 
-    `file` is the file or folder at fault, `problem` what is wrong with it and where.
+    `file` is the path at fault and `problem` the reason.
     """
 
     def __init__(self, file: Path, problem: str) -> None:
@@ -25,19 +25,15 @@ class StoreRefused(Exception):
 
 
 class StoreFull(StoreRefused):
-    """The disk has no room left. Nothing is wrong with what is on it.
-
-    Once there is room again, `Store.open` works, and all that was vouched for is there: whoever
-    meets this waits and tries again.
-    """
+    """The store cannot open because the disk is full. Its data is intact; retry later."""
 
 
 class StoreFailed(Exception):
-    """The store met an error while running and has stopped: it vouches for nothing more."""
+    """The store stopped after a runtime error and accepts no more requests."""
 
 
 class StoreDamaged(Exception):
-    """A row whose bytes are not the ones that were written. It stops the store (`StoreFailed`)."""
+    """Stored data is corrupt. This stops the store (`StoreFailed`)."""
 
 
 class StoreClosed(Exception):
@@ -45,7 +41,7 @@ class StoreClosed(Exception):
 
 
 class SnapshotFailed(Exception):
-    """A snapshot or a picture could not be made. The store goes on; ask again later."""
+    """A snapshot or read view could not be created. The store is unaffected; retry later."""
 
 
 class AuditFailed(Exception):
@@ -53,18 +49,18 @@ class AuditFailed(Exception):
 
 
 class SnapshotDamaged(Exception):
-    """A fetched snapshot that must not be installed: not whole, or not what was offered (M4)."""
+    """A downloaded snapshot is corrupt or does not match its offer (M4)."""
 
 
 class InvalidWrite(Exception):
-    """The store was asked for something the protocol forbids, such as dropping a settled entry.
+    """A write would violate the protocol, such as by dropping a committed entry (M2).
 
-    It stops the store: going on could only make it worse (M2).
+    This stops the store.
     """
 
 
 class IndexPassed(Exception):
-    """An audit or export at an index below the one applied: the past is not kept."""
+    """An audit or export was requested at an index that the ledger has already passed."""
 
     def __init__(self, asked: int, current: int) -> None:
         super().__init__(f"index {asked} has passed: the ledger is at {current}")
@@ -86,7 +82,7 @@ FULL: Final = "the disk is full"
 _NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 _LEAST_BYTES: Final = 64 * 1024
 LOG_BYTES: Final = 4 * 1024 * 1024
-"""Room for the log: what a store that begins, and whatever else needs room, must leave to it."""
+"""Disk space reserved for the log, at startup and by all other writers."""
 
 
 def check_room(folder: Path, needed_bytes: int, what: str) -> None:
@@ -101,10 +97,9 @@ def check_room(folder: Path, needed_bytes: int, what: str) -> None:
 
 
 def is_full(problem: BaseException, folder: Path) -> bool:
-    """Did `problem` come from `folder` having no room left?
+    """Whether `problem` was caused by a full disk.
 
-    Not everything that needs room is told as such by SQLite: where it could not make a file, or
-    grow the index of the write-ahead log, the file system is asked.
+    SQLite does not always say so, for example if it cannot create a file or grow the WAL index.
     """
     if isinstance(problem, apsw.FullError):
         return True
@@ -117,14 +112,14 @@ def is_full(problem: BaseException, folder: Path) -> bool:
 
 
 def reason(problem: BaseException, folder: Path) -> str:
-    """`problem` in words for an operator: begins with `FULL` where that is what it is."""
+    """Describes `problem` for an operator; starts with `FULL` for a full disk."""
     words = f"{type(problem).__name__}: {problem}"
     return f"{FULL}: {folder} has no space left ({words})" if is_full(problem, folder) else words
 
 
 @contextmanager
 def refusing(file: Path, what: str) -> Iterator[None]:
-    """What goes wrong with `file` inside refuses it; `StoreFull` where only room is missing."""
+    """Converts errors about `file` to `StoreRefused`, or `StoreFull` for a full disk."""
     try:
         yield
     except StoreDamaged as problem:

@@ -1,4 +1,4 @@
-"""A disk that misbehaves on request: slow, full, failing. For drills and tests only.
+"""Disk fault injection for drills and tests: slow, full or failing.
 
 A SQLite VFS that passes everything to the real one, but first looks at a small JSON file. Used only
 where a fault file is configured: every read and write then goes through Python, which is slow.
@@ -22,7 +22,7 @@ _STDERR: Final = 2
 
 
 class DiskFault(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """How the disk misbehaves now; the JSON object in the fault file has these keys.
+    """The disk faults to inject, as specified in the JSON fault file.
 
     `full`: every write gets ENOSPC. `io_error`: every write and sync gets EIO. `read_error`: every
     read gets EIO. `slow_sync_ms`: every sync takes that much longer.
@@ -40,7 +40,7 @@ def hit_marker(modified_ns: int) -> str:
 
 
 class DiskFaults:
-    """The fault now in force. Without a file, or while it is absent or empty, there is none."""
+    """Injects the faults in the fault file into I/O calls; none if it is absent or empty."""
 
     def __init__(self, file: Path | None) -> None:
         self._file = file
@@ -110,7 +110,7 @@ class DiskFaults:
 
 
 class FaultyVfs(apsw.VFS):
-    """SQLite's own file layer behind `DiskFaults`. `name` is what a connection opens it by."""
+    """A SQLite VFS, registered as `name`, that injects disk faults."""
 
     def __init__(self, faults: DiskFaults) -> None:
         self.name = f"kessai-faults-{id(faults)}"
@@ -132,6 +132,8 @@ def _as_of_sqlite() -> Iterator[None]:
 
 
 class _FaultyFile(apsw.VFSFile):
+    """A SQLite file whose reads, writes and syncs are subject to injected faults."""
+
     def __init__(
         self, faults: DiskFaults, name: str | apsw.URIFilename | None, flags: list[int]
     ) -> None:

@@ -1,11 +1,10 @@
-"""The high-water record: what this replica last vouched for, kept outside SQLite (D5).
+"""The high-water record: the last acknowledged index and promise, stored outside SQLite (D5).
 
-SQLite opens a write-ahead log with a flipped bit as if the lost half had never been written. This
-record says how far the log and the promise had come, so that such a loss, or an older copy put
-back, is found at start. Two slots are written in turn: a crash can tear only the one being written,
-whose content was not yet vouched for.
+SQLite silently discards the tail of a corrupt write-ahead log. This record exposes such a loss, or
+a restored older copy, at startup. Its two slots are written alternately, so a crash can only tear
+one whose content was not yet acknowledged.
 
-It also says in which state the disk is: `CLOSED`, `DOUBTED`, or `in_use` since the machine started.
+It also holds the shutdown state: `CLOSED`, `DOUBTED` or `in_use`.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ DOUBTED: Final[State] = bytes(16)
 
 
 class Mark(msgspec.Struct, frozen=True):
-    """A replica's vow: the log of `disk_id` reaches at least `index`, with chain hash `hash`."""
+    """A high-water mark: the promised epoch and log position that a disk must still have."""
 
     disk_id: str
     promised: int
@@ -66,7 +65,7 @@ def is_from_earlier_boot(state: State, database: Path) -> bool:
 
 
 class HighWater:
-    """The record's file, open for as long as the store is."""
+    """Reads and durably updates the high-water file, which detects lost writes (D5)."""
 
     def __init__(self, file: Path, faults: DiskFaults) -> None:
         """Opens and checks. Raises `StoreRefused` when neither slot can be read."""
@@ -86,11 +85,11 @@ class HighWater:
                 raise
 
     def cover(self, promised: int, index: int, chain: bytes) -> None:
-        """Makes these the record, unless they are; on disk when it returns. Raises `OSError`."""
+        """Durably updates the mark if it has changed. Raises `OSError`."""
         self._write(Mark(self.mark.disk_id, promised, index, chain), self.state)
 
     def become(self, state: State) -> None:
-        """Makes this the state, as `cover` does with the mark."""
+        """Durably updates the shutdown state if it has changed. Raises `OSError`."""
         self._write(self.mark, state)
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""The store as the rest of the node sees it: one folder, one replica."""
+"""The storage interface of a replica, shared by the SQLite store and the simulator."""
 
 from __future__ import annotations
 
@@ -74,11 +74,10 @@ class Storage(ABC):
             self._ask(Apply(tuple(entries)))
 
     def prune(self, index: int) -> None:
-        """Says that the log up to `index` is not needed any more.
+        """Allows the log to be pruned up to `index`.
 
-        It is dropped in pieces, in moments without work, and never above the applied index that is
-        on disk; see `prune_index` for how far it is. Each piece is a commit: ask in strides of many
-        entries.
+        Pruning runs in chunks when idle, never beyond the durable applied index; `prune_index`
+        shows its progress. Each chunk is a commit, so advance `index` in large steps.
         """
         self._unneeded = max(self._unneeded, index)
         self._ask(Prune(index))
@@ -92,7 +91,7 @@ class Storage(ABC):
         self._ask(InstallFile(install, path))
 
     def bind_cluster(self, cluster_id: str) -> None:
-        """Makes this disk one of `cluster_id` for good, before what is asked for after it (E1).
+        """Permanently binds this disk to `cluster_id`, ahead of any later write (E1).
 
         Raises `StoreRefused` when it is another cluster's.
         """
@@ -135,7 +134,7 @@ class Storage(ABC):
         """
 
     def admit(self, commands: Sequence[Command]) -> list[Receipt | Refusal | None]:
-        """What the ledger already says to each command: see `node.ledger.admission`."""
+        """Checks commands against the ledger: see `node.ledger.admission`."""
         with self._reading() as rows:
             return admission.admit(rows, commands)
 
@@ -195,11 +194,11 @@ class Storage(ABC):
     # -- snapshots -------------------------------------------------------------------------------
 
     def make_snapshot(self) -> Future[SnapshotFile]:
-        """A copy of the ledger for a peer to fetch, made beside the writer (M4).
+        """Copies the ledger in the background for a peer to fetch (M4).
 
-        The one made last is given again while the log that follows it is kept; all who ask at once
-        get one future. It replaces the one before. It fails with `SnapshotFailed` (say, no room
-        left; the store goes on), `StoreFailed` or `StoreClosed`.
+        The last snapshot is reused while the log after it is retained, and replaced otherwise.
+        Concurrent callers share a future. It fails with `SnapshotFailed` (the store is unaffected),
+        `StoreFailed` or `StoreClosed`.
         """
         self._check()
         if self._snapshot is None or (
@@ -225,14 +224,14 @@ class Storage(ABC):
 
     @abstractmethod
     def snapshot_part(self, index: int, chain: bytes) -> Path:
-        """Where to put the snapshot fetched for this offer together; other offers' are removed.
+        """The download path for this snapshot, stable across restarts.
 
-        Found again after a restart. Raises `OSError`.
+        Removes other partial downloads. Raises `OSError`.
         """
 
     @abstractmethod
     def check_snapshot(self, path: Path, offer: Offer) -> None:
-        """Reads a fetched file through: it is whole, of this cluster, and what was offered.
+        """Verifies a downloaded snapshot's integrity, cluster id and match with the offer.
 
         Raises `SnapshotDamaged` naming what is wrong (the file is removed), `OSError` (ENOSPC) when
         there is no room to install it. Takes as long as reading it all.
@@ -256,11 +255,11 @@ class Storage(ABC):
 
     @abstractmethod
     def _aside(self, work: Callable[[], None]) -> None:
-        """Does long work beside the writer."""
+        """Runs slow work off the writer thread."""
 
     @contextmanager
     def guard(self) -> Iterator[None]:
-        """Damage met while reading stops the store: what else is there cannot be trusted either."""
+        """Stops the store if a read finds corruption or an I/O error."""
         try:
             yield
         except (apsw.Error, StoreDamaged, OSError) as problem:
@@ -269,7 +268,7 @@ class Storage(ABC):
             raise StoreFailed(reason) from problem
 
     def _read_at(self, index: int, freeze: Callable[[], F], read: Callable[[F], T]) -> Future[T]:
-        """What `read`, beside the writer, makes of what the writer has frozen at `index`."""
+        """Calls `freeze` on the writer thread at `index`, then `read` in the background."""
         self._check()
         done: Future[T] = Future()
 

@@ -1,8 +1,7 @@
-"""The ledger's tables over SQLite: the storage port of `node.ledger`, for writing and for reading.
+"""Implements `LedgerStorage` on SQLite.
 
-Every statement that runs hands the interpreter's lock to whoever wants it, and getting it back from
-a busy event loop takes longer than the statement. So: many keys a read, answered in one row; all
-changes of a transaction in as few statements as hold them; hot rows kept in memory.
+Every statement releases the GIL, and reacquiring it from a busy event loop takes longer than the
+statement. Reads therefore return many keys in one row, writes are batched, and hot rows are cached.
 """
 
 from __future__ import annotations
@@ -117,7 +116,7 @@ def check_tallies(connection: apsw.Connection, tallies: Mapping[str, Tally]) -> 
 
 
 class ReadRows:
-    """`LedgerStorage` for reading what is on disk."""
+    """Read-only access to the ledger rows in SQLite, with checksum verification."""
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
@@ -135,10 +134,9 @@ class ReadRows:
 
 
 class PendingRows:
-    """`LedgerStorage`: `changes` over the rows of `below`, which is on disk.
+    """An in-memory overlay of unflushed ledger changes on the rows on disk.
 
-    Readers look at `changes` from other threads, also while they are added to: a row is there or
-    not yet, and is never taken away.
+    Other threads may read `changes` during updates, because rows are never removed from it.
     """
 
     def __init__(self, below: LedgerStorage, changes: Changes | None = None) -> None:
@@ -171,9 +169,9 @@ class PendingRows:
 
 
 class WriteRows(ReadRows):
-    """The same rows for the writer: hot ones stay in memory, and `write` puts changes in place.
+    """The writer's access to the ledger rows in SQLite, with a cache of hot rows.
 
-    `tallies` are those of all rows, as they stand after the last `write`.
+    `tallies` covers all rows as of the last `write`.
     """
 
     def __init__(self, connection: apsw.Connection, tallies: Mapping[str, Tally]) -> None:
@@ -181,14 +179,14 @@ class WriteRows(ReadRows):
         self.forget(tallies)
 
     def forget(self, tallies: Mapping[str, Tally]) -> None:
-        """Forgets all that is kept in memory: other rows are in place, with these tallies."""
+        """Resets the cache and tallies after all rows were replaced."""
         self.tallies = dict(tallies)
         self._cache: dict[str, dict[str, tuple[bytes, int]]] = {table: {} for table in _CACHED}
         # The checksum that each row read since the last `write` has; None where there is no row.
         self._before: dict[Table, dict[str, int | None]] = {table: {} for table in Table}
 
     def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
-        """Of hot rows, without asking SQLite again."""
+        """Reads rows through the cache."""
         before = self._before[table]
         cache = self._cache.get(table, {})
         found: dict[str, bytes] = {}

@@ -1,4 +1,4 @@
-"""The log's table: entries are appended, cut, pruned and read."""
+"""Appends, truncates, prunes and reads log entries in SQLite."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def cut(connection: apsw.Connection, after: int) -> None:
 
 
 def prune(connection: apsw.Connection, meta: Meta, to: int) -> Meta:
-    """Drops the entries up to and with `to`; the meta row that goes with it.
+    """Deletes the entries up to and including `to`, and returns the new meta row.
 
     Raises `StoreDamaged` when that entry is not there.
     """
@@ -46,10 +46,7 @@ def stamp_at(connection: apsw.Connection, meta: Meta, index: int) -> int:
 
 
 def newest_stamp(newest_first: Iterable[Entry], before: int) -> int:
-    """The leader's time in the newest of these entries that settled something, else `before`.
-
-    Who leads with what is left of the log must not go back behind it (C3).
-    """
+    """The timestamp of the newest non-empty entry, or `before`; a lower bound for C3."""
     for entry in newest_first:
         if entry.payload:
             with contextlib.suppress(PayloadError):
@@ -96,7 +93,7 @@ def first_of(entries: Iterable[Entry], first: int, max_bytes: int) -> tuple[Entr
 
 
 def follow(entries: Iterable[Entry], before: Entry) -> Iterator[Entry]:
-    """The same entries, which follow `before`. Raises `StoreDamaged` where the chain is broken."""
+    """Yields the entries while verifying their hash chain from `before`. Raises `StoreDamaged`."""
     for entry in entries:
         if entry.index != before.index + 1:
             raise StoreDamaged(

@@ -1,4 +1,4 @@
-"""Opening a data folder: its lock, what must hold of the files, what is put aside."""
+"""Locks, creates, verifies and archives a node's data directory."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _LOST: Final = "recent writes were lost, or an older copy was restored"
 
 
 class Lock:
-    """The right to use a folder, held until `release` or the end of the process."""
+    """An exclusive lock on a data directory, held until `release` or process exit."""
 
     def __init__(self, folder: Path) -> None:
         """Raises `StoreRefused` when another process, or another store in this one, has it."""
@@ -51,7 +51,7 @@ class Lock:
                 raise
 
     def release(self) -> None:
-        """Gives the folder back."""
+        """Releases the lock."""
         os.close(self._descriptor)
 
 
@@ -114,10 +114,10 @@ RECENT_ROWS: Final = 100_000
 
 
 class Recovered(msgspec.Struct, frozen=True):
-    """What a disk says of its replica, verified.
+    """The verified state that a replica recovers from disk at startup.
 
-    `entries` is the end of the log after the entry `base`: all that is not applied yet, and before
-    that as much as was asked for. `notes`: what an operator should know although nothing was lost.
+    `entries` is the log's tail after `base`: all unapplied entries, and as many earlier ones as
+    requested. `notes` are warnings that involve no data loss.
     """
 
     meta: Meta
@@ -170,7 +170,7 @@ def check_recent_rows(database: Database) -> None:
 
 
 def verify(database: Database, entries_in_memory: int) -> Recovered:
-    """What does not grow with log and ledger. The rest is for `scrub` to read.
+    """Runs the startup checks that do not grow with the data; `scrub` does the rest.
 
     Raises `StoreRefused` naming the file and what is wrong with it.
     """
@@ -181,12 +181,11 @@ def verify(database: Database, entries_in_memory: int) -> Recovered:
 
 
 def make_durable(database: Database, recovered: Recovered) -> None:
-    """Syncs what was verified and lets the high-water record cover it; the disk is in use then.
+    """Syncs the recovered state, updates the high-water record and marks the disk in use.
 
-    The process may have died between writing and syncing: what can be read back need not be on the
-    disk yet, and from now on it may be vouched for. Something is written, so that a disk that takes
-    nothing is met now and not by the first settlement. Raises `StoreRefused`, or `StoreFull`: then
-    the same disk opens once there is room.
+    After a crash, readable data may not be durable yet, and it is about to be acknowledged. A test
+    write exposes an unwritable disk before the first payment does. Raises `StoreRefused` or
+    `StoreFull`.
     """
     folder, high_water = database.file.parent, database.high_water
     with refusing(folder, "cannot be written"):

@@ -1,8 +1,7 @@
-"""The order in which a store applies, writes, syncs and reports what it was asked for.
+"""The order in which the store applies, writes, syncs and reports its requests.
 
-`WriteScheduler.work` is a generator: it yields each step that ends with a sync, and goes on when that step
-is done. The store's thread does steps at once. The simulator lets virtual time pass before, and may
-crash instead; so the order that it tests is the one that serves.
+`WriteScheduler.work` yields each step that ends in an fsync. The writer thread runs it immediately,
+while the simulator may first delay or crash. Both therefore use the same ordering code.
 """
 
 from __future__ import annotations
@@ -38,16 +37,19 @@ PRUNE_ENTRIES: Final = 128
 """Entries dropped in one transaction: with full batches, a few megabytes of log."""
 
 MAX_DEFERRAL_FACTOR: Final = 4
-"""Flushing and pruning wait for a moment without work, until this many times as much is due."""
+"""Flushing and pruning wait for idle time until their backlog reaches this multiple."""
 
 HELD_ROWS_MAX: Final = 16 * FLUSH_ROWS
-"""With this many changed rows in memory, a flush no longer waits for `WriteScheduler.flush_holds`."""
+"""With this many changed rows in memory, a flush no longer waits for `flush_holds`."""
 
 Step = partial[None]
 
 
 class Listener(Protocol):
-    """Called on the writer thread. It must return quickly and not call the store back."""
+    """Callbacks for the store's completed writes, applied entries and failure.
+
+    They run on the writer thread, and must return quickly without calling the store.
+    """
 
     def persisted(self, number: int) -> None:
         """Every write up to `number` is on disk, and so is the high-water record (D2, D5).
@@ -73,10 +75,7 @@ class Listener(Protocol):
 
 
 class Disk(Protocol):
-    """What rounds write to: SQLite's files (`database`), or a simulated disk.
-
-    What a method writes is synced when it returns.
-    """
+    """The durable operations of SQLite or a simulated disk. Each is synced when it returns."""
 
     commits: int
     """Transactions since the start."""
@@ -85,12 +84,12 @@ class Disk(Protocol):
 
     @property
     def meta(self) -> Meta:
-        """Where the replica stands on it."""
+        """The replica's stored metadata."""
         ...
 
     @property
     def mark(self) -> Mark:
-        """What the high-water record vouches for."""
+        """The current high-water mark."""
         ...
 
     @property
@@ -112,11 +111,11 @@ class Disk(Protocol):
         ...
 
     def cover(self, promised: int, index: int, chain: bytes) -> None:
-        """Makes this the high-water record."""
+        """Updates the high-water mark."""
         ...
 
     def commit(self, plan: TransactionPlan) -> None:
-        """Cuts the log, appends to it, replaces the meta row: all of it or nothing."""
+        """Atomically truncates the log, appends to it and replaces the meta row."""
         ...
 
     def flush(self, applied: int, changes: Changes) -> None:
@@ -133,34 +132,34 @@ class Disk(Protocol):
 
 
 class Apply(msgspec.Struct, frozen=True):
-    """Committed entries, next in order."""
+    """Store request: apply the next committed entries to the ledger."""
 
     entries: tuple[Entry, ...]
 
 
 class Bind(msgspec.Struct, frozen=True):
-    """Make this the disk's cluster."""
+    """Store request: persist the id of the cluster that this disk belongs to."""
 
     cluster_id: str
 
 
 class Prune(msgspec.Struct, frozen=True):
-    """Drop the log up to `index`, when there is time."""
+    """Store request: delete the log up to `index` when idle."""
 
     index: int
 
 
 class InstallFile(msgspec.Struct, frozen=True):
-    """Install the snapshot in `file`."""
+    """Store request: install the snapshot in `file`."""
 
     install: Install
     file: Path
 
 
 class ReadAt(msgspec.Struct, frozen=True):
-    """Call `read` while the ledger on disk stands at exactly `index`; 0: as soon as it can be.
+    """Store request: call `read` while the ledger on disk is at exactly `index` (0 for now).
 
-    `read` answers `done`, at once or later, and raises nothing.
+    `read` must eventually resolve `done`, and must not raise.
     """
 
     index: int
@@ -169,30 +168,30 @@ class ReadAt(msgspec.Struct, frozen=True):
 
 
 class Fail(msgspec.Struct, frozen=True):
-    """A reader met damage."""
+    """Store request: stop with an error because a reader found corruption."""
 
     reason: str
 
 
 class Stop(msgspec.Struct, frozen=True):
-    """Finish what was asked before, then end."""
+    """Store request: finish the earlier requests, then shut down."""
 
 
 Request = Write | Apply | Bind | Prune | InstallFile | ReadAt | Fail | Stop
 
 
 def fail_pending_reads(requests: Iterable[Request], problem: StoreFailed | StoreClosed) -> None:
-    """Tells those among them who wait that nothing will come."""
+    """Fails the futures of the reads among `requests`."""
     for request in requests:
         if isinstance(request, ReadAt) and request.done.set_running_or_notify_cancel():
             request.done.set_exception(problem)
 
 
 class TransactionPlan(msgspec.Struct):
-    """One transaction: the log is cut after the entry `cut`, `rows` are appended, `meta` replaced.
+    """Queued writes merged into one storage transaction.
 
-    `end` is the last entry of the log then, and `number` that of the last write in it. `entries`
-    are to be applied before, which leaves the ledger at `applied`.
+    It truncates the log after `cut`, appends `rows` and replaces `meta`. `end` is the resulting
+    last entry, and `number` the last write included. `entries` are applied first, up to `applied`.
     """
 
     meta: Meta
@@ -205,7 +204,7 @@ class TransactionPlan(msgspec.Struct):
     size: int = 0
 
     def add_write(self, write: Write, entry_at: Callable[[int], Entry]) -> None:
-        """Raises `InvalidWrite` where a promise or a settled entry would be lost, or a gap left."""
+        """Raises `InvalidWrite` if it lowers the promise, drops applied entries or leaves a gap."""
         if write.promised < self.meta.promised:
             raise InvalidWrite(
                 f"promise {write.promised} is below {self.meta.promised}, the one on disk"
@@ -253,11 +252,11 @@ class TransactionPlan(msgspec.Struct):
 
 
 class WriteScheduler:
-    """What one life of a store does to its disk.
+    """Groups the store's requests into transactions and orders their fsyncs.
 
-    `rows` is the ledger at `applied`, written or not yet; `stamp_ms` the leader's time of the
-    newest settlement in it. Whoever must read all three together holds `changing` meanwhile.
-    `plan` is the transaction under way, or the last one.
+    `rows` is the ledger at `applied`, including unflushed changes, and `stamp_ms` its latest
+    timestamp. Hold `changing` to read the three consistently. `plan` is the current or last
+    transaction.
     """
 
     listener: Listener
@@ -293,7 +292,7 @@ class WriteScheduler:
         self._unneeded = 0
 
     def work(self, asked: Iterable[Request]) -> Generator[Step]:
-        """Does what was asked, in order, then what must be done now and then."""
+        """Processes the requests in order, then any flushing and pruning that is due."""
         self._backlog.extend(asked)
         while self._backlog and not self.stopped:
             yield from self._round()
@@ -306,7 +305,7 @@ class WriteScheduler:
         return max(0, min(self._unneeded, meta.applied_index) - meta.prune_index)
 
     def abandon(self) -> list[Request]:
-        """Does nothing more; returns what was asked for and is not done."""
+        """Removes and returns all unfinished requests."""
         left = [*self._reads, *self._backlog]
         self._reads.clear()
         self._backlog.clear()
@@ -348,11 +347,11 @@ class WriteScheduler:
         yield from self._answer_reads()
 
     def _due(self, plan: TransactionPlan) -> bool:
-        """Does anybody want to read where the plan leaves the ledger, or wait in vain?"""
+        """Whether a read is waiting at or below the plan's applied index."""
         return any(read.index <= plan.applied for read in self._reads)
 
     def _perform(self, plan: TransactionPlan) -> Generator[Step]:
-        """Applies and tells; then makes durable what is to be vouched for, and tells that."""
+        """Applies entries and reports their receipts, then syncs and reports the writes."""
         receipts = []
         for entry in plan.entries:
             with self.changing:
@@ -417,7 +416,7 @@ class WriteScheduler:
             self.rows = PendingRows(self.disk.rows)
 
     def _tidy(self) -> Generator[Step]:
-        """In a moment without work, if one comes soon enough."""
+        """Flushes and prunes when idle, or when the backlog is too large."""
         behind = max(self.rows.pending, self.applied - self.disk.meta.applied_index)
         is_due = behind >= self._flush_rows * (1 if self._is_idle() else MAX_DEFERRAL_FACTOR)
         if is_due and (not self.flush_holds or behind >= HELD_ROWS_MAX):

@@ -69,6 +69,8 @@ def audit_changes(view: ReadView, progress: Progress) -> AuditReport:
 
 
 class _RoutineAudit:
+    """One run of the routine audit, from the checkpoint to the read view's index."""
+
     def __init__(self, view: ReadView, checkpoint: Checkpoint, progress: Progress) -> None:
         self._view = view
         self._connection = view.connection

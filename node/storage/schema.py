@@ -1,4 +1,4 @@
-"""The database: its tables, its settings, and the one row that says where the replica stands.
+"""The SQLite schema, connection settings and metadata row.
 
 `log` is the log. `ledger` holds all rows of the ledger: in order of arrival, with an index by key,
 because terminals' keys are scattered and rows kept in key order would dirty a whole page each
@@ -60,9 +60,9 @@ PRAGMA user_version = {FORMAT_VERSION};
 
 
 class Tally(msgspec.Struct, frozen=True):
-    """How many rows a ledger table has, and the sum of their checksums modulo 2**64.
+    """A ledger table's row count and sum of row checksums modulo 2**64.
 
-    A row's own checksum cannot tell that the row is an older version of itself, or gone; this can.
+    It detects stale and missing rows, which per-row checksums cannot.
     """
 
     rows: int = 0
@@ -70,7 +70,7 @@ class Tally(msgspec.Struct, frozen=True):
 
 
 class Meta(msgspec.Struct, frozen=True):
-    """Where the replica stands; moves in the same transaction as log and ledger (D1)."""
+    """A replica's stored ids, promise and indices, updated atomically with log and ledger (D1)."""
 
     disk_id: str
     cluster_id: str = ""
@@ -172,7 +172,7 @@ def read_meta(connection: apsw.Connection, schema: str = "main") -> Meta:
 
 
 def check_header(file: Path, application_id: int) -> None:
-    """It is a database of this kind, in our format: seen before SQLite opens, and may change, it.
+    """Checks the file type and format version before SQLite opens and possibly modifies it.
 
     Raises `StoreDamaged`, `OSError`.
     """

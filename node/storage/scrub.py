@@ -1,4 +1,4 @@
-"""Reading all that is on a disk: at the start, or while the node serves, where that takes long."""
+"""Checks the whole database for corruption, at startup or in the background if it is large."""
 
 from __future__ import annotations
 
@@ -16,26 +16,25 @@ from node.storage.log_table import entry_at, follow, log_after
 from node.storage.schema import WAL_BYTES_KEPT, check_pages, connect, read_meta
 
 SHARE: Final = 0.02
-"""How much of one processor it takes at most. It shares the interpreter with those that settle:
-with a tenth they were slower by a quarter until the disk had been read."""
+"""Maximum share of one CPU. The scrubber competes for the GIL: 10% slowed payments by a quarter."""
 
 WHOLE_SHARE: Final = 0.1
-"""The same for a look that cannot be cut into pieces: SQLite does it without the interpreter, and
-it must end before the write-ahead log has grown too large."""
+"""The CPU share for indivisible checks. They run without the GIL, and must finish before the
+write-ahead log grows too large.
+"""
 
 _ROWS: Final = 250
 _ENTRIES: Final = 25
 _POLL_STEPS: Final = 100_000
-"""Steps of SQLite's between two looks at the write-ahead log."""
+"""SQLite VM steps between checks of the write-ahead log's size."""
 _PUT_OFF_S: Final = 60.0
 
 Throttle = Callable[[float, float], None]
-"""Called after each piece of work: how many seconds to rest at least, and how much of one processor
-such work may take."""
+"""Called after each chunk with the minimum pause in seconds and the allowed CPU share."""
 
 
 class Scrubber(threading.Thread):
-    """Reads all that is in the database `file` once, unless it is stopped before."""
+    """A throttled background thread that checks the whole database for corruption once."""
 
     def __init__(self, file: Path, broken: Callable[[str], None]) -> None:
         """`broken` is told what damage was found."""
@@ -46,7 +45,7 @@ class Scrubber(threading.Thread):
         self._used_s = 0.0
 
     def run(self) -> None:
-        """Reads it."""
+        """Scans the database and reports any corruption."""
         connection = connect(self._file, None, cache_kib=65536, readonly=True)
         try:
             read_all(connection, self._rest)
@@ -58,7 +57,7 @@ class Scrubber(threading.Thread):
             connection.close()
 
     def stop(self) -> None:
-        """Ends it, done or not."""
+        """Cancels the scan and waits for the thread."""
         self._stopped.set()
         if self.is_alive():
             self.join()
@@ -111,8 +110,7 @@ def _check_tallies(connection: apsw.Connection) -> None:
 
 
 def _run_long_check(connection: apsw.Connection, rest: Throttle, look: Callable[[], None]) -> None:
-    """One long look; begun again later when the write-ahead log has grown too large meanwhile: it
-    cannot begin anew as long as somebody reads."""
+    """Runs a long read; retries later if it makes the write-ahead log grow too large."""
     log = Path(connection.filename_wal)
 
     def has_grown() -> bool:

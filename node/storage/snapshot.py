@@ -35,7 +35,7 @@ FOLDER: Final = "snapshots"
 _PART: Final = re.compile(r"(\d+)-[0-9a-f]{64}\.part")
 _ROWS: Final = 20_000
 _LOOK_STEPS: Final = 100_000
-"""Steps of SQLite's between two looks whether the store is being closed."""
+"""SQLite VM steps between checks for shutdown."""
 _COPY: Final = (
     "INSERT INTO copy.ledger SELECT tab, key, value, crc FROM main.ledger "
     "WHERE rowid > ? AND rowid <= ?"
@@ -43,8 +43,7 @@ _COPY: Final = (
 
 
 class SnapshotFile(msgspec.Struct, frozen=True):
-    """A snapshot made here. `epoch` and `hash` (the chain's) are those of the entry at `index`;
-    `size` is in bytes."""
+    """A local snapshot file, with the index, epoch and chain hash of its last entry."""
 
     index: int
     epoch: int
@@ -54,7 +53,7 @@ class SnapshotFile(msgspec.Struct, frozen=True):
 
 
 class FrozenLedger(msgspec.Struct, frozen=True):
-    """Log and ledger as they were when `last` was the last entry applied, until `close`.
+    """A point-in-time view of the log and ledger as of entry `last`, valid until `close`.
 
     `entries`: the log from the prune point up to `last`.
     """
@@ -66,7 +65,7 @@ class FrozenLedger(msgspec.Struct, frozen=True):
     close: Callable[[], None]
 
     def snapshot_meta(self, stamp_ms: int) -> Meta:
-        """The meta row of a snapshot of this: of no disk, and of no log before it."""
+        """The meta row for a snapshot of this view, without a disk id or log."""
         meta = Meta(
             "",
             cluster_id=self.meta.cluster_id,
@@ -77,7 +76,7 @@ class FrozenLedger(msgspec.Struct, frozen=True):
 
 
 class ReadView(FrozenLedger, frozen=True):
-    """Frozen by a read transaction: while it is open the write-ahead log cannot begin anew."""
+    """A point-in-time view held by a SQLite read transaction, which pins the write-ahead log."""
 
     connection: apsw.Connection
 
@@ -105,7 +104,7 @@ def freeze(file: Path, vfs: str | None, *, readonly: bool = True) -> ReadView:
 
 
 def copy(view: ReadView, check_open: Callable[[], None]) -> SnapshotFile:
-    """The ledger in a new file, in the place of those made before.
+    """Copies the ledger to a new snapshot file and deletes older ones.
 
     `check_open` raises when the store is being closed. Raises `SnapshotFailed` where a file cannot
     be written, say for want of room: the store goes on.
@@ -165,10 +164,7 @@ def part(disk: Path, index: int, chain: bytes) -> Path:
 
 
 def sweep(disk: Path, applied: int | None = None) -> None:
-    """Removes what a former life made; of what it fetched only what `applied` has not passed stays.
-
-    Without `applied` nothing does: all of it can be made or fetched again.
-    """
+    """Deletes leftover snapshot files, except partial downloads beyond `applied` if given."""
     for file in disk.glob(f"{FOLDER}/*"):
         found = _PART.fullmatch(file.name)
         if applied is None or found is None or int(found[1]) <= applied:
@@ -241,7 +237,7 @@ def check_offer(meta: Meta, offer: Offer, cluster_id: str) -> None:
 
 
 def replace(connection: apsw.Connection, install: Install, file: Path, meta: Meta) -> Meta:
-    """Commits what `file` holds in the place of ledger and log; the meta row that is now on disk.
+    """Atomically replaces the ledger and log with a snapshot, and returns the new meta row.
 
     Checked once more inside the transaction: the file is the one offered, and each of its rows
     arrived. Raises `StoreDamaged`, `apsw.Error`; nothing is changed then.

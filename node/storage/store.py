@@ -37,7 +37,7 @@ Queue = SimpleQueue[Request]
 
 
 class Store(Storage):
-    """In a data folder, written by a thread. `open`, then `start`."""
+    """A replica's SQLite storage with its own writer thread. Call `open`, then `start`."""
 
     def __init__(
         self, node: str, lock: Lock, database: Database, rounds: WriteScheduler, asked: Queue
@@ -206,7 +206,7 @@ class Store(Storage):
             self._turn_away()  # nobody else will
 
     def _turn_away(self, left: Iterable[Request] = ()) -> None:
-        """Tells all who still wait: those whose request is `left`, and those in the queue."""
+        """Fails the reads in `left` and in the queue."""
         waiting = [*left]
         with suppress(Empty):
             while True:

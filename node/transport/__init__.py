@@ -1,0 +1,1 @@
+"""TCP and TLS connections between replicas, for protocol messages and snapshots."""

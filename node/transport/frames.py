@@ -1,9 +1,8 @@
-"""What replicas say to one another as bytes: msgpack in frames that begin with their length.
+"""The replication wire format: length-prefixed MessagePack frames.
 
-Both ends of a connection first send `PREFACE`. A frame is the length of its body (4 bytes,
-big-endian), then the body: an array of the kind's tag and the fields of its class, in order. An
-empty frame asks whether the other end still answers, and is the answer, too. Whoever changes what
-the frames of a kind hold, or adds a kind, raises `WIRE_FORMAT`.
+Both ends first send `PREFACE`. A frame is a 4-byte big-endian length and a body: an array of the
+message's tag and fields. An empty frame is a ping or its reply. Increase `WIRE_FORMAT` when you add
+or change a message.
 """
 
 from __future__ import annotations
@@ -29,11 +28,11 @@ T = TypeVar("T")
 
 
 class FrameError(ValueError):
-    """Bytes that are not what a replica of this release sends; the message says what they are."""
+    """A peer sent bytes that are not valid in the replication wire format."""
 
 
 class WireFormatMismatch(FrameError):
-    """The other end is a replica that speaks wire format `number`."""
+    """The peer uses a different version, `number`, of the replication wire format."""
 
     def __init__(self, number: int) -> None:
         super().__init__(f"wire format {number}")
@@ -41,7 +40,7 @@ class WireFormatMismatch(FrameError):
 
 
 class FrameReader:
-    """Cuts what arrives into the bodies of frames. What is not whole yet is kept."""
+    """Splits a byte stream into length-prefixed frames, buffering incomplete ones."""
 
     def __init__(self, most: int) -> None:
         """`most`: the longest body that is taken; it may be changed between two reads."""
@@ -89,7 +88,7 @@ class FrameReader:
 
 
 class Codec(Generic[T]):
-    """The kinds of messages that may come at one point of a connection, to frames and back."""
+    """Encodes and decodes the message types allowed at one stage of a replica connection."""
 
     def __init__(self, kinds: Any) -> None:
         """`kinds`: a union of tagged classes."""

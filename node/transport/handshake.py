@@ -1,9 +1,8 @@
-"""What is said first on a connection between replicas, and who may speak as which replica.
+"""The handshake between replicas, and the validation of a peer's identity.
 
-The first frame says what the connection is for: messages (`Hello`) or a snapshot. Strangers, nodes
-in the wrong site and two nodes with one name are told what is wrong and what to do, and told again
-and again while it lasts; the journal hears of it now and then. Refusing a connection is safe: the
-protocol makes up for what it would have carried.
+The first frame is a `Hello` or a `SnapshotRequest`. A peer that is unknown, in the wrong site or a
+duplicate gets the reason on every attempt; logging is rate-limited. Rejecting a connection is safe,
+because the protocol tolerates message loss.
 """
 
 from __future__ import annotations
@@ -20,18 +19,20 @@ from node.replication.log import Count
 from node.transport.frames import WIRE_FORMAT, Codec
 
 ALIVE_S: Final = 1.0
-"""A connection heard from within this time belongs to a process that is there."""
+"""A peer that sent anything within this time is considered alive."""
 
 LOG_INTERVAL_S: Final = 5.0
 _SUBJECTS: Final = 256
 
 Name = Annotated[str, msgspec.Meta(max_length=100)]
-"""Strangers are logged, and remembered for a while: nobody has a longer name."""
+"""Bounded because the names of unknown peers are logged and cached."""
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Who will send messages. `cluster_id` is empty before the first promise. It reads log entries
-    up to format `log_format_max`; its cluster writes `log_format`, as far as it knows (E6).
+    """The handshake message in which a connecting replica identifies itself.
+
+    `cluster_id` is empty before its first promise. It supports log formats up to `log_format_max`,
+    and last saw the cluster use `log_format` (E6).
     """
 
     cluster: Name
@@ -44,7 +45,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class SnapshotRequest(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """`node` asks for the snapshot at `index`, whose chain hash is `hash`, from `offset` on."""
+    """A peer's request to download the snapshot at `index`, starting at byte `offset`."""
 
     cluster_id: Name
     node: Name
@@ -54,14 +55,14 @@ class SnapshotRequest(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Messages will be heard, and by whom."""
+    """The handshake reply that accepts a connection and identifies the receiver."""
 
     node: Name
     disk_id: Name
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Why the connection ends now."""
+    """The handshake reply that rejects a connection, with the reason."""
 
     reason: str
 
@@ -77,7 +78,7 @@ ANSWER: Final[Codec[Welcome | Refusal]] = Codec(Welcome | Refusal)
 
 
 def other_format(theirs: int, who: str, us: str) -> str:
-    """What is wrong when `who` speaks another wire format than `us`, and what to do."""
+    """The error message for a wire format mismatch between `who` and `us`."""
     older = us if theirs > WIRE_FORMAT else who
     return (
         f"{who} speaks wire format {theirs}, {us} speaks {WIRE_FORMAT}: upgrade {older}, "
@@ -86,7 +87,7 @@ def other_format(theirs: int, who: str, us: str) -> str:
 
 
 def cannot_read(node: str, newest: int, written: int) -> str:
-    """What is wrong with a node that reads formats up to `newest` only, and what to do."""
+    """The error message for a node that does not support its cluster's log format."""
     return (
         f"{node} reads log entries up to format {newest}, its cluster writes format {written}: "
         f"upgrade {node}"
@@ -94,8 +95,10 @@ def cannot_read(node: str, newest: int, written: int) -> str:
 
 
 def wrong_certificate(tls: Credentials | None, transport: asyncio.Transport, node: str) -> str:
-    """What is wrong if the other end does not show the certificate of `node`; "" if it does: the
-    connection ends then when that is revoked."""
+    """Return an error unless the peer has the certificate of `node`; otherwise "".
+
+    An accepted connection is closed if that certificate is later revoked.
+    """
     if tls is None:
         return ""
     try:
@@ -112,7 +115,7 @@ def wrong_certificate(tls: Credentials | None, transport: asyncio.Transport, nod
 
 
 class LogRateLimiter:
-    """Lets the same thing be said once in a while only."""
+    """Rate-limits repeated log messages."""
 
     def __init__(self, now_s: Callable[[], float], every_s: float = LOG_INTERVAL_S) -> None:
         self._now_s = now_s
@@ -120,7 +123,7 @@ class LogRateLimiter:
         self._said: dict[Hashable, float] = {}
 
     def allow(self, subject: Hashable) -> bool:
-        """Is it time to say this (again)? Then it counts as said."""
+        """Whether `subject` may be logged now; if so, its interval restarts."""
         now = self._now_s()
         said = self._said.get(subject)
         if said is not None and now - said < self._every_s:
@@ -132,7 +135,7 @@ class LogRateLimiter:
 
 
 class HandshakeValidator:
-    """Judges each Hello against who we are, who is known, and who speaks already."""
+    """Rejects peers with the wrong cluster, site or log format, or an unknown or duplicate name."""
 
     def __init__(
         self, hello: Callable[[], Hello], sites: Mapping[str, str], now_s: Callable[[], float]
@@ -144,15 +147,15 @@ class HandshakeValidator:
         self._heard_s: dict[ReplicaId, float] = {}
 
     def problem(self, hello: Hello) -> str:
-        """Why this one is not let in, and what to do; "" if it is."""
+        """The reason for rejecting this peer, or ""."""
         return self._stranger(hello) or self._double(hello)
 
     def heard(self, replica: ReplicaId) -> None:
-        """One that was let in says something."""
+        """Record activity from an accepted peer."""
         self._heard_s[replica] = self._now_s()
 
     def left(self, replica: ReplicaId) -> None:
-        """Its connection has ended."""
+        """Forget a peer whose connection has closed."""
         self._heard_s.pop(replica, None)
 
     def _stranger(self, hello: Hello) -> str:

@@ -1,6 +1,4 @@
-"""The port at which other replicas speak to this one: who they are is checked first, then every
-message is handed on, those that arrived together at once.
-"""
+"""The replication port: validates each peer, then delivers its messages in batches."""
 
 from __future__ import annotations
 
@@ -39,14 +37,14 @@ from node.transport.handshake import (
 from node.transport.peers import enable_keepalive
 
 OPENING_S: Final = 5.0
-"""Whoever has not said by then what it wants is shown out."""
+"""Timeout for a new connection's first frame."""
 
 SendSnapshot = Callable[[SnapshotRequest, asyncio.StreamWriter], Awaitable[None]]
 """Answers the request on a connection that is its own, and closes it."""
 
 
 class Listener:
-    """Takes connections from other replicas. Everything runs on the event loop."""
+    """Accepts replication and snapshot connections from other replicas. Event loop only."""
 
     def __init__(
         self,
@@ -59,9 +57,7 @@ class Listener:
         now_s: Callable[[], float] = time.monotonic,
         tls: Credentials | None = None,
     ) -> None:
-        """`hello` says who we are; `sites` maps every known peer to its site. `on_stranger` is
-        told, now and then, who was not let in or was shown out, and why.
-        """
+        """`sites` maps known peers to sites. `on_stranger` receives rate-limited rejections."""
         self.hello = hello
         self.validator = HandshakeValidator(hello, sites, now_s)
         self.on_messages = on_messages
@@ -74,9 +70,7 @@ class Listener:
         self.sending: set[asyncio.Future[None]] = set()
 
     async def listen(self, address: str) -> int:
-        """Take connections at `host:port` (port 0: any) and say which port it became. Raises
-        `OSError`.
-        """
+        """Listen on `host:port` (0 for any) and return the port. Raises `OSError`."""
         host, port = split_address(address)
         tls = self.tls
         server = await asyncio.get_running_loop().create_server(
@@ -86,7 +80,7 @@ class Listener:
         return int(server.sockets[0].getsockname()[1])
 
     async def stop(self) -> None:
-        """Listen no more, then end every connection: whoever calls again is refused."""
+        """Close the listening sockets first, so that reconnects are refused, then the rest."""
         for server in self._servers:
             server.close()
         for transport in self.transports:
@@ -96,13 +90,13 @@ class Listener:
         await asyncio.gather(*self.sending, return_exceptions=True)
 
     def say(self, subject: Hashable, words: str) -> None:
-        """Tell of a stranger, unless this was told of `subject` a moment ago."""
+        """Report a rejected peer, rate-limited per `subject`."""
         if self._log_limiter.allow(subject):
             self._on_stranger(words)
 
 
 class _InboundConnection(asyncio.Protocol):
-    """One connection to us, from its first bytes to its end."""
+    """Handles the handshake and messages of one incoming replica connection."""
 
     def __init__(self, listener: Listener) -> None:
         self._listener = listener
@@ -110,7 +104,7 @@ class _InboundConnection(asyncio.Protocol):
         self._sender: ReplicaId | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """It has to say soon what it wants."""
+        """Start the handshake timeout."""
         self._transport = cast(asyncio.Transport, transport)
         self._listener.transports.add(self._transport)
         enable_keepalive(self._transport)
@@ -118,7 +112,7 @@ class _InboundConnection(asyncio.Protocol):
         self._handshake_timer = loop.call_later(OPENING_S, self._transport.abort)
 
     def connection_lost(self, problem: Exception | None) -> None:
-        """Its node may come in with another disk."""
+        """Unregister the peer, so that its node may reconnect with another disk."""
         self._handshake_timer.cancel()
         self._listener.transports.discard(self._transport)
         if self._listener.tls is not None:
@@ -127,7 +121,7 @@ class _InboundConnection(asyncio.Protocol):
             self._listener.validator.left(self._sender)
 
     def data_received(self, data: bytes) -> None:
-        """Judge what it begins with, and hand on what follows."""
+        """Validate the handshake, then deliver messages."""
         try:
             bodies = self._frames.feed(data)
             if self._sender is None and bodies:
@@ -178,7 +172,7 @@ class _InboundConnection(asyncio.Protocol):
             self._listener.on_messages(sender, messages)
 
     def _hand_over(self, request: SnapshotRequest) -> None:
-        """From here on the connection belongs to whoever sends snapshots."""
+        """Pass the connection to the snapshot sender."""
         listener, transport = self._listener, self._transport
         loop = asyncio.get_running_loop()
         reader = asyncio.StreamReader()

@@ -1,10 +1,8 @@
-"""Over which of several paths a peer is spoken to: what is known of each, and which is the best.
+"""Selects the best of several network paths to a peer. No I/O; times are milliseconds.
 
-Pure: the caller says what happened and when (`now`, in milliseconds), and does what is due. The
-path over which messages go is asked a question now and then, the others when its answer is late or
-a connection was refused. What a path costs is its slowest answer of late, or how long the present
-one has been awaited: packets that a switch loses are sent again by TCP, and show as answers that
-are late by 200 ms and more.
+The active path is pinged periodically, and the others when its reply is late or a connection is
+refused. A path's cost is its slowest recent round trip, or the age of its outstanding ping. Packet
+loss shows as TCP retransmission delays of 200 ms or more.
 """
 
 from __future__ import annotations
@@ -15,28 +13,31 @@ from typing import Final
 import msgspec
 
 PING_INTERVAL_MS: Final = 100.0
-"""How often a path is asked, at most."""
+"""Minimum interval between pings on a path."""
 
 PING_LATE_MS: Final = 40.0
-"""When an answer is awaited for so long the other paths are asked, too."""
+"""After this long without a reply, the other paths are pinged too."""
 
 REFUSED_MS: Final = 500.0
-"""After a refused connection all paths are asked for so long."""
+"""How long all paths are pinged after a refused connection."""
 
 SWITCH_MARGIN_MS: Final = 100.0
-"""A path is left when it costs so much more than twice what the best one costs."""
+"""The active path is replaced when its cost exceeds twice the best by this margin."""
 
 HALF_LIFE_MS: Final = 2_000.0
-"""In this time a slow answer comes to count for half."""
+"""The half-life of a slow round trip's contribution to the cost."""
 
 STUCK_MS: Final = 2_000.0
-"""A path that owes an answer for so long is made anew while another one answers: TCP may wait many
-seconds before it tries a healed one again."""
+"""Ping timeout before a path reconnects, if another works. TCP can take many seconds to retry a
+restored path.
+"""
 
 
 class Path(msgspec.Struct):
-    """One path to the peer. `stands`: there is a connection. `asked_at` is when the question was
-    asked that awaits its answer, if one does. `carries`: messages went over it since it was asked.
+    """The connection state and latency of one network path to a peer.
+
+    `stands` means connected. `asked_at` is the time of the outstanding ping, if any. `carries`
+    means that messages were sent since the last ping.
     """
 
     stands: bool = False
@@ -51,13 +52,13 @@ class Path(msgspec.Struct):
         return 0.0 if self.asked_at is None else now - self.asked_at
 
     def cost(self, now: float) -> float:
-        """What a message over it may take, in milliseconds; infinite where there is no way."""
+        """The estimated latency in milliseconds; infinite if disconnected."""
         if not self.stands:
             return math.inf
         return max(self._remembered(now), self.awaited(now))
 
     def answers(self, took: float, now: float) -> None:
-        """An answer has come after so long."""
+        """Record a round-trip time."""
         self.slowest, self.slowest_at = max(took, self._remembered(now)), now
 
     def _remembered(self, now: float) -> float:
@@ -65,7 +66,7 @@ class Path(msgspec.Struct):
 
 
 class PathSelector:
-    """All paths to one peer, by their numbers from 0; at first the one in use is number 0."""
+    """Chooses among the network paths to one peer by ping latency, starting with path 0."""
 
     def __init__(self, count: int) -> None:
         self._paths = tuple(Path() for _ in range(count))
@@ -78,7 +79,7 @@ class PathSelector:
         return any(path.stands for path in self._paths)
 
     def busy(self, now: float) -> bool:
-        """Is anything to be asked or awaited?"""
+        """Whether any ping is needed or outstanding."""
         return now - self._refused_at < REFUSED_MS or any(
             path.stands and (path.carries or path.asked_at is not None) for path in self._paths
         )
@@ -86,26 +87,26 @@ class PathSelector:
     # What happened
 
     def began(self, number: int) -> None:
-        """There is a connection now. What was slow before is not forgotten."""
+        """Mark a path as connected, keeping its latency history."""
         self._paths[number].stands = True
 
     def ended(self, number: int) -> None:
-        """There is none any more; what was asked over it will not be answered."""
+        """Mark a path as disconnected and drop its outstanding ping."""
         path = self._paths[number]
         path.stands, path.asked_at = False, None
 
     def answered(self, number: int, now: float) -> None:
-        """The answer to what was asked has come."""
+        """Record a ping reply."""
         path = self._paths[number]
         if path.asked_at is not None:
             path.answers(path.awaited(now), now)
             path.asked_at = None
 
     def refused(self, now: float) -> bool:
-        """A connection over one path was refused: does that say that the peer's process is gone?
+        """Record a refused connection, and return whether it shows that the peer is down.
 
-        Not while another path may answer: then it is a path's own trouble. Where one has not been
-        asked for a while it is asked now, and the next refusal tells.
+        It does not while another path may respond. Idle paths are pinged now, and the next refusal
+        decides.
         """
         self._refused_at = now
         return all(not path.stands or path.awaited(now) > SWITCH_MARGIN_MS for path in self._paths)
@@ -122,7 +123,7 @@ class PathSelector:
         return self._used
 
     def ask(self, now: float) -> tuple[int, ...]:
-        """Over which paths a question is due; each counts as asked now."""
+        """Return the paths due for a ping, and mark them as pinged."""
         due = [number for number, path in enumerate(self._paths) if self._is_due(path, now)]
         for number in due:
             path = self._paths[number]
@@ -131,7 +132,7 @@ class PathSelector:
         return tuple(due)
 
     def stuck(self, now: float) -> tuple[int, ...]:
-        """Which paths are to be made anew."""
+        """The paths that should reconnect."""
         if min(path.cost(now) for path in self._paths) > SWITCH_MARGIN_MS:
             return ()  # the peer may be at fault, and not its paths
         return tuple(

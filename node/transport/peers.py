@@ -1,10 +1,8 @@
-"""Messages to the other replicas, each over the best of the paths to it; answers come to our own
-port (node/transport/listener.py).
+"""Outgoing connections to other replicas. Their replies arrive at `node.transport.listener`.
 
-A message may be lost when a connection breaks or too much waits, and overtake another where a peer
-is reached over several paths; the protocol makes up for both. What matters here is speed of notice:
-a path that is silent is left at once, and the core hears when a peer's process is gone (T2). So a
-connection that ends is opened anew at once: a refusal says that nobody listens there any more.
+Messages may be lost on disconnection or overflow, and reordered across paths; the protocol
+tolerates both. The priority is fast failure detection. An unresponsive path is replaced quickly,
+and a closed connection is reopened at once, because a refusal shows that the peer is down (T2).
 """
 
 from __future__ import annotations
@@ -44,27 +42,28 @@ from node.transport.paths import PathSelector
 PATH_CHECK_S: Final = 0.05
 
 WAITING_BYTES: Final = 4_194_304
-"""With more than this on its way to the kernel, a connection takes no further message."""
+"""Messages are dropped while the write buffer exceeds this size."""
 
 RETRY_S: Final = 0.005
 RETRY_MAX_S: Final = 0.5
-"""How soon one tries again: at once, then each time later, up to this. A process that was killed
-takes a moment until it refuses connections; later, all that try to reach it take the processor from
-those that settle."""
+"""Maximum reconnect backoff. Early retries are fast because a killed process takes a moment to
+refuse connections; later ones would only waste CPU.
+"""
 
 REJECTED_S: Final = 0.25
 CONNECT_S: Final = 2.0  # a busy machine needs some time for a TLS handshake
 WELCOME_S: Final = 2.0
 
 TCP_USER_TIMEOUT_MS: Final = 2_000
-"""A connection ends when what was sent has not reached the peer's host for so long: TCP may wait
-many seconds before it tries again, a new connection is there as soon as the way is."""
+"""Close a connection with data unacknowledged for this long. Reconnecting recovers faster than TCP
+retransmission.
+"""
 
 _KEPT_ALIVE: Final = {"TCP_KEEPIDLE": 5, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 5}
 
 
 class PeerLink:
-    """What goes to one peer: a connection to each of its addresses, messages over the best one."""
+    """Sends messages to one peer over the best of its network paths."""
 
     def __init__(
         self,
@@ -77,9 +76,8 @@ class PeerLink:
         now_s: Callable[[], float] = time.monotonic,
         tls: Credentials | None = None,
     ) -> None:
-        """`addresses` are the peer's `host:port`, the main one first; `on_refused` is told when its
-        process is gone, `on_rejected`, now and then, why it will not hear us (or is not the one
-        meant).
+        """`addresses` lists the primary first. `on_refused` is called when the peer is down, and
+        `on_rejected`, rate-limited, when a handshake fails.
         """
         self.node = node
         self._on_refused = on_refused
@@ -96,7 +94,7 @@ class PeerLink:
 
     @property
     def connected(self) -> bool:
-        """Does a connection stand?"""
+        """Whether any path is connected."""
         return self.paths.stand
 
     @property
@@ -125,7 +123,7 @@ class PeerLink:
         await asyncio.gather(*(connection.stop() for connection in self._connections))
 
     def _tend(self) -> None:
-        """Find out how the paths are, for as long as that matters."""
+        """Start the path health checks unless they are running."""
         if self._tending is None:
             self._look()
 
@@ -154,7 +152,7 @@ class PeerLink:
             self._tend()
 
     def rejected(self, reason: str) -> None:
-        """The peer will not hear us, or is not the one meant."""
+        """Report a failed handshake, rate-limited."""
         if self._log_limiter.allow(reason):
             self._on_rejected(self.node, reason)
 
@@ -163,7 +161,7 @@ class PeerLink:
 
 
 class Connection(asyncio.Protocol):
-    """Carries messages to `node` at `address` (`host:port`): never a reason to wait."""
+    """A non-blocking outgoing connection to one peer address, which reconnects automatically."""
 
     def __init__(
         self,
@@ -196,12 +194,12 @@ class Connection(asyncio.Protocol):
             transport.write(MESSAGES.encode(message))
 
     def ask(self) -> None:
-        """Ask whether the peer still answers here."""
+        """Send a ping."""
         if self._transport is not None:
             self._transport.write(PING)
 
     def anew(self) -> None:
-        """Give the present connection up for another one."""
+        """Abort the connection so that it is reopened."""
         if self._opened is not None:
             self._opened.abort()
 
@@ -258,13 +256,13 @@ class Connection(asyncio.Protocol):
     # -- called by the transport ----------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Say who we are."""
+        """Send the preface and our Hello."""
         self._opened = cast(asyncio.Transport, transport)
         enable_keepalive(self._opened, TCP_USER_TIMEOUT_MS)
         self._opened.write(PREFACE + OPENING.encode(self._hello()))
 
     def data_received(self, data: bytes) -> None:
-        """The answer to our Hello; later, whatever comes says that somebody is there."""
+        """Handle the handshake reply; any later data is a ping reply."""
         if self._transport is not None:
             self._link.answered(self._number)
             return
@@ -283,7 +281,7 @@ class Connection(asyncio.Protocol):
         self._answered.set()
 
     def connection_lost(self, problem: Exception | None) -> None:
-        """Another one may be opened."""
+        """Wake the reconnect loop."""
         if self._transport is not None:
             self._link.paths.ended(self._number)
         if self._tls is not None and self._opened is not None:
@@ -293,7 +291,7 @@ class Connection(asyncio.Protocol):
         self._ended.set()
 
     def _judge(self, answer: Welcome | Refusal) -> str:
-        """Why nothing is to be sent to whoever answers so; "" if it may be."""
+        """The reason why the handshake failed, or ""."""
         if isinstance(answer, Refusal):
             return answer.reason
         if answer.node != self._node:
@@ -306,7 +304,7 @@ class Connection(asyncio.Protocol):
 
 
 class Peers:
-    """All other replicas, by name."""
+    """The outgoing links to all other replicas, by node name."""
 
     def __init__(self, links: Mapping[str, PeerLink]) -> None:
         self._links = dict(links)
@@ -318,7 +316,7 @@ class Peers:
             link.send(message)
 
     def connected(self) -> dict[str, bool]:
-        """To which peers a connection stands now."""
+        """Whether each peer is connected."""
         return {node: link.connected for node, link in self._links.items()}
 
     def address(self, node: str) -> str:
@@ -336,9 +334,7 @@ class Peers:
 
 
 def enable_keepalive(transport: asyncio.Transport, unheard_ms: int = 0) -> None:
-    """Have the connection ended when the other host is gone without a word, in any case when
-    something sent has not reached it for `unheard_ms`.
-    """
+    """Enable TCP keepalive, and a user timeout of `unheard_ms`, to detect a dead host."""
     ours = transport.get_extra_info("socket")
     ours.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (*_KEPT_ALIVE.items(), ("TCP_USER_TIMEOUT", unheard_ms)):

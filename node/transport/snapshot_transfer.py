@@ -1,11 +1,8 @@
-"""Snapshots over the replicas' port (M4), each on a connection of its own.
+"""Transfers snapshots over dedicated connections to the replication port (M4).
 
-The answer to a request is a frame with the size of the file, or a refusal; what follows in frames
-are the bytes from the request's offset on. Where it breaks off the next fetch goes on from there.
-Whether the file is sound is for the store to find out (`Storage.check_snapshot`).
-
-The sender keeps settling meanwhile: it sends to one at a time, a bounded number of bytes a second,
-and no file is touched on the event loop.
+The reply is a refusal, or the file's size followed by its bytes from the requested offset, so
+downloads can resume. `Storage.check_snapshot` verifies the result. To protect payments, the sender
+serves one peer at a time, limits its rate and reads files off the event loop.
 """
 
 from __future__ import annotations
@@ -28,11 +25,11 @@ from node.transport.handshake import OPENING, Refusal, SnapshotRequest
 CHUNK_BYTES: Final = 262_144
 
 STALLED_S: Final = 30.0
-"""How long either side may take for one chunk before it is taken for gone."""
+"""Timeout for sending or receiving one chunk."""
 
 
 class SnapshotSize(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """How many bytes the whole file has."""
+    """The first reply to a snapshot request: the file's total size in bytes."""
 
     size: Count
 
@@ -42,11 +39,11 @@ ANSWER: Final[Codec[SnapshotSize | Refusal]] = Codec(SnapshotSize | Refusal)
 
 
 class SnapshotRefused(Exception):
-    """The other replica does not send it; the message says why."""
+    """The peer rejected a snapshot download. The message gives the reason."""
 
 
 class SnapshotSender:
-    """Sends the snapshots that were offered to whoever asks for them."""
+    """Streams offered snapshots to peers, one at a time and rate-limited."""
 
     def __init__(
         self,
@@ -102,7 +99,7 @@ class SnapshotSender:
                 await self._sleep(len(data) / self._bytes_s)
 
     def _problem(self, request: SnapshotRequest) -> str:
-        """Why this one is sent nothing; "" if it is."""
+        """The reason for rejecting this request, or ""."""
         cluster_id = self._cluster_id()
         if not cluster_id or request.cluster_id != cluster_id:
             return (
@@ -121,10 +118,10 @@ async def fetch(
     on_received: Callable[[int], None],
     tls: Credentials | None = None,
 ) -> None:
-    """Complete `part` with the snapshot of `request` from the replica at `address`.
+    """Download a snapshot from `address` into `part`, resuming at its current size.
 
-    After every chunk `progress` is told bytes here and bytes in all, `on_received` the chunk's own.
-    Raises `OSError` where it breaks off, `SnapshotRefused`, `FrameError`.
+    After each chunk, `progress` gets the received and total bytes, and `on_received` the chunk's
+    size. Raises `OSError`, `SnapshotRefused` or `FrameError`.
     """
     try:
         await _fetch(address, request, part, progress, on_received, tls)
