@@ -91,7 +91,7 @@ async def initialise(
             put = Put(keys.configuration, _configuration(plan, nodes).to_json())
             # If there is still none, and no node has said anything new meanwhile.
             guards = [Unchanged(pair.key, pair.mod_revision) for pair in pairs]
-            # The next look tells what came of it, also where the outcome is unknown.
+            # The next iteration reads the result, even if the outcome is unknown.
             with contextlib.suppress(OutcomeUnknown):
                 await registry.transact([Unchanged(keys.configuration, 0), *guards], (put,))
         elif clock() >= until:

@@ -49,7 +49,7 @@ class Attempt(msgspec.Struct):
     under_way: bool = False
     read_next: bool = False  # an outcome is unknown: read back before sending again
     unknown: bool = False  # a copy of the transaction may still arrive
-    reported: bool = False  # the replica has heard CampaignLost
+    reported: bool = False  # CampaignLost was emitted
     trouble: str = "there is no lease"
 
 
@@ -195,7 +195,7 @@ class ConfigurationChanges:
     def __init__(self, retry_ms: int) -> None:
         self._retry_ms = retry_ms
         self._open: dict[int, ChangeConfiguration] = {}
-        self._unknown_at_ms: dict[int, int] = {}  # when to say that nobody knows
+        self._unknown_at_ms: dict[int, int] = {}  # when to emit GuardUnknown
 
     @property
     def wake_ms(self) -> int | None:
@@ -224,8 +224,8 @@ class ConfigurationChanges:
         if succeeded:
             self._settle(GuardPassed(request.change, seen.revision), out)
         elif made and (request.switches or seen.epoch == request.epoch):
-            # A switch takes the key away, so the key cannot vouch for it: nobody else puts exactly
-            # this in the place of exactly that, but whoever did, the switch is made (E5).
+            # A switchover deletes the leader key, so the epoch cannot confirm it. The target
+            # configuration does, whichever process wrote it (E5).
             self._settle(GuardPassed(request.change, revision), out)
         elif seen.epoch == request.epoch and revision == request.revision:
             self.unheard(request, now_ms)

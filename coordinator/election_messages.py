@@ -87,7 +87,7 @@ class LeaderSeen(msgspec.Struct, frozen=True):
 
     @property
     def holder(self) -> str:
-        """Who holds the key, in words."""
+        """Describe the key's holder."""
         return f"{self.node} holds epoch {self.epoch}" if self.epoch else "the leader key is gone"
 
 

@@ -158,7 +158,7 @@ class MemberSelector(Generic[M]):
             begin(each for each in self._members if (each is in_use) is not doubted)
             found = await _first(looks, self._soon_s)
             if found is None:
-                self._heard_at = -math.inf  # who asks from now on waits for the search
+                self._heard_at = -math.inf  # new callers wait for the search
                 begin(each for each in self._members if (each is in_use) is doubted)
                 found = await _first(looks, None)
         finally:

@@ -69,7 +69,7 @@ class EventRecorder:
         self._news = asyncio.Event()
         self._empty = asyncio.Event()
         self._empty.set()
-        self._written = _PRUNE_EVERY - 1  # the first event of a life also clears up
+        self._written = _PRUNE_EVERY - 1  # prune after the first event too
 
     def say(self, kind: str, why: str, epoch: int = 0, index: int = 0) -> None:
         """Queue an event without blocking. If the queue is full, drop and count it."""

@@ -36,7 +36,7 @@ class Journal:
         self._log_file = os.environ.get(LOG_FILE) if out is None else None
         if out is None:
             out = io.FileIO(2, "w", closefd=False)
-            # Who reads a pipe may hang, and must not hold us up. A terminal belongs to others, too.
+            # A stalled pipe reader must not block us. A terminal is shared, so it stays blocking.
             os.set_blocking(2, out.isatty())
         self._out = out
         self._encode = msgspec.json.Encoder().encode

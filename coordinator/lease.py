@@ -65,7 +65,7 @@ class LeaseKeeper:
                 self.lease, ttl_s = await self._registry.grant(self._ttl_s)
             except EtcdRequestError:
                 self.reachable = False
-                # A grant that was carried out unheard leaves a lease that nobody renews.
+                # If the grant succeeded without a response, that lease simply expires.
                 await asyncio.sleep(BACKOFF_S[min(failures, len(BACKOFF_S) - 1)])
                 failures += 1
             else:

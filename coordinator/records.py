@@ -29,21 +29,21 @@ class Keys:
         self.prefix = f"/kessai/{_part(cluster)}/"
         """Everything of this cluster, and of no other."""
         self.configuration = f"{self.prefix}configuration"
-        """Who counts (E1)."""
+        """The cluster configuration (E1)."""
         self.leader = f"{self.prefix}leader"
-        """Who leads, and since which epoch (E2)."""
+        """The leader key (E2)."""
         self.nodes = f"{self.prefix}nodes/"
-        """The prefix of what nodes say of themselves."""
+        """The prefix of node registrations."""
         self.revoked = f"{self.prefix}revoked/"
-        """The prefix of `ROLE/NAME`, whose certificates given before a time count no more."""
+        """The prefix of the certificate revocation list."""
         self.cutover = f"{self.prefix}cutover"
-        """Where a change to a new system stands."""
+        """The state of a cutover."""
         self.pause = f"{self.prefix}pause"
         """Exists while automatic site failover is paused."""
         self.events = f"{self.prefix}events/"
-        """The prefix of the operators' records."""
+        """The prefix of the event log."""
         self.reports = f"{self.prefix}reports/"
-        """The prefix of what each place has seen of the sites."""
+        """The prefix of coordinators' reports."""
 
     def event(self, at_ms: int, source: str, serial: str) -> str:
         """Where one event is written: keys sort by time, then source, then serial.
@@ -163,7 +163,7 @@ class Reach(StrEnum):
     SILENT = "silent"  # refused, or nothing in time
 
 
-class NodeSight(msgspec.Struct, frozen=True):
+class NodeObservation(msgspec.Struct, frozen=True):
     """A node's probe result in a coordinator's report, with its duration and reason."""
 
     node: str
@@ -186,7 +186,7 @@ class View(Record, frozen=True):
     unserved_ms: int
     awaited: bool
     failover_ms: int
-    nodes: tuple[NodeSight, ...]
+    nodes: tuple[NodeObservation, ...]
 
 
 class ReportRecord(View, frozen=True):

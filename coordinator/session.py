@@ -134,9 +134,9 @@ class Session:
         self.nodes: dict[str, NodeRecord] = {}
         """What every node last said of itself, by name; without those whose lease has gone."""
         self.on_clock: Callable[[str, int], None] = lambda who, wall_ms: None
-        """Hears what the wall clock of another program shows now."""
+        """Called with another process's name and wall clock."""
         self.on_news: Callable[[Listing | tuple[Changed, ...]], None] = lambda news: None
-        """Hears everything of this cluster that changes in etcd, and first what there is."""
+        """Called with the cluster's initial listing, then with every watch event."""
 
     # --- For the owner ------------------------------------------------------------------------
 
@@ -185,7 +185,7 @@ class Session:
         self._step(request)
 
     async def promotion_epoch(self) -> int:
-        """The epoch at which a promotion with loss holds the leader key now (X4); 0 for none.
+        """The epoch at which a forced failover holds the leader key now (X4); 0 for none.
 
         Raises `EtcdRequestError`.
         """
@@ -205,7 +205,7 @@ class Session:
         """Put an event on the operators' record in etcd; never blocks."""
         self._recorder.say(kind, why, epoch, index)
 
-    # --- The election's errands ---------------------------------------------------------------
+    # --- Election requests ---- ---------------------------------------------------------------
 
     def _step(self, said: Input) -> None:
         """Step the election; inputs that come up meanwhile wait their turn."""

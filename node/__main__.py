@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 
-# The sockets' older code in gRPC: an answer costs a tenth less (docs/decisions/0006-front.md).
+# gRPC's older listener uses 10% less CPU per request (docs/decisions/0006-front.md).
 os.environ.setdefault("GRPC_EXPERIMENTS", "-event_engine_listener")
 
 import argparse
@@ -68,7 +68,7 @@ def main() -> int:
     finally:
         store.close()
     if exit_code == DISK_FULL:
-        # A whole new process: nothing of the life that failed can reach into the next.
+        # Re-execute, so that no state of the failed incarnation survives.
         os.execv(sys.executable, [sys.executable, "-m", "node", str(arguments.settings)])
     return exit_code
 

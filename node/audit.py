@@ -99,7 +99,7 @@ async def since(store: Storage, after_index: int) -> AsyncIterator[list[str]]:
                 found.append(line)
         if found:
             yield found
-    # Whoever stands alone cannot know whether the end of its log was settled.
+    # An isolated replica cannot know whether the tail of its log was committed.
     first = max(applied, after_index) + 1
     while True:
         with _store_errors():

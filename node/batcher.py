@@ -165,7 +165,7 @@ class Batcher:
         await asyncio.shield(pending.over)  # others may wait for it, too
 
     def _forget(self, pending: Pending) -> None:
-        """The command is not under way any more."""
+        """Stop tracking a completed command."""
         command = pending.command
         if self._by_key.get(command.key) is not pending:
             return
@@ -238,7 +238,7 @@ class Batcher:
         stamp_ms = self.stamps.next()
         try:
             answers = self._admit([pending.command for pending in batch.pending], stamp_ms)
-        except Exception as problem:  # told to every caller, whatever it was
+        except Exception as problem:  # any error must reach the callers
             reason = f"ledger read failed: {problem}"
             self._under_way -= 1
             self._fail(batch, lambda: StorageDown(reason))
@@ -252,7 +252,7 @@ class Batcher:
                 going.append(pending)
             elif isinstance(answer, Refusal):
                 refused.append((pending, answer))
-            else:  # an answer once given stays true, whoever gives it again
+            else:  # a stored receipt is final, so a replay needs no leadership check
                 self._forget(pending)
                 pending.answer(answer)
         if refused:

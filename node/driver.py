@@ -97,7 +97,7 @@ class Driver:
         self._busy = False
         self._ticking: asyncio.TimerHandle | None = None
         self._heartbeat_ms = replica.state.timings.heartbeat_ms
-        # A calm replica is looked at every heartbeat, and timers are a little late.
+        # An idle replica ticks once per heartbeat, and timers fire slightly late.
         self._awake = AwakeClock(loop.time, 0.6 * self._heartbeat_ms)
 
     # -- in -------------------------------------------------------------------------------------
@@ -267,7 +267,7 @@ class Snapshots:
         self._loop = asyncio.get_running_loop()
         self._task: asyncio.Task[None] | None = None
         self.words = ""
-        """The snapshot on its way here, in words; empty when there is none."""
+        """Download progress for status output; empty when there is none."""
 
     def make(self, node: str) -> None:
         """Create a snapshot for `node`; `SnapshotMade` follows."""
@@ -301,7 +301,7 @@ class Snapshots:
         try:
             self._store.install(install, self._part(install.offer))
         except OSError as problem:
-            # The core has numbered this write: a later one must not vouch for it (D2).
+            # The core has numbered this write, so a later completion would confirm it (D2).
             self._feed(StorageFailed(f"the snapshot's file cannot be found: {problem}"))
 
     async def stop(self) -> None:
@@ -323,7 +323,7 @@ class Snapshots:
             part = self._part(offer)
             await self._fetch_file(node, offer, part, progress)
             await asyncio.to_thread(self._store.check_snapshot, part, offer)
-        except Exception as problem:  # told, whatever it was: else no other would ever be fetched
+        except Exception as problem:  # report any error, or no later snapshot would be fetched
             self._feed(SnapshotMissed(offer, str(problem) or repr(problem)))
         else:
             self._feed(SnapshotFetched(offer))

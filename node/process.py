@@ -238,7 +238,7 @@ class Node:
         self._journal.say("stopped", "")
         return self._exit_code
 
-    # -- who we are ----------------------------------------------------------------------------
+    # -- identity ------------------------------------------------------------------------------
 
     def _access_checks(self, session: Session) -> tuple[Access | None, Access | None]:
         """The access checks for the payment port and the operator port."""
@@ -341,7 +341,7 @@ class Node:
         alive = Path(self._settings.folder) / "alive"
         while True:
             for _ in range(_ALIVE_A_RECORD):
-                # Of a disk that fails etcd must be told; one that hangs must not hold us up (T10).
+                # A failed or hung disk must not end this task or block the event loop (T10).
                 with contextlib.suppress(OSError):
                     await asyncio.to_thread(alive.touch)
                 await asyncio.sleep(ALIVE_S)

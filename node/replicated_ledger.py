@@ -85,7 +85,7 @@ class ReplicatedLedger:
         journal: Callable[[core.Event], None],
     ) -> None:
         """`cluster_id` is the one on disk; `terminals` maps every node's name to its
-        terminal-facing endpoint; `connected` tells to which peers a connection stands.
+        terminal-facing endpoint; `connected` reports which peers are connected.
         """
         self.driver = driver
         self.batcher = batcher
@@ -105,8 +105,8 @@ class ReplicatedLedger:
         self._edge_ms = 0  # the last one that is marked in the log
         self._asked: dict[int, asyncio.Future[Any]] = {}  # reads and fences
         self._questions = 0
-        self._inquiries = 0  # those that wait for a command under way
-        self._heir = ""  # who was to lead after us, until it is known who does
+        self._inquiries = 0  # those that wait for a command in flight
+        self._heir = ""  # the transfer target, until the new leader is known
         self._serving = False
         self._accepting = False
         self._no_quorum = ""
@@ -114,9 +114,9 @@ class ReplicatedLedger:
         self._settled = 0
         self._course: deque[tuple[int, int, int]] = deque(maxlen=COURSE_ENTRIES)
         self.waits: Callable[[], Sequence[int]] = tuple
-        """Requests answered here, by how long they waited; whoever counts them says so."""
+        """Returns this node's latency histogram; set by the owner of the metrics."""
         self.extend_status: Callable[[NodeStatus], object] = lambda status: None
-        self._unchanging = asyncio.Event()  # no change of the configuration is under way here
+        self._unchanging = asyncio.Event()  # no change of the configuration is in flight here
         self.on_serving: Callable[[], None] = lambda: None
         driver.on_answer = self._on_answer
         driver.on_receipts = self._on_receipts
@@ -134,7 +134,7 @@ class ReplicatedLedger:
     def _does_not_lead(self) -> str:
         return f"this node is not the leader (leader: {self._replica.leader or 'unknown'})"
 
-    # -- what the front asks --------------------------------------------------------------------
+    # -- calls from the API ---------------------------------------------------------------------
 
     def submit(self, command: Command) -> asyncio.Future[Answer]:
         self._must_serve()
@@ -162,7 +162,7 @@ class ReplicatedLedger:
             raise Overloaded()
         self._inquiries += 1
         try:
-            await self.batcher.settled(key)  # what is under way here must not be denied (C5)
+            await self.batcher.settled(key)  # what is in flight here must not be denied (C5)
         finally:
             self._inquiries -= 1
         await self.prove()

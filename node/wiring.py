@@ -114,7 +114,7 @@ def make_engine(
     """
 
     def tell(node: str, message: Message) -> None:
-        if isinstance(message, Promise):  # a new leader may have heard nobody's clock yet (C3)
+        if isinstance(message, Promise):  # a new leader may have no reference clock yet (C3)
             message = msgspec.structs.replace(message, wall_ms=clock_ms())
         send(node, message)
 
@@ -171,5 +171,5 @@ async def hand_over(driver: Driver) -> None:
             if not isinstance(role, Leader) or (role.move is None and role.change is None):
                 break  # a change of the in-sync sets comes first: see `Leader.transfer`
             await asyncio.sleep(_LOOK_S)
-    # Let those who waited here be told where the new leader is.
+    # Give queued requests time to be redirected to the new leader.
     await asyncio.sleep(0.05)

@@ -17,7 +17,7 @@ import msgspec
 from coordinator.configuration import Configuration, majority, switch_refusal, takeover_size
 from coordinator.monitor.settings import Mode, Switching
 from coordinator.monitor.site_health import AgedReport
-from coordinator.records import NodeSight, Reach, ReportRecord, View
+from coordinator.records import NodeObservation, Reach, ReportRecord, View
 
 STALLED_MS: Final = 5000
 """Timeout for a reachable leader without a quorum. It allows for an eviction (S6) that is delayed
@@ -123,5 +123,5 @@ def patience_ms(report: View, configuration: Configuration, switching: Switching
     return switching.agree_ms
 
 
-def _answers(node: NodeSight) -> bool:
+def _answers(node: NodeObservation) -> bool:
     return node.reach is not Reach.SILENT

@@ -86,7 +86,7 @@ class Monitor:
         self._urgent = asyncio.Event()
         self._says = "monitoring started"
         self._proposal = ""
-        self._told = ""  # the event of which the operator was last told
+        self._told = ""  # the event kind last recorded
         self._complained = False
         self._paused = False
 
@@ -207,7 +207,7 @@ class Monitor:
             self._says = f"failing over to site {decision.to}: {decision.why}"
             await self._switch(decision.to, decision.why, revision)
             return
-        if decision.event not in ("", self._told):  # once as long as it stays so
+        if decision.event not in ("", self._told):  # only when it changes
             self._note(decision.event, decision.why)
         self._told = decision.event
 

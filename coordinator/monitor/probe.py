@@ -213,7 +213,7 @@ class Probe:
             return heard.result()
         heard.cancel()
         path.unanswered += 1
-        # Once another one has brought the answer, nobody asks this one before it is needed again.
+        # If another path responded, this one is not probed until needed, so reconnect now.
         if path.unanswered >= _STUCK or (self._answered >= number and not there):
             path.unanswered = 0
             await path.line.anew()

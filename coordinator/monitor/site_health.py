@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from coordinator.keyvalue import KeyValue
-from coordinator.records import NodeSight, Reach, ReportRecord, View
+from coordinator.records import NodeObservation, Reach, ReportRecord, View
 
 
 class ProbeResult(msgspec.Struct, frozen=True):
@@ -95,7 +95,9 @@ class SiteHealth:
             awaited=self._awaited,
             failover_ms=-1 if self._failover_ms is None else int(self._failover_ms),
             nodes=tuple(
-                NodeSight(node, seen.site, seen.answer.reach, int(seen.for_ms), seen.answer.reason)
+                NodeObservation(
+                    node, seen.site, seen.answer.reach, int(seen.for_ms), seen.answer.reason
+                )
                 for node, seen in self._nodes.items()
             ),
         )

@@ -199,7 +199,7 @@ def _again(ledger: WorkingSet, command: Command, known: Record) -> Receipt:
     first = replay_receipt(known, command.fingerprint)
     if first is not None:
         return first
-    # Two contents under one key were under way at once. The first stands; this one is told, and
+    # Two different commands with one key were in flight. The first wins; this one is declined and
     # leaves no trace.
     return Receipt(
         key=command.key,

@@ -360,7 +360,7 @@ def _is_made_by(record: Record, command: Command, index: int) -> bool:
 
 
 def differences(stored: LedgerStorage, derived: LedgerStorage) -> list[str]:
-    """Rows that are not the same in both, in words, `PROBLEMS_MAX` of them at most."""
+    """Describe up to `PROBLEMS_MAX` rows that differ."""
     problems: list[str] = []
     for table in Table:
         ours, theirs = dict(stored.scan(table)), derived.scan(table)

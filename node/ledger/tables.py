@@ -42,7 +42,7 @@ class LedgerStorage(Protocol):
         ...
 
     def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
-        """Insert or replace rows. No key stands twice in `rows`."""
+        """Insert or replace rows. Keys in `rows` must be unique."""
         ...
 
     def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:

@@ -108,7 +108,7 @@ class Windows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return tuple(each.id for each in self.windows if each.is_open(at_ms))
 
     def refusal(self, wanted: Windows, at_ms: int) -> str:
-        """Why this cannot become `wanted`, in words; empty if it can."""
+        """The reason why `wanted` cannot replace this schedule; empty if it can."""
         if wanted.revision != self.revision + 1:
             return f"revision {self.revision} is in force: the windows were changed concurrently"
         ids = [each.id for each in wanted.windows]

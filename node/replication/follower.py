@@ -175,7 +175,7 @@ class Follower(msgspec.Struct):
     def on_leader_sign(self, leader: str, epoch: int, now: float) -> None:
         """A Fence or Append of `epoch` came from `leader`."""
         if epoch < self.leader_epoch:
-            return  # etcd has named a newer one, of whose life this says nothing (T2)
+            return  # says nothing about the liveness of the newer leader (T2)
         if epoch != self.leader_epoch or leader != self.leader:
             self._new_epoch(leader, epoch)
         self.usual_ms = max(now - self.heard_at, 0.95 * self.usual_ms)
@@ -209,7 +209,7 @@ class Follower(msgspec.Struct):
             self._new_epoch(seen.node, seen.epoch)
             self.heard_at = now  # T2: from first learning of it
         elif seen.epoch == self.leader_epoch:
-            self.leader = seen.node  # a peer that asked has told us the epoch alone
+            self.leader = seen.node  # a Suspect gave us only the epoch
 
     def on_peer_refused(self, node: str) -> None:
         """A refused connection from the leader's process counts at once (T2)."""
@@ -254,7 +254,7 @@ class Follower(msgspec.Struct):
             if here and fit and self.key_absent_since is None:
                 self._campaign(epoch, f"handed over by {self.leader}", "handover", now)
             else:
-                self.answer_call(now)  # etcd's news may have been faster than this word
+                self.answer_call(now)  # the etcd event may have arrived before this message
 
     def step_back(self, now: float) -> None:
         """Delay the next campaign after a failed takeover, so that another replica goes first."""
@@ -289,7 +289,7 @@ class Follower(msgspec.Struct):
         timings = self.state.timings
         limit = timings.suspicion_ms * self.patience
         if takeover_size(len(self._active_set())) == 1:
-            # Nobody else could contradict us: leave a sitting leader time to evict us first.
+            # Our vote alone is a quorum, so give a live leader time to evict us first.
             limit = timings.eviction_ms + limit + timings.etcd_deadline_ms
         return now - self.heard_at > limit
 
@@ -348,7 +348,7 @@ class Follower(msgspec.Struct):
     def _new_epoch(self, leader: str, epoch: int) -> None:
         self.leader, self.leader_epoch = leader, epoch
         self.refused = False
-        if epoch > self.key_absent_at:  # else a late word of a key that is known to be gone
+        if epoch > self.key_absent_at:  # otherwise a late message about a deleted key
             self.key_absent_since = None
         self.called = 0
         self.votes.clear()

@@ -163,7 +163,7 @@ class Leader(msgspec.Struct):
             peer.check_stall(now)
             peer.tend_snapshot(now)
             peer.pursue(self.state.commit, now)
-        # Who was sent an Append lately needs no empty one (M3).
+        # A peer that was sent an Append recently needs no heartbeat (M3).
         quiet = now - HEARTBEAT_SHARE * self.state.timings.heartbeat_ms
         asked = self.is_urgent(now)  # then everybody's answer is wanted
         due = [p for p in self.peers.values() if asked or p.sent_at <= quiet]
@@ -390,7 +390,7 @@ class Leader(msgspec.Struct):
     def _feed(self, now: float) -> None:
         behind = [p for p in self.peers.values() if p.next <= p.end and not self._is_left_behind(p)]
         if not behind:
-            return  # after most acknowledgements: the floor is not worth working out for nobody
+            return  # the common case: skip computing the floor
         floor = self._floor()
         for peer in behind:
             self.round = peer.feed(self.round, floor, now)
@@ -435,7 +435,7 @@ class Leader(msgspec.Struct):
 
     def _begin_change(self, target: Configuration, why: str, now: float) -> None:
         """Joint from here on (S1)."""
-        # Unique in this life: a late answer to a former leadership's change must not fit this one.
+        # Unique per incarnation, so a late response from an earlier epoch cannot match.
         number = self.state.next_attempt()
         self.change = membership.Change(
             self.state, number, self.epoch, self.revision, target, why, now

@@ -105,8 +105,8 @@ def next_change(state: State, seen: MembershipView, now: float) -> tuple[Configu
     # X6: a switch back from a site leaves those in their set that are to be fed in batches.
     batched = {member for member in others if state.identity.batch_every_ms(member.node)}
     target = evicting(configuration, silent) or evicting(configuration, batched)
-    # A leader that is cut off hears its peers fall silent one by one. It must not evict them so:
-    # whoever it left out could not campaign, and those that it left in are not there.
+    # A partitioned leader sees its peers time out one by one. It must not evict them in turn:
+    # evicted replicas cannot campaign, and the remaining ones are unreachable too.
     if target is not None and is_write_quorum(target, seen.answering):
         gone = configuration.members - target.members
         return target, "evict " + " ".join(sorted(str(member) for member in gone))

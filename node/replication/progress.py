@@ -106,7 +106,7 @@ class Progress(msgspec.Struct):
         self.next = min(max(mismatch.hint_index, self.match), self.state.log.last_index) + 1
         self._reached(mismatch.hint_index)
         self.under_way.clear()
-        # In doubt, nothing but heartbeats at what it vouched for until one of them is answered.
+        # On a suspected rollback, send only heartbeats at `vouched` until one gets a reply.
         self.probing = doubtful
         self.doubted_round = round_now if doubtful else 0
         self.advanced_at = now

@@ -344,7 +344,7 @@ class Replica:
                 "files for reconciliation, and replace it with `kessai new-disk`"
             )
         elif news and isinstance(role, Takeover):
-            # Nobody may change it while we hold the key: the key is ours no more.
+            # It cannot change while we hold the leader key, so we have lost the key.
             self.give_up(role.epoch, "the configuration has changed", now)
         elif news and isinstance(role, Follower):
             role.answer_call(now)
@@ -371,7 +371,7 @@ class Replica:
         state.see_configuration(won.configuration, won.revision)
         member = state.me in won.configuration.active_set and won.revision >= state.revision
         if not expected or won.epoch <= state.promised or not member:
-            # E3: a win that comes too late, or T3: for somebody who may not lead.
+            # The win is stale (E3), or we are not a member (T3).
             why = "no longer a member" if expected and not member else "won too late"
             self.give_up(won.epoch, why, now)
             return
@@ -414,7 +414,7 @@ class Replica:
             if isinstance(self.role, Follower):
                 self.role.step_back(now)
         elif isinstance(role, Leader) and role.deposed:
-            # The key may still be ours: nobody need wait until it is missed.
+            # Release the key if we still hold it, so that peers need not wait for a timeout.
             self.give_up(role.epoch, role.deposed, now)
 
     def give_up(self, epoch: int, why: str, now: float) -> None:

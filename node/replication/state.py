@@ -175,7 +175,7 @@ class State(msgspec.Struct):
         """
         self.writes_issued += 1
         if truncate_after is not None:
-            # Late completions of what is being cut must vouch for nothing above the cut (D2).
+            # Late completions must not mark truncated entries as durable (D2).
             self.durable_index = min(self.durable_index, truncate_after)
             self._under_way = deque(
                 (number, min(index, truncate_after)) for number, index in self._under_way
@@ -243,7 +243,7 @@ class State(msgspec.Struct):
             vow = self._vows.popleft()[1]
             if isinstance(vow, Fenced):
                 self.out.answer.append(vow)
-            # A vow to a leader that has been fenced since is of no use to anybody.
+            # Drop replies to a leader that has been fenced since.
             elif vow.message.epoch >= self.promised:
                 self.out.send.append(vow)
 

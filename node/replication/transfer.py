@@ -51,7 +51,7 @@ class Transfer(msgspec.Struct):
         if self.asked_at is not None or not self.state.commit == last == self.target.match:
             return
         self.asked_at = now
-        # Before the transaction: the target acts on what it sees in etcd, not on this word.
+        # Safe before the transaction, because the target also waits for the change in etcd.
         self.state.send(self.target.node, Handover(self.epoch))
         words = f"transferring leadership to {self.target.node}"
         if self.site:

@@ -207,7 +207,7 @@ class Readers:
             self._idle.put(connection)
 
     def drain(self) -> None:
-        """Waits until the reads that are under way now have ended."""
+        """Waits until the reads that are in flight now have ended."""
         for connection in [self._idle.get() for _ in range(READERS)]:
             self._idle.put(connection)
 

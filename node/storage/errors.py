@@ -86,7 +86,7 @@ LOG_BYTES: Final = 4 * 1024 * 1024
 
 
 def check_room(folder: Path, needed_bytes: int, what: str) -> None:
-    """Raises `OSError` (ENOSPC) when `folder` has no room for `what`, and for the log besides."""
+    """Raises `OSError` (ENOSPC) when `folder` has no space for `what`, and for the log besides."""
     free = free_bytes(folder)
     if free < needed_bytes + LOG_BYTES:
         raise OSError(

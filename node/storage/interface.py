@@ -86,7 +86,7 @@ class Storage(ABC):
         """Queues the durable step of `install`, from the checked file at `path` (M4).
 
         Done after what was asked before, in one transaction; then `Listener.persisted` names it,
-        the ledger stands at the offer's index, the log begins after it, and the file is removed.
+        the ledger is at the offer's index, the log begins after it, and the file is removed.
         """
         self._ask(InstallFile(install, path))
 
@@ -234,7 +234,7 @@ class Storage(ABC):
         """Verifies a downloaded snapshot's integrity, cluster id and match with the offer.
 
         Raises `SnapshotDamaged` naming what is wrong (the file is removed), `OSError` (ENOSPC) when
-        there is no room to install it. Takes as long as reading it all.
+        there is no space to install it. Takes as long as reading it all.
         """
 
     # -- what differs with the disk --------------------------------------------------------------

@@ -58,7 +58,7 @@ class Lock:
 def make_disk(folder: Path) -> Path:
     """The path of the folder's disk, made new with a random disk id if there is none.
 
-    Raises `StoreRefused` when it cannot be made, `StoreFull` when only room is missing.
+    Raises `StoreRefused` when it cannot be made, `StoreFull` when the disk is full.
     """
     disk = folder / DISK
     if disk.exists():
@@ -201,7 +201,7 @@ def make_durable(database: Database, recovered: Recovered) -> None:
 def check_log(disk: Disk, entries_in_memory: int) -> Recovered:
     """Follows the hash chain of the end of the log, which goes into memory.
 
-    Raises `StoreDamaged` where it is broken, or lacks what was vouched for (D5).
+    Raises `StoreDamaged` where it is broken, or lacks what was acknowledged (D5).
     """
     meta, mark = disk.meta, disk.mark
     if mark.disk_id != meta.disk_id:

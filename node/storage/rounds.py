@@ -54,12 +54,12 @@ class Listener(Protocol):
     def persisted(self, number: int) -> None:
         """Every write up to `number` is on disk, and so is the high-water record (D2, D5).
 
-        Where it was an installation, the ledger stands at the offer's index from now on.
+        Where it was an installation, the ledger is at the offer's index from now on.
         """
         ...
 
     def applied(self, index: int, receipts: list[tuple[int, tuple[Receipt, ...]]]) -> None:
-        """The ledger stands at `index`; the receipts of each entry since the last call.
+        """The ledger is at `index`; the receipts of each entry since the last call.
 
         Before any fsync here: the entries are on a write quorum already. Reads on this store see
         their effect from now on.
@@ -69,7 +69,7 @@ class Listener(Protocol):
     def failed(self, reason: str) -> None:
         """The store met an error and has stopped; called once, and nothing is called after it.
 
-        The reason begins with `node.storage.errors.FULL` where only room is missing.
+        The reason begins with `node.storage.errors.FULL` where the disk is full.
         """
         ...
 
@@ -330,7 +330,7 @@ class WriteScheduler:
                 case Prune(index):
                     self._unneeded = max(self._unneeded, index)
                 case ReadAt():
-                    # Who has given up is dropped: an index that never comes would keep them.
+                    # Drop cancelled reads, whose index may never be reached.
                     waiting = [each for each in self._reads if not each.done.cancelled()]
                     self._reads = [*waiting, request]
                 case InstallFile() | Fail() | Stop():

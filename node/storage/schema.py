@@ -119,12 +119,12 @@ def connect(
     flags = apsw.SQLITE_OPEN_READONLY if readonly else apsw.SQLITE_OPEN_READWRITE
     connection = apsw.Connection(str(file), flags=flags, vfs=vfs)
     connection.set_busy_timeout(5000)
-    # Whoever closes a disk that was refused, or has failed, leaves its write-ahead log as it is.
+    # Closing a refused or failed database must leave its write-ahead log untouched.
     connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
     connection.execute("PRAGMA synchronous = FULL").fetchall()
     connection.execute("PRAGMA wal_autocheckpoint = 0").fetchall()
     connection.execute("PRAGMA mmap_size = 0").fetchall()
-    # A write-ahead log that has grown gives its room back: beside a long read, or an installation.
+    # Shrink the write-ahead log after a long read or a snapshot installation.
     connection.execute(f"PRAGMA journal_size_limit = {WAL_BYTES_KEPT}").fetchall()
     connection.execute(f"PRAGMA cache_size = -{cache_kib}").fetchall()
     return connection

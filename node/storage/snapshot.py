@@ -107,13 +107,13 @@ def copy(view: ReadView, check_open: Callable[[], None]) -> SnapshotFile:
     """Copies the ledger to a new snapshot file and deletes older ones.
 
     `check_open` raises when the store is being closed. Raises `SnapshotFailed` where a file cannot
-    be written, say for want of room: the store goes on.
+    be written, for example on a full disk; the store is unaffected.
     """
     database = Path(view.connection.filename)
     folder = database.parent / FOLDER
     file = folder / f"{view.last.index}-{view.last.hash.hex()}.snapshot"
     try:
-        # Settling comes first: the last room on the disk is the log's.
+        # Payments have priority: the last free space is reserved for the log.
         errors.check_room(database.parent, database.stat().st_size, "a copy of the ledger")
         folder.mkdir(exist_ok=True)
         try:
@@ -168,7 +168,7 @@ def sweep(disk: Path, applied: int | None = None) -> None:
     for file in disk.glob(f"{FOLDER}/*"):
         found = _PART.fullmatch(file.name)
         if applied is None or found is None or int(found[1]) <= applied:
-            # One that stays takes room, and does no other harm.
+            # A leftover file only wastes space.
             with contextlib.suppress(OSError):
                 file.unlink()
 
@@ -178,7 +178,7 @@ def check(file: Path, offer: Offer, cluster_id: str, check_open: Callable[[], No
 
     Whole and in order; of `cluster_id`; at the offer's index, with its epoch and chain hash; every
     row with its checksum, and as many as were written. Raises `OSError` (ENOSPC) where it is sound,
-    but there is no room to install it: it can stay until there is; `check_open` as in `copy`.
+    but there is no space to install it: it can stay until there is; `check_open` as in `copy`.
     """
 
     def stops() -> bool:
@@ -246,7 +246,7 @@ def replace(connection: apsw.Connection, install: Install, file: Path, meta: Met
     try:
         connection.execute("BEGIN").fetchall()
         becomes = meta_after_install(install, read_meta(connection, "fetched"), meta)
-        # The index is built anew at the end, sorted, not one scattered key after the other.
+        # Rebuilding the index at the end is faster than inserting keys in random order.
         for statement in (
             "DROP INDEX main.ledger_key",
             "DELETE FROM main.ledger",

@@ -45,7 +45,7 @@ class Store(Storage):
         """For `open` only."""
         super().__init__(node, database.file, rounds)
         self.is_full = False
-        """Has it stopped for want of room only? The same disk can be opened once there is some."""
+        """Whether it stopped only because the disk is full, and can be reopened later."""
         self._lock = lock
         self._database = database
         self._asked = asked
@@ -203,7 +203,7 @@ class Store(Storage):
     def _ask(self, request: Request) -> None:
         self._asked.put(request)
         if self._ended:
-            self._turn_away()  # nobody else will
+            self._turn_away()  # the writer thread has exited
 
     def _turn_away(self, left: Iterable[Request] = ()) -> None:
         """Fails the reads in `left` and in the queue."""

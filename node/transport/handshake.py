@@ -129,7 +129,7 @@ class LogRateLimiter:
         if said is not None and now - said < self._every_s:
             return False
         if len(self._said) >= _SUBJECTS:
-            self._said.clear()  # who varies what it says is heard more often, and costs no memory
+            self._said.clear()  # bounds memory, at the cost of some repeated messages
         self._said[subject] = now
         return True
 
@@ -192,7 +192,7 @@ class HandshakeValidator:
         return ""
 
     def _double(self, hello: Hello) -> str:
-        # The former life of a node that lost its disk is silent; a second process is not. With
+        # After a disk replacement the old incarnation is silent; a duplicate process is not. With
         # the same disk it is the same replica, whose old connection has not ended yet.
         now = self._now_s()
         for other, heard_s in self._heard_s.items():

@@ -18,7 +18,7 @@ from coordinator.monitor.failover_policy import (
 )
 from coordinator.monitor.settings import Mode, Switching
 from coordinator.monitor.site_health import AgedReport
-from coordinator.records import NodeSight, Reach, ReportRecord
+from coordinator.records import NodeObservation, Reach, ReportRecord
 
 REVISION = 100
 SITES = {"a": ("a1", "a2", "a3"), "b": ("b1", "b2", "b3")}
@@ -64,7 +64,7 @@ def report(
         awaited=awaited,
         failover_ms=failover_ms,
         nodes=tuple(
-            NodeSight(node, site, seen.get(node, Reach.ANSWERS), unserved_ms)
+            NodeObservation(node, site, seen.get(node, Reach.ANSWERS), unserved_ms)
             for site, nodes in SITES.items()
             for node in nodes
         ),

@@ -13,7 +13,7 @@ from rich.console import Console
 from rich.table import Table
 
 from coordinator.configuration import Configuration, ReplicaId
-from coordinator.records import NodeSight, Reach, ReportRecord
+from coordinator.records import NodeObservation, Reach, ReportRecord
 from deploy.cli import view
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, EtcdRecords
@@ -361,7 +361,7 @@ def test_alarms_have_codes_and_a_japanese_summary(run_status):
 def test_a_lost_standby_site_is_told_from_a_lost_link(reach, code):
     statuses = both() | dict.fromkeys(("b1", "b2", "b3"))
     statuses["a1"] = replace(statuses["a1"], standby_in_sync=(), mode="degraded")
-    witness = report("witness", nodes=(NodeSight("b1", "b", reach, 9000),))
+    witness = report("witness", nodes=(NodeObservation("b1", "b", reach, 9000),))
     assert raised_by(seen(statuses, reports=(witness,)))[0].kind == code
 
 
