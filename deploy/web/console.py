@@ -69,7 +69,7 @@ def _banner(snapshot: ConsoleSnapshot) -> dict[str, Any]:
     since = f" {local(served[-1].at_ms, '%m-%d %H:%M')}" if served else ""
     where = (f"in site {site} only", f"サイト {site} のみ")
     reserve = (
-        ("fully redundant", "余力は十分です")
+        ("site failover ready", "余力は十分です")
         if whole
         else ("reduced redundancy", "余力はわずかです")
     )
@@ -165,7 +165,7 @@ def _figures(
     return [
         (("throughput", "決済件数／秒"), f"{rate}", "/s", "" if cluster.leader else "bad"),
         (
-            ("max downtime, 5 min", "最長の途切れ（5 分間）"),
+            ("max downtime, last 5 min", "最長の途切れ（5 分間）"),
             f"{outage.seconds:.2f}" if outage else "–",
             "s",
             "bad" if long else "",
