@@ -122,7 +122,7 @@ def test_a_coordinator_without_processor_does_not_take_that_for_silence_of_a_sit
     day: Automatic,
 ) -> None:
     watch = day.watches["w"]
-    day.network.swallow({(watch.name, day.leader())}, "front")
+    day.network.cut_links({(watch.name, day.leader())}, "front")
     for _ in range(4):
         day.go(100)
         watch.pause()
