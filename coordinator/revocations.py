@@ -48,7 +48,9 @@ def read_revocations(path: Path) -> dict[str, datetime]:
 
 
 class Revocations:
-    """Merges the keys under `prefix` in etcd into the file at `path`, and passes the whole list to
+    """A node's durable copy of the certificate revocation list in etcd.
+
+    Merges the keys under `prefix` in etcd into the file at `path`, and passes the whole list to
     `on_change`, starting with the saved one. Raises `CertificateError` for an unreadable file.
 
     Deleting a key or restoring an older etcd backup undoes no revocation.

@@ -18,8 +18,11 @@ BUNDLES: Final = (CLUSTER_CA, SHOPS_CA)
 
 
 class TrustStore:
-    """A snapshot of both bundles. Every certificate in them is a trust anchor, whether it is a
-    root or an intermediate. Raises `CertificateError` if one cannot be read."""
+    """The trusted cluster and merchant CA certificates.
+
+    A snapshot of both bundles. Every certificate in them is a trust anchor, whether it is a root or
+    an intermediate. Raises `CertificateError` if one cannot be read.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder

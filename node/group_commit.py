@@ -20,7 +20,9 @@ HISTORY: Final = 8
 
 
 class GroupCommit:
-    """Trades latency against the fixed cost of a batch: its fsyncs, messages and wake-ups.
+    """Decides when the leader starts its next batch, from observed load and commit time.
+
+    Trades latency against the fixed cost of a batch: its fsyncs, messages and wake-ups.
 
     Spacing batches by a multiple of the observed commit time keeps that cost a fixed share of the
     machine, whatever its speed; `batch_interval_ms` is the upper bound. A batch does not wait when

@@ -71,10 +71,14 @@ _PAYMENT_ONLY: Final = frozenset(
 
 
 class _NotSent(click.ClickException):
+    """A payment command failed before it sent a request."""
+
     exit_code = _EXIT[Result.REFUSED]
 
 
 class _OutcomeUnknown(Interrupted):
+    """A payment command ended without learning the outcome of its request."""
+
     exit_code = _EXIT[Result.UNKNOWN]
 
 

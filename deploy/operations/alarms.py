@@ -24,7 +24,10 @@ QUIET_ALARM_MS: Final = 5000
 
 
 class AlarmType(NamedTuple):
-    """`runbook` is a page in docs/operations. `{}` in `summary_ja` stands for the subject."""
+    """The severity, runbook and summary of one kind of alarm.
+
+    `runbook` is a page in docs/operations. `{}` in `summary_ja` stands for the subject.
+    """
 
     severity: Literal["critical", "warning"]
     runbook: str
@@ -59,7 +62,10 @@ _ADVISORY: Final = {"certificate-expiring", "failover-paused", "no-redundancy", 
 
 @dataclass(frozen=True, slots=True)
 class Alarm:
-    """`kind` is a key of `ALARM_TYPES`; `about` is the node, site or other subject, if any."""
+    """A cluster condition that needs an operator's attention.
+
+    `kind` is a key of `ALARM_TYPES`; `about` is the node, site or other subject, if any.
+    """
 
     kind: str
     sentence: str

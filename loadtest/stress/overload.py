@@ -63,14 +63,18 @@ class LeaderMonitor:
         self._pids = pids
         self._leaders = {leader.epoch: leader.node}
         self._highest_epoch = leader.epoch
+        self._has_status = False
 
     @property
     def changes(self) -> int:
         """Epochs are not consecutive, so this counts those seen, and an unfinished takeover."""
+        if not self._has_status:
+            raise BenchError("no node reported its status, so leader changes are unknown")
         return len({*self._leaders, self._highest_epoch}) - 1
 
     def sample(self, statuses: Mapping[str, NodeStatus | None]) -> None:
         for status in filter(None, statuses.values()):
+            self._has_status = True
             self._highest_epoch = max(self._highest_epoch, status.epoch)
             if status.role == "leader":
                 self._leaders[status.epoch] = status.node

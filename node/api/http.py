@@ -81,6 +81,8 @@ class _Application(Collector):
 
 
 class _QuietHandler(WSGIRequestHandler):
+    """An HTTP request handler without an access log."""
+
     def log_message(self, format: str, *args: Any) -> None:
         """Health checks would flood the node's log."""
 

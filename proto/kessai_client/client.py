@@ -37,7 +37,7 @@ class PaymentOptions(TypedDict, total=False):
 
 
 class BaseClient(ABC, Generic[ReceiptT, PoolT]):
-    """The methods that return a `Receipt`, or in `AsyncClient` a coroutine for one.
+    """The payment methods that `Client` and `AsyncClient` share.
 
     A receipt is always an approval. Otherwise they raise `RejectedError` if no money moved, or
     `OutcomeUnknownError` if it may have.

@@ -53,6 +53,8 @@ class _Checkpoint(msgspec.Struct, tag="checkpoint", tag_field="kind"):
 
 
 class _KeyHistory(NamedTuple):
+    """What the journal has recorded for one idempotency key."""
+
     calls: list[tuple[Request, Result]]
     is_reversed: bool
     refusal: ResultRecord | None

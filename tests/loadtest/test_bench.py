@@ -185,6 +185,13 @@ def test_a_failover_is_one_leader_change_however_far_the_epoch_jumps():
     assert changes == [0, 1, 1, 2]
 
 
+def test_leader_changes_are_unknown_if_no_node_reports():
+    monitor = LeaderMonitor(SimpleNamespace(node="a1", epoch=6), {})
+    monitor.sample({"a1": None})
+    with pytest.raises(BenchError, match="no node reported"):
+        _ = monitor.changes
+
+
 def test_a_cpu_limit_pauses_a_busy_process_and_always_resumes_it():
     with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as busy:
         try:

@@ -36,7 +36,10 @@ REPLACED: Final = {
 
 
 class OldModuleFinder(MetaPathFinder, Loader):
-    """Goes last in `sys.meta_path`, so it only sees imports that would otherwise fail."""
+    """An import hook for the module names of earlier releases.
+
+    Goes last in `sys.meta_path`, so it only sees imports that would otherwise fail.
+    """
 
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
         if name in REPLACED:

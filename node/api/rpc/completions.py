@@ -19,7 +19,7 @@ _TIMEOUT: Final = cygrpc.CompletionType.queue_timeout
 
 
 class CompletionPump:
-    """Calls each event's tag with the event.
+    """Polls a gRPC completion queue and runs the callback (tag) of each event on the loop.
 
     While there is work the loop polls the queue itself. Only an idle queue is handed to a thread,
     which blocks for the next event, so a busy server does not switch threads.

@@ -46,6 +46,8 @@ _SHED: Final = Status.of(
 
 
 class _CallDetails(NamedTuple):
+    """The method name by which a gRPC service looks up its handler."""
+
     method: str
     invocation_metadata: tuple[()] = ()
 
