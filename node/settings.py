@@ -50,7 +50,7 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     batch_interval_ms: Annotated[float, msgspec.Meta(ge=1)] = 30.0  # upper bound
     message_bytes: Positive = 65536
     append_bytes: Positive = 1_048_576
-    entries_in_memory: Positive = 4096
+    entries_in_memory: Positive = 1024
     log_keep_entries: Positive = 20_000  # kept beyond what an in-sync replica may still need
     snapshot_bytes_s: Positive = 33_554_432  # how fast a snapshot is sent, at most
     queue_delay_ms: Positive = 100  # under overload, calls that wait longer are rejected

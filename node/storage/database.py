@@ -26,7 +26,7 @@ from node.storage.schema import APPLICATION_ID, check_header, connect, read_meta
 DATABASE: Final = "settlement.db"
 HIGH_WATER: Final = "high-water"
 
-_CACHE_KIB: Final = 65536
+_CACHE_KIB: Final = 16384
 READERS: Final = 6
 """The size of the read connection pool."""
 _CHECKPOINT_PAGES: Final = 2000
