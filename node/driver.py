@@ -13,6 +13,7 @@ import traceback
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Executor, Future
+from functools import partial
 from pathlib import Path
 
 from coordinator.clocks import AwakeClock
@@ -20,6 +21,7 @@ from coordinator.configuration import ReplicaId
 from coordinator.session import Session
 from node.ledger.commands import Receipt
 from node.replication import Replica
+from node.replication.follower import Follower
 from node.replication.interface import (
     Answer,
     Applied,
@@ -94,6 +96,8 @@ class Driver:
         self._readers = readers
         self._append_bytes = replica.state.timings.append_bytes
         self._inbox: deque[Input] = deque()
+        self._reports: deque[Callable[[], None]] = deque()  # from the store's thread, in order
+        self._written = self._persisted = 0  # numbers of the last write queued, and on disk
         self._busy = False
         self._ticking: asyncio.TimerHandle | None = None
         self._heartbeat_ms = replica.state.timings.heartbeat_ms
@@ -170,15 +174,25 @@ class Driver:
 
         Their receipts may leave: the entries are on a write quorum already.
         """
-        self._loop.call_soon_threadsafe(self._on_applied, index, receipts)
+        self._reports.append(partial(self._on_applied, index, receipts))
+        # No caller waits on a follower: wake its loop once, when the pending write is durable.
+        if self._persisted >= self._written or not isinstance(self.replica.role, Follower):
+            self._loop.call_soon_threadsafe(self._take_reports)
 
     def persisted(self, number: int) -> None:
         """Store listener: everything up to write `number` is on disk."""
-        self._loop.call_soon_threadsafe(self.feed, Persisted(number))
+        self._persisted = number
+        self._reports.append(partial(self.feed, Persisted(number)))
+        self._loop.call_soon_threadsafe(self._take_reports)
 
     def failed(self, reason: str) -> None:
         """Store listener: the store has failed permanently."""
-        self._loop.call_soon_threadsafe(self.feed, StorageFailed(reason))
+        self._reports.append(partial(self.feed, StorageFailed(reason)))
+        self._loop.call_soon_threadsafe(self._take_reports)
+
+    def _take_reports(self) -> None:
+        while self._reports:
+            self._reports.popleft()()
 
     def _on_applied(self, index: int, receipts: Receipts) -> None:
         applied = Applied(index)
@@ -193,6 +207,7 @@ class Driver:
     def _perform(self, out: Output) -> None:
         for write in out.persist:
             if isinstance(write, Write):
+                self._written = write.number
                 self._store.write(write)
             else:
                 self.snapshots.install(write)
