@@ -121,7 +121,7 @@ async def _experiment(
             [await connect(name) for _ in range(plan.connections)]
             for name in sorted(endpoints, key=lambda name: name != leader.node)
         ]
-        peak = await _peak_goodput(channels[0][0], plan.peak_s)
+        peak = await _peak_goodput(channels[0], plan.peak_s)
         try:
             async with asyncio.TaskGroup() as tasks:
                 client = OpenLoopClient(channels, tasks, DEADLINE_S, plan.retries)
@@ -149,13 +149,14 @@ async def _experiment(
     )
 
 
-async def _peak_goodput(channel: grpc.aio.Channel, seconds: float) -> float:
-    await run_unary(channel, 8, seconds / 4)  # connects and warms up
+async def _peak_goodput(channels: Sequence[grpc.aio.Channel], seconds: float) -> float:
+    """Uses the same connections as the overload, since their number affects the cost of a call."""
+    await run_unary(channels[0], 8, seconds / 4)  # warms up
     peak = 0.0
     for in_flight in _PEAK_IN_FLIGHT:
-        start_s = perf_counter()
-        sample = await run_unary(channel, in_flight, seconds)
-        in_time = sum(each <= DEADLINE_S * 1000.0 for each in sample.latencies_ms)
+        start_s, share = perf_counter(), math.ceil(in_flight / len(channels))
+        samples = await asyncio.gather(*(run_unary(each, share, seconds) for each in channels))
+        in_time = sum(ms <= DEADLINE_S * 1000.0 for each in samples for ms in each.latencies_ms)
         peak = max(peak, in_time / (perf_counter() - start_s))
     if not peak:
         raise BenchError("no request was approved in time even before the overload")

@@ -24,8 +24,13 @@ MIN_CALLS: Final = 128
 """Open calls that a throttled connection keeps."""
 
 MAX_HELD_PER_CONNECTION: Final = 2 * MAX_CALLS - MIN_CALLS
-MAX_HELD: Final = 4 * MAX_HELD_PER_CONNECTION
+MAX_HELD: Final = 3 * MAX_HELD_PER_CONNECTION
 """Bounds the memory of held calls."""
+
+WINDOW: Final = 256
+MIN_SHARE: Final = 0.25
+"""A connection is throttled if it caused this share of the previous `WINDOW` rejections. Holding
+the calls of many lighter ones would cost memory and bring none of them to its limit."""
 
 SERVED_PER_RELEASE: Final = 8
 """The limit rises by one for this many served calls, until calls are rejected again."""
@@ -37,17 +42,27 @@ class ConnectionThrottle:
     def __init__(self) -> None:
         self._held: deque[tuple[bytes, Any]] = deque()
         self._by_peer: Counter[bytes] = Counter()
+        self._recent: list[bytes] = []
+        self._flooding: set[bytes] = set()
         self._served = 0
 
     def __len__(self) -> int:
         return len(self._held)
 
     def rejected(self, call: Any) -> None:
-        if len(self._held) < MAX_HELD:
-            peer = call.peer()
-            if self._by_peer[peer] < MAX_HELD_PER_CONNECTION:
-                self._by_peer[peer] += 1
-                self._held.append((peer, call))
+        peer = call.peer()
+        if (
+            peer in self._flooding
+            and len(self._held) < MAX_HELD
+            and self._by_peer[peer] < MAX_HELD_PER_CONNECTION
+        ):
+            self._by_peer[peer] += 1
+            self._held.append((peer, call))
+        self._recent.append(peer)
+        if len(self._recent) == WINDOW:
+            counts = Counter(self._recent)
+            self._flooding = {each for each in counts if counts[each] >= MIN_SHARE * WINDOW}
+            self._recent.clear()
 
     def served(self, calls: int) -> None:
         due, self._served = divmod(self._served + calls, SERVED_PER_RELEASE)

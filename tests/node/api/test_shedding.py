@@ -140,17 +140,25 @@ async def test_stopping_the_server_ends_queued_calls():
 def test_throttling_is_bounded_per_connection_and_in_total_and_eases_as_calls_are_served():
     limiter, held = throttle.ConnectionThrottle(), []
     for peer in range(6):
-        for _ in range(2 * throttle.MAX_CALLS):
+        for _ in range(3 * throttle.MAX_CALLS):
             limiter.rejected(SimpleNamespace(peer=lambda peer=peer: peer))
         held.append(len(limiter) / throttle.MAX_HELD_PER_CONNECTION)
-    assert held == [1, 2, 3, 4, 4, 4]
+    assert held == [1, 2, 3, 3, 3, 3]
     for _ in range(3 * throttle.SERVED_PER_RELEASE):
         limiter.served(1)
     assert len(limiter) == throttle.MAX_HELD - 3
 
 
+def test_no_calls_are_held_for_a_flood_over_many_connections():
+    limiter = throttle.ConnectionThrottle()
+    for number in range(10 * throttle.WINDOW):
+        limiter.rejected(SimpleNamespace(peer=lambda number=number: number % 20))
+    assert len(limiter) == 0
+
+
 async def test_the_transport_refuses_a_flooding_connection_and_no_other(monkeypatch):
     """Fails if a new grpcio no longer counts held calls against their connection."""
+    monkeypatch.setattr(throttle, "WINDOW", 2)
     monkeypatch.setattr(throttle, "OPTIONS", [(name, 8) for name, _ in throttle.OPTIONS])
     engine = backlogged()
     engine.admission.is_shedding = lambda now: True
