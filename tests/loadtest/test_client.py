@@ -191,7 +191,7 @@ def test_what_the_node_writes_into_a_status_the_terminal_reads_out(
 def test_a_status_that_nobody_wrote_is_no_answer_and_a_time_out_is_silence() -> None:
     reset = decode_status(grpc.StatusCode.UNAVAILABLE, "connection reset by peer", b"")
     late = decode_status(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer in time", b"\xff")
-    assert (reset.event, late.given) == (
+    assert (reset.event, late.event) == (
         AttemptFailed(disconnected=True),
         AttemptFailed(timed_out=True),
     )

@@ -510,8 +510,8 @@ async def test_nothing_is_sent_to_a_peer_whose_certificate_is_revoked(tmp_path: 
 def test_what_lasts_is_said_once_in_a_while() -> None:
     now = [0.0]
     sparingly = LogRateLimiter(lambda: now[0], every_s=5)
-    assert [sparingly.may_say("a") for _ in range(3)] == [True, False, False]
-    assert sparingly.may_say("b")
+    assert [sparingly.allow("a") for _ in range(3)] == [True, False, False]
+    assert sparingly.allow("b")
     now[0] = 5
-    assert sparingly.may_say("a")
-    assert all(sparingly.may_say(number) for number in range(1000))
+    assert sparingly.allow("a")
+    assert all(sparingly.allow(number) for number in range(1000))
