@@ -278,7 +278,8 @@ class CutoverRunner:
         cutover, revision = self._planned()
         replacing = cutover.next is Step.COMPLETE and cutover.begun and not cutover.returning
         if cutover.next is None or replacing:
-            raise ClusterError("cannot roll back: the old servers are being replaced")
+            # Drill files match "no way back".
+            raise ClusterError("cannot roll back: there is no way back once servers are replaced")
         self._check_owner(cutover, instead)
         window = cutover.window
         if not cutover.returning and window.reserve_ms and self._is_due(cutover):

@@ -161,7 +161,7 @@ def test_two_people_replace_the_old_servers(night: Window) -> None:
         with pytest.raises(ClusterError, match="a second operator must run this step"):
             Desk(paper, "mori", night.end_ms).next()
     assert Desk(paper, "hayashi", night.end_ms).next().step is Step.COMPLETE
-    with pytest.raises(ClusterError, match="cannot roll back"):
+    with pytest.raises(ClusterError, match="no way back"):
         Desk(paper, "mori", night.end_ms).back()
 
 
