@@ -58,6 +58,7 @@ def under(library: Path, clock: Path) -> Sequence[str]:
         f"LD_PRELOAD={library}",
         f"FAKETIME_TIMESTAMP_FILE={clock}",
         "FAKETIME_DONT_FAKE_MONOTONIC=1",
+        "FAKETIME_FORCE_MONOTONIC_FIX=0",  # or timed waits return at once, and threads spin
         "FAKETIME_CACHE_DURATION=1",
         "FAKETIME_DISABLE_SHM=1",  # every program has a clock of its own
         "NO_FAKE_STAT=1",
