@@ -175,8 +175,11 @@ def events(topology: Topology, as_json: bool, lines: int, follow: bool) -> None:
     with cli_errors():
         found = _read_events(topology)
     latest = found[-lines:] if lines > 0 else []
-    for each in itertools.chain(latest, _new_events(topology, found) if follow else ()):
-        click.echo(each.to_json() if as_json else _format_event(each))
+    try:
+        for each in itertools.chain(latest, _new_events(topology, found) if follow else ()):
+            click.echo(each.to_json() if as_json else _format_event(each))
+    except KeyboardInterrupt:  # the normal end of --follow: no error object among the events
+        raise SystemExit(1) from None
 
 
 def _read_events(topology: Topology) -> list[EventRecord]:
