@@ -442,8 +442,12 @@ async def test_a_slow_reader_loses_messages_and_holds_up_nobody() -> None:
     async def say(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.transport.pause_reading()  # type: ignore[attr-defined]
         writer.write(PREFACE + ANSWER.encode(Welcome("a1", "disk-a1")))
+        writers.callback(writer.close)  # newer Pythons close a writer that nothing refers to
 
-    async with await asyncio.start_server(say, "127.0.0.1", 0) as server:
+    async with (
+        await asyncio.start_server(say, "127.0.0.1", 0) as server,
+        AsyncExitStack() as writers,
+    ):
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         async with speaking(address, A2) as a2:
             await a2.stands()
