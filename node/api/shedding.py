@@ -26,7 +26,6 @@ ALARM_AFTER_S: Final = 1.0
 SHEDS_PER_TURN: Final = 64
 """Bounds one `take`, so that rejecting a long queue does not delay heartbeats."""
 
-_TINY_S: Final = MIN_WAIT_S / DEADLINE_SHARE
 _HEALTH_CHECK: Final = b"/grpc.health.v1.Health/Check"
 _INQUIRE: Final = b"/kessai.settlement.v1.Settlement/Inquire"
 
@@ -62,7 +61,7 @@ class AdmissionQueue(Generic[Call]):
 
     def push(self, call: Call, now: float, remaining_s: float) -> None:
         """Queue a call whose deadline is `remaining_s` away."""
-        affordable_s = remaining_s * DEADLINE_SHARE if remaining_s > _TINY_S else MIN_WAIT_S
+        affordable_s = max(MIN_WAIT_S, remaining_s * DEADLINE_SHARE)
         if self.delay_s(now) > affordable_s:
             self._note_shedding(now)  # callers with long deadlines must not starve this one
         self._calls.append((now, affordable_s, call))
