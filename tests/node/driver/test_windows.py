@@ -162,7 +162,10 @@ async def test_C6_a_window_that_is_ended_under_load_is_ended_for_all_that_follow
             for stan in range(1, 301):
                 tasks.create_task(sell(stan))
                 if stan == 150:
+                    await tasks.create_task(sell(301))  # at least one is refused
                     ended = tasks.create_task(put(engine, ends_now))
+                if stan == 299:
+                    await ended  # at least one follows the change, however slow the disk is
                 await asyncio.sleep(0)
         assert ended.result() == ""
         codes = [code(answer) for answer in answers]
