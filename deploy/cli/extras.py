@@ -1,0 +1,25 @@
+"""Checks that an optional dependency group of pyproject.toml is installed."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from typing import Final
+
+from deploy.cli.errors import CannotRunError
+
+MODULES: Final = {
+    "backup": ("obstore", "pyrage"),
+    "hosts": ("ansible",),
+    "merchants": ("aiosmtpd", "aiosmtplib", "httpx"),
+    "postgres": ("psycopg",),
+    "review": ("numpy",),
+}
+
+
+def require(extra: str) -> None:
+    """Raises `CannotRunError`, with the install command, unless the extra is installed."""
+    if missing := [name for name in MODULES[extra] if find_spec(name) is None]:
+        raise CannotRunError(
+            f"this command needs {' and '.join(missing)}: "
+            f"run pip install '.[{extra}]' in a Kessai checkout"
+        )

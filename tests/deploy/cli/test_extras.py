@@ -1,0 +1,15 @@
+import sys
+
+import pytest
+
+from deploy.cli import extras
+from deploy.cli.errors import CannotRunError
+
+
+@pytest.mark.parametrize("extra", extras.MODULES)
+def test_a_missing_extra_is_named_with_its_install_command(extra, monkeypatch):
+    extras.require(extra)
+    module = extras.MODULES[extra][-1]
+    monkeypatch.setitem(sys.modules, module, None)
+    with pytest.raises(CannotRunError, match=rf"needs {module}: run pip install '\.\[{extra}\]'"):
+        extras.require(extra)
