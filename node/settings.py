@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -68,6 +68,20 @@ class Gateway(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     calls_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
 
 
+class Postgres(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Selects the PostgreSQL engine (docs/postgres.md).
+
+    `dsn` is a libpq connection string without a password. With `durability = "checked"`, a node
+    serves only while commits reach `copies_min` servers; "provider" leaves replication to a service
+    that implements it below PostgreSQL. `timeout_ms` is the deadline of one transaction.
+    """
+
+    dsn: str
+    durability: Literal["checked", "provider"] = "checked"
+    copies_min: Positive = 2
+    timeout_ms: Positive = 3000
+
+
 class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The contents of a node's settings file.
 
@@ -95,6 +109,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     tls: str = ""  # the folder of its certificate (coordinator/tls.py); without one: loopback only
     gateways: tuple[Gateway, ...] = ()
     disk_fault_file: str = ""  # drills: a file that tells the store's VFS how to misbehave
+    postgres: Postgres | msgspec.UnsetType = msgspec.UNSET  # unset: the embedded engine
 
 
 def load(path: Path) -> Settings:
