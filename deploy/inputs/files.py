@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import codecs
+import io
 import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, BinaryIO, Final, TypeVar
 
 from deploy.inputs import schema, toml_text
 from deploy.inputs.values import InputError
@@ -16,6 +17,7 @@ from deploy.inputs.values import InputError
 MAX_BYTES: Final = 1024 * 1024
 
 _T = TypeVar("_T")
+_CHUNK_BYTES: Final = 64 * 1024
 _BOMS: Final = (
     ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),  # UTF-16 LE's mark is a prefix of it
     ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
@@ -47,7 +49,7 @@ def read_text(path: Path, max_bytes: int = MAX_BYTES) -> str:
             raise InputError(f"cannot be read: {problem.strerror}") from problem
         if len(data) > max_bytes:
             raise InputError(f"is larger than the limit of {max_bytes:,} bytes")
-        return re.sub(r"\r\n?", "\n", _decode(data))
+        return re.sub(r"\r\n?", "\n", data.decode(detect_encoding(io.BytesIO(data))))
 
 
 def resolve(name: str, base: Path) -> Path:
@@ -67,14 +69,16 @@ def naming(where: Path | str) -> Iterator[None]:
         raise InputError(f"{where}: {problem}") from problem
 
 
-def _decode(data: bytes) -> str:
-    for encoding in _candidates(data):
-        with suppress(UnicodeDecodeError):
-            text = data.decode(encoding)
-            # Python maps the bytes that CP932 leaves undefined to these instead of failing.
-            undefined = encoding == "cp932" and re.search("[\x80\uf8f0-\uf8f3]", text)
-            if "\0" not in text and not undefined:
-                return text
+def detect_encoding(file: BinaryIO) -> str:
+    """Find the encoding in which a whole seekable file is text. Raises `InputError`."""
+    for encoding in _candidates(file.read(_CHUNK_BYTES)):
+        file.seek(0)
+        # Python maps the bytes that CP932 leaves undefined to these instead of failing.
+        invalid = re.compile("[\0\x80\uf8f0-\uf8f3]" if encoding == "cp932" else "\0")
+        chunks = iter(lambda: file.read(_CHUNK_BYTES), b"")
+        with suppress(UnicodeError):
+            if not any(map(invalid.search, codecs.iterdecode(chunks, encoding))):
+                return encoding
     raise InputError("is not text in UTF-8, UTF-16 or CP932 (Shift_JIS); save it as UTF-8")
 
 
