@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated, Final, TypeVar
 
 import msgspec
 
@@ -12,6 +12,8 @@ from coordinator.addresses import join_address, split_address
 
 Positive = Annotated[int, msgspec.Meta(ge=1)]
 Settings = TypeVar("Settings", bound=msgspec.Struct)
+
+WILDCARDS: Final = ("0.0.0.0", "::")
 
 
 class SettingsError(ValueError):
@@ -29,10 +31,35 @@ def read(path: Path, of: type[Settings]) -> Settings:
 
 
 def dump(settings: msgspec.Struct) -> bytes:
-    """The JSON that `read` reads."""
-    return msgspec.json.format(msgspec.json.encode(settings), indent=2)
+    """The JSON that `read` reads.
+
+    Earlier releases reject unknown keys, so the fields that a struct lists in its class variable
+    `OMIT_IF_DEFAULT` are written only when they are set.
+    """
+    return msgspec.json.format(msgspec.json.encode(_to_builtins(settings)), indent=2)
+
+
+def _to_builtins(value: object) -> object:
+    if isinstance(value, tuple):
+        return [_to_builtins(each) for each in value]
+    if not isinstance(value, msgspec.Struct):
+        return value
+    optional = getattr(value, "OMIT_IF_DEFAULT", ())
+    return {
+        field.encode_name: _to_builtins(item)
+        for field in msgspec.structs.fields(value)
+        if (item := getattr(value, field.name)) is not msgspec.UNSET
+        and not (field.name in optional and item == field.default)
+    }
 
 
 def path_addresses(address: str, paths: Iterable[str]) -> tuple[str, ...]:
     """`address`, followed by the same port at each other IP address of a multi-homed host."""
     return (address, *(join_address(path, split_address(address)[1]) for path in paths))
+
+
+def bind_addresses(address: str, paths: Iterable[str], listen: str) -> tuple[str, ...]:
+    """The addresses to bind for the advertised `address`. `listen`, if set, replaces its host."""
+    if listen:
+        address = join_address(listen, split_address(address)[1])
+    return path_addresses(address, () if listen in WILDCARDS else paths)

@@ -75,7 +75,7 @@ def make_servers(
         access=access_checks[0],
         admission=engine.admission,
     )
-    for address in path_addresses(settings.terminals, settings.paths):
+    for address in settings.bound(settings.terminals):
         listen(terminals, address, tls.server(shops=True) if tls else None)
     operators = build_server(
         [control.handler(engine)],
@@ -84,7 +84,7 @@ def make_servers(
         message_bytes=settings.limits.message_bytes,
         access=access_checks[1],
     )
-    for address in path_addresses(settings.peers, settings.paths):
+    for address in settings.bound(settings.peers):
         listen(operators, address, tls.server() if tls else None)
     return terminals, operators
 
@@ -206,12 +206,12 @@ class Node:
             servers = make_servers(settings, engine, metrics, self._relay, self._tls, access_checks)
             for server in servers:
                 await server.start()
-            http.serve(metrics, engine.status, settings.metrics, self._tls)
+            http.serve(metrics, engine.status, settings.bound(settings.metrics)[0], self._tls)
             self._store.start(self._driver)
             session.on_clock = engine.batcher.stamps.told
             self._driver.session = session
             self._driver.start()
-            for address in path_addresses(settings.replication, settings.paths):
+            for address in settings.bound(settings.replication):
                 await self._listener.listen(address)
             self._peers.start()
             await session.start()

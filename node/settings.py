@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 import msgspec
 
-from coordinator.settings import Positive, SettingsError, read
+from coordinator.settings import Positive, SettingsError, bind_addresses, read
 
 
 class Peer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -43,6 +43,8 @@ class Timings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A node's limits on queues, batches, messages and log retention."""
+
+    OMIT_IF_DEFAULT: ClassVar = ("queue_delay_ms",)
 
     waiting_commands: Positive = 16_384  # after a failover all terminals call at once
     batch_commands: Positive = 256
@@ -91,6 +93,8 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `batch_every_ms`, see `Peer`.
     """
 
+    OMIT_IF_DEFAULT: ClassVar = ("listen",)
+
     cluster: str
     node: str
     site: str
@@ -110,6 +114,11 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     gateways: tuple[Gateway, ...] = ()
     disk_fault_file: str = ""  # drills: a file that tells the store's VFS how to misbehave
     postgres: Postgres | msgspec.UnsetType = msgspec.UNSET  # unset: the embedded engine
+    listen: str = ""  # the IP address to bind, if it differs from the advertised host
+
+    def bound(self, address: str) -> tuple[str, ...]:
+        """The local addresses at which the node serves one of its advertised addresses."""
+        return bind_addresses(address, self.paths, self.listen)
 
 
 def load(path: Path) -> Settings:
@@ -119,6 +128,8 @@ def load(path: Path) -> Settings:
         raise SettingsError(f"{path}: `others` must not include this node, {settings.node!r}")
     for name in ("terminals", "peers", "replication", "metrics"):
         address: str = getattr(settings, name)
+        if settings.listen:
+            address = settings.bound(address)[0]
         if not settings.tls and not address.startswith(("127.", "localhost:", "[::1]:")):
             raise SettingsError(
                 f"{path}: {name}: {address} is not on loopback and needs a certificate (`tls`)"

@@ -13,11 +13,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from coordinator.settings import path_addresses
+from coordinator.settings import bind_addresses, path_addresses
 from coordinator.tls import CERTIFICATE, CLUSTER_CA
 from deploy.clusters.etcd_health import request
 from deploy.local.tools.tool import Tool, ToolMissing, version_of
-from deploy.topology import EtcdMember, Topology
+from deploy.topology import EtcdMember, Topology, listen_host
 
 LEAST: Final = (3, 5, 16)
 _MEMBER_LIST: Final = "/v3/cluster/member/list"
@@ -68,13 +68,17 @@ def command(
     the leader's lease. fsync stays on: a promise granted by etcd must outlive a crash.
     """
     scheme = "https" if topology.secured else "http"
-    clients = ",".join(f"{scheme}://{each}" for each in path_addresses(member.client, member.paths))
+    listen = listen_host(member)
+
+    def urls(addresses: tuple[str, ...]) -> str:
+        return ",".join(f"{scheme}://{each}" for each in addresses)
+
     options = {
         "name": member.name,
         "data-dir": data,
-        "listen-client-urls": clients,
-        "advertise-client-urls": clients,
-        "listen-peer-urls": f"{scheme}://{member.peers}",
+        "listen-client-urls": urls(bind_addresses(member.client, member.paths, listen)),
+        "advertise-client-urls": urls(path_addresses(member.client, member.paths)),
+        "listen-peer-urls": urls(bind_addresses(member.peers, (), listen)),
         "initial-advertise-peer-urls": f"{scheme}://{member.peers}",
         "initial-cluster": ",".join(
             f"{each.name}={scheme}://{each.peers}" for each in topology.etcd

@@ -79,7 +79,7 @@ class Folder:
         elif topology.secured:
             certificates.add_new_servers(Path(topology.tls), topology)
         if changed:
-            self.write(written, msgspec.json.format(msgspec.json.encode(topology), indent=2))
+            self.write(written, dump(topology))
         for node in topology.nodes:
             settings = topology.settings(node.name, self.data(node.name))
             if faulty_disks:

@@ -39,11 +39,15 @@ CLIENT_CERTIFICATE: Final = "client-cert.pem"
 
 
 class Holder(NamedTuple):
-    """The subject of a certificate, and the hosts at which it accepts connections."""
+    """The subject of a certificate, and the hosts at which it accepts connections.
+
+    `other_hosts` are included in new certificates, but an existing one is valid without them.
+    """
 
     role: Role
     name: str
     hosts: tuple[str, ...] = ()
+    other_hosts: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         return f"{self.role}/{self.name}"
@@ -61,8 +65,8 @@ class Holder(NamedTuple):
 def holders(topology: Topology) -> Iterator[Holder]:
     """Every process of the topology, and the default clients."""
     for node in topology.nodes:
-        addresses = (node.terminals, node.peers)
-        yield Holder(Role.NODE, node.name, (*map(_host, addresses), *node.paths))
+        required = (_host(node.terminals), _host(node.peers), *node.paths)
+        yield Holder(Role.NODE, node.name, required, (_host(node.replication), _host(node.metrics)))
     for member in topology.etcd:
         hosts = [_host(member.client), _host(member.peers), *member.paths]
         if hosts[1].startswith("127."):  # etcd also checks a peer's source address
@@ -209,7 +213,8 @@ def _open_ca(bundle: Path, cluster: str) -> KeyPair:
 
 
 def _issue(folder: Path, ca: KeyPair, cluster: str, holder: Holder) -> None:
-    pair = sign(ca, cluster, holder.role, holder.name, hosts=holder.hosts, days=DAYS)
+    hosts = (*holder.hosts, *holder.other_hosts)
+    pair = sign(ca, cluster, holder.role, holder.name, hosts=hosts, days=DAYS)
     files = {name: read_pem(folder / name) for name in BUNDLES}
     if holder.role not in SERVER_ROLES:
         files |= {CLIENT_KEY: pair.key_pem, CLIENT_CERTIFICATE: pair.certificate_pem}

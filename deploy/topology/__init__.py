@@ -1,5 +1,6 @@
 """A cluster's sites, nodes, etcd members and timings, read from TOML (docs/topology.md)."""
 
+from deploy.topology.hosts import Host, HostService
 from deploy.topology.loader import (
     DEFAULT,
     FOLDER,
@@ -20,6 +21,7 @@ from deploy.topology.model import (
     Operators,
     Site,
     Topology,
+    listen_host,
     readdressed,
     with_certificates,
 )
@@ -33,6 +35,8 @@ __all__ = [
     "Coordinator",
     "Endpoint",
     "EtcdMember",
+    "Host",
+    "HostService",
     "Name",
     "Node",
     "Operators",
@@ -43,6 +47,7 @@ __all__ = [
     "decode",
     "find",
     "fit_defaults",
+    "listen_host",
     "load",
     "readdressed",
     "with_certificates",

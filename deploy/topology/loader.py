@@ -41,12 +41,26 @@ def load(path: Path) -> Topology:
                 with files.naming("tls"):
                     folder = files.resolve(topology.tls, path.parent)
                 topology = msgspec.structs.replace(topology, tls=str(folder))
+            topology = _resolve_host_files(topology, path.parent)
     except InputError as problem:
         raise TopologyError(str(problem)) from problem
     timings = fit_defaults(topology.timings, raw.get("timings", ()))
     topology = msgspec.structs.replace(topology, timings=timings)
     check(topology, path)
+    for warning in rules.wildcards(topology):
+        _log.warning("%s: %s", path, warning)
     return topology
+
+
+def _resolve_host_files(topology: Topology, base: Path) -> Topology:
+    def resolve(name: str) -> str:
+        return name and str(files.resolve(name, base))
+
+    replace, hosts = msgspec.structs.replace, []
+    for host in topology.hosts:
+        services = (replace(each, files=tuple(map(resolve, each.files))) for each in host.services)
+        hosts.append(replace(host, services=tuple(services)))
+    return replace(topology, hosts=tuple(hosts), ssh_config=resolve(topology.ssh_config))
 
 
 def decode(data: bytes) -> Topology:

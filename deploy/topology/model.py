@@ -7,16 +7,17 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import zip_longest
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, ClassVar, Final
 
 import msgspec
 
 from coordinator.addresses import join_address, split_address
 from coordinator.monitor.settings import CoordinatorSettings, MonitoredNode, Switching
-from coordinator.settings import path_addresses
+from coordinator.settings import WILDCARDS, path_addresses
 from coordinator.tls import Credentials, Role, credentials
 from deploy.inputs import schema
-from deploy.topology.values import TLS_OFF, Address, IpAddress, Name, Tls
+from deploy.topology.hosts import Host
+from deploy.topology.values import TLS_OFF, Address, IpAddress, Name, Tls, is_host_name
 from node.settings import Gateway, Limits, Peer, Settings, Timings
 
 REPLICATION_ABOVE: Final = 400
@@ -40,8 +41,11 @@ class Node(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One settlement node and its `host:port` addresses.
 
     `paths` are extra IP addresses of its host, one per network switch, with the same ports.
-    `replication` defaults to `peers` with `REPLICATION_ABOVE` added to the port.
+    `replication` defaults to `peers` with `REPLICATION_ABOVE` added to the port. For `listen`, see
+    `listen_host`.
     """
+
+    OMIT_IF_DEFAULT: ClassVar = ("listen",)
 
     name: Name
     terminals: Address
@@ -49,6 +53,7 @@ class Node(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     metrics: Address
     paths: tuple[IpAddress, ...] = ()
     replication: Address = ""
+    listen: IpAddress = ""
 
     def __post_init__(self) -> None:
         if not self.replication:
@@ -95,15 +100,28 @@ class Operators(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class EtcdMember(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One etcd member, with its failure domain (`place`) and addresses. See `Node` for `paths`."""
 
+    OMIT_IF_DEFAULT: ClassVar = ("listen",)
+
     name: Name
     place: Name
     client: Address
     peers: Address
     paths: tuple[IpAddress, ...] = ()
+    listen: IpAddress = ""
 
     def addresses(self) -> tuple[tuple[str, str], ...]:
         """(label, address) pairs, for validation messages."""
         return (f"clients of {self.name}", self.client), (f"peers of {self.name}", self.peers)
+
+
+def listen_host(server: Node | EtcdMember) -> str:
+    """The IP address that `server` binds; empty if it binds its advertised addresses.
+
+    With host names, the default is every IPv4 interface: etcd cannot bind a name, and Debian
+    resolves a machine's own name to a loopback address.
+    """
+    hosts = {split_address(address)[0] for _, address in server.addresses()}
+    return server.listen or (WILDCARDS[0] if any(map(is_host_name, hosts - {"localhost"})) else "")
 
 
 class Coordinator(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -120,6 +138,8 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     a local cluster generates its own certificates.
     """
 
+    OMIT_IF_DEFAULT: ClassVar = ("hosts", "ssh_config")
+
     cluster: Name
     active_site: Name
     copies_min: int
@@ -132,6 +152,21 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     limits: Limits = Limits()
     gateways: tuple[Gateway, ...] = ()
     tls: Tls = ""
+    hosts: tuple[Host, ...] = ()
+    ssh_config: str = ""
+
+    @property
+    def programs(self) -> tuple[str, ...]:
+        """The names of the etcd members, nodes and coordinators, in start order."""
+        groups = (self.etcd, self.nodes, self.coordinators)
+        return tuple(each.name for group in groups for each in group)
+
+    def host_of(self, name: str) -> Host:
+        """The host of a program or service. Raises `KeyError`."""
+        for host in self.hosts:
+            if name in host.processes:
+                return host
+        raise KeyError(name)
 
     @property
     def nodes(self) -> tuple[Node, ...]:
@@ -234,6 +269,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             batch_every_ms=site.batch_every_ms,
             gateways=self.gateways,
             tls=self.certificate(node),
+            listen=listen_host(own),
         )
 
     def coordinator_settings(self, name: str) -> CoordinatorSettings:
@@ -278,7 +314,7 @@ def readdressed(topology: Topology, hosts: Mapping[str, Sequence[str]]) -> Topol
     def moved(shape: msgspec.Struct, name: str, *fields: str) -> dict[str, object]:
         main, *paths = hosts[name]
         new = {each: join_address(main, split_address(getattr(shape, each))[1]) for each in fields}
-        return {**new, "paths": tuple(paths)}
+        return {**new, "paths": tuple(paths), "listen": ""}
 
     replace = msgspec.structs.replace
     ports = ("terminals", "peers", "replication", "metrics")

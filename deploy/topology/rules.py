@@ -10,9 +10,10 @@ from typing import Final
 
 from coordinator.addresses import split_address
 from coordinator.configuration import majority
-from coordinator.settings import path_addresses
+from coordinator.settings import WILDCARDS, bind_addresses, path_addresses
 from coordinator.tls import Role
-from deploy.topology.model import Coordinator, EtcdMember, Node, Topology
+from deploy.topology.model import Coordinator, EtcdMember, Node, Topology, listen_host
+from deploy.topology.values import is_host_name
 from node.ledger.commands import Service
 
 NAMESPACES: Final = ipaddress.ip_network("198.18.0.0/15")
@@ -26,7 +27,9 @@ def broken(topology: Topology) -> Iterator[str]:
     """Yield a message per violated rule. Take only the first: later rules assume earlier ones."""
     yield from _names(topology)
     yield from _places(topology)
+    yield from _hosts(topology)
     yield from _addresses(topology)
+    yield from _bound_ports(topology)
     yield from _standby(topology)
     yield from _timings(topology)
 
@@ -40,12 +43,13 @@ def _names(topology: Topology) -> Iterator[str]:
             f"expected 1, 3 or 5 etcd members, so that one side of a split is a majority, "
             f"not {len(topology.etcd)}"
         )
-    programs = [each.name for each in topology.nodes]
-    programs += [each.name for each in topology.etcd]
-    programs += [each.name for each in topology.coordinators]
+    programs = topology.programs
+    services = [each.name for host in topology.hosts for each in host.services]
     for what, names in (
         ("site", [*sites, WITNESS]),
         ("program", [*Role, *programs]),  # they share the certificate directory
+        ("service", [*programs, *services]),
+        ("host", [each.name for each in topology.hosts]),
         ("gateway", [each.name for each in topology.gateways]),
     ):
         name, count = max(Counter(names).items(), key=lambda each: each[1], default=("", 0))
@@ -92,6 +96,25 @@ def _places(topology: Topology) -> Iterator[str]:
             )
 
 
+def _hosts(topology: Topology) -> Iterator[str]:
+    if not topology.hosts:
+        return
+    if not topology.secured:
+        yield 'hosts: expected a certificate folder as well, such as tls = "./certificates"'
+    destinations: dict[str, str] = {}
+    for host in topology.hosts:
+        if (other := destinations.setdefault(host.ssh, host.name)) != host.name:
+            yield f"ssh of {host.name}: {host.ssh} is already used for {other}"
+        for name in host.programs:
+            if name not in topology.programs:
+                known = ", ".join(topology.programs)
+                yield f"programs of {host.name}: expected some of {known}, not {name!r}"
+    for name in topology.programs:
+        found = [host.name for host in topology.hosts for each in host.programs if each == name]
+        if len(found) != 1:
+            yield f"hosts: expected {name} on exactly one host, not on {', '.join(found) or 'none'}"
+
+
 def _addresses(topology: Topology) -> Iterator[str]:
     seen: dict[str, str] = {}
     hosts: tuple[Node | EtcdMember, ...] = (*topology.nodes, *topology.etcd)
@@ -99,22 +122,49 @@ def _addresses(topology: Topology) -> Iterator[str]:
         for label, address in host.addresses():
             try:
                 for each in path_addresses(address, host.paths):
-                    _check_address(each, topology.secured)
+                    _check_address(each, topology)
                     if each in seen:
                         yield f"{label}: {each} is already used for {seen[each]}"
                     seen[each] = label
+                if not topology.secured:
+                    _check_address(bind_addresses(address, (), host.listen)[0], topology)
             except ValueError as problem:
                 yield f"{label}: {problem}"
 
 
-def _check_address(address: str, tls: bool) -> None:
+def _bound_ports(topology: Topology) -> Iterator[str]:
+    """Different advertised addresses can still collide on their host."""
+    servers: tuple[Node | EtcdMember, ...] = (*topology.nodes, *topology.etcd)
+    for host in topology.hosts:
+        taken: dict[int, dict[str, str]] = {}
+        for server in (each for each in servers if each.name in host.programs):
+            for label, address in server.addresses():
+                ip, port = split_address(bind_addresses(address, (), listen_host(server))[0])
+                for other, user in taken.setdefault(port, {}).items():
+                    if ip == other or ip in WILDCARDS or other in WILDCARDS:
+                        yield f"{label}: port {port} of {host.name} is already used for {user}"
+                taken[port][ip] = label
+
+
+def wildcards(topology: Topology) -> Iterator[str]:
+    """Yield a warning per advertised address to which other machines cannot connect."""
+    servers: tuple[Node | EtcdMember, ...] = (*topology.nodes, *topology.etcd)
+    for label, address in (each for server in servers for each in server.addresses()):
+        if split_address(address)[0] in WILDCARDS:
+            yield f"{label}: {address} is advertised to other machines; put a wildcard in `listen`"
+
+
+def _check_address(address: str, topology: Topology) -> None:
     """Without TLS, allow only loopback and network namespace addresses."""
-    host, port = split(address)
-    try:
-        found = ipaddress.ip_address(host)
-    except ValueError as problem:
-        raise ValueError(f"expected an IP address before the port, not {address!r}") from problem
-    if not (tls or found.is_loopback or found in NAMESPACES):
+    host, port = split_address(address)
+    if not (topology.hosts and port):  # systemd lets an installed server bind a privileged port
+        split(address)
+    if topology.secured:
+        return
+    if is_host_name(host):
+        raise ValueError(f"expected an IP address, not {address!r}; names need certificates: `tls`")
+    found = ipaddress.ip_address(host)
+    if not (found.is_loopback or found in NAMESPACES):
         raise ValueError(
             f"expected a loopback address (127.0.0.1:{port}) or, in network namespaces, one of "
             f"{NAMESPACES}, not {address!r}; others need certificates: `tls`"

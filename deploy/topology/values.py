@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import re
 from contextlib import suppress
 from typing import Annotated, Final
 
@@ -15,6 +16,13 @@ TLS_OFF: Final = "off"
 
 _TLS: Final = '"off" or a certificate folder, such as "./certificates"'
 _SWITCH_WORDS: Final = ("on", "true", "yes", "enabled", "false", "no", "none", "disabled")
+# The last label starts with a letter, so that a mistyped IP address is not taken for a name.
+_HOST_NAME: Final = re.compile(r"((?!-)[a-z0-9-]{1,63}(?<!-)\.)*[a-z][a-z0-9-]{0,62}(?<!-)")
+
+
+def is_host_name(host: str) -> bool:
+    """Whether `host` is a lower-case DNS name, as opposed to an IP address."""
+    return len(host) <= 253 and _HOST_NAME.fullmatch(host) is not None
 
 
 def _parse_ip(text: str) -> str:
@@ -29,7 +37,11 @@ def _parse_address(text: str) -> str:
     if not text:  # selects the default of `replication`; the topology rules refuse it elsewhere
         return text
     host, port = split_address(clean(text))
-    return join_address(_parse_ip(host), port)
+    name = host.lower().removesuffix(".")
+    try:
+        return join_address(name if is_host_name(name) else _parse_ip(host), port)
+    except InputError:
+        raise InputError(f"expected an IP address or a host name, not {quote(host)}") from None
 
 
 def _parse_tls(text: str) -> str:

@@ -92,7 +92,9 @@ MISTAKES = {
         ('name = "e2"', 'name = "a1"', "the name 'a1' is taken: expected another"),
         (":7203", ":80", "peers of a3: expected a port from 1024 to 65535, not 80"),
         ("127.0.0.1:7203", "7203", "sites[0].nodes[2].peers: expected host:port"),
-        ("127.0.0.1:7203", "nodes:7203", "sites[0].nodes[2].peers: expected an IP address"),
+        ("127.0.0.1:7203", "nodes:7203", "peers of a3: expected an IP address"),
+        ("127.0.0.1:7203", "127.0.1:7203", "sites[0].nodes[2].peers: expected an IP address or a"),
+        ('"a3"', '"a3"\nlisten = "0.0.0.0"', "terminals of a3: expected a loopback"),
         ("127.0.0.1:7203", "192.0.2.1:7203", "peers of a3: expected a loopback"),
         ('place = "a"', 'place = "b"', "place of e1: expected a site or the witness (a,"),
         (
