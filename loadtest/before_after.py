@@ -161,6 +161,8 @@ class ClusterDrillRunner:
             if course.fit is None:
                 raise DrillNotRun(f"{system}: {course.unplayed}")
             rates.append(course.fit.played)
+            if course.fit.played < self.plan.rate:
+                self.say(f"{system} limits the load: capacity {course.fit.served:.0f} requests/s")
         return min(self.plan.rate, float(round(min(rates))))
 
     def _run(self, drill: Drill, seed: int, *, fitted: bool) -> Path:

@@ -217,15 +217,16 @@ def _summarise_column(column: Sequence[ComparisonCell]) -> BilingualText:
     meant = [cell for cell in column if not cell.absent]
     passed = sum(cell.ruling is Ruling.PASS for cell in meant)
     counts = [(cell.lost, cell.doubled) for cell in meant]
-    lost = sum(count for count, _ in counts if count is not None)
-    doubled = sum(count for _, count in counts if count is not None)
+    # Not a sum: several drills can provoke the same event, such as a forced failover.
+    lost = max((count or 0 for count, _ in counts), default=0)
+    doubled = max((count or 0 for _, count in counts), default=0)
     # An inconclusive run must not be reported as having lost nothing.
     judged = [cell for cell in meant if cell.ruling is not Ruling.INCONCLUSIVE]
     unclear = len(meant) - sum(None not in (cell.lost, cell.doubled) for cell in judged)
     en, ja = f"{passed} of {len(meant)} drills passed", f" {len(meant)} 件中 {passed} 件合格"
     if lost or doubled:
-        en += f", {lost:,} lost payments, {doubled:,} duplicate charges"
-        ja += f"、消失 {lost:,} 件、二重計上 {doubled:,} 件"
+        en += f", up to {lost:,} lost payments and {doubled:,} duplicate charges per drill"
+        ja += f"、訓練 1 件あたり最大で消失 {lost:,} 件、二重計上 {doubled:,} 件"
     elif meant and not unclear:
         en, ja = en + ", no lost payments", ja + "、消失・二重計上なし"
     if unclear:

@@ -124,10 +124,16 @@ def test_the_systems_stand_beside_each_other(told: DrillReport) -> None:
     assert comparison.renewal is not None
     assert comparison.renewal.sentence.en == (
         "After the upgrade: 2 of 2 drills passed, no lost payments. Before: 1 of 2 drills passed, "
-        "117 lost payments, 0 duplicate charges."
+        "up to 117 lost payments and 0 duplicate charges per drill."
     )
     assert exit_status(comparison) == ALL_GOOD  # what the old system fails is a finding
     assert comparison.renewal.command in shown(found)
+
+
+def test_losses_of_different_drills_are_not_added_up(told: DrillReport) -> None:
+    plan = ComparisonPlan((CRASH, LOSS), OLD, NEW)
+    found, _ = played(told, plan, crash_before={"lost": 100}, loss_before={"lost": 117})
+    assert "up to 117 lost payments" in shown(found)
 
 
 def shown(found: ComparisonRun) -> str:
