@@ -14,9 +14,11 @@ from deploy.cli.terminal import plain_console
 from loadtest.checkers import Finding, Verdict
 from loadtest.drills.runner import DrillResult
 from loadtest.drills.verdict import Ruling
+from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Spread
 from loadtest.load.plan import Progress
 from loadtest.reports.compare import seconds
+from loadtest.reports.words import word
 
 _WIDTH = 140
 """Minimum console width; a narrower one truncates table cells."""
@@ -60,6 +62,8 @@ def show(console: Console, played: DrillResult) -> None:
     console.print()
     if verdict.rows:
         console.print(table)
+    if verdict.latencies:
+        console.print("", _latency_table(verdict.latencies), "")
     for finding in verdict.findings:
         print_finding(console, finding)
         for note in finding.notes:
@@ -87,6 +91,17 @@ def show(console: Console, played: DrillResult) -> None:
     )
     if verdict.ruling is not Ruling.PASS:
         console.print("For an HTML report, run: kessai report latest")
+
+
+def _latency_table(latencies: Sequence[FaultLatency]) -> Table:
+    heads = map(word, ("fault_latency", "before_fault", "during_fault", "after_repair"))
+    table = Table(
+        *(tr(each.en.lower(), each.ja) for each in heads), show_edge=False, pad_edge=False
+    )
+    for each in latencies:
+        periods = (str(period or "no data") for period in each.periods)
+        table.add_row(f"{each.fault} {', '.join(each.targets)}", *periods)
+    return table
 
 
 def print_finding(console: Console, finding: Finding) -> None:

@@ -26,7 +26,7 @@ from loadtest.drills import old_evidence as old_layout
 from loadtest.drills import survey, verdict
 from loadtest.drills.drill import Drill, Thresholds
 from loadtest.drills.verdict import DrillVerdict, RunSummary, summarise_events
-from loadtest.evidence import bundle, events, format1, metrics
+from loadtest.evidence import bundle, events, format1, latency, metrics
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.events import AnyEvent, Entry
 from loadtest.evidence.ledger import Evidence
@@ -154,15 +154,21 @@ def judge(
     folder: Path, thresholds: Thresholds, evidence_format: int = bundle.FORMAT
 ) -> DrillVerdict:
     """The verdict from the files of a folder alone, by the rules of `evidence_format`."""
-    course = summarise_events(read_events(folder))
+    logged = read_events(folder)
+    course = summarise_events(logged)
     if old_layout.is_first_release(folder):
         course = old_layout.merge_course(read_verdict(folder).course, course)
     try:
         course = replace(course, services=survey.min_services_available(folder))
-        return judge_evidence(thresholds, course, bundle.read(folder), evidence_format)
+        evidence = bundle.read(folder)
+        judged = judge_evidence(thresholds, course, evidence, evidence_format)
     except (EvidenceError, HistoryError, NothingMeasured) as problem:
         course = replace(course, unplayed=course.unplayed or str(problem))
         return verdict.judge(thresholds, None, course, ())
+    if evidence_format == 1 or judged.figures is None:
+        return judged
+    payments, stopped_ms = metrics.payments_of(evidence.history), judged.figures.stopped_ms
+    return replace(judged, latencies=tuple(latency.around_faults(payments, logged, stopped_ms)))
 
 
 def judge_evidence(

@@ -33,6 +33,7 @@ from loadtest.evidence.events import (
     Stopped,
     sentence,
 )
+from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.overload import OverloadResult
 from loadtest.evidence.ruling import Ruling as Ruling
@@ -177,6 +178,7 @@ class DrillVerdict:
     findings: tuple[Finding, ...]
     figures: Figures | None = None
     course: RunSummary = RunSummary()
+    latencies: tuple[FaultLatency, ...] = ()
 
 
 def judge(

@@ -118,6 +118,8 @@ def _differences(sealed: DrillVerdict, again: DrillVerdict) -> Iterator[Differen
         (_figures(sealed), _figures(again)),
         ({row.what: row for row in sealed.rows}, {row.what: row for row in again.rows}),
     )
+    if sealed.latencies:  # earlier evidence has none
+        pairs += (({"fault latency": sealed.latencies}, {"fault latency": again.latencies}),)
     for before, after in pairs:
         for name in {**before, **after}:
             was, now = before.get(name), after.get(name)

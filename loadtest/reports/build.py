@@ -180,6 +180,7 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         manifest=evidence.manifest,
         seal=evidence.seal,
         altered=tuple(altered),
+        latencies=verdict.latencies,
     )
 
 

@@ -12,6 +12,7 @@ from deploy.topology import Topology
 from loadtest.checkers import Finding
 from loadtest.drills.verdict import Row, Ruling
 from loadtest.evidence.bundle import Manifest
+from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Figures, Spread
 from loadtest.reports.words import BilingualText
 
@@ -161,6 +162,7 @@ class DrillReport:
     manifest: Manifest
     seal: str
     altered: tuple[str, ...]
+    latencies: tuple[FaultLatency, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
