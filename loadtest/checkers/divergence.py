@@ -47,6 +47,9 @@ def check(evidence: Evidence) -> CheckResult:
         if one.meta.index == other.meta.index:
             shared += 1 + len(one.records)
             problems += [*_ends(one, other), *_ledgers(one, other)]
+        elif _has_whole_run(one) and _has_whole_run(other):
+            shared += len(one.records)
+            problems += _ledgers(one, other)
         if not shared and one.in_sync and other.in_sync:
             apart.append(f"{one.name} and {other.name}")
         compared += shared
@@ -61,6 +64,11 @@ def check(evidence: Evidence) -> CheckResult:
         if not each.in_sync
     ]
     return CheckResult(compared, tuple(problems), len(problems), tuple(notes))
+
+
+def _has_whole_run(ledger: Ledger) -> bool:
+    """Such exports must have equal rows, even if other traffic has moved their indexes apart."""
+    return ledger.meta.run_end_index is not None and ledger.meta.index >= ledger.meta.run_end_index
 
 
 def _chain(ledger: Ledger) -> list[str]:

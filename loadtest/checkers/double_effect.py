@@ -77,9 +77,9 @@ def _unseen(evidence: Evidence) -> tuple[str, ...]:
     """A note on the log entries that every replica has pruned."""
     ledgers = evidence.counting()
     gone = min(ledger.meta.prune_index for ledger in ledgers)
-    if not gone:
-        return ()
     records = sum(0 < record.index <= gone for record in ledgers[0].records)
+    if not records:
+        return ()
     return (f"entries 1 to {gone} are pruned everywhere: {records} records checked without them",)
 
 

@@ -9,9 +9,10 @@ from typing import Final
 
 import msgspec
 
+from deploy.clusters import ClusterError
 from deploy.clusters.directory import directory
 from deploy.clusters.interface import Cluster
-from deploy.clusters.node_client import Control, ControlError, NodeStatus, leader_of
+from deploy.clusters.node_client import NodeStatus, leader_of
 from deploy.operations.audit import ClusterAudit
 from deploy.operations.audit import audit as audit_cluster
 from deploy.topology import Endpoint, Topology
@@ -22,15 +23,18 @@ from loadtest.client import history_file
 from loadtest.client.batch import run_calls
 from loadtest.client.history import Line, Result, ResultRecord
 from loadtest.client.history_file import Recorder
+from loadtest.drills.exports import LineFilter, export_ledgers
 from loadtest.drills.watch import DrillFailed
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import Replicas
 from loadtest.evidence.events import EventLog, Stopped
 from loadtest.evidence.ledger import Audit
+from loadtest.evidence.scope import RunScope
 
 _GIVE_UP_MS: Final = 15_000.0
 _AUDIT_ATTEMPTS: Final = 3  # a node on a busy machine may miss a status request
 _STILL_S: Final = 15.0
+_ATTACH_S: Final = 5.0
 
 
 def resolve(folder: Path, topology: Topology, seed: int) -> int:
@@ -67,26 +71,50 @@ def resolve(folder: Path, topology: Topology, seed: int) -> int:
     return len(intents)
 
 
-def take_ledgers(folder: Path, cluster: Cluster, log: EventLog) -> None:
+def attach(cluster: Cluster) -> int:
+    """The log index at which a run on a running cluster starts. Raises `ClusterError`."""
+    leader = cluster.wait(lambda: leader_of(cluster.statuses()), _ATTACH_S, 0.1)
+    if leader is None:
+        raise ClusterError(
+            f"no leader of {cluster.topology.cluster} responds on its control port, so its ledger "
+            "cannot be checked: see `kessai status`"
+        )
+    return leader.applied_index
+
+
+def gather(
+    folder: Path, cluster: Cluster, log: EventLog, seed: int, start_index: int | None = None
+) -> None:
+    """Complete the evidence after the load. `start_index` is the result of `attach`, if used."""
+    if retried := resolve(folder, cluster.topology, seed):
+        log.note("retried after the load", f"{retried} requests with an unknown outcome")
+    try:
+        take_ledgers(folder, cluster, log, start_index)
+    except DrillFailed as problem:
+        log.add(Stopped(f"no ledgers: {problem}"))
+
+
+def take_ledgers(
+    folder: Path, cluster: Cluster, log: EventLog, start_index: int | None = None
+) -> None:
     """Export every reachable replica, and audit the in-sync ones at a common index.
 
-    Other replicas are exported as they are. Raises `DrillFailed` if the in-sync replicas do not
-    converge.
+    Other replicas are exported as they are. With `start_index`, other traffic may continue, and
+    only the rows of the folder's histories are kept. Raises `DrillFailed` if the in-sync replicas
+    do not converge.
     """
-    statuses, leader = _at_rest(cluster)
+    statuses, leader, end_index = _converged(cluster, idle=start_index is None)
     counted = frozenset(leader.counted)
     found = {name: each for name, each in statuses.items() if each is not None}
-    for name, status in found.items():
-        with Control(cluster.topology.control_endpoints[name]) as control:
-            path = folder / f"ledger-{name}.ndjson"
-            try:
-                with path.open("w", encoding="utf-8") as file:
-                    file.writelines(f"{line}\n" for line in control.export(status.applied_index))
-            except ControlError as problem:
-                path.unlink()
-                log.note(f"no ledger of {name}", str(problem))
-    # An audit needs a common index, which only in-sync replicas are sure to reach.
     endpoints = cluster.topology.control_endpoints
+    select: LineFilter = iter
+    if start_index is not None:
+        history = history_file.read(sorted(folder.glob("history-*.ndjson")))
+        select = RunScope.of(history, start_index, end_index).filter
+    errors = export_ledgers(folder, {name: endpoints[name] for name in found}, select)
+    for name, error in errors.items():
+        log.note(f"no ledger of {name}", error)
+    # An audit needs a common index, which only in-sync replicas are sure to reach.
     audited = audit_all(
         {name: endpoints[name] for name, each in found.items() if each.replica in counted}, log
     )
@@ -123,8 +151,14 @@ def _why(status: NodeStatus, leader: NodeStatus) -> str:
     return f"catching up, {behind} entries behind" + (f"; {status.reason}" if status.reason else "")
 
 
-def _at_rest(cluster: Cluster) -> tuple[Mapping[str, NodeStatus | None], NodeStatus]:
-    """Wait for the in-sync replicas to converge; return all statuses and the leader's."""
+def _converged(
+    cluster: Cluster, *, idle: bool
+) -> tuple[Mapping[str, NodeStatus | None], NodeStatus, int]:
+    """Wait for the in-sync replicas to apply the leader's log; unless `idle`, it may keep growing.
+
+    Returns all statuses, the leader's, and the index that was reached.
+    """
+    end_of_epoch: dict[int, int] = {}
     until_ms = cluster.now_ms() + _STILL_S * 1000
     words = "no node responds"
     while cluster.now_ms() < until_ms:
@@ -134,9 +168,13 @@ def _at_rest(cluster: Cluster) -> tuple[Mapping[str, NodeStatus | None], NodeSta
         words = ", ".join(f"{name} at {each.applied_index}" for name, each in found.items())
         if leader is not None:
             there = [each for each in found.values() if each.replica in leader.counted]
-            indexes = {each.applied_index for each in there}
-            if len(there) == len(leader.counted) and indexes == {leader.last_index}:
-                return statuses, leader
+            first_seen = end_of_epoch.setdefault(leader.epoch, leader.last_index)
+            end = leader.last_index if idle else first_seen
+            reached = sum(
+                each.applied_index == end if idle else each.applied_index >= end for each in there
+            )
+            if reached == len(leader.counted):
+                return statuses, leader, end
             words += f"; {len(there)} of {len(leader.counted)} in-sync replicas respond"
         else:
             words += "; no leader"

@@ -120,7 +120,10 @@ class Closing(msgspec.Struct, frozen=True, tag="closing", tag_field="kind"):
 
 
 class Meta(msgspec.Struct, frozen=True, tag="meta", tag_field="kind"):
-    """The header of a ledger export: its replica and log position."""
+    """The header of a ledger export: its replica and log position.
+
+    `run_end_index` is set if the export has only one run's rows, which are final from that index.
+    """
 
     format: int
     node: str
@@ -130,6 +133,7 @@ class Meta(msgspec.Struct, frozen=True, tag="meta", tag_field="kind"):
     epoch: int
     chain_hash: str
     prune_index: int
+    run_end_index: int | None = None
 
 
 class End(msgspec.Struct, frozen=True, tag="end", tag_field="kind"):

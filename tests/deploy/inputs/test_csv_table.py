@@ -21,7 +21,8 @@ def read(tmp_path, data):
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp932"])
 @pytest.mark.parametrize("separator", ",\t;|")
 def test_an_export_with_title_and_total_is_read(tmp_path, encoding, separator):
-    text = '"売上" 一覧\r\n\r\n金額（円）@ ＮＡＭＥ@\r\n"￥1,080"@"髙\r\n表"@\r\n@@\r\n5@="01"\r\n合計@2'
+    text = '"売上" 一覧\r\n\r\n'
+    text += '金額（円）@ ＮＡＭＥ@\r\n"￥1,080"@"髙\r\n表"@\r\n@@\r\n5@="01"\r\n合計@2'
     data = text.replace("@", separator).encode(encoding)
     assert read(tmp_path, data) == [(4, "髙\n表", 1080), (7, "01", 5)]
 

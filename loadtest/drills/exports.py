@@ -1,0 +1,52 @@
+"""Streams ledger exports to files, concurrently and without a limit on their size."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+from deploy.clusters.node_client import Control, ControlError
+from deploy.topology import Endpoint
+from loadtest.evidence.bundle import EvidenceError
+
+_IDLE_TIMEOUT_S: Final = 60.0
+_DEADLINE_S: Final = 86_400.0
+
+LineFilter = Callable[[Iterable[str]], Iterator[str]]
+
+
+def export_ledgers(
+    folder: Path, endpoints: Mapping[str, Endpoint], select: LineFilter = iter
+) -> dict[str, str]:
+    """Write each node's `ledger-NODE.ndjson`. Returns the error of each node that has none."""
+    errors: dict[str, str] = {}
+    last_line_s = dict.fromkeys(endpoints, time.monotonic())
+
+    def receive(name: str) -> Iterator[str]:
+        for line in controls[name].export(timeout_s=_DEADLINE_S):
+            last_line_s[name] = time.monotonic()
+            yield line
+
+    def write(name: str) -> None:
+        path = folder / f"ledger-{name}.ndjson"
+        try:
+            with path.open("w", encoding="utf-8") as file:
+                file.writelines(f"{line}\n" for line in select(receive(name)))
+        except (ControlError, EvidenceError) as problem:
+            path.unlink()
+            errors[name] = str(problem)
+
+    # The connections close first, which ends the threads after a timeout or an interrupt.
+    with ThreadPoolExecutor(len(endpoints)) as threads, ExitStack() as stack:
+        controls = {name: stack.enter_context(Control(each)) for name, each in endpoints.items()}
+        exports = [threads.submit(write, name) for name in endpoints]
+        while wait(exports, timeout=1.0).not_done:
+            if time.monotonic() - max(last_line_s.values()) > _IDLE_TIMEOUT_S:
+                break
+    for each in exports:
+        each.result()
+    return errors

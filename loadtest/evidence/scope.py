@@ -1,0 +1,70 @@
+"""Reduces a ledger export to one run, on a cluster that holds other data too.
+
+A run has its own terminals and stored-value accounts, so its rows balance without the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from loadtest.client.history import History
+from loadtest.evidence.bundle import EvidenceError
+from loadtest.evidence.ledger import Balance, End, Entry, LedgerLine, Meta
+
+_DECODER: Final = msgspec.json.Decoder(LedgerLine)
+
+
+@dataclass(frozen=True, slots=True)
+class RunScope:
+    """A run's part of a ledger. Its log entries follow `start_index`, up to `end_index`."""
+
+    terminals: frozenset[str]
+    accounts: frozenset[tuple[int, str]]
+    start_index: int
+    end_index: int
+
+    @classmethod
+    def of(cls, history: History, start_index: int, end_index: int) -> RunScope:
+        """The scope of the requests in a history."""
+        requests = [intent.request for intent in history.intents]
+        return cls(
+            frozenset(each.terminal for each in requests),
+            frozenset((each.service, each.card_token) for each in requests),
+            start_index,
+            end_index,
+        )
+
+    def filter(self, lines: Iterable[str]) -> Iterator[str]:
+        """Stream the run's lines as a complete export. Raises `EvidenceError`."""
+        kept = 0
+        for count, line in enumerate(lines):
+            try:
+                row = _DECODER.decode(line)
+            except msgspec.MsgspecError as problem:
+                raise EvidenceError(f"line {count + 1} of the export: {problem}") from problem
+            if row == End(count):
+                yield msgspec.json.encode(End(kept)).decode()
+                return
+            if (reduced := self._reduce(row)) is not None:
+                kept += 1
+                yield line if reduced is row else msgspec.json.encode(reduced).decode()
+        raise EvidenceError("the export is truncated")
+
+    def _reduce(self, row: LedgerLine) -> LedgerLine | None:
+        match row:
+            case Meta():
+                omitted = max(row.prune_index, min(self.start_index, row.index))
+                return replace(row, prune_index=omitted, run_end_index=self.end_index)
+            case Entry():
+                own = tuple(each for each in row.commands if each.terminal in self.terminals)
+                return replace(row, commands=own) if row.index > self.start_index else None
+            case Balance():
+                return row if (row.service, row.card_token) in self.accounts else None
+            case End():
+                return None
+        return row if row.terminal in self.terminals else None

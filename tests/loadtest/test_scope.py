@@ -1,0 +1,56 @@
+"""One run is checked within a ledger that holds other data."""
+
+import pytest
+
+from loadtest.checkers import Verdict, ask_all, compose
+from loadtest.client.history import gathered
+from loadtest.evidence import bundle
+from loadtest.evidence.scope import RunScope
+from loadtest.load.traffic import TrafficGenerator
+from tests.loadtest import small_town
+
+
+def trade(town, tag, turns):
+    till = TrafficGenerator(seed=7, number=0, tag=tag, business_date=20261123)
+    for turn in range(turns):
+        action = till.next()
+        small_town._ask(town, action.request, turn, again=action.again)
+
+
+@pytest.fixture
+def folder(tmp_path):
+    """Other terminals pay before and after the run, and a1 is exported later than the others."""
+    town = small_town.live(tills=1, actions=50)
+    start, town.history = len(town.entries), []
+    trade(town, "RUN", 80)
+    scope = RunScope.of(gathered(town.history), start, len(town.entries))
+    town.write(tmp_path)
+    trade(town, "LATER", 20)
+    (town.write(tmp_path / "later") / "ledger-a1.ndjson").rename(tmp_path / "ledger-a1.ndjson")
+    for path in tmp_path.glob("ledger-*"):
+        path.write_text("\n".join(scope.filter(path.read_text().splitlines())))
+    return tmp_path
+
+
+def test_only_the_run_is_kept_and_it_passes(folder):
+    assert compose(ask_all(bundle.read(folder))) is Verdict.PASS
+    text = (folder / "ledger-a1.ndjson").read_text()
+    assert "TTOWN" not in text
+    assert "TLATER" not in text
+
+
+def test_a_lost_payment_is_found_although_the_indexes_differ(folder):
+    key = bundle.read(folder).ledgers[0].records[0].key
+    evidence = small_town.alter(
+        folder, "ledger-a1.ndjson", lambda row: None if row.get("key") == key else row
+    )
+    failed = {each.checker for each in ask_all(evidence) if each.verdict is Verdict.FAIL}
+    assert {"lost_approval", "divergence"} <= failed
+
+
+@pytest.mark.parametrize("missing", [3, -1])
+def test_filtering_does_not_hide_a_truncated_export(folder, missing):
+    lines = (folder / "ledger-a1.ndjson").read_text().splitlines()
+    del lines[missing]
+    with pytest.raises(bundle.EvidenceError, match="truncated"):
+        list(RunScope.of(gathered([]), 0, 0).filter(lines))
