@@ -7,7 +7,7 @@ files. Operator calls return the messages documented in proto/control.proto.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from typing import Protocol
 
 import msgspec
@@ -24,7 +24,7 @@ from kessai_wire.control_pb2 import (
 from node.ledger.admission import Refusal
 from node.ledger.apply import Interim
 from node.ledger.commands import Command, Receipt
-from node.ledger.tables import Record
+from node.ledger.tables import Record, Table
 
 
 class EngineError(Exception):
@@ -156,6 +156,10 @@ class Engine(Protocol):
 
     async def read_windows(self) -> WindowsReply:
         """The service windows in force, as this replica has them. Raises `StorageDown`."""
+        ...
+
+    async def read_rows(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
+        """The committed rows that exist among `keys`; they may be stale. Raises `StorageDown`."""
         ...
 
     async def order_windows(self, text: bytes) -> WindowsReply:

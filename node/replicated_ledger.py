@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
 from functools import partial
@@ -44,6 +44,8 @@ from node.engine import (
 from node.ledger.admission import Refusal
 from node.ledger.apply import Interim
 from node.ledger.commands import Command, newest_format
+from node.ledger.contracts import RegistryView
+from node.ledger.tables import Table
 from node.ledger.windows import (
     Windows,
     decode_windows,
@@ -102,6 +104,7 @@ class ReplicatedLedger:
         self._journal = journal
         self.windows = Windows()
         """The service windows, as of the last order that this leader has applied."""
+        self.registry = RegistryView(lambda table, keys: {})  # loaded when this node leads
         self._edge_ms = 0  # the last one that is marked in the log
         self._asked: dict[int, asyncio.Future[Any]] = {}  # reads and fences
         self._questions = 0
@@ -210,6 +213,9 @@ class ReplicatedLedger:
     async def interim(self, terminal: str, service: int) -> Interim | Refusal:
         return await self._read_for_client(self._store.interim, terminal, service)
 
+    async def read_rows(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
+        return await self._read_for_client(self._store.read_rows, table, keys)
+
     async def order_windows(self, text: bytes) -> WindowsReply:
         now_ms = self.batcher.stamps.next()
         if not self._serving:
@@ -220,7 +226,7 @@ class ReplicatedLedger:
             wanted = decode_windows(text)
         except msgspec.MsgspecError as problem:
             return WindowsReply(refused=str(problem))
-        why = self.windows.refusal(wanted, now_ms)
+        why = self.windows.refusal(wanted, now_ms, self._replica.state.log_format)
         if not why and isinstance(await self.batcher.submit(order(wanted)), Refusal):
             why = "the windows were changed concurrently"
         return await self.read_windows(why)
@@ -389,7 +395,8 @@ class ReplicatedLedger:
         self.batcher.on_receipts(receipts)
 
     def _on_order(self, key: str) -> None:
-        """Reload the service windows after a control entry, before later requests are checked."""
+        """Reload windows and registry after a control entry, before later requests are checked."""
+        self.registry = self.registry.refreshed()
         before, self.windows = self.windows, self._store.windows()
         if self.windows != before:
             ids = " ".join(each.id for each in self.windows.windows)
@@ -442,6 +449,7 @@ class ReplicatedLedger:
             # What a snapshot brought was never in an entry seen here (C3).
             self.batcher.stamps.seen(self._store.prune_stamp_ms)
             self.windows, self._edge_ms = self._store.windows(), 0
+            self.registry = RegistryView(self._store.read_rows)
             self.on_serving()
         if not self._serving:
             self._no_quorum = ""

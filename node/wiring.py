@@ -18,6 +18,7 @@ from node.batcher import Batcher
 from node.driver import Driver, FetchFile
 from node.failover_events import FailoverReporter
 from node.ledger.admission import offered_only, supported_only
+from node.ledger.contracts import contracted_only
 from node.ledger.windows import within_hours
 from node.replicated_ledger import ReplicatedLedger
 from node.replication import Identity, Log, Replica, Timings
@@ -132,9 +133,12 @@ def make_engine(
     # A later stamp must not be less than the newest there (C3).
     stamps.seen(newest_stamp(reversed(recovered.entries), recovered.meta.prune_stamp_ms))
     admit = supported_only(lambda: replica.state.log_format, store.admit)
+    admit = contracted_only(lambda: engine.registry, admit)
     batcher = Batcher(
         admit=within_hours(
-            lambda: engine.windows, offered_only(settings.site, settings.services, admit)
+            lambda: engine.windows,
+            offered_only(settings.site, settings.services, admit),
+            lambda merchant: engine.registry.contracts(merchant),
         ),
         propose=driver.propose,
         may_propose=lambda: replica.accepting,

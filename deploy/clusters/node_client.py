@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, fields
 from typing import Any, Final
@@ -13,6 +13,7 @@ from deploy.clusters import ClusterError
 from deploy.topology import Endpoint
 from kessai_wire import control_pb2, control_pb2_grpc
 from kessai_wire.control_pb2 import FenceReply, MoveReply
+from node.ledger.tables import Table
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +135,10 @@ OPTIONS: Final = (
 )
 
 
+_ROWS_PER_CALL: Final = 256
+"""Keeps each read short, because the node also serves payments."""
+
+
 class ControlError(ClusterError):
     """An admin RPC failed or was rejected. `code` is the gRPC status code."""
 
@@ -219,6 +224,22 @@ class Control:
         with _rpc_errors(self.endpoint):
             reply: control_pb2.WindowsReply = self._stub.OrderWindows(request, timeout=10.0)
         return reply
+
+    def read_rows(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
+        """The rows of table REGISTRY or HISTORY that exist among `keys`."""
+        call = {Table.REGISTRY: self._stub.Registry, Table.HISTORY: self._stub.WindowHistory}[table]
+        wanted, rows = list(keys), dict[str, bytes]()
+        with _rpc_errors(self.endpoint):
+            for at in range(0, len(wanted), _ROWS_PER_CALL):
+                request = control_pb2.RowsRequest(keys=wanted[at : at + _ROWS_PER_CALL])
+                rows.update(call(request, timeout=10.0).rows)
+        return rows
+
+    def update_registry(self, part: bytes) -> str:
+        """Ask the leader to commit one part of a registry update. Returns why it was refused."""
+        request = control_pb2.UpdateRegistryRequest(part=part)
+        with _rpc_errors(self.endpoint):
+            return str(self._stub.UpdateRegistry(request, timeout=10.0).refused)
 
     def fence(self, epoch: int, timeout_s: float = 5.0) -> FenceReply:
         """Ask this replica for a durable promise to reject leaders below `epoch` (X4)."""

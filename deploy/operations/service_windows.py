@@ -85,6 +85,8 @@ def read(path: Path, revision: int, in_force: Collection[Window] = ()) -> Window
 def _check(table: FileWindow) -> None:
     if not table.stop or not all(stop.what for stop in table.stop):
         raise InputError('stop: expected something to stop, such as [{ what = ["PAY"] }]')
+    if any(Act.WEB in stop.what and stop.services for stop in table.stop):
+        raise InputError('stop: WEB has no services; give it its own stop, { what = ["WEB"] }')
     if table.reserve and table.reserve < table.start.date():
         raise InputError(f"reserve: expected {table.start.date()} or later, not {table.reserve}")
 
@@ -142,6 +144,7 @@ _ACTS: Final = {
     Act.PAY: ("payments", "決済"),
     Act.CLOSE: ("daily close", "日計"),
     Act.INTERIM: ("interim totals", "中間計"),
+    Act.WEB: ("sales site", "売上集計サイト"),
 }
 
 

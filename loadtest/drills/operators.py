@@ -24,7 +24,7 @@ from deploy.topology import Topology
 from loadtest.drills.faults import Fault
 from loadtest.drills.watch import ClusterObserver
 from loadtest.evidence.events import CutoverStepDone, EventLog, OperatorCommand
-from node.ledger.windows import Act, Stop, Window
+from node.ledger.windows import TERMINAL_ACTS, Stop, Window
 
 OPERATOR_NAME: Final = "on-duty@drill"
 """The operator's name in the cluster's event log."""
@@ -238,5 +238,5 @@ class CutoverRehearsal:
 def _window() -> Window:
     """A service window active now, also on its fallback date, that exempts the load's terminals."""
     now_ms = time.time_ns() // 1_000_000 - 60_000
-    stops = (Stop(now_ms, tuple(Act)),)
+    stops = (Stop(now_ms, TERMINAL_ACTS),)
     return Window("rehearsal", now_ms, now_ms + _HOURS_MS, stops, now_ms + 1, passes=("T",))

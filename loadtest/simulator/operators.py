@@ -24,7 +24,7 @@ from loadtest.simulator.invariants import Violation
 from loadtest.simulator.node import ClusterContext, ExternalHost, NodeIncarnation, call
 from loadtest.simulator.plan import CLUSTER
 from node.ledger.commands import Service, decode_batch
-from node.ledger.windows import Act, Stop, Window, Windows, decode_windows, encode_windows
+from node.ledger.windows import TERMINAL_ACTS, Stop, Window, Windows, decode_windows, encode_windows
 from node.replication.log import Entry
 
 T = TypeVar("T")
@@ -156,7 +156,7 @@ class SimOperator(ExternalHost):
         async def ask(life: NodeIncarnation) -> WindowsReply:
             reply = await life.engine.read_windows()
             now = decode_windows(reply.windows)
-            stops = (Stop(reply.now_ms, tuple(Act), STOPPED),)
+            stops = (Stop(reply.now_ms, TERMINAL_ACTS, STOPPED),)
             revision = now.revision + 1
             window = Window(f"w{revision}", reply.now_ms, reply.now_ms + for_ms, stops)
             wanted = Windows(revision, (*now.windows, window))

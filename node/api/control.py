@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import grpc
 import grpc.aio
+import msgspec
 from google.protobuf.message import Message
 
 from coordinator.clocks import wall_ms
@@ -14,6 +16,9 @@ from kessai_wire import control_pb2 as pb
 from node.api.errors import UNREADABLE, of_engine, refuse
 from node.api.server import deserializer
 from node.engine import Engine, EngineError
+from node.ledger import registry
+from node.ledger.admission import Refusal
+from node.ledger.tables import Table
 
 SERVICE: Final = pb.DESCRIPTOR.services_by_name["Control"].full_name
 
@@ -56,11 +61,30 @@ def handler(engine: Engine) -> grpc.GenericRpcHandler:
                 pb.OrderWindowsRequest, lambda request: engine.order_windows(request.windows)
             ),
             "Fence": _unary(pb.FenceRequest, lambda request: engine.fence(request.epoch)),
+            "Registry": _unary(pb.RowsRequest, partial(_read_rows, engine, Table.REGISTRY)),
+            "UpdateRegistry": _unary(pb.UpdateRegistryRequest, partial(_update_registry, engine)),
+            "WindowHistory": _unary(pb.RowsRequest, partial(_read_rows, engine, Table.HISTORY)),
             "Audit": _unary(pb.AuditRequest, audit),
             "Export": _lines(pb.ExportRequest, lambda request: engine.export(request.at_index)),
             "Since": _lines(pb.SinceRequest, lambda request: engine.since(request.after_index)),
         },
     )
+
+
+async def _read_rows(engine: Engine, table: Table, request: pb.RowsRequest) -> pb.RowsReply:
+    return pb.RowsReply(rows=await engine.read_rows(table, set(request.keys)))
+
+
+async def _update_registry(
+    engine: Engine, request: pb.UpdateRegistryRequest
+) -> pb.UpdateRegistryReply:
+    try:
+        part = registry.decode_part(request.part)
+    except (msgspec.MsgspecError, UnicodeDecodeError) as problem:
+        return pb.UpdateRegistryReply(refused=str(problem))
+    answer = await engine.submit(registry.update_command(part))
+    reason = answer.message if isinstance(answer, Refusal) else answer.reason
+    return pb.UpdateRegistryReply(refused=reason)
 
 
 def _unary(

@@ -70,6 +70,8 @@ _REFUSAL_CODES: Final[dict[RefusalKind, grpc.StatusCode]] = {
     RefusalKind.ORIGINAL_NOT_FOUND: grpc.StatusCode.NOT_FOUND,
     RefusalKind.SERVICE_NOT_OFFERED: grpc.StatusCode.FAILED_PRECONDITION,
     RefusalKind.SERVICE_RESTRICTED: grpc.StatusCode.FAILED_PRECONDITION,
+    RefusalKind.NOT_CONTRACTED: grpc.StatusCode.FAILED_PRECONDITION,
+    RefusalKind.WRONG_MERCHANT: grpc.StatusCode.FAILED_PRECONDITION,
 }
 """Every other kind is bad input that only the ledger could see: INVALID_ARGUMENT, field named."""
 

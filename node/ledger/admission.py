@@ -18,6 +18,7 @@ from node.ledger.commands import (
     Type,
     newest_format,
 )
+from node.ledger.registry import is_update
 from node.ledger.services import (
     BAD_INPUT,
     INVALID_AMOUNT,
@@ -32,6 +33,7 @@ from node.ledger.services import (
     PAIRS,
     WITHDRAWN_CURRENCIES,
     WORDINGS,
+    WRONG_TERMINAL,
 )
 from node.ledger.tables import (
     LedgerStorage,
@@ -46,8 +48,8 @@ from node.ledger.tables import (
 class RefusalKind(enum.StrEnum):
     """The reasons for rejecting a well-formed request without logging it.
 
-    KEY_REUSED is ALREADY_EXISTS, ORIGINAL_NOT_FOUND is NOT_FOUND, SERVICE_NOT_OFFERED and
-    SERVICE_RESTRICTED are FAILED_PRECONDITION in gRPC; all others are bad input, INVALID_ARGUMENT.
+    KEY_REUSED is ALREADY_EXISTS, ORIGINAL_NOT_FOUND is NOT_FOUND, and the last four
+    are FAILED_PRECONDITION in gRPC; all others are bad input, INVALID_ARGUMENT.
     """
 
     KEY_REUSED = "key_reused"
@@ -59,6 +61,8 @@ class RefusalKind(enum.StrEnum):
     AMOUNT_DIFFERS = "amount_differs"
     SERVICE_NOT_OFFERED = "service_not_offered"
     SERVICE_RESTRICTED = "service_restricted"
+    NOT_CONTRACTED = "not_contracted"
+    WRONG_MERCHANT = "wrong_merchant"
 
 
 MAY_CHANGE: Final = frozenset(
@@ -88,6 +92,8 @@ _REFUSAL_CODE: Final[dict[RefusalKind, str]] = {
     RefusalKind.ORIGINAL_NOT_FOUND: ORIGINAL_NOT_FOUND,
     RefusalKind.SERVICE_NOT_OFFERED: NOT_OFFERED,
     RefusalKind.SERVICE_RESTRICTED: NOT_OFFERED,
+    RefusalKind.NOT_CONTRACTED: NOT_PERMITTED,
+    RefusalKind.WRONG_MERCHANT: WRONG_TERMINAL,
 }
 """Response codes for rejections; the default is `BAD_INPUT`."""
 
@@ -335,22 +341,28 @@ Admit = Callable[[Sequence[Command]], list[Answer]]
 
 def supported_only(log_format: Callable[[], int], admit: Admit) -> Admit:
     """Wrap `admit` to refuse commands that the cluster's log format does not support yet (E6)."""
-    too_new = Refusal(
-        RefusalKind.NOT_ALLOWED,
-        "original_key",
-        "points against a receipt need log format 4: run `kessai upgrade finish`",
-    )
 
     def admit_supported(commands: Sequence[Command]) -> list[Answer]:
         answers = admit(commands)
         if log_format() >= 4:
             return answers
         return [
-            answer or (too_new if command.type == Type.EARN and command.original_key else None)
+            answer or _needs_format_4(command)
             for command, answer in zip(commands, answers, strict=True)
         ]
 
     return admit_supported
+
+
+def _needs_format_4(command: Command) -> Refusal | None:
+    if command.type == Type.EARN and command.original_key:
+        field, what = "original_key", "points against a receipt need"
+    elif is_update(command):
+        field, what = "", "the merchant registry needs"
+    else:
+        return None
+    message = f"{what} log format 4: run `kessai upgrade finish`"
+    return Refusal(RefusalKind.NOT_ALLOWED, field, message)
 
 
 def offered_only(site: str, services: Sequence[str], admit: Admit) -> Admit:

@@ -6,6 +6,7 @@ from typing import Final
 
 import msgspec
 
+from node.ledger import registry, windows
 from node.ledger.commands import Command, Outcome, Receipt, ServiceTotal, State, Type, decode_batch
 from node.ledger.rules import FOREIGN_TERMINAL, RULES, declined
 from node.ledger.services import (
@@ -71,10 +72,20 @@ def close(ledger: WorkingSet, command: Command, approval_code: str) -> Receipt:
 
 
 def apply_control(ledger: WorkingSet, command: Command) -> Receipt:
-    """Apply a control command: new service windows or, without a memo, a time marker."""
-    ledger.windows = command.memo or ledger.windows
+    """Apply a control command: a registry update, new windows or, without a memo, a marker."""
     receipt = _receipt(ledger, command, Outcome.APPROVED, "", (), ())
-    ledger.keep(Record(receipt, "", 0, command.type, int(State.DONE), 0))
+    if registry.is_update(command):
+        if reason := registry.apply_part(ledger.storage, command.memo, ledger.stamp_ms):
+            receipt = msgspec.structs.replace(
+                receipt,
+                outcome=_DECLINED,
+                response_code=NOT_PERMITTED,
+                state=_STATE_DECLINED,
+                reason=reason,
+            )
+    elif command.memo:
+        windows.store(ledger, command)
+    ledger.keep(Record(receipt, "", 0, command.type, receipt.state, 0))
     return receipt
 
 

@@ -9,6 +9,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from node.ledger import registry
 from node.ledger.admission import charges_nothing
 from node.ledger.apply import apply_payload
 from node.ledger.commands import (
@@ -36,7 +37,7 @@ from node.ledger.tables import (
     decode_text,
     terminal_of,
 )
-from node.ledger.windows import decode_windows
+from node.ledger.windows import decode_revision, decode_windows
 
 PROBLEMS_MAX: Final = 100
 """Limits the memory used to report on a badly corrupted ledger."""
@@ -44,6 +45,15 @@ PROBLEMS_MAX: Final = 100
 _UNDOES: Final = frozenset({Type.VOID, Type.CANCEL, Type.REVERSAL, Type.ADVICE})
 _UNDONE: Final = frozenset({State.VOIDED, State.REVERSED, State.NOT_DONE})
 ADDS: Final = frozenset({Type.TOP_UP, Type.EARN})
+
+UNSUMMED: Final[dict[Table, Callable[[bytes], object]]] = {
+    Table.WINDOWS: decode_windows,
+    Table.HISTORY: decode_revision,
+    Table.REGISTRY: msgspec.msgpack.decode,
+    # Totals opened before log format 4 may hold several merchants' records.
+    Table.OWNER: decode_text,
+}
+"""Decoders of the tables that cannot be recomputed from the records."""
 
 Row = TypeVar("Row")
 _Place = tuple[str, int, int]
@@ -96,10 +106,11 @@ def verify(storage: LedgerStorage) -> list[str]:
     for key, acts in books.acts.items():
         if acts.captured_minor or acts.refunded_minor or acts.undone:
             books.say(f"{key}: acted on, but not in the ledger")
-    for _ in _rows(storage, Table.WINDOWS, decode_windows, books):
-        pass  # read, which is all that there is to check
-    for _ in _rows(storage, Table.OWNER, decode_text, books):
-        pass  # totals opened before log format 4 may hold several merchants' records
+    for table, decode in UNSUMMED.items():
+        for _ in _rows(storage, table, decode, books):
+            pass
+    for problem in registry.find_problems(storage.get):
+        books.say(problem)
     _compare_totals(storage, books)
     _compare_balances(storage, books)
     _compare_claims(storage, books)

@@ -20,7 +20,7 @@ LOG_FORMATS: Final[dict[int, str]] = {
     1: "batches of commands, stamped by the leader",
     2: "service windows; the centre computes DCC card amounts; advices are tied to their terminal",
     3: "a reversal of what charges nothing is approved; points are given for 30 days",
-    4: "points against a receipt; a terminal's open totals belong to one merchant",
+    4: "points against a receipt; totals belong to one merchant; the registry; window history",
 }
 """The formats of log entries, and what each one brought.
 
@@ -52,7 +52,7 @@ class Service(enum.IntEnum):
 class Type(enum.IntEnum):
     """Transaction types; 1 to 12 as in proto/settlement.proto.
 
-    CLOSE has its own RPC. ORDER is an internal control command (node/ledger/windows.py).
+    CLOSE has its own RPC. ORDER is an internal control command (windows.py, registry.py).
     """
 
     AUTHORISE = 1
@@ -210,6 +210,11 @@ def idempotency_key(terminal: str, business_date: int, stan: int, kind: Type) ->
 def fingerprint(*content: object) -> bytes:
     """16 bytes of SHA-256 over what matters in a request: equal content, equal fingerprint (C1)."""
     return hashlib.sha256(_encoder.encode(content)).digest()[:16]
+
+
+def control_command(key: str, text: str) -> Command:
+    """An ORDER command that carries `text`. `key` must hold exactly one dot."""
+    return Command(key, fingerprint(text), "", "", 0, "", int(Type.ORDER), 0, "", 0, 0, memo=text)
 
 
 def encode_batch(

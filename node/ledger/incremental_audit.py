@@ -13,7 +13,7 @@ from typing import Generic, Protocol, TypeVar
 
 import msgspec
 
-from node.ledger import audit, tables
+from node.ledger import audit, registry, tables
 from node.ledger.audit import AuditSums, FollowUpSums
 from node.ledger.commands import Outcome, Service, ServiceTotal, State, Type
 from node.ledger.services import BEGINS, STORED_VALUE
@@ -88,13 +88,14 @@ class IncrementalAudit:
     Call `add` with the inserted rows, in any order, then `check`.
 
     Updates `storage` and `sums`. Discard those updates if there are problems, so that the next
-    audit reports them again. Memory use is bounded by the size of one batch.
+    audit reports them again. Memory use is bounded by the size of one batch and the registry.
     """
 
     def __init__(self, ledger: LedgerStorage, storage: SumStorage, sums: ServiceSums) -> None:
         self._ledger = ledger
         self._sums = sums
         self._report = AuditSums()
+        self._has_control = False
         self._originals = _Sums(storage, "original", _Original)
         # A period is one service of one terminal between two closes: count and three amounts.
         self._periods = _Sums(storage, "period", list[int])
@@ -115,7 +116,9 @@ class IncrementalAudit:
         records = rows(Table.RECORD, tables.decode_record)
         self._add_records(records)
         self._add_closings(rows(Table.CLOSING, tables.decode_closing))
-        rows(Table.OWNER, tables.decode_text)
+        for table, decode in audit.UNSUMMED.items():
+            rows(table, decode)
+        self._has_control |= any(record.type == Type.ORDER for record in records.values())
         # Marked as changed, so that a row which no record accounts for is checked too.
         periods = [
             closing_key(terminal, service, line.close_number)
@@ -149,6 +152,8 @@ class IncrementalAudit:
             for batch in holders.changed():
                 self._check_holders(table, batch)
         self._read(Table.WINDOWS, [tables.WINDOWS_KEY], decode_windows)
+        for problem in registry.find_problems(self._ledger.get) if self._has_control else ():
+            self._report.say(problem)
         for service, live in self._sums.live_minor.items():
             totals = self._sums.totals[Service(service).name]
             if (net := totals["open_minor"] + totals["closed_minor"]) != live:

@@ -20,7 +20,8 @@ class Table(enum.StrEnum):
     one row, the service windows.
 
     Since log format 4, OWNER: the merchant that last booked at each terminal. CLAIM: the key of the
-    EARN that awarded each receipt's points, or "" after it was undone.
+    EARN that awarded each receipt's points, or "" after it was undone. REGISTRY: the merchant
+    registry. HISTORY: every revision of the service windows.
 
     Storage numbers the tables by position, so add new ones at the end.
     """
@@ -32,6 +33,8 @@ class Table(enum.StrEnum):
     WINDOWS = "windows"
     OWNER = "owner"
     CLAIM = "claim"
+    REGISTRY = "registry"
+    HISTORY = "history"
 
 
 class LedgerStorage(Protocol):
@@ -240,7 +243,7 @@ class WorkingSet:
         self.stamp_ms = batch.stamp_ms
         self.log_format = batch.log_format
         self.rrn = ""
-        self.windows = ""  # ordered by the centre, as text; empty: as before
+        self.storage = storage  # for control commands, whose tables are not cached here
 
     def keep(self, record: Record) -> None:
         """Write a record under its receipt's key."""
@@ -312,8 +315,6 @@ class WorkingSet:
                 storage.put(table, [(key, encode(rows[key])) for key in sorted(changed)])
         if self._closings:
             storage.put(Table.CLOSING, sorted(self._closings))
-        if self.windows:
-            storage.put(Table.WINDOWS, [(WINDOWS_KEY, self.windows.encode())])
 
 
 _EMPTY: Final = Account()

@@ -14,9 +14,9 @@ from typing import Annotated, Final
 import msgspec
 
 from node.ledger.admission import ALWAYS, Admit, Answer, Refusal, RefusalKind
-from node.ledger.commands import Command, Receipt, Service, Type, fingerprint
+from node.ledger.commands import Command, Receipt, Service, Type, control_command, newest_format
 from node.ledger.services import WORDINGS
-from node.ledger.tables import WINDOWS_KEY, LedgerStorage, Table
+from node.ledger.tables import WINDOWS_KEY, LedgerStorage, Table, WorkingSet
 
 _LAST_MS: Final = 253_402_300_799_999
 _JST_OFFSET_MS: Final = 9 * 3_600_000
@@ -26,11 +26,18 @@ Name = Annotated[str, msgspec.Meta(pattern="^[A-Za-z0-9-]{1,40}$")]
 
 
 class Act(enum.StrEnum):
-    """Operations that a service window can block. PAY excludes REVERSAL and ADVICE."""
+    """Operations that a service window can block.
+
+    PAY excludes REVERSAL and ADVICE. WEB is the sales site, and needs log format 4.
+    """
 
     PAY = "PAY"
     CLOSE = "CLOSE"
     INTERIM = "INTERIM"
+    WEB = "WEB"
+
+
+TERMINAL_ACTS: Final = (Act.PAY, Act.CLOSE, Act.INTERIM)
 
 
 class Stop(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -75,16 +82,21 @@ class Window(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             act in stop.acts
             and at_ms >= stop.start_ms
             and not terminal.startswith(stop.passes)
-            and not set(services or Service).isdisjoint(stop.services or Service)
+            and not (services and stop.services and set(services).isdisjoint(stop.services))
             for stop in self.stops
         )
 
 
 class Windows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The cluster's schedule of service windows. Each change increments `revision`."""
+    """The cluster's schedule of service windows. Each change increments `revision`.
+
+    `rolled_back` is set in the one revision that records a cutover's rollback. It is the window of
+    the next attempt, and needs log format 4.
+    """
 
     revision: int = 0
     windows: tuple[Window, ...] = ()
+    rolled_back: Window | msgspec.UnsetType = msgspec.UNSET
 
     def find(
         self, act: Act, services: Collection[int], terminal: str, at_ms: int
@@ -107,10 +119,14 @@ class Windows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """The ids of the windows active at this time."""
         return tuple(each.id for each in self.windows if each.is_open(at_ms))
 
-    def refusal(self, wanted: Windows, at_ms: int) -> str:
+    def refusal(self, wanted: Windows, at_ms: int, log_format: int = newest_format()) -> str:
         """The reason why `wanted` cannot replace this schedule; empty if it can."""
         if wanted.revision != self.revision + 1:
             return f"revision {self.revision} is in force: the windows were changed concurrently"
+        web = any(Act.WEB in stop.acts for each in wanted.windows for stop in each.stops)
+        if log_format < 4 and (web or wanted.rolled_back is not msgspec.UNSET):
+            what = "stopping WEB" if web else "a rollback notice"
+            return f"{what} needs log format 4: run `kessai upgrade finish`"
         ids = [each.id for each in wanted.windows]
         if len(ids) > len(set(ids)):
             return "two windows have the same id"
@@ -127,6 +143,14 @@ class Windows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return ""
 
 
+class Revision(msgspec.Struct, frozen=True):
+    """A row of table HISTORY: a schedule, and when it came into force."""
+
+    at_ms: int
+    schedule: Windows
+
+
+decode_revision: Final = msgspec.json.Decoder(Revision).decode
 _decode: Final = msgspec.json.Decoder(Windows).decode
 
 
@@ -146,9 +170,23 @@ def stored(rows: LedgerStorage) -> Windows:
     return Windows() if row is None else _decode(row)
 
 
+def store(ledger: WorkingSet, command: Command) -> None:
+    """Apply an `order`. The history lets a notifier that was down catch up on every change."""
+    text = command.memo.encode()
+    ledger.storage.put(Table.WINDOWS, [(WINDOWS_KEY, text)])
+    if ledger.log_format >= 4:
+        row = b'{"at_ms":%d,"schedule":%b}' % (ledger.stamp_ms, text)
+        ledger.storage.put(Table.HISTORY, [(command.key, row)])
+
+
+def revision_key(revision: int) -> str:
+    """The key of a schedule's control command, and of its row in table HISTORY."""
+    return f"windows.{revision}"
+
+
 def order(windows: Windows) -> Command:
     """The control command that stores a schedule. Its key is derived from the revision."""
-    return _command(f"windows.{windows.revision}", encode_windows(windows).decode())
+    return control_command(revision_key(windows.revision), encode_windows(windows).decode())
 
 
 def edge(at_ms: int) -> Command:
@@ -156,7 +194,7 @@ def edge(at_ms: int) -> Command:
 
     No later entry has an earlier timestamp, however slow the next leader's clock is.
     """
-    return _command(f"edge.{at_ms}", "")
+    return control_command(f"edge.{at_ms}", "")
 
 
 def is_order(receipts: Sequence[Receipt]) -> bool:
@@ -167,15 +205,16 @@ def is_order(receipts: Sequence[Receipt]) -> bool:
     return len(receipts) == 1 and receipts[0].key.count(".") == 1
 
 
-def _command(key: str, text: str) -> Command:
-    return Command(key, fingerprint(text), "", "", 0, "", int(Type.ORDER), 0, "", 0, 0, memo=text)
-
+Contracts = Callable[[str], Collection[int]]
+"""Looks up a merchant's contracts; empty if it is not registered."""
 
 AdmitAt = Callable[[Sequence[Command], int], list[Answer]]
 """`Admit` with the batch's timestamp."""
 
 
-def within_hours(windows: Callable[[], Windows], admit: Admit) -> AdmitAt:
+def within_hours(
+    windows: Callable[[], Windows], admit: Admit, contracts: Contracts = lambda merchant: ()
+) -> AdmitAt:
     """Wrap `admit` to reject what a service window blocks. Replays still get their receipt."""
 
     def admit_at(commands: Sequence[Command], stamp_ms: int) -> list[Answer]:
@@ -183,24 +222,39 @@ def within_hours(windows: Callable[[], Windows], admit: Admit) -> AdmitAt:
         if not now.open_at(stamp_ms):
             return answers
         return [
-            answer if isinstance(answer, Receipt) else (_judge(now, command, stamp_ms) or answer)
+            answer
+            if isinstance(answer, Receipt)
+            else (_judge(now, command, stamp_ms, contracts) or answer)
             for command, answer in zip(commands, answers, strict=True)
         ]
 
     return admit_at
 
 
-def _judge(windows: Windows, command: Command, stamp_ms: int) -> Refusal | None:
+def _judge(
+    windows: Windows, command: Command, stamp_ms: int, contracts: Contracts
+) -> Refusal | None:
     if command.type == Type.CLOSE:
-        return refused(windows, Act.CLOSE, command.service, command.terminal, stamp_ms)
+        held = contracts(command.merchant)
+        return refused(windows, Act.CLOSE, command.service, command.terminal, stamp_ms, held)
     if command.type in ALWAYS:
         return None
     return refused(windows, Act.PAY, command.service, command.terminal, stamp_ms)
 
 
-def refused(windows: Windows, act: Act, service: int, terminal: str, at_ms: int) -> Refusal | None:
-    """The rejection if a window blocks this operation; `service` 0 means all services."""
-    found = windows.find(act, (service,) if service else (), terminal, at_ms)
+def refused(
+    windows: Windows,
+    act: Act,
+    service: int,
+    terminal: str,
+    at_ms: int,
+    contracts: Collection[int] = (),
+) -> Refusal | None:
+    """The rejection if a window blocks this operation.
+
+    `service` 0 means all of a registered merchant's `contracts`, or else all services.
+    """
+    found = windows.find(act, (service,) if service else contracts, terminal, at_ms)
     if found is None:
         return None
     window, ends_ms = found

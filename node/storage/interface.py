@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, closing, contextmanager
 from functools import partial
@@ -17,8 +17,9 @@ from node.ledger import admission
 from node.ledger.admission import Refusal
 from node.ledger.apply import Interim, inquire, interim, owner
 from node.ledger.commands import Command, Receipt
-from node.ledger.tables import LedgerStorage, Record
-from node.ledger.windows import Act, Windows, refused, stored
+from node.ledger.contracts import interim_refusal
+from node.ledger.tables import LedgerStorage, Record, Table
+from node.ledger.windows import Windows, stored
 from node.replication.interface import Install, Write
 from node.replication.log import Entry
 from node.replication.messages import Offer
@@ -148,10 +149,15 @@ class Storage(ABC):
         rounds = self._rounds
         with rounds.changing, self._reading() as rows:
             as_of_ms = rounds.stamp_ms
-            stopped = refused(stored(rows), Act.INTERIM, service, terminal, as_of_ms)
+            stopped = interim_refusal(rows, terminal, service, as_of_ms)
             return stopped or Interim(
                 interim(rows, terminal, service), rounds.applied, as_of_ms, owner(rows, terminal)
             )
+
+    def read_rows(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
+        """The ledger rows that exist among `keys`."""
+        with self._reading() as rows:
+            return rows.get(table, keys)
 
     def windows(self) -> Windows:
         """The service windows in force."""
