@@ -60,11 +60,13 @@ def fetch(
     root: Path,
     say: Callable[[str], None],
     too_old: Collection[str] = (),
+    dependencies: str = "",
 ) -> None:
     """Download `packages` and unpack them into `root`; nothing of them is run.
 
     Tries the machine's own suite first, unless that is `too_old`, then newer ones, until one has
-    the first package. Raises `AptFailed`.
+    the first package. Dependencies whose names match the regular expression `dependencies` are
+    unpacked too, except libraries that are installed. Raises `AptFailed`.
     """
     if not (shutil.which("apt-get") and shutil.which("dpkg-deb")):
         raise AptFailed("apt-get and dpkg-deb are required but not installed")
@@ -90,7 +92,8 @@ def fetch(
                     tried.append(f"{suite}: {error or 'not found'}")
                 else:
                     say(f"downloading {package} {version} from {suite}")
-                    private.unpack(packages, root)
+                    needed = private.dependencies(package, dependencies) if dependencies else ()
+                    private.unpack([*packages, *needed], root)
                     return
     raise AptFailed("; ".join(tried))
 
@@ -137,6 +140,18 @@ class _IsolatedApt:
         text = _run(["apt-cache", *self._options, "policy", package], cwd=self._folder)
         match = re.search(r"Candidate: (\S+)", text)
         return match.group(1) if match and match.group(1) != "(none)" else None
+
+    def dependencies(self, package: str, pattern: str) -> list[str]:
+        """The transitive dependencies that match `pattern`, without installed libraries."""
+        simulate = ["--simulate", "--no-install-recommends", "install", package]
+        plan = _run(["apt-get", *self._options, *simulate], cwd=self._folder)
+        listing = _run(["dpkg-query", "-Wf", "${db:Status-Status} ${Package}\n"], cwd=self._folder)
+        installed = re.findall(r"^installed (lib\S+)", listing, re.MULTILINE)
+        return [
+            name
+            for name in re.findall(r"^Inst (\S+)", plan, re.MULTILINE)
+            if re.fullmatch(pattern, name) and name not in installed
+        ]
 
     def unpack(self, packages: Sequence[str], root: Path) -> None:
         """Download them, which apt checks against the signed list, and unpack them."""

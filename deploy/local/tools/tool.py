@@ -47,7 +47,8 @@ class Tool:
     `packages` lists its apt package, then its libraries. `inside` is a glob for its path in the
     package. `check` raises `ToolMissing` for an unusable copy, and suites in `too_old` are skipped.
     `variable` names the environment variable that overrides the search. `requirement` tells the
-    user what to install, if the package name is not enough.
+    user what to install, if the package name is not enough. `dependencies` is a regular expression
+    that selects more packages, for a tool whose package names differ between suites.
     """
 
     packages: tuple[str, ...]
@@ -56,6 +57,7 @@ class Tool:
     too_old: Collection[str] = ()
     variable: str = ""
     requirement: str = ""
+    dependencies: str = ""
 
     def find(
         self,
@@ -104,7 +106,7 @@ class Tool:
         with tempfile.TemporaryDirectory(prefix=".", dir=tools) as work:
             root = Path(work) / "root"
             try:
-                apt.fetch(self.packages, root, say, self.too_old)
+                apt.fetch(self.packages, root, say, self.too_old, self.dependencies)
             except apt.AptFailed as problem:
                 advice = f"install {self.requirement or name}"
                 if self.variable:

@@ -43,6 +43,7 @@ def fetched(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         root: Path,
         say: Callable[[str], None],
         too_old: Collection[str],
+        dependencies: str,
     ) -> None:
         assert "bookworm" in too_old
         asked.extend(packages)

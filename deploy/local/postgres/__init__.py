@@ -1,0 +1,1 @@
+"""Runs PostgreSQL and Patroni on this machine."""
