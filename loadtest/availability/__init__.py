@@ -1,0 +1,1 @@
+"""Yearly availability of a topology, from a Markov model (docs/availability.md)."""

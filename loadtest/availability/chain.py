@@ -1,0 +1,109 @@
+"""Builds and solves the continuous-time Markov chain of one topology."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Mapping
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from loadtest.availability.assumptions import YEAR_S
+from loadtest.availability.rules import Rules
+from loadtest.availability.state import State
+from loadtest.availability.transitions import Failure, Transition, fail, failures, recoveries
+
+Vector = NDArray[np.float64]
+Values = Mapping[str, float]
+
+_NEGLIGIBLE: Final = 1e-10
+"""Faults are left out if the estimated probability of the resulting state is lower."""
+_MAX_STATES: Final = 1500
+"""Beyond this number, only recoveries add states."""
+_MAX_ITERATIONS: Final = 1000
+
+
+class Chain:
+    """The likely states of a cluster and the transitions between them."""
+
+    def __init__(self, rules: Rules, values: Values) -> None:
+        self.states: list[State] = [rules.healthy()]
+        self.parents = [0]  # for each state, the most likely one that leads to it
+        self.transitions: list[Transition] = []
+        self._index = {self.states[0]: 0}
+        self._omitted: dict[int, float] = {}
+        self._sources = np.array(self._explore(rules, values), dtype=int)
+        self._targets = np.array([self._index[each.target] for each in self.transitions], dtype=int)
+        self._weights = np.array([each.weight for each in self.transitions])
+        self._drivers, self._driver_of = np.unique(
+            [each.driver for each in self.transitions], return_inverse=True
+        )
+
+    def _explore(self, rules: Rules, values: Values) -> list[int]:
+        """Visit the most likely states first. Returns the source of each transition."""
+        sources: list[int] = []
+        queue = [(-1.0, 0)]
+        while queue:
+            negated, index = heapq.heappop(queue)
+            state, self._omitted[index] = self.states[index], 0.0
+            found = [(each, -negated) for each in recoveries(rules, state)]
+            for failure in failures(rules.topology, state):
+                odds = _odds(failure, values)
+                likely = index == 0 or -negated * odds >= _NEGLIGIBLE
+                if odds and likely and len(self.states) < _MAX_STATES:
+                    found.append((fail(rules, state, failure), -negated * odds))
+                else:
+                    self._omitted[index] += odds
+            for transition, likelihood in found:
+                if transition.target not in self._index:
+                    self._index[transition.target] = len(self.states)
+                    heapq.heappush(queue, (-likelihood, len(self.states)))
+                    self.states.append(transition.target)
+                    self.parents.append(index)
+                self.transitions.append(transition)
+                sources.append(index)
+        return sources
+
+    def solve(self, values: Values) -> tuple[Vector, Vector]:
+        """The long-run share of time in each state, and each transition's count per year."""
+        if not self.transitions:
+            return np.ones(1), np.zeros(0)
+        per_year = np.array(
+            [values[key] if "per_year" in key else YEAR_S / values[key] for key in self._drivers]
+        )
+        rates = self._weights * per_year[self._driver_of]
+        leaving = np.bincount(self._sources, rates)
+        shares = self._visits(rates / leaving[self._sources]) / leaving
+        shares /= shares.sum()
+        return shares, shares[self._sources] * rates
+
+    def omitted(self, shares: Vector) -> float:
+        """A first-order estimate of the share of time in the states that were left out."""
+        return min(1.0, float(sum(shares[index] * odds for index, odds in self._omitted.items())))
+
+    def _visits(self, probabilities: Vector) -> Vector:
+        """The stationary distribution of the jump chain.
+
+        Power iteration is fast and, having no subtraction, accurate for rare states. It is damped
+        because failures and repairs alternate. Stiff chains get a dense solution instead.
+        """
+        size = len(self.states)
+        visits = np.zeros(size)
+        visits[0] = 1
+        for _ in range(_MAX_ITERATIONS):
+            moved = np.bincount(self._targets, visits[self._sources] * probabilities, size)
+            if (abs(moved - visits) <= 1e-10 * visits + 1e-24).all():
+                return visits
+            visits = 0.3 * visits + 0.7 * moved
+        balance = -np.eye(size)
+        np.add.at(balance, (self._targets, self._sources), probabilities)
+        balance[0] = 1
+        return np.asarray(np.linalg.solve(balance, np.eye(1, size)[0]).clip(0), dtype=np.float64)
+
+
+def _odds(failure: Failure, values: Values) -> float:
+    """Time with this failure in addition, relative to the time without it."""
+    repair = "node" if failure.kind == "rack" else failure.kind
+    per_year = failure.weight * values[f"{failure.kind}.per_year"]
+    return per_year * values[f"{repair}.duration_s"] / YEAR_S

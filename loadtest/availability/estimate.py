@@ -1,0 +1,154 @@
+"""Turns a solved chain into yearly downtime, lost payments, contributors and sensitivities."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from itertools import combinations
+from statistics import fmean
+from typing import Final
+
+import msgspec
+import numpy as np
+
+from deploy.topology import Topology
+from loadtest.availability.assumptions import YEAR_S, Assumptions, Input
+from loadtest.availability.chain import Chain, Values, Vector
+from loadtest.availability.measurements import Measurement
+from loadtest.availability.rules import QuorumLogRules, Rules
+from loadtest.availability.state import Fault, State
+from node.ledger.services import WORDINGS
+
+_CLUSTER_WIDE: Final = ("planned_stop", "software")
+_ALL: Final = {service.name for service in WORDINGS}
+
+
+class Contributor(msgspec.Struct, frozen=True):
+    """Yearly downtime from overlapping faults, or from one kind of failover (`failover.leader`)."""
+
+    causes: tuple[str, ...]
+    downtime_s: float
+
+
+class Sensitivity(msgspec.Struct, frozen=True):
+    """Yearly downtime with one input halved and doubled."""
+
+    input: str
+    halved_s: float
+    doubled_s: float
+
+
+class Estimate(msgspec.Struct, frozen=True):
+    """A topology's expected values per year. docs/availability.md defines the fields."""
+
+    name: str
+    downtime_s: float
+    availability: float
+    planned_stop_s: float
+    reduced_service_s: float
+    lost_payments: float
+    omitted_s: float
+    contributors: list[Contributor]
+    sensitivity: list[Sensitivity]
+    inputs: dict[str, Input]
+
+
+def estimate(
+    name: str, topology: Topology, assumptions: Assumptions, measured: Mapping[str, Measurement]
+) -> Estimate:
+    """Solve the model. Each kind of failover takes its mean measured time, or the assumed one."""
+    inputs = assumptions.inputs()
+    for kind, each in measured.items():
+        if each.downtime_s and f"failover.{kind}_s" in inputs:
+            inputs[f"failover.{kind}_s"] = Input(fmean(each.downtime_s), True, each.source)
+    values = {key: each.value for key, each in inputs.items()}
+    model = Model(QuorumLogRules(topology), values)
+    shares, counts = model.chain.solve(values)
+    by_cause = model.downtime_by_cause(values)
+    downtime_s = model.downtime_s(values)
+    return Estimate(
+        name=name,
+        downtime_s=downtime_s,
+        availability=1 - downtime_s / YEAR_S,
+        planned_stop_s=by_cause.get(("planned_stop",), 0.0),
+        reduced_service_s=model.reduced_service_s(shares),
+        lost_payments=model.lost_payments(counts, values),
+        omitted_s=model.chain.omitted(shares) * YEAR_S,
+        contributors=[
+            Contributor(causes, seconds)
+            for causes, seconds in sorted(by_cause.items(), key=lambda each: -each[1])
+            if seconds > 0
+        ],
+        sensitivity=model.sensitivity(values),
+        inputs=inputs,
+    )
+
+
+class Model:
+    """A chain with the cost of its states and transitions."""
+
+    def __init__(self, rules: Rules, values: Values) -> None:
+        self.chain = chain = Chain(rules, values)
+        self._topology = rules.topology
+        self._outages = _outages_by_cause(chain)
+        pauses = np.array([each.pause for each in chain.transitions])
+        self._pauses = {str(kind): pauses == kind for kind in sorted(set(pauses) - {""})}
+
+    def downtime_by_cause(self, values: Values) -> dict[tuple[str, ...], float]:
+        """Seconds per year in which no payment settles."""
+        shares, counts = self.chain.solve(values)
+        found = {why: float(shares[where].sum()) * YEAR_S for why, where in self._outages.items()}
+        for kind, chosen in self._pauses.items():
+            found[f"failover.{kind}",] = float(counts[chosen].sum()) * values[f"failover.{kind}_s"]
+        return found
+
+    def downtime_s(self, values: Values) -> float:
+        """The sum over all causes."""
+        return min(YEAR_S, sum(self.downtime_by_cause(values).values()))
+
+    def reduced_service_s(self, shares: Vector) -> float:
+        """Seconds per year on a standby that lacks some of the primary site's services."""
+        offered = {site.name: set(site.services) or _ALL for site in self._topology.sites}
+        usual = offered[self._topology.active_site]
+        reduced = [not (_is_down(s) or usual <= offered[s.active]) for s in self.chain.states]
+        return float(shares[reduced].sum()) * YEAR_S
+
+    def lost_payments(self, counts: Vector, values: Values) -> float:
+        """Approved payments per year that forced failovers discard."""
+        lags_s = [
+            each.lag_s + (values[f"{each.stale}.duration_s"] if each.stale else 0)
+            for each in self.chain.transitions
+        ]
+        return float(counts @ lags_s) * values["traffic.payments_per_s"]
+
+    def sensitivity(self, values: Values) -> list[Sensitivity]:
+        """The inputs that affect downtime, the most influential first."""
+        found = [
+            Sensitivity(key, *(self.downtime_s({**values, key: value * by}) for by in (0.5, 2)))
+            for key, value in values.items()
+        ]
+        found.sort(key=lambda each: -abs(each.doubled_s - each.halved_s))
+        return [each for each in found if each.doubled_s != each.halved_s]
+
+
+def _is_down(state: State) -> bool:
+    return not state.serving or any(each.kind in _CLUSTER_WIDE for each in state.faults)
+
+
+def _outages_by_cause(chain: Chain) -> dict[tuple[str, ...], list[int]]:
+    """Group the down states by the smallest set of faults that starts their outage."""
+    causes: dict[int, tuple[Fault, ...]] = {}
+    fatal: set[tuple[Fault, ...]] = set()
+    groups = defaultdict(list)
+    for index, (state, parent) in enumerate(zip(chain.states, chain.parents, strict=True)):
+        if not _is_down(state):
+            continue
+        if parent in causes and not (state.serving or chain.states[parent].serving):
+            causes[index] = causes[parent]
+        else:
+            faults = state.all_faults()
+            fatal.add(faults)
+            subsets = (s for size in range(len(faults) + 1) for s in combinations(faults, size))
+            causes[index] = next(subset for subset in subsets if subset in fatal)
+        groups[tuple(each.kind for each in causes[index])].append(index)
+    return groups

@@ -1,0 +1,70 @@
+"""English and Japanese labels, and number formats, for availability results."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from loadtest.reports.words import BilingualText
+
+_LABELS: Final = {
+    "traffic": ("traffic", "取引量"),
+    "operator": ("operator", "運用者"),
+    "backup": ("backup lag", "バックアップの遅れ"),
+    "node": ("server failure", "サーバ障害"),
+    "etcd": ("etcd host failure", "etcd ホスト障害"),
+    "switch": ("network switch failure", "スイッチ障害"),
+    "link": ("inter-site link failure", "サイト間回線障害"),
+    "rack": ("two servers at once", "サーバ 2 台の同時障害"),
+    "site": ("site outage", "サイト停止"),
+    "disaster": ("site destroyed", "サイト被災"),
+    "software": ("software or operator error", "ソフトウェア障害・操作ミス"),
+    "maintenance": ("server maintenance", "サーバ保守"),
+    "standby_maintenance": ("standby site maintenance", "待機系サイトの保守"),
+    "planned_stop": ("planned stop", "計画停止"),
+    "failover.leader": ("leader failover", "リーダーの障害切替"),
+    "failover.follower": ("pause on losing a follower", "フォロワー停止時の中断"),
+    "failover.handover": ("planned handover", "計画的なリーダー交代"),
+    "failover.switch": ("network path failover", "経路の障害切替"),
+    "failover.site": ("site failover", "サイトの障害切替"),
+    "failover.standby": ("pause on losing the standby", "待機系停止時の中断"),
+    "per_year": ("per year", "年間回数"),
+    "duration_s": ("duration", "継続時間"),
+    "response_s": ("response time", "対応時間"),
+    "payments_per_s": ("payments/s", "件/秒"),
+}
+
+
+def causes_label(causes: Sequence[str], separator: str = " + ") -> BilingualText:
+    """The label of a contributor."""
+    pairs = [_LABELS[each] for each in causes] or [("no write quorum", "同期先不足")]
+    return BilingualText(*map(separator.join, zip(*pairs, strict=True)))
+
+
+def input_label(key: str) -> BilingualText:
+    """The label of an input such as `node.per_year`."""
+    parts = [key.removesuffix("_s")] if key.startswith("failover.") else key.split(".")
+    return causes_label(parts, ": ")
+
+
+def format_duration(seconds: float) -> str:
+    """Three significant digits in the largest fitting unit."""
+    for unit, size in (("d", 86_400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * size:
+            return f"{seconds / size:.3g} {unit}"
+    return "<0.01 s" if 0 < seconds < 0.01 else f"{round(seconds, 2):.3g} s"
+
+
+def format_count(count: float) -> str:
+    """An expected number of events, which is shown as 0 only if it is 0."""
+    return "<0.1" if 0 < count < 0.1 else f"{count:,.{1 if 0 < count < 10 else 0}f}"
+
+
+def format_availability(share: float) -> str:
+    """A percentage, rounded down so that it never claims another nine."""
+    return f"{int(share * 1e7) / 1e5:.5f}%"
+
+
+def format_input(key: str, value: float) -> str:
+    """An input's value, with its unit if it is a duration."""
+    return f"{value:,g}" if "per_" in key else format_duration(value)

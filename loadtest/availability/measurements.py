@@ -1,0 +1,49 @@
+"""Failover times measured by `kessai review`, stored with the topologies that they belong to."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from deploy.inputs import files
+from deploy.topology import Topology
+
+FILE_NAME: Final = "measurements.json"
+SHIPPED: Final = Path(__file__).with_name(FILE_NAME)
+
+
+class Measurement(msgspec.Struct, frozen=True):
+    """The downtime of one kind of failover in each run, and a link to the evidence."""
+
+    downtime_s: tuple[Annotated[float, msgspec.Meta(ge=0)], ...]
+    source: str = ""
+
+
+class MeasuredTopology(msgspec.Struct, frozen=True):
+    """A topology's measurements, by the keys of `[failover]` without `_s`."""
+
+    name: str
+    topology: Topology
+    measured: dict[str, Measurement]
+
+
+class _File(msgspec.Struct):
+    format: Literal[1]
+    topologies: Annotated[list[MeasuredTopology], msgspec.Meta(min_length=1)]
+
+
+def save_measurements(path: Path, topologies: Iterable[MeasuredTopology]) -> None:
+    """Write a file for `load_measurements`."""
+    path.write_bytes(msgspec.json.encode(_File(1, list(topologies))) + b"\n")
+
+
+def load_measurements(path: Path) -> list[MeasuredTopology]:
+    """Read a measurements file, or the one in a review's directory. Raises `InputError`."""
+    if path.is_dir():
+        path /= FILE_NAME
+    text = files.read_text(path)
+    with files.naming(f"{path}: not the measurements of a review"):
+        return msgspec.json.decode(text, type=_File).topologies

@@ -1,0 +1,40 @@
+"""Renders estimates as a section of the review page."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import jinja2
+from markupsafe import Markup
+
+from loadtest.availability import labels
+from loadtest.availability.assumptions import Assumptions
+from loadtest.availability.estimate import Estimate
+from loadtest.reports.page import both
+from loadtest.reports.words import BilingualText
+
+
+def html_section(estimates: Sequence[Estimate], assumptions: Assumptions) -> Markup:
+    """A `<section id="availability">` for a page that has the report's style sheet."""
+    environment = jinja2.Environment(
+        loader=jinja2.FileSystemLoader(Path(__file__).parent),
+        autoescape=True,
+        trim_blocks=True,
+        undefined=jinja2.StrictUndefined,
+    )
+    environment.filters.update(
+        duration=labels.format_duration,
+        expected=labels.format_count,
+        percent=labels.format_availability,
+        causes=lambda causes: both(labels.causes_label(causes)),
+        input=lambda key: both(labels.input_label(key)),
+    )
+    return Markup(
+        environment.get_template("section.html").render(
+            estimates=estimates,
+            inputs=assumptions.inputs(),
+            value=labels.format_input,
+            t=lambda en, ja: both(BilingualText(en, ja)),
+        )
+    )

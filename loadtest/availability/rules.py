@@ -1,0 +1,162 @@
+"""How a cluster reacts to a failure or repair, without the time that the reaction takes."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Container, Mapping
+from contextlib import suppress
+
+from coordinator import configuration as quorums
+from coordinator.configuration import Configuration, ReplicaId
+from coordinator.monitor.settings import Mode
+from deploy.topology import Topology
+from loadtest.availability.state import Connectivity, Fault, Server, State
+from node.replication.membership import admitting, evicting
+
+
+class Rules(ABC):
+    """An engine's failover behaviour."""
+
+    def __init__(self, topology: Topology) -> None:
+        self.topology = topology
+
+    def healthy(self) -> State:
+        """The state in which nothing has failed."""
+        topology = self.topology
+        etcd = {member.name for member in topology.etcd}
+        shared = {
+            name for host in topology.hosts if etcd & set(host.programs) for name in host.programs
+        }
+        servers = (Server(topology.site_of(n.name), n.name in shared) for n in topology.nodes)
+        return self.react(State(topology.active_site, tuple(sorted(servers))))
+
+    def standby(self, state: State) -> str:
+        """The site that is not active; empty if there is only one."""
+        return next((site.name for site in self.topology.sites if site.name != state.active), "")
+
+    def react(self, state: State) -> State:
+        """The state once elections, evictions and automatic failover have finished."""
+        network = Connectivity(self.topology, state)
+        servers = tuple(
+            each._replace(leader=False) if each.site in network.unpowered else each
+            for each in state.servers
+        )
+        state = self._recover(state._replace(servers=servers, serving=False), network)
+        return self._finish(state, network)
+
+    def switch(self, state: State, *, force: bool = False) -> State | None:
+        """The state after an operator activates the standby; None unless it then serves."""
+        network = Connectivity(self.topology, state)
+        switched = self._switch(state, network, force) if self.standby(state) else None
+        return self._finish(switched, network) if switched and switched.serving else None
+
+    @abstractmethod
+    def _recover(self, state: State, network: Connectivity) -> State:
+        """Apply the automatic reactions. Servers keep their positions."""
+
+    @abstractmethod
+    def _switch(self, state: State, network: Connectivity, force: bool) -> State | None:
+        """Move the leader to the standby site, with `force` even if that loses payments."""
+
+    def _finish(self, state: State, network: Connectivity) -> State:
+        stale = self._standby_outage(state, network) if state.serving else state.stale
+        return state._replace(servers=tuple(sorted(state.servers)), stale=stale)
+
+    def _standby_outage(self, state: State, network: Connectivity) -> str:
+        """The kind of fault that keeps payments from the standby site, or ""."""
+        standby = self.standby(state)
+        reached = (state.servers[index].site for index in network.visible(state.active))
+        if not standby or standby in reached:
+            return ""
+        for kind in ("disaster", "standby_maintenance", "site"):
+            if Fault(kind, standby) in state.faults:
+                return kind
+        if not network.connected(state.active, standby):
+            return "switch" if standby in network.isolated else "link"
+        return min(each.down for each in state.servers if each.site == standby)
+
+
+def _leader(state: State) -> int | None:
+    return next((index for index, each in enumerate(state.servers) if each.leader), None)
+
+
+def _with_roles(state: State, leader: int, in_sync: Container[int], serving: bool) -> State:
+    servers = tuple(
+        Server(each.site, each.hosts_etcd, each.down, index in in_sync, index == leader)
+        for index, each in enumerate(state.servers)
+    )
+    return state._replace(active=servers[leader].site, servers=servers, serving=serving)
+
+
+class QuorumLogRules(Rules):
+    """The embedded engine. Quorums, evictions and admissions are decided by the server's code."""
+
+    def __init__(self, topology: Topology) -> None:
+        super().__init__(topology)
+        self._ids = [ReplicaId(str(index), "disk") for index in range(len(topology.nodes))]
+
+    def _recover(self, state: State, network: Connectivity) -> State:
+        state = self._lead(state, network, self._configuration(state), _leader(state)) or state
+        if not state.serving and self._coordinators_agree(state, network):
+            switched = self._switch(state, network, force=False)
+            if switched and switched.serving:
+                return switched
+        return state
+
+    def _coordinators_agree(self, state: State, network: Connectivity) -> bool:
+        topology, standby = self.topology, self.standby(state)
+        if not standby or topology.switching.mode is not Mode.AUTOMATIC:
+            return False
+        places = {each.place for each in topology.coordinators}
+        votes = sum(network.can_vote(place, standby) for place in places)
+        return votes >= quorums.majority(len(topology.sites) + 1)
+
+    def _switch(self, state: State, network: Connectivity, force: bool) -> State | None:
+        current, to = self._configuration(state), self.standby(state)
+        with suppress(quorums.SwitchRefused):
+            if not force:
+                return self._lead(state, network, quorums.plan(current, to), None)
+            survivors = {self._ids[i] for i in network.visible(to) if state.servers[i].site == to}
+            return self._lead(state, network, quorums.plan_with_loss(current, to, survivors), None)
+        return None
+
+    def _configuration(self, state: State) -> Configuration:
+        in_sync = {
+            site.name: frozenset(
+                replica
+                for replica, each in zip(self._ids, state.servers, strict=True)
+                if each.in_sync and each.site == site.name
+            )
+            for site in self.topology.sites
+        }
+        return Configuration("model", state.active, in_sync, self.topology.copies_min)
+
+    def _lead(
+        self, state: State, network: Connectivity, current: Configuration, leader: int | None
+    ) -> State | None:
+        """Elect a leader if needed (T4), which then maintains the in-sync sets (S6)."""
+        site = current.active_site
+        live = {self._ids[index]: state.servers[index].site for index in network.visible(site)}
+        has_etcd = network.has_etcd(site)
+        if leader is None:
+            if not (has_etcd and quorums.is_takeover_quorum(current, site, live)):
+                return None
+            leader = max(map(self._ids.index, current.active_set & live.keys()))
+        while has_etcd and (changed := self._next_change(current, live)):
+            current = changed
+        serving = quorums.is_write_quorum(current, live) and current.copies() >= current.copies_min
+        return _with_roles(state, leader, set(map(self._ids.index, current.members)), serving)
+
+    def _next_change(
+        self, current: Configuration, live: Mapping[ReplicaId, str]
+    ) -> Configuration | None:
+        members = current.members
+        batched = {
+            replica
+            for replica, site in live.items()
+            if site != current.active_site and self.topology.site(site).batch_every_ms
+        }
+        changes = [evicting(current, members - live.keys()) or evicting(current, batched)]
+        for replica in sorted(live.keys() - batched - members):
+            changes.append(admitting(current, live[replica], replica))
+        return next((c for c in changes if c and quorums.is_write_quorum(c, live)), None)

@@ -1,0 +1,112 @@
+"""A cluster's state in the availability model, and what can reach what in that state."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from coordinator.configuration import majority
+from deploy.topology import Topology
+
+
+class Fault(NamedTuple):
+    """A failed component. `kind` is a table of the assumptions; `place` is a failure domain."""
+
+    kind: str
+    place: str = ""
+
+
+class Server(NamedTuple):
+    """A settlement server. It has no name, so that symmetric states are equal."""
+
+    site: str
+    hosts_etcd: bool = False
+    down: str = ""  # "node" or "maintenance"
+    in_sync: bool = True
+    leader: bool = False
+
+
+class State(NamedTuple):
+    """The servers and the other failed components, both sorted.
+
+    `stale` is the kind of fault that kept the standby from receiving the latest payments.
+    """
+
+    active: str
+    servers: tuple[Server, ...]
+    faults: tuple[Fault, ...] = ()
+    serving: bool = False
+    stale: str = ""
+
+    def all_faults(self) -> tuple[Fault, ...]:
+        """`faults` and one for each server that is down, sorted."""
+        down = (Fault(each.down, each.site) for each in self.servers if each.down)
+        return tuple(sorted((*self.faults, *down)))
+
+    def with_fault(self, fault: Fault) -> State:
+        """This state after a component other than a server has failed."""
+        return self._replace(faults=tuple(sorted((*self.faults, fault))))
+
+    def without_fault(self, fault: Fault) -> State:
+        """This state after one such component has been repaired."""
+        index = self.faults.index(fault)
+        return self._replace(faults=self.faults[:index] + self.faults[index + 1 :])
+
+    def with_down(self, chosen: Iterable[Server], down: str) -> State:
+        """This state after the chosen servers have gone down, or come back if `down` is empty."""
+        servers = list(self.servers)
+        for each in chosen:
+            servers[servers.index(each)] = each._replace(down=down, leader=False)
+        return self._replace(servers=tuple(sorted(servers)))
+
+
+class Connectivity:
+    """Which failure domains are powered and connected under a state's faults."""
+
+    def __init__(self, topology: Topology, state: State) -> None:
+        faults = state.faults
+        self.unpowered = {
+            each.place
+            for each in faults
+            if each.kind in ("site", "disaster", "standby_maintenance")
+        }
+        self.isolated = {
+            site.name
+            for site in topology.sites
+            if faults.count(Fault("switch", site.name)) >= site.switches
+        }
+        self._offline = self.unpowered | self.isolated
+        self._cut = {site.name for site in topology.sites} if Fault("link") in faults else set()
+        self._servers = state.servers
+        self._etcd_quorum = majority(len(topology.etcd))
+        self._etcd_up = Counter(member.place for member in topology.etcd)
+        self._etcd_up.subtract(each.place for each in faults if each.kind == "etcd")
+        self._etcd_up.subtract(each.site for each in state.servers if each.down and each.hosts_etcd)
+
+    def connected(self, one: str, other: str) -> bool:
+        """Whether two failure domains can communicate."""
+        pair = {one, other}
+        return self._offline.isdisjoint(pair) and (one == other or pair != self._cut)
+
+    def visible(self, place: str) -> list[int]:
+        """The indexes of the running servers that `place` can reach."""
+        return [
+            index
+            for index, each in enumerate(self._servers)
+            if not each.down and self.connected(place, each.site)
+        ]
+
+    def has_etcd(self, place: str) -> bool:
+        """Whether `place` reaches an etcd member that reaches a majority."""
+        return any(
+            sum(count for other, count in self._etcd_up.items() if self.connected(member, other))
+            >= self._etcd_quorum
+            for member, up in self._etcd_up.items()
+            if up and self.connected(place, member)
+        )
+
+    def can_vote(self, place: str, standby: str) -> bool:
+        """Whether the coordinator at `place`, on its etcd member's host, can vote for failover."""
+        running = self._etcd_up.get(place, 1) > 0
+        return running and self.connected(place, standby) and self.has_etcd(place)

@@ -1,0 +1,125 @@
+"""The events that change a state: failures, maintenance, repairs and manual failover."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import combinations
+from math import comb
+from typing import Final, NamedTuple
+
+from deploy.topology import Topology
+from loadtest.availability.rules import Rules
+from loadtest.availability.state import Connectivity, Fault, Server, State
+
+PLANNED: Final = ("maintenance", "standby_maintenance", "planned_stop")
+
+
+class Failure(NamedTuple):
+    """An event at `weight` times the rate of its kind. `after` is before the cluster reacts."""
+
+    kind: str
+    weight: float
+    after: State
+    place: str = ""
+    servers: tuple[Server, ...] = ()
+
+
+class Transition(NamedTuple):
+    """An edge of the Markov chain, at `weight` times the rate that the input `driver` gives.
+
+    `pause` is the kind of failover that it causes. A forced failover loses the payments of `lag_s`
+    seconds, plus those of the `duration_s` in the assumptions' table `stale`.
+    """
+
+    target: State
+    driver: str
+    weight: float = 1.0
+    pause: str = ""
+    lag_s: float = 0.0
+    stale: str = ""
+
+
+def failures(topology: Topology, state: State) -> Iterator[Failure]:
+    """Everything that can fail, or go into maintenance, next."""
+    healthy = not state.all_faults()
+    for site in topology.sites:
+        up = [each for each in state.servers if each.site == site.name and not each.down]
+        for server, count in Counter(up).items():
+            for kind in ("node", "maintenance") if healthy else ("node",):
+                yield Failure(kind, count, state.with_down([server], kind), site.name, (server,))
+        if size := min(2, len(up)):
+            for group, count in Counter(combinations(up, size)).items():
+                share = count / comb(len(up), size)
+                yield Failure("rack", share, state.with_down(group, "node"), site.name, group)
+    for fault, installed in _components(topology, state).items():
+        working = installed - state.faults.count(fault)
+        if working > 0 and (healthy or fault.kind not in PLANNED):
+            yield Failure(fault.kind, working, state.with_fault(fault), fault.place)
+
+
+def _components(topology: Topology, state: State) -> Counter[Fault]:
+    found = Counter(Fault("etcd", member.place) for member in topology.etcd)
+    found.subtract(Fault("etcd", each.site) for each in state.servers if each.hosts_etcd)
+    found[Fault("software")] = found[Fault("planned_stop")] = 1
+    for site in topology.sites:
+        found[Fault("switch", site.name)] = site.switches
+        found[Fault("site", site.name)] = found[Fault("disaster", site.name)] = 1
+        if site.name != state.active:
+            found[Fault("link")] = found[Fault("standby_maintenance", site.name)] = 1
+    return found
+
+
+def fail(rules: Rules, state: State, failure: Failure) -> Transition:
+    """The transition that `failure` causes."""
+    target = rules.react(failure.after)
+    pause = _pause(state, failure, target) if target.serving else ""
+    stale = "backup" if failure.kind == "disaster" and not rules.standby(state) else ""
+    return Transition(target, f"{failure.kind}.per_year", failure.weight, pause, stale=stale)
+
+
+def _pause(before: State, failure: Failure, after: State) -> str:
+    if after.active != before.active:
+        return "site"
+    if any(each.leader for each in failure.servers):
+        return "handover" if failure.kind in PLANNED else "leader"
+    if any(each.in_sync for each in failure.servers):
+        return "follower"
+    if sum(each.in_sync for each in after.servers) < sum(each.in_sync for each in before.servers):
+        return "standby"
+    return "switch" if (failure.kind, failure.place) == ("switch", after.active) else ""
+
+
+def recoveries(rules: Rules, state: State) -> Iterator[Transition]:
+    """Each repair that is in progress, and the operator's failover if there is an outage."""
+    for server, count in Counter(each for each in state.servers if each.down).items():
+        yield _repair(rules, state.with_down([server], ""), server.down, count)
+    for fault, count in Counter(state.faults).items():
+        yield _repair(rules, state.without_fault(fault), fault.kind, count)
+    if not state.serving and (failover := _manual_failover(rules, state)):
+        yield failover
+
+
+def _repair(rules: Rules, repaired: State, kind: str, count: int) -> Transition:
+    """Operators fail back as soon as the primary site is healthy and in sync."""
+    target, primary = rules.react(repaired), rules.topology.active_site
+    due = target.active != primary and all(each.place != primary for each in target.all_faults())
+    if due and target.serving and (back := rules.switch(target)):
+        return Transition(back, f"{kind}.duration_s", count, "handover")
+    return Transition(target, f"{kind}.duration_s", count)
+
+
+def _manual_failover(rules: Rules, state: State) -> Transition | None:
+    """Operators give up one replication batch to end an outage, and more only after a disaster."""
+    topology, standby = rules.topology, rules.standby(state)
+    network = Connectivity(topology, state)
+    network_failure = state.active in network.isolated - network.unpowered
+    if not standby or (network_failure and not topology.operators.network_failures):
+        return None
+    if target := rules.switch(state):
+        return Transition(target, "operator.response_s")
+    lag_s = topology.site(standby).batch_every_ms / 1000 / 2
+    acceptable = (lag_s and not state.stale) or Fault("disaster", state.active) in state.faults
+    if acceptable and (target := rules.switch(state, force=True)):
+        return Transition(target, "operator.response_s", lag_s=lag_s, stale=state.stale)
+    return None

@@ -1,0 +1,115 @@
+"""`kessai availability`: yearly downtime from assumptions and stored drill results."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+import msgspec
+
+from deploy.cli.errors import CannotRunError
+from deploy.cli.extras import require
+from deploy.cli.json_output import json_option, print_result
+from deploy.inputs.values import InputError
+from deploy.topology import TopologyError, find
+from loadtest.availability import labels
+from loadtest.availability.assumptions import DEFAULTS, load_assumptions
+from loadtest.availability.labels import format_duration
+from loadtest.availability.measurements import SHIPPED, MeasuredTopology, load_measurements
+
+if TYPE_CHECKING:
+    from loadtest.availability.estimate import Estimate
+
+_ROWS: Final = 4
+_BAR_WIDTH: Final = 12
+
+
+@click.command()
+@click.argument("file", required=False, type=click.Path(path_type=Path))
+@click.option(
+    "--topology",
+    "-t",
+    "names",
+    multiple=True,
+    metavar="NAME",
+    help="A topology of the review, a built-in one or a file. Repeatable. Default: the review's.",
+)
+@click.option(
+    "--results",
+    type=click.Path(path_type=Path),
+    default=SHIPPED,
+    help="The directory of a `kessai review`. Default: the published review's measurements.",
+)
+@click.option("--template", is_flag=True, help="Print the built-in assumptions, to edit as FILE.")
+@json_option
+def availability(
+    file: Path | None, names: tuple[str, ...], results: Path, template: bool, as_json: bool
+) -> None:
+    """Estimate yearly downtime and lost payments for each topology.
+
+    FILE holds your failure rates, repair times and maintenance (docs/availability.md). Nothing is
+    started: failover times come from a stored review.
+    """
+    if template:
+        click.echo(DEFAULTS.read_text(encoding="utf-8"), nl=False)
+        return
+    require("review")
+    from loadtest.availability.estimate import estimate
+
+    try:
+        assumptions, stored = load_assumptions(file), load_measurements(results)
+        chosen = [_select(name, stored) for name in names] or stored
+    except (InputError, TopologyError) as problem:
+        raise CannotRunError(str(problem)) from problem
+    estimates = [estimate(each.name, each.topology, assumptions, each.measured) for each in chosen]
+    print_result(
+        as_json,
+        {"format": 1, "estimates": estimates},
+        *(line for each in estimates for line in _describe(each)),
+        f"Failure rates: {file or 'illustrative built-in assumptions (see --template)'}.",
+        f"Failover times: {'the published review' if results == SHIPPED else results}.",
+    )
+
+
+def _select(name: str, stored: Sequence[MeasuredTopology]) -> MeasuredTopology:
+    """A topology that the review did not run gets no measurements."""
+    for each in stored:
+        if each.name == name:
+            return each
+    topology = find(name)
+    for each in stored:
+        if each.topology == topology:
+            return msgspec.structs.replace(each, name=name)
+    return MeasuredTopology(name, topology, {})
+
+
+def _describe(found: Estimate) -> Iterator[str]:
+    yield (
+        f"{found.name}: {format_duration(found.downtime_s)} downtime per year "
+        f"({labels.format_availability(found.availability)}), "
+        f"{labels.format_count(found.lost_payments)} lost payments per year"
+    )
+    if found.planned_stop_s:
+        yield f"  {format_duration(found.downtime_s - found.planned_stop_s)} without planned stops"
+    if found.reduced_service_s:
+        yield f"  plus {format_duration(found.reduced_service_s)} with only some services"
+    if found.omitted_s > found.downtime_s / 20:
+        yield f"  warning: {format_duration(found.omitted_s)} in states that are not modelled"
+    failovers = [each for key, each in found.inputs.items() if key.startswith("failover.")]
+    yield f"  {sum(e.measured for e in failovers)} of {len(failovers)} failover times are measured"
+    yield "  largest contributors:"
+    for each in found.contributors[:_ROWS]:
+        yield f"    {format_duration(each.downtime_s):>9}  {labels.causes_label(each.causes).en}"
+    yield "  downtime with an input halved and doubled:"
+    swings = [abs(row.doubled_s - row.halved_s) for row in found.sensitivity[:_ROWS]]
+    for row, swing in zip(found.sensitivity, swings, strict=False):
+        bar, used = "#" * max(1, round(_BAR_WIDTH * swing / swings[0])), found.inputs[row.input]
+        yield (
+            f"    {format_duration(row.halved_s):>9}  {bar:<{_BAR_WIDTH}}  "
+            f"{format_duration(row.doubled_s):>9}  {row.input} = "
+            f"{labels.format_input(row.input, used.value)} "
+            f"({'measured' if used.measured else 'assumed'})"
+        )
+    yield ""

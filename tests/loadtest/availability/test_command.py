@@ -1,0 +1,59 @@
+import json
+
+import pytest
+from click.testing import CliRunner
+
+from deploy.topology import find
+from loadtest.availability.measurements import MeasuredTopology, Measurement, save_measurements
+from loadtest.cli.availability import availability
+
+
+def run(*arguments):
+    return CliRunner().invoke(availability, list(map(str, arguments)), catch_exceptions=False)
+
+
+def inputs(*arguments):
+    return json.loads(run(*arguments, "--json").stdout)["estimates"][0]["inputs"]
+
+
+def test_only_values_from_a_measured_table_are_labelled_as_measured(tmp_path):
+    file = tmp_path / "ours.toml"
+    file.write_text('[node]\nduration_s = "２時間"\nmeasured = "障害記録"\n', encoding="cp932")
+    found = inputs(file, "-t", "one-site-3node")
+    assert found["node.duration_s"] == {"value": 7200, "measured": True, "source": "障害記録"}
+    assert not found["node.per_year"]["measured"]
+
+
+def test_the_template_gives_the_default_result(tmp_path):
+    (file := tmp_path / "ours.toml").write_text(run("--template").stdout)
+    assert inputs(file, "-t", "one-site-3node") == inputs("-t", "one-site-3node")
+
+
+def test_a_review_supplies_the_topologies_and_failover_times(tmp_path):
+    stored = MeasuredTopology("mine", find("one-site-3node"), {"leader": Measurement((7,))})
+    save_measurements(tmp_path / "measurements.json", [stored])
+    assert inputs("--results", tmp_path)["failover.leader_s"]["value"] == 7
+    assert "1 of 6 failover times" in run("--results", tmp_path, "-t", "one-site-3node").stdout
+    assert "0 of 6 failover times" in run("--results", tmp_path, "-t", "legacy-2node").stdout
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("[nodes]\nper_year = 1", "did you mean 'node'"),
+        ("[node]\nper_year = -1", "node.per_year: expected at least 0"),
+        ("[site]\nduration_s = 0", "site.duration_s: expected at least 1"),
+        ("node = 3", "node: expected a table"),
+    ],
+)
+def test_a_bad_assumption_is_named(tmp_path, text, message):
+    (file := tmp_path / "ours.toml").write_text(text)
+    result = run(file)
+    assert result.exit_code == 2
+    assert message in result.stderr
+
+
+@pytest.mark.parametrize("text", ["", '{"format": 1, "topologies": []}', '{"format": 2}'])
+def test_results_without_measurements_are_refused(tmp_path, text):
+    (tmp_path / "measurements.json").write_text(text)
+    assert "not the measurements of a review" in run("--results", tmp_path).stderr

@@ -1,0 +1,126 @@
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from deploy.topology import find
+from deploy.topology.hosts import Host
+from loadtest.availability import chain
+from loadtest.availability.assumptions import YEAR_S, load_assumptions
+from loadtest.availability.estimate import Model, estimate
+from loadtest.availability.measurements import Measurement
+from loadtest.availability.page import html_section
+from loadtest.availability.rules import QuorumLogRules
+from tests.loadtest.availability.topologies import sized
+
+DEFAULTS = load_assumptions()
+HOUR = 3600
+seeded = settings(derandomize=True, max_examples=15)
+rates, repairs = st.floats(2, 500), st.floats(4 * HOUR, 500 * HOUR)
+
+
+def only(**given):
+    """Inputs under which nothing fails or pauses, except as given (`node__per_year=2`)."""
+    quiet = {
+        key: 0 if "per_year" in key or "failover" in key else each.value
+        for key, each in DEFAULTS.inputs().items()
+    }
+    return quiet | {key.replace("__", "."): value for key, value in given.items()}
+
+
+def downtime_s(topology, values, rules=QuorumLogRules):
+    return Model(rules(topology), values).downtime_s(values)
+
+
+def server_failures(per_year, repair_s):
+    """The inputs, and one server's unavailability."""
+    odds = per_year * repair_s / YEAR_S
+    return only(node__per_year=per_year, node__duration_s=repair_s), odds / (1 + odds)
+
+
+@seeded
+@given(rates, repairs)
+def test_three_nodes_match_the_closed_form_for_2_of_3(per_year, repair_s):
+    values, q = server_failures(per_year, repair_s)
+    found = downtime_s(find("one-site-3node"), values) / YEAR_S
+    assert found == pytest.approx(3 * q**2 - 2 * q**3, rel=1e-6)
+
+
+class AnyServerWillDo(QuorumLogRules):
+    def _recover(self, state, network):
+        return state._replace(serving=bool(network.visible(state.active)))
+
+
+@seeded
+@given(rates, repairs)
+def test_two_nodes_match_the_closed_forms_for_1_of_2(per_year, repair_s):
+    values, q = server_failures(per_year, repair_s)
+    pair = sized("one-site-3node", 2, copies_min=1)
+    assert downtime_s(pair, values, AnyServerWillDo) / YEAR_S == pytest.approx(q**2, rel=1e-6)
+    # With the real rules, the server that failed first is stale and must wait for the other.
+    assert downtime_s(pair, values) / YEAR_S == pytest.approx(2 * q**2 - q**3, rel=1e-6)
+
+
+def test_the_dense_solution_equals_the_iterative_one(monkeypatch):
+    values = only(node__per_year=50, link__per_year=20)
+    iterative = downtime_s(sized("renewed-3node", 2), values)
+    monkeypatch.setattr(chain, "_MAX_ITERATIONS", 0)
+    assert 0 < iterative == pytest.approx(downtime_s(sized("renewed-3node", 2), values))
+
+
+def test_omitted_states_account_for_the_truncation_error(monkeypatch):
+    values, q = server_failures(2, 4 * HOUR)
+    monkeypatch.setattr(chain, "_NEGLIGIBLE", 1e-4)
+    model = Model(QuorumLogRules(find("one-site-3node")), values)
+    assert model.downtime_s(values) == 0
+    assert 3 * q**2 <= model.chain.omitted(model.chain.solve(values)[0]) <= 7 * q**2
+
+
+def test_without_failures_there_is_no_downtime():
+    assert downtime_s(find("renewed-3node"), only()) == 0
+
+
+def test_a_manual_failover_races_the_repair_and_loses_half_a_batch():
+    values = only(site__per_year=0.01, site__duration_s=3 * HOUR, operator__response_s=HOUR)
+    model = Model(QuorumLogRules(find("legacy-2node")), values)
+    shares, counts = model.chain.solve(values)
+    failovers = 0.01 * 3 / 4
+    assert model.downtime_s(values) == pytest.approx(failovers * HOUR, rel=1e-3)
+    assert model.lost_payments(counts, values) == pytest.approx(failovers * 2.5 * 150, rel=1e-3)
+    assert model.reduced_service_s(shares) == pytest.approx(failovers * 3 * HOUR, rel=1e-3)
+
+
+def test_a_synchronous_standby_loses_payments_only_to_a_disaster_while_it_is_out_of_sync():
+    def lost(**given):
+        model = Model(QuorumLogRules(find("renewed-3node")), values := only(**given))
+        return model.lost_payments(model.chain.solve(values)[1], values)
+
+    assert lost(site__per_year=1, link__per_year=1) == 0
+    assert lost(disaster__per_year=1e-4) == 0
+    expected = 1e-4 * (4 * HOUR / YEAR_S) * 4 * HOUR * 150
+    assert lost(disaster__per_year=1e-4, link__per_year=1) == pytest.approx(expected, rel=0.01)
+
+
+def test_an_etcd_member_fails_with_the_node_on_its_host():
+    apart, values = find("renewed-3node"), only(node__per_year=2, site__per_year=1)
+    shared = replace(apart, hosts=(Host(name="h", ssh="h", programs=("b1", "e2")),))
+    # Site a cannot fail over while b1 is down, until the first of two repairs.
+    blocked_s = server_failures(2, 4 * HOUR)[1] * 2 * HOUR
+    assert downtime_s(shared, values) - downtime_s(apart, values) >= blocked_s
+
+
+def test_measured_times_replace_assumed_ones_and_contributors_add_up():
+    measured = {"leader": Measurement((10, 30), "runs/1.html"), "site": Measurement(())}
+    found = estimate("<x>", find("one-site-3node"), DEFAULTS, measured)
+    by_cause = {each.causes: each.downtime_s for each in found.contributors}
+    assert by_cause["failover.leader",] == pytest.approx(2 * 20, rel=0.01)
+    assert ("node", "node") in by_cause
+    assert ("node",) not in by_cause
+    assert sum(by_cause.values()) == pytest.approx(found.downtime_s)
+    assert [key for key, each in found.inputs.items() if each.measured] == ["failover.leader_s"]
+    assert found.lost_payments == pytest.approx(0.002 * 10 * 150, rel=0.01)
+    swing = next(each for each in found.sensitivity if each.input == "failover.leader_s")
+    assert swing.doubled_s - swing.halved_s == pytest.approx(60, rel=0.01)
+    page = html_section([found], DEFAULTS)
+    assert 'href="runs/1.html"' in page
+    assert "<x>" not in page
