@@ -195,6 +195,12 @@ SECTIONS: Final = {
             "2 つの構成を同じ訓練で比較します。",
         ),
         Entry(
+            "availability",
+            "loadtest.cli.availability",
+            "Estimate yearly downtime and lost payments.",
+            "年間の停止時間と消失件数を推定します。",
+        ),
+        Entry(
             "report",
             "loadtest.cli.report",
             "Write an HTML report from drill evidence.",

@@ -16,12 +16,14 @@ from deploy.inputs.files import read_toml
 from deploy.inputs.values import InputError
 from deploy.local.open import choose
 from deploy.operations import service_windows
+from loadtest.availability import assumptions
 from loadtest.drills import drill
 
 _IDENTIFYING_KEYS: Final = {
     "drill": {"method", "steps", "title", "title_ja"},
     "windows": {"window"},
-    "topology": {"cluster", "sites", "etcd"},
+    "topology": {"cluster", "sites"},
+    "assumptions": set(assumptions.TABLES),
 }
 
 
@@ -63,6 +65,8 @@ def _detect_kind(file: Path) -> str:
 def _check(file: Path, kind: str) -> None:
     if kind == "topology":
         topology.load(file)
+    elif kind == "assumptions":
+        assumptions.load_assumptions(file)
     elif kind == "windows":
         service_windows.read(file, revision=1)
     else:
