@@ -15,6 +15,9 @@ from kessai_wire import control_pb2, control_pb2_grpc
 from kessai_wire.control_pb2 import FenceReply, MoveReply
 from node.ledger.tables import Table
 
+WRITER: Final = "writer"
+"""The role of every node of the PostgreSQL engine."""
+
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
@@ -73,6 +76,11 @@ class NodeStatus:
     ca_expires_ms: int = 0
     expiring_clients: int = 0
     first_expiring_client: str = ""
+    engine: str = ""
+    database_primary: str = ""
+    database_standbys: tuple[str, ...] = ()
+    schema_version: int = 0
+    index_used: float = 0.0
 
     @property
     def replica(self) -> str:
@@ -320,8 +328,12 @@ class StatusPoll:
 
 
 def leader_of(statuses: Mapping[str, NodeStatus | None]) -> NodeStatus | None:
-    """The serving leader; if several claim to be, the one with the highest epoch."""
-    found = [each for each in statuses.values() if each and each.role == "leader" and each.serving]
+    """The serving leader; if several claim to be, the one with the highest epoch.
+
+    With the PostgreSQL engine, the first serving node: each can do whatever a leader does.
+    """
+    serving = [each for each in statuses.values() if each and each.serving]
+    found = [each for each in serving if each.role in ("leader", WRITER)]
     return max(found, key=lambda status: status.epoch, default=None)
 
 

@@ -14,11 +14,13 @@ import msgspec
 from coordinator.addresses import join_address, split_address
 from coordinator.monitor.settings import CoordinatorSettings, MonitoredNode, Switching
 from coordinator.settings import WILDCARDS, path_addresses
-from coordinator.tls import Credentials, Role, credentials
+from coordinator.tls import CLUSTER_CA, Credentials, Role, credentials
 from deploy.inputs import schema
 from deploy.topology.hosts import Host
+from deploy.topology.postgres import LOCAL_ROLE, DatabaseServer, Patroni, Postgres, format_dsn
 from deploy.topology.values import TLS_OFF, Address, IpAddress, Name, Tls, is_host_name
 from node.settings import Gateway, Limits, Peer, Settings, Timings
+from node.settings import Postgres as PostgresSettings
 
 REPLICATION_ABOVE: Final = 400
 
@@ -138,7 +140,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     a local cluster generates its own certificates.
     """
 
-    OMIT_IF_DEFAULT: ClassVar = ("hosts", "ssh_config")
+    OMIT_IF_DEFAULT: ClassVar = ("postgres", "hosts", "ssh_config")
 
     cluster: Name
     active_site: Name
@@ -154,6 +156,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     tls: Tls = ""
     hosts: tuple[Host, ...] = ()
     ssh_config: str = ""
+    postgres: Postgres | None = None
 
     @property
     def programs(self) -> tuple[str, ...]:
@@ -188,6 +191,44 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """The control API endpoint of each node, by name, with operator credentials."""
         tls = self.credentials()
         return {node.name: Endpoint(node.peers, tls) for node in self.nodes}
+
+    @property
+    def patroni(self) -> Patroni | None:
+        """Patroni's settings, if Kessai runs the database itself."""
+        return self.postgres.patroni if self.postgres and not self.postgres.dsn else None
+
+    @property
+    def database_servers(self) -> tuple[DatabaseServer, ...]:
+        """The servers of the local Patroni cluster, if there is one."""
+        nodes = self.nodes if self.patroni else ()
+        return tuple(DatabaseServer.beside(node.name, node.peers) for node in nodes)
+
+    @property
+    def database_dsn(self) -> str:
+        """The connection string of the ledger's database; empty with the embedded engine."""
+        if self.postgres is None:
+            return ""
+        return self.postgres.dsn or self.local_dsn(
+            *self.database_servers, target_session_attrs="read-write", load_balance_hosts="random"
+        )
+
+    def local_dsn(self, *servers: DatabaseServer, **options: str) -> str:
+        """A connection string for servers of the local Patroni cluster."""
+        assert self.patroni is not None
+        hosts, ports = zip(*(split_address(each.postgres) for each in servers), strict=True)
+        ca = Path(self.certificate(servers[0].name), CLUSTER_CA)
+        tls = {"sslmode": "verify-full", "sslrootcert": ca}
+        return format_dsn(
+            {
+                "host": ",".join(hosts),
+                "port": ",".join(map(str, ports)),
+                "dbname": LOCAL_ROLE,
+                "user": LOCAL_ROLE,
+                "passfile": self.patroni.passfile,
+                **(tls if self.secured else {"sslmode": "disable"}),
+                **options,
+            }
+        )
 
     def credentials(self, role: Role = Role.OPERATOR) -> Credentials | None:
         """The client credentials for `role`; None without TLS."""
@@ -270,6 +311,14 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             gateways=self.gateways,
             tls=self.certificate(node),
             listen=listen_host(own),
+            postgres=self._postgres_settings(),
+        )
+
+    def _postgres_settings(self) -> PostgresSettings | msgspec.UnsetType:
+        if (table := self.postgres) is None:
+            return msgspec.UNSET
+        return PostgresSettings(
+            self.database_dsn, table.durability, self.copies_min, table.timeout_ms
         )
 
     def coordinator_settings(self, name: str) -> CoordinatorSettings:
@@ -302,7 +351,14 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def with_certificates(topology: Topology, root: Path) -> Topology:
-    """Default the certificate directory to `root/certificates`, unless `tls` is set."""
+    """Default the certificate directory to `root/certificates`, unless `tls` is set.
+
+    The password file of a local database is always under `root`.
+    """
+    if topology.postgres and topology.patroni:
+        replace = msgspec.structs.replace
+        patroni = replace(topology.patroni, passfile=str(root.resolve() / "data" / ".pgpass"))
+        topology = replace(topology, postgres=replace(topology.postgres, patroni=patroni))
     if topology.tls:
         return topology
     return msgspec.structs.replace(topology, tls=str(root.resolve() / "certificates"))

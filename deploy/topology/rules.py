@@ -31,6 +31,7 @@ def broken(topology: Topology) -> Iterator[str]:
     yield from _addresses(topology)
     yield from _bound_ports(topology)
     yield from _standby(topology)
+    yield from _postgres(topology) if topology.postgres else _copies(topology)
     yield from _timings(topology)
 
 
@@ -185,6 +186,9 @@ def _standby(topology: Topology) -> Iterator[str]:
             yield f"batch_every_ms: expected none for {site.name!r}, the initial active site"
         if unknown := set(site.services) - Service.__members__.keys():
             yield f"services: expected some of {', '.join(Service.__members__)}, not {unknown}"
+
+
+def _copies(topology: Topology) -> Iterator[str]:
     synchronous = [site for site in topology.sites if not site.batch_every_ms]
     possible = sum(majority(len(site.nodes)) for site in synchronous)
     if not 1 <= topology.copies_min <= possible:
@@ -192,6 +196,30 @@ def _standby(topology: Topology) -> Iterator[str]:
             f"copies_min: expected 1 to {possible}, the sum of each site's majority "
             f"(without a site that replicates in batches), not {topology.copies_min}"
         )
+
+
+def _postgres(topology: Topology) -> Iterator[str]:
+    if topology.coordinators:
+        yield "expected no coordinators with [postgres]: the database handles failover"
+    if any(site.batch_every_ms or site.services for site in topology.sites):
+        yield "expected no batch_every_ms or services with [postgres]: every site is active"
+    if topology.copies_min < 1:
+        yield f"copies_min: expected at least 1, not {topology.copies_min}"
+    if topology.patroni is None:
+        return
+    if topology.hosts or not topology.etcd:
+        yield "postgres: expected a dsn: Kessai runs Patroni only locally, on its own etcd"
+    if topology.copies_min > len(topology.nodes):
+        yield f"copies_min: expected at most {len(topology.nodes)}, the number of database servers"
+    servers: tuple[Node | EtcdMember, ...] = (*topology.nodes, *topology.etcd)
+    taken = {address: label for each in servers for label, address in each.addresses()}
+    for label, address in (pair for s in topology.database_servers for pair in s.addresses()):
+        try:
+            split(address)
+        except ValueError as problem:
+            yield f"{label}: {problem}"
+        if taken.setdefault(address, label) != label:
+            yield f"{label}: {address} is already used for {taken[address]}"
 
 
 def _timings(topology: Topology) -> Iterator[str]:

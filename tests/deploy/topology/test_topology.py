@@ -300,6 +300,7 @@ def test_the_reference_page_has_every_key_with_its_default(mine):
         rows = dict(re.findall(r"^\| `(\w+)` \| (.*?) \|", section, re.MULTILINE))
         for field in struct.fields:
             inner = getattr(field.type, "item_type", field.type)
+            inner = getattr(inner, "types", [inner])[0]  # an optional table
             if isinstance(inner, msgspec.inspect.StructType):
                 check(inner, *path, field.name)
                 continue

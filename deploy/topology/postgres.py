@@ -1,0 +1,93 @@
+"""The `[postgres]` table of a topology, which selects the PostgreSQL engine (docs/engines.md)."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Annotated, ClassVar, Final, Literal
+from urllib.parse import unquote
+
+import msgspec
+
+from coordinator.addresses import join_address, split_address
+from coordinator.settings import Positive
+from deploy.inputs.values import InputError
+
+LOCAL_ROLE: Final = "kessai"
+"""The unprivileged role, and its database, in a local Patroni cluster."""
+
+_POSTGRES_ABOVE: Final = 500
+_PATRONI_ABOVE: Final = 600
+_PASSWORD: Final = re.compile(r"password\s*=|://[^/@]*:[^@]*@", re.IGNORECASE)
+_DSN: Final = 'a libpq connection string, such as "service=kessai" or "postgresql://host/kessai"'
+
+
+def _parse_dsn(text: str) -> str:
+    """Errors never quote the text, which may hold a password."""
+    dsn = text.strip()
+    if _PASSWORD.search(dsn) or "password=" in unquote(dsn):
+        raise InputError(
+            "must not contain a password, because topologies are copied into evidence; "
+            "use a password file (passfile=PATH) or a client certificate"
+        )
+    if "\0" in dsn or not re.match(r"postgres(ql)?://|[a-z_]+\s*=", dsn):
+        raise InputError(f"expected {_DSN}; omit the key for a local database")
+    return dsn
+
+
+class Patroni(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Settings of a local Patroni cluster. The default timings are the lowest that Patroni accepts.
+
+    `parameters` are PostgreSQL settings. `passfile` is set when the cluster's directory is known.
+    """
+
+    ttl_s: Annotated[int, msgspec.Meta(ge=20)] = 20
+    loop_wait_s: Positive = 1
+    retry_timeout_s: Annotated[int, msgspec.Meta(ge=3)] = 3
+    parameters: dict[str, str | int | float | bool] = {}
+    passfile: str = ""
+
+    def __post_init__(self) -> None:
+        if self.loop_wait_s + 2 * self.retry_timeout_s > self.ttl_s:
+            raise ValueError("expected ttl_s of at least loop_wait_s + 2 * retry_timeout_s")
+
+
+class Postgres(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The user's database or, without `dsn`, a Patroni cluster with a server beside each node.
+
+    `node.settings.Postgres` describes `durability` and `timeout_ms`.
+    """
+
+    OMIT_IF_DEFAULT: ClassVar = ("dsn", "patroni")
+
+    dsn: Annotated[str, msgspec.Meta(description=_DSN, extra={"parse": _parse_dsn})] = ""
+    durability: Literal["checked", "provider"] = "checked"
+    timeout_ms: Positive = 3000
+    patroni: Patroni = Patroni()
+
+
+@dataclass(frozen=True, slots=True)
+class DatabaseServer:
+    """The addresses of PostgreSQL and of Patroni's REST API on the host of the node `name`."""
+
+    name: str
+    postgres: str
+    api: str
+
+    @classmethod
+    def beside(cls, node: str, peers: str) -> DatabaseServer:
+        """Derives the ports from the node's `peers` address."""
+        host, port = split_address(peers)
+        above = (_POSTGRES_ABOVE, _PATRONI_ABOVE)
+        return cls(node, *(join_address(host, port + each) for each in above))
+
+    def addresses(self) -> tuple[tuple[str, str], ...]:
+        """(label, address) pairs, for validation messages."""
+        return (f"PostgreSQL of {self.name}", self.postgres), (f"Patroni of {self.name}", self.api)
+
+
+def format_dsn(options: Mapping[str, object]) -> str:
+    """A libpq connection string. Topologies must be readable without psycopg."""
+    escaped = {key: re.sub(r"(['\\])", r"\\\1", str(value)) for key, value in options.items()}
+    return " ".join(f"{key}='{value}'" for key, value in escaped.items())
