@@ -69,6 +69,7 @@ async def initialise(
 ) -> Configuration:
     """Create the initial configuration once all planned nodes are registered and empty.
 
+    Nodes may instead all have the same restored ledger, whose cluster id then replaces the plan's.
     An existing configuration is returned unchanged; its cluster id shows whether this plan created
     it. Raises `InitialiseError` for nodes that are not empty or still missing after `wait_ms`, or
     `EtcdRequestError` if etcd is unavailable.
@@ -107,11 +108,7 @@ def _configuration(plan: BootstrapPlan, nodes: Mapping[str, NodeRecord]) -> Conf
     """The first configuration. Raises `InitialiseError` unless every node fits and is empty."""
     sites = {site: [nodes[name] for name in names] for site, names in plan.sites.items()}
     planned = [node for there in sites.values() for node in there]
-    full = [f"{node.node} (last index {node.last_index})" for node in planned if node.last_index]
-    if full:
-        raise InitialiseError(
-            f"a new cluster needs empty nodes, but these have log entries: {', '.join(full)}"
-        )
+    cluster_id = _restored_cluster_id(planned) or plan.cluster_id
     for site, there in sites.items():
         for node in there:
             if node.site != site:
@@ -125,10 +122,28 @@ def _configuration(plan: BootstrapPlan, nodes: Mapping[str, NodeRecord]) -> Conf
     log_format = min(node.log_format for node in planned)
     try:
         return Configuration(
-            plan.cluster_id, plan.active_site, in_sync, plan.copies_min, log_format=log_format
+            cluster_id, plan.active_site, in_sync, plan.copies_min, log_format=log_format
         )
     except ConfigurationError as problem:
         raise InitialiseError(str(problem)) from problem
+
+
+def _restored_cluster_id(nodes: Sequence[NodeRecord]) -> str:
+    """The cluster id on identical restored disks, or "" for empty ones.
+
+    Raises `InitialiseError` for any other disks.
+    """
+    first = nodes[0].restored
+    if first and all((node.restored, node.last_index) == (first, first[1]) for node in nodes):
+        return first[0]
+    full = [f"{node.node} (last index {node.last_index})" for node in nodes if node.last_index]
+    if full:
+        partly_restored = any(node.restored for node in nodes)
+        raise InitialiseError(
+            f"a new cluster needs empty nodes, but these have log entries: {', '.join(full)}"
+            + ("; one restore must cover all nodes" if partly_restored else "")
+        )
+    return ""
 
 
 class BootstrapRequest(msgspec.Struct, frozen=True):

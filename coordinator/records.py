@@ -128,6 +128,8 @@ class NodeRecord(Record, frozen=True):
     last_index: int
     health: str
     log_format: int = 1
+    restored: tuple[str, int] | msgspec.UnsetType = msgspec.UNSET
+    """The cluster id and index of a disk that was restored, and unused when the node started."""
 
 
 class EventRecord(Record, frozen=True):

@@ -126,12 +126,12 @@ class HighWater:
         return sequence, mark, DOUBTED if note else state, note
 
 
-def create(file: Path, mark: Mark) -> None:
+def create(file: Path, mark: Mark, state: State = DOUBTED) -> None:
     """Writes a new record, both slots, synced."""
     descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         for sequence in (0, 1):
-            slot = _encode(sequence, mark, DOUBTED).ljust(SLOT_BYTES, b"\0")
+            slot = _encode(sequence, mark, state).ljust(SLOT_BYTES, b"\0")
             os.pwrite(descriptor, slot, sequence * SLOT_BYTES)
         os.fsync(descriptor)
     finally:

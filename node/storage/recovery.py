@@ -71,9 +71,9 @@ def make_disk(folder: Path) -> Path:
         unfinished.mkdir()
         schema.create(unfinished / DATABASE, disk_id)
         hard_state.create(unfinished / HIGH_WATER, Mark(disk_id, 0, 0, GENESIS_HASH))
-        _sync_folder(unfinished)
+        sync_folder(unfinished)
         unfinished.rename(disk)
-        _sync_folder(folder)
+        sync_folder(folder)
     return disk
 
 
@@ -92,13 +92,14 @@ def set_aside(folder: Path) -> Path:
         taken = [int(found[1]) for p in folder.iterdir() if (found := _ASIDE.match(p.name))]
         kept = folder / f"aside-{1 + max(taken, default=0)}"
         disk.rename(kept)
-        _sync_folder(folder)
+        sync_folder(folder)
         return kept
     finally:
         lock.release()
 
 
-def _sync_folder(folder: Path) -> None:
+def sync_folder(folder: Path) -> None:
+    """Makes the directory's entries durable. Raises `OSError`."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -129,6 +130,13 @@ class Recovered(msgspec.Struct, frozen=True):
     def end(self) -> Entry:
         """The last entry of the log."""
         return self.entries[-1] if self.entries else self.base
+
+    @property
+    def restored(self) -> tuple[str, int] | msgspec.UnsetType:
+        """See `NodeRecord.restored`. Only a restore creates an entry of epoch 0."""
+        if self.end.index and not self.end.epoch and not self.meta.promised:
+            return self.meta.cluster_id, self.end.index
+        return msgspec.UNSET
 
     @property
     def stamp_ms(self) -> int:

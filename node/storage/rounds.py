@@ -278,6 +278,9 @@ class WriteScheduler:
         self.disk = disk
         self.rows = PendingRows(disk.rows)
         self.applied = disk.meta.applied_index
+        self.applied_in_log = self.applied
+        """Up to here the log on disk is committed. Entries are applied before they are written,
+        so up to `applied` it may still hold ones that are about to be truncated."""
         self.stamp_ms = stamp_ms
         self.changing: AbstractContextManager[object] = threading.Lock()
         self.plan = TransactionPlan(disk.meta, end, self.applied)
@@ -370,6 +373,7 @@ class WriteScheduler:
                 yield partial(self.disk.cover, mark.promised, plan.cut.index, plan.cut.hash)
             yield partial(self.disk.commit, plan)
             yield partial(self.disk.cover, plan.meta.promised, plan.end.index, plan.end.hash)
+        self.applied_in_log = plan.applied
         if plan.number is not None:
             self.listener.persisted(plan.number)
 

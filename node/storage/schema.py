@@ -58,6 +58,11 @@ PRAGMA application_id = {APPLICATION_ID};
 PRAGMA user_version = {FORMAT_VERSION};
 """
 
+SNAPSHOT_TO_DISK: Final = (
+    f"CREATE TABLE {_LOG}; {LEDGER_INDEX}; PRAGMA application_id = {APPLICATION_ID}"
+)
+"""Statements that convert a snapshot into a replica's database."""
+
 
 class Tally(msgspec.Struct, frozen=True):
     """A ledger table's row count and sum of row checksums modulo 2**64.

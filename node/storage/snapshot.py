@@ -103,15 +103,15 @@ def freeze(file: Path, vfs: str | None, *, readonly: bool = True) -> ReadView:
     return ReadView(meta, last, rows, entries, connection.close, connection)
 
 
-def copy(view: ReadView, check_open: Callable[[], None]) -> SnapshotFile:
-    """Copies the ledger to a new snapshot file and deletes older ones.
+def copy(view: ReadView, check_open: Callable[[], None], suffix: str = "snapshot") -> SnapshotFile:
+    """Copies the ledger to a new snapshot file and deletes older ones with the same suffix.
 
     `check_open` raises when the store is being closed. Raises `SnapshotFailed` where a file cannot
     be written, for example on a full disk; the store is unaffected.
     """
     database = Path(view.connection.filename)
     folder = database.parent / FOLDER
-    file = folder / f"{view.last.index}-{view.last.hash.hex()}.snapshot"
+    file = folder / f"{view.last.index}-{view.last.hash.hex()}.{suffix}"
     try:
         # Payments have priority: the last free space is reserved for the log.
         errors.check_room(database.parent, database.stat().st_size, "a copy of the ledger")
@@ -119,7 +119,7 @@ def copy(view: ReadView, check_open: Callable[[], None]) -> SnapshotFile:
         try:
             file.write_bytes(b"")  # only what is there can be attached
             _fill(view, file, check_open)
-            for older in folder.glob("*.snapshot"):
+            for older in folder.glob(f"*.{suffix}"):
                 if older != file:
                     older.unlink()
         except BaseException:
@@ -187,7 +187,7 @@ def check(file: Path, offer: Offer, cluster_id: str, check_open: Callable[[], No
 
     try:
         check_header(file, SNAPSHOT_APPLICATION_ID)
-        _check_size(file)
+        check_size(file)
         connection = apsw.Connection(str(file), flags=apsw.SQLITE_OPEN_READONLY)
         connection.set_progress_handler(stops, _LOOK_STEPS)
         try:
@@ -207,7 +207,7 @@ def check(file: Path, offer: Offer, cluster_id: str, check_open: Callable[[], No
     errors.check_room(file.parent, 3 * file.stat().st_size, "installing a snapshot")
 
 
-def _check_size(file: Path) -> None:
+def check_size(file: Path) -> None:
     """SQLite would take a file that lacks whole pages at its end for one not yet grown."""
     with file.open("rb") as stream:
         header = stream.read(32)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, wait
@@ -9,6 +10,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
+from typing import IO
 
 from node.replication.log import Entry
 from node.replication.messages import Offer
@@ -19,7 +21,7 @@ from node.storage.database import Database, Readers
 from node.storage.errors import StoreFull
 from node.storage.interface import Storage
 from node.storage.ledger_tables import PendingRows, ReadRows
-from node.storage.log_table import first_of, log_after
+from node.storage.log_table import entry_at, first_of, log_after
 from node.storage.recovery import Lock, Recovered
 from node.storage.rounds import (
     FLUSH_ROWS,
@@ -30,6 +32,7 @@ from node.storage.rounds import (
     WriteScheduler,
     fail_pending_reads,
 )
+from node.storage.schema import read_meta
 from node.storage.scrub import Scrubber, read_all
 from node.storage.snapshot import FrozenLedger, SnapshotFile
 
@@ -144,6 +147,39 @@ class Store(Storage):
         self._check()
         with self._readers.borrow() as connection:
             return first_of(log_after(connection, first - 1), first, max_bytes)
+
+    def read_committed(self, after: int | None, max_bytes: int) -> tuple[int, tuple[Entry, ...]]:
+        """The last committed index on disk, and entry `after` with the committed ones that follow.
+
+        Entry `after` (None: the last one) has no payload. There are no entries if the log lacks it.
+        """
+        self._check()
+        committed = self._rounds.applied_in_log
+        with self._readers.borrow() as connection, connection:
+            meta = read_meta(connection)
+            committed = max(committed, meta.applied_index)
+            after = committed if after is None else after
+            if not meta.prune_index <= after <= committed:
+                return committed, ()
+            base = entry_at(connection, meta, after)
+            rest = first_of(log_after(connection, after, committed - after), after + 1, max_bytes)
+        return committed, (Entry(after, base.epoch, b"", base.hash), *rest)
+
+    def open_snapshot(self) -> Future[tuple[SnapshotFile, IO[bytes]]]:
+        """A new snapshot whose disk space is freed when it is closed. Fails as `make_snapshot`."""
+
+        def read(view: snapshot.ReadView) -> tuple[SnapshotFile, IO[bytes]]:
+            with closing(view):
+                made = snapshot.copy(view, self._check, f"backup-{secrets.token_hex(4)}")
+            try:
+                return made, made.path.open("rb")
+            except OSError as problem:
+                raise errors.SnapshotFailed(f"cannot open a snapshot: {problem}") from problem
+            finally:
+                made.path.unlink(missing_ok=True)
+
+        freeze = partial(snapshot.freeze, self._file, self._database.vfs, readonly=False)
+        return self._read_at(0, freeze, read)
 
     def snapshot_part(self, index: int, chain: bytes) -> Path:
         """See `Storage.snapshot_part`."""

@@ -107,3 +107,19 @@ async def test_e1_a_site_that_is_fed_in_batches_begins_uncounted_and_is_waited_f
     done = await made(world, legacy)
     assert {replica.node for replica in done.in_sync["east"]} == {"a1", "a2", "a3"}
     assert done.in_sync["west"] == frozenset()
+
+
+@pytest.mark.parametrize(
+    ("cluster_id", "last_index"), [("restored", 70), ("another", 70), ("restored", 71)]
+)
+async def test_e1_only_identical_unused_restored_disks_are_accepted(
+    world: World, cluster_id: str, last_index: int
+) -> None:
+    for node, origin, last in (("a", "restored", 70), ("b", cluster_id, last_index)):
+        record = NodeRecord(node, node, SITE, "h:1", "h:2", last, "ok", restored=(origin, 70))
+        await world.registry.put(world.keys.node(node), record.to_json())
+    if (cluster_id, last_index) == ("restored", 70):
+        assert (await made(world)).cluster_id == "restored"
+    else:
+        with pytest.raises(InitialiseError, match="one restore must cover all nodes"):
+            await made(world)

@@ -1,0 +1,189 @@
+"""Turns a snapshot, and optionally the log after it, into the disks of a new cluster.
+
+A restored disk has epoch 0, because a new etcd counts revisions from 1, and a new cluster id, so
+that no replica of the old cluster can join. `coordinator.bootstrap` accepts identical ones.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import tempfile
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import IO, Final
+
+import apsw
+import msgspec
+
+from node.ledger.apply import apply_payload
+from node.ledger.commands import PayloadError
+from node.replication.log import Entry, chain_hash
+from node.storage import hard_state, ledger_tables, log_table, schema, snapshot
+from node.storage.audit import AuditReport, Progress
+from node.storage.database import DATABASE, HIGH_WATER
+from node.storage.errors import AuditFailed, StoreDamaged, StoreRefused, refusing
+from node.storage.ledger_tables import PendingRows, WriteRows
+from node.storage.recovery import DISK, Lock, sync_folder
+from node.storage.routine_audit import audit_changes
+
+INDEX_GAP: Final = 2**30
+"""Indices skipped by a restore. Reference numbers derive from the index, and those on the receipts
+of lost payments must not be issued again."""
+
+_INDEX_LIMIT: Final = 16**9
+"""A reference number has nine hexadecimal digits for the index."""
+
+_CACHE_KIB: Final = 32_768
+_FLUSH_ROWS: Final = 20_000
+
+
+class LedgerImage:
+    """A scratch copy of a snapshot that is converted in place into a replica's database.
+
+    Methods raise `StoreRefused`, or `StoreFull` for a full disk; the file is unusable afterwards.
+    """
+
+    def __init__(self, file: Path) -> None:
+        """Checks every row of the snapshot in `file`, and indexes the rows by key."""
+        self.file = file
+        with refusing(file, "cannot be restored"), ExitStack() as opened:
+            schema.check_header(file, schema.SNAPSHOT_APPLICATION_ID)
+            snapshot.check_size(file)
+            self._connection = connection = schema.connect(file, None, _CACHE_KIB)
+            opened.callback(self.close)
+            connection.pragma("journal_mode", "off")
+            connection.pragma("synchronous", "off")
+            schema.check_pages(connection)
+            self.meta = schema.read_meta(connection)
+            ledger_tables.check_rows(connection)
+            ledger_tables.check_tallies(connection, self.meta.tallies)
+            # All keys are sorted on disk, and /tmp may be in memory. The setting is process-wide.
+            connection.pragma("temp_store_directory", str(file.parent))
+            try:
+                connection.execute(schema.SNAPSHOT_TO_DISK).fetchall()
+            finally:
+                connection.pragma("temp_store_directory", "")
+            opened.pop_all()
+        self._rows = WriteRows(connection, self.meta.tallies)
+
+    def replay(self, entries: Iterable[Entry]) -> None:
+        """Applies the entries that follow `meta.applied_index`, checking their hash chain."""
+        pending, last, stamp_ms = PendingRows(self._rows), self.meta.base, self.meta.prune_stamp_ms
+        with refusing(self.file, "cannot be restored"):
+            for last in log_table.follow(entries, self.meta.base):
+                try:
+                    receipts = apply_payload(pending, last.index, last.payload)
+                except PayloadError as problem:
+                    raise StoreDamaged(f"log: entry {last.index}: {problem}") from problem
+                stamp_ms = max([stamp_ms, *(receipt.settled_at_ms for receipt in receipts)])
+                if pending.pending >= _FLUSH_ROWS:
+                    self._flush(pending.changes, last, stamp_ms)
+                    pending = PendingRows(self._rows)
+            self._flush(pending.changes, last, stamp_ms)
+
+    def audit(self) -> AuditReport:
+        """Recomputes every total and balance, keeping the running sums on disk beside `file`."""
+        with (
+            refusing(self.file, "cannot be audited"),
+            closing(snapshot.freeze(self.file, None)) as view,
+        ):
+            try:
+                return audit_changes(view, Progress())
+            except AuditFailed as problem:
+                raise StoreRefused(self.file, str(problem)) from problem
+
+    def fork(self, highest_index: int = 0) -> None:
+        """Makes this the first state of a new cluster, ready for `install_disk`.
+
+        `highest_index` is the highest index that any cluster with this ledger is known to have had.
+        """
+        index = max(highest_index, self.meta.applied_index) + INDEX_GAP
+        if index + INDEX_GAP > _INDEX_LIMIT:
+            raise StoreRefused(self.file, f"no unused reference numbers are left at index {index}")
+        cluster_id = secrets.token_hex(8)
+        base = Entry(index, 0, b"", chain_hash(self.meta.base.hash, index, 0, cluster_id.encode()))
+        stamp_ms, self.meta = self.meta.prune_stamp_ms, schema.Meta("", cluster_id)
+        with refusing(self.file, "cannot be restored"):
+            self._flush({}, base, stamp_ms)
+
+    def close(self) -> None:
+        """Closes the file."""
+        self._connection.close()
+
+    def _flush(self, changes: ledger_tables.Changes, last: Entry, stamp_ms: int) -> None:
+        self._connection.execute("BEGIN").fetchall()
+        self._rows.write(changes)
+        self.meta = msgspec.structs.replace(
+            self.meta.pruned(last, stamp_ms),
+            applied_index=last.index,
+            tallies=dict(self._rows.tallies),
+        )
+        self._connection.execute(*self.meta.update()).fetchall()
+        self._connection.execute("COMMIT").fetchall()
+
+
+def restore_disks(snapshot_file: Path, folders: Sequence[Path]) -> schema.Meta:
+    """Creates a new cluster's disks in these data directories. Raises `StoreRefused`."""
+    for folder in folders:
+        check_unused(folder)
+    with refusing(snapshot_file, "cannot be restored"):
+        folders[0].mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(prefix="restore-", dir=folders[0]) as scratch:
+            copy = shutil.copyfile(snapshot_file, Path(scratch) / snapshot_file.name)
+            with closing(LedgerImage(copy)) as image:
+                image.fork()
+            for folder in folders:
+                with copy.open("rb") as content:
+                    install_disk(content, folder)
+    return image.meta
+
+
+def check_unused(folder: Path) -> None:
+    """Raises `StoreRefused` if the data directory has a disk that was ever part of a cluster.
+
+    The disks of an interrupted restore are unused, so the restore can be repeated.
+    """
+    file = folder / DISK / DATABASE
+    with refusing(file, "may hold data, so move its directory aside first"):
+        if not file.parent.exists():
+            return
+        with closing(schema.connect(file, None, 64, readonly=True)) as connection:
+            meta = schema.read_meta(connection)
+            if meta.promised or meta.prune_epoch or list(log_table.log_after(connection, 0, 1)):
+                raise StoreRefused(folder, "holds a cluster's data: move it aside first")
+
+
+def install_disk(image: IO[bytes], folder: Path) -> None:
+    """Creates a stopped node's disk from a forked `LedgerImage`. Raises `StoreRefused`."""
+    unfinished = folder / "disk.new"
+    with ExitStack() as cleanup:
+        cleanup.callback(Lock(folder).release)
+        check_unused(folder)
+        cleanup.callback(shutil.rmtree, unfinished, ignore_errors=True)
+        with refusing(folder, "cannot create the data files"):
+            shutil.rmtree(unfinished, ignore_errors=True)
+            unfinished.mkdir()
+            with (unfinished / DATABASE).open("wb") as file:
+                shutil.copyfileobj(image, file, 1 << 20)
+                file.flush()
+                os.fsync(file.fileno())
+            _assign_disk_id(unfinished)
+            sync_folder(unfinished)
+            shutil.rmtree(folder / DISK, ignore_errors=True)
+            unfinished.rename(folder / DISK)
+            sync_folder(folder)
+
+
+def _assign_disk_id(disk: Path) -> None:
+    schema.check_header(disk / DATABASE, schema.APPLICATION_ID)
+    snapshot.check_size(disk / DATABASE)
+    with closing(apsw.Connection(str(disk / DATABASE))) as connection:
+        meta = msgspec.structs.replace(schema.read_meta(connection), disk_id=secrets.token_hex(16))
+        connection.execute(*meta.update()).fetchall()
+        connection.pragma("journal_mode", "wal")
+    mark = hard_state.Mark(meta.disk_id, 0, meta.applied_index, meta.base.hash)
+    # The image was checked in full, so the node may start at once and scrub in the background.
+    hard_state.create(disk / HIGH_WATER, mark, hard_state.CLOSED)

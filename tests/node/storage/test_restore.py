@@ -1,0 +1,82 @@
+"""A snapshot becomes the disks of a new cluster; the reads that a backup makes."""
+
+from __future__ import annotations
+
+import io
+import shutil
+from contextlib import closing
+
+import pytest
+
+from node.replication.interface import Write
+from node.storage import StoreRefused
+from node.storage.restore import INDEX_GAP, LedgerImage, install_disk, restore_disks
+from tests.node.storage.parts import WAIT_S, log, opened, settle, settled_and_flushed
+
+
+def test_restored_disks_have_the_ledger_under_new_ids(donor, tmp_path):
+    made, original = donor
+    folders = [tmp_path / "a1", tmp_path / "a2"]
+    restore_disks(made.path, folders[:1])  # an interrupted restore can be repeated
+    meta = restore_disks(made.path, folders)
+    assert meta.cluster_id != "tokyo"
+    disk_ids = set()
+    for folder in folders:
+        store, ear, recovered = opened(folder)
+        disk_ids.add(recovered.meta.disk_id)
+        assert recovered.restored == (meta.cluster_id, made.index + INDEX_GAP)
+        report = store.audit(0).result(WAIT_S)
+        assert (report.ledger_digest, report.problem) == (original.ledger_digest, "")
+        settle(store, ear, log(1, commands=1, after=recovered.end))
+        store.close()
+        assert not opened(folder)[2].restored
+    assert len(disk_ids) == 2
+
+
+def test_a_directory_with_data_is_refused_before_any_is_written(donor, stopped, tmp_path):
+    with pytest.raises(StoreRefused, match="holds a cluster's data"):
+        restore_disks(donor[0].path, [tmp_path / "a1", stopped])
+    assert not (tmp_path / "a1").exists()
+    assert opened(stopped)[2].end.index == 12
+
+
+def test_a_changed_row_is_refused(donor, tmp_path):
+    file = tmp_path / "snapshot"
+    file.write_bytes(donor[0].path.read_bytes().replace(b"tok_0001", b"tok_0002"))
+    with pytest.raises(StoreRefused, match="checksum"):
+        restore_disks(file, [tmp_path / "a1"])
+    assert list((tmp_path / "a1").iterdir()) == []
+
+
+def test_a_truncated_image_leaves_no_disk(donor, tmp_path):
+    with closing(LedgerImage(shutil.copy(donor[0].path, tmp_path / "image"))) as image:
+        image.fork()
+    with pytest.raises(StoreRefused, match="pages"):
+        install_disk(io.BytesIO(image.file.read_bytes()[:-4096]), tmp_path / "a1")
+    assert [each.name for each in (tmp_path / "a1").iterdir()] == ["lock"]
+
+
+def test_reference_numbers_never_outgrow_their_field(donor, tmp_path):
+    with (
+        closing(LedgerImage(shutil.copy(donor[0].path, tmp_path / "image"))) as image,
+        pytest.raises(StoreRefused, match="reference numbers"),
+    ):
+        image.fork(63 * INDEX_GAP)
+
+
+def test_a_backup_reads_no_uncommitted_entry(tmp_path):
+    store, ear, entries = settled_and_flushed(tmp_path, 3)
+    store.write(Write(4, 1, 1, None, tuple(log(1, after=entries[-1]))))
+    ear.until(lambda heard: heard.number == 4)
+    committed, (base, *rest) = store.read_committed(1, 10**6)
+    assert (committed, base.hash, rest) == (3, entries[0].hash, entries[1:])
+    assert store.read_committed(4, 10**6) == (3, ())
+
+
+def test_a_backup_snapshot_leaves_no_file_and_keeps_the_one_for_peers(tmp_path):
+    store, _, _ = settled_and_flushed(tmp_path, 3)
+    for_peers = store.make_snapshot().result(WAIT_S)
+    made, file = store.open_snapshot().result(WAIT_S)
+    with file:
+        assert len(file.read()) == made.size
+    assert list(made.path.parent.iterdir()) == [for_peers.path]
