@@ -1,4 +1,4 @@
-"""The etcd v3 client over grpc.aio. No other module calls etcd.
+"""The etcd v3 client over grpc.aio. Administration is in `coordinator.etcd_admin`.
 
 There is one channel per endpoint. Every call has a deadline and goes to a recently responsive
 member (`coordinator.etcd_endpoints`). If that member is down, times out or has no leader, all
@@ -19,7 +19,8 @@ from typing import Any, Final
 import grpc.aio
 from aetcd import rpc
 
-from coordinator.etcd_endpoints import MemberSelector, describe_error, failure
+from coordinator.etcd_endpoints import STALE_LOGIN, MemberSelector, describe_error, failure
+from coordinator.external_etcd import EtcdCredentials, ExternalEtcd
 from coordinator.keyvalue import (
     Changed,
     Compacted,
@@ -37,7 +38,7 @@ from coordinator.keyvalue import (
     Unchanged,
     UnsupportedVersion,
 )
-from coordinator.tls import Credentials, dial
+from coordinator.tls import ClientCredentials, dial
 
 _OPTIONS: Final = (
     ("grpc.min_reconnect_backoff_ms", 1000),
@@ -57,12 +58,18 @@ class Member:
     `checked` is set once its version is known to be supported, and `refusal` if it is not.
     """
 
-    def __init__(self, endpoint: str, tls: Credentials | None = None) -> None:
+    def __init__(self, endpoint: str, tls: ClientCredentials | None = None) -> None:
         self.endpoint = endpoint
         self._tls = tls
         self._open()
         self.checked = False
+        self.token: tuple[tuple[str, str], ...] = ()
         self.refusal: UnsupportedVersion | None = None
+
+    @property
+    def metadata(self) -> tuple[tuple[str, str], ...]:
+        """The gRPC metadata of a request."""
+        return (*_HAS_LEADER, *self.token)
 
     def _open(self) -> None:
         self._version = self._tls and self._tls.version
@@ -141,10 +148,11 @@ class WatchStream(Stream):
     """An etcd watch stream that delivers events from revision `start` on."""
 
     def __init__(
-        self, call: Any, finder: MemberSelector[Member], member: Member, start: int
+        self, call: Any, finder: MemberSelector[Member], member: Member, start: int, namespace: str
     ) -> None:
         super().__init__(call, finder, member)
         self._start = start
+        self._namespace = namespace
         self._reading: asyncio.Task[Any] | None = None
 
     async def open(self, create: Any, within_s: float) -> None:
@@ -170,7 +178,7 @@ class WatchStream(Stream):
             raise self._lost(answer.cancel_reason)
         return tuple(
             Changed(
-                key=event.kv.key.decode(errors="replace"),
+                key=event.kv.key.decode(errors="replace").removeprefix(self._namespace),
                 value=None if event.type else bytes(event.kv.value),
                 mod_revision=int(event.kv.mod_revision),
             )
@@ -211,8 +219,8 @@ VERSION_MIN: Final = (3, 5, 16)
 _HAS_LEADER: Final = (("hasleader", "true"),)
 """Makes a member without a leader reject the request before executing it."""
 
-_HEALTH_CHECK: Final = rpc.RangeRequest(key=b"/kessai", count_only=True)
-"""A linearizable read, which only a member in contact with a quorum can serve."""
+HEALTH_KEY: Final = "/kessai"
+"""Health checks read it linearizably, which only a member in contact with a quorum can do."""
 
 _TRIES: Final = 2
 """Maximum attempts for a request that is safe to retry."""
@@ -227,14 +235,26 @@ class EtcdClient:
     """An etcd client that fails over between endpoints, starting with the first.
 
     `deadline_ms` bounds each request and, separately, the search for a healthy member. Create and
-    use it on one running event loop.
+    use it on one running event loop. `external` sets a key prefix, and credentials that replace
+    `tls`; `CertificateError` is raised if they are unusable.
     """
 
     def __init__(
-        self, endpoints: Sequence[str], deadline_ms: int, tls: Credentials | None = None
+        self,
+        endpoints: Sequence[str],
+        deadline_ms: int,
+        tls: ClientCredentials | None = None,
+        external: ExternalEtcd | None = None,
     ) -> None:
         if not endpoints:
             raise ValueError("an etcd cluster has at least one endpoint")
+        self._namespace = ""
+        self._login: EtcdCredentials | None = None
+        if external is not None:
+            own = EtcdCredentials(external)
+            tls = own if external.ca_file else None
+            self._namespace = external.prefix
+            self._login = own if external.username else None
         self._members = [Member(endpoint, tls) for endpoint in endpoints]
         self._deadline_s = deadline_ms / 1000
         self._finder = MemberSelector(self._members, self._look, self._deadline_s * _HEDGE_FRACTION)
@@ -264,7 +284,7 @@ class EtcdClient:
 
         async def ask(member: Member) -> None:
             if await member.connect(self._deadline_s / 3):
-                with contextlib.suppress(Unavailable, OutcomeUnknown):
+                with contextlib.suppress(grpc.aio.AioRpcError):
                     await self._check(member)
 
         await asyncio.gather(*(ask(member) for member in self._members))
@@ -278,19 +298,23 @@ class EtcdClient:
         request = rpc.TxnRequest(
             compare=[
                 rpc.Compare(
-                    key=guard.key.encode(),
+                    key=(self._namespace + guard.key).encode(),
                     target=rpc.Compare.MOD,
                     result=rpc.Compare.EQUAL,
                     mod_revision=guard.mod_revision,
                 )
                 for guard in guards
             ],
-            success=[_operation(operation) for operation in then],
-            failure=[_operation(operation) for operation in otherwise],
+            success=[_operation(operation, self._namespace) for operation in then],
+            failure=[_operation(operation, self._namespace) for operation in otherwise],
         )
         only_reads = all(isinstance(operation, Get) for operation in (*then, *otherwise))
         answer = await self._ask(lambda member: member.kv.Txn, request, repeat=only_reads)
-        pairs = [_pair(pair) for part in answer.responses for pair in part.response_range.kvs]
+        pairs = [
+            _pair(pair, self._namespace)
+            for part in answer.responses
+            for pair in part.response_range.kvs
+        ]
         return Outcome(
             succeeded=bool(answer.succeeded),
             revision=int(answer.header.revision),
@@ -298,15 +322,17 @@ class EtcdClient:
         )
 
     async def put(self, key: str, value: bytes, lease: int = 0) -> int:
-        request = rpc.PutRequest(key=key.encode(), value=value, lease=lease)
+        request = rpc.PutRequest(key=(self._namespace + key).encode(), value=value, lease=lease)
         answer = await self._ask(lambda member: member.kv.Put, request, repeat=False)
         return int(answer.header.revision)
 
     async def list(self, prefix: str) -> Listing:
-        request = rpc.RangeRequest(key=prefix.encode(), range_end=_range_end(prefix))
+        prefix = self._namespace + prefix
+        request = rpc.RangeRequest(key=prefix.encode(), range_end=range_end(prefix))
         answer = await self._ask(lambda member: member.kv.Range, request, repeat=True)
         return Listing(
-            revision=int(answer.header.revision), pairs=tuple(_pair(pair) for pair in answer.kvs)
+            revision=int(answer.header.revision),
+            pairs=tuple(_pair(pair, self._namespace) for pair in answer.kvs),
         )
 
     async def grant(self, ttl_s: int) -> tuple[int, int]:
@@ -322,11 +348,13 @@ class EtcdClient:
         # Since 3.5.22, etcd ignores progress requests on a watch that starts at a future revision,
         # so an idle member would look dead. Start one revision early; the stream skips that one.
         first = start - 1 if start > 1 else start
+        prefix = self._namespace + prefix
         create = rpc.WatchCreateRequest(
-            key=prefix.encode(), range_end=_range_end(prefix), start_revision=first
+            key=prefix.encode(), range_end=range_end(prefix), start_revision=first
         )
         member = await self._finder.serving()
-        stream = WatchStream(member.watch.Watch(metadata=_HAS_LEADER), self._finder, member, start)
+        call = member.watch.Watch(metadata=member.metadata)
+        stream = WatchStream(call, self._finder, member, start, self._namespace)
         try:
             await stream.open(create, self._deadline_s)
         except BaseException:
@@ -336,7 +364,7 @@ class EtcdClient:
 
     async def renewals(self, lease: int) -> RenewalStream:
         member = await self._finder.serving()
-        call = member.lease.LeaseKeepAlive(metadata=_HAS_LEADER)
+        call = member.lease.LeaseKeepAlive(metadata=member.metadata)
         return RenewalStream(call, self._finder, member, lease)
 
     async def _look(self, member: Member) -> None:
@@ -346,24 +374,41 @@ class EtcdClient:
             async with asyncio.timeout(self._deadline_s):
                 if not await member.connect(self._deadline_s):
                     raise Unavailable(f"etcd at {member.endpoint}: connection failed")
-                await self._check(member)
-                await member.kv.Range(_HEALTH_CHECK, metadata=_HAS_LEADER)
+                try:
+                    await self._probe(member)
+                except grpc.aio.AioRpcError as problem:
+                    if not describe_error(problem).endswith(STALE_LOGIN):
+                        raise
+                    member.token = ()
+                    await self._probe(member)
         except TimeoutError:
             raise Unavailable(f"etcd at {member.endpoint}: timed out") from None
         except grpc.aio.AioRpcError as problem:
             raise failure(problem, member.endpoint) from problem
 
+    async def _probe(self, member: Member) -> None:
+        """Log in if necessary, check the version and read. Raises `AioRpcError` too."""
+        if self._login is not None and not member.token:
+            user, password = self._login.settings.username, self._login.password()
+            login = rpc.AuthenticateRequest(name=user, password=password)
+            answer = await rpc.AuthStub(member.channel).Authenticate(login)
+            member.token = (("token", answer.token),)
+        await self._check(member)
+        read = rpc.RangeRequest(key=(self._namespace + HEALTH_KEY).encode(), count_only=True)
+        # etcd confirms its quorum before it checks permissions.
+        await _unless_denied(member.kv.Range(read, metadata=member.metadata))
+
     async def _check(self, member: Member) -> None:
-        """Ask for the version, once. Raises `UnsupportedVersion`, or what `failure` returns."""
+        """Ask for the version, once. Raises `UnsupportedVersion`, or `AioRpcError`."""
         if member.refusal is not None:
             raise member.refusal
         if member.checked:
             return
-        try:
-            status = await member.maintenance.Status(rpc.StatusRequest(), timeout=self._deadline_s)
-        except grpc.aio.AioRpcError as problem:
-            raise failure(problem, member.endpoint) from problem
-        if not _new_enough(status.version):
+        call = member.maintenance.Status(
+            rpc.StatusRequest(), timeout=self._deadline_s, metadata=member.token
+        )
+        status = await _unless_denied(call)  # some later versions restrict it to root
+        if status is not None and not _new_enough(status.version):
             least = ".".join(map(str, VERSION_MIN))
             member.refusal = UnsupportedVersion(
                 f"etcd at {member.endpoint} is version {status.version}: {least} or newer is needed"
@@ -377,7 +422,7 @@ class EtcdClient:
             member = await self._finder.serving()
             try:
                 answer = await method(member)(
-                    request, timeout=self._deadline_s, metadata=_HAS_LEADER
+                    request, timeout=self._deadline_s, metadata=member.metadata
                 )
             except grpc.aio.AioRpcError as problem:
                 trouble = failure(problem, member.endpoint)
@@ -401,6 +446,15 @@ class EtcdClient:
             self.on_full(str(problem))
 
 
+async def _unless_denied(call: Awaitable[Any]) -> Any:
+    try:
+        return await call
+    except grpc.aio.AioRpcError as problem:
+        if problem.code() is not grpc.StatusCode.PERMISSION_DENIED:
+            raise
+        return None
+
+
 def _new_enough(text: str) -> bool:
     """A release candidate of the least version is not that version yet."""
     match = re.match(r"(\d+)\.(\d+)\.(\d+)(-(?:rc|alpha|beta))?", text)
@@ -410,28 +464,27 @@ def _new_enough(text: str) -> bool:
     return version > VERSION_MIN or (version == VERSION_MIN and match[4] is None)
 
 
-def _range_end(prefix: str) -> bytes:
+def range_end(prefix: str) -> bytes:
     """The first key after everything that starts with `prefix` (which never ends in 0xff)."""
     start = prefix.encode()
     return start[:-1] + bytes([start[-1] + 1])
 
 
-def _pair(pair: Any) -> KeyValue:
+def _pair(pair: Any, namespace: str) -> KeyValue:
     return KeyValue(
-        key=pair.key.decode(errors="replace"),
+        key=pair.key.decode(errors="replace").removeprefix(namespace),
         value=bytes(pair.value),
         mod_revision=int(pair.mod_revision),
         lease=int(pair.lease),
     )
 
 
-def _operation(operation: Operation) -> Any:
+def _operation(operation: Operation, namespace: str) -> Any:
+    key = (namespace + operation.key).encode()
     match operation:
-        case Put(key, value, lease):
-            put = rpc.PutRequest(key=key.encode(), value=value, lease=lease)
-            return rpc.RequestOp(request_put=put)
-        case Delete(key):
-            delete = rpc.DeleteRangeRequest(key=key.encode())
-            return rpc.RequestOp(request_delete_range=delete)
-        case Get(key):
-            return rpc.RequestOp(request_range=rpc.RangeRequest(key=key.encode()))
+        case Put(_, value, lease):
+            return rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease))
+        case Delete():
+            return rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=key))
+        case Get():
+            return rpc.RequestOp(request_range=rpc.RangeRequest(key=key))

@@ -40,6 +40,9 @@ _TRANSIENT_CODES: Final = frozenset(
 )
 _NOT_EXECUTED: Final = ("etcdserver: no leader", "etcdserver: too many requests")
 
+STALE_LOGIN: Final = ("invalid auth token", "revision of auth store is old")
+"""The token has expired, or a user or role changed while the request was in flight."""
+
 
 def failure(problem: grpc.aio.AioRpcError, endpoint: str) -> EtcdRequestError:
     """Map a gRPC error to a `EtcdRequestError`, by default `OutcomeUnknown`."""
@@ -51,6 +54,8 @@ def failure(problem: grpc.aio.AioRpcError, endpoint: str) -> EtcdRequestError:
         return Compacted(words)
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED and "database space exceeded" in details:
         return QuotaExceeded(f"{words} (NOSPACE); failover is impossible until etcd has space")
+    if details.endswith(STALE_LOGIN):
+        return Unavailable(words)
     if code not in _TRANSIENT_CODES:
         return Refused(words)
     if details in _NOT_EXECUTED:

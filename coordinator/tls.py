@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import grpc
 import grpc.aio
@@ -28,6 +28,7 @@ __all__ = [
     "CLUSTER_CA",
     "SHOPS_CA",
     "CertificateError",
+    "ClientCredentials",
     "Credentials",
     "Role",
     "checked_credentials",
@@ -277,8 +278,19 @@ _OPTIONS: Final = {
 }
 
 
+class ClientCredentials(Protocol):
+    """A source of channel credentials. `version` changes when they do."""
+
+    @property
+    def version(self) -> object: ...
+
+    def channel(self) -> grpc.ChannelCredentials: ...
+
+
 def dial(
-    address: str, tls: Credentials | None = None, options: Sequence[tuple[str, int | str]] = ()
+    address: str,
+    tls: ClientCredentials | None = None,
+    options: Sequence[tuple[str, int | str]] = (),
 ) -> grpc.aio.Channel:
     """A channel to `host:port`, with our certificate if there is one, that connects again within
     200 ms of the other side's return."""

@@ -7,6 +7,7 @@ from typing import Annotated, ClassVar, Literal
 
 import msgspec
 
+from coordinator.external_etcd import ExternalEtcd
 from coordinator.settings import Positive, SettingsError, bind_addresses, read
 
 
@@ -93,7 +94,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `batch_every_ms`, see `Peer`.
     """
 
-    OMIT_IF_DEFAULT: ClassVar = ("listen",)
+    OMIT_IF_DEFAULT: ClassVar = ("listen", "external_etcd")
 
     cluster: str
     node: str
@@ -115,6 +116,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     disk_fault_file: str = ""  # drills: a file that tells the store's VFS how to misbehave
     postgres: Postgres | msgspec.UnsetType = msgspec.UNSET  # unset: the embedded engine
     listen: str = ""  # the IP address to bind, if it differs from the advertised host
+    external_etcd: ExternalEtcd | None = None
 
     def bound(self, address: str) -> tuple[str, ...]:
         """The local addresses at which the node serves one of its advertised addresses."""

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from enum import StrEnum
 from pathlib import Path
+from typing import ClassVar
 
 import msgspec
 
+from coordinator.external_etcd import ExternalEtcd
 from coordinator.records import Keys, RecordError
 from coordinator.settings import Positive, SettingsError, read
 
@@ -48,6 +50,8 @@ class MonitoredNode(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class CoordinatorSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One coordinator's settings. `place` is its failure domain: a site or the witness."""
 
+    OMIT_IF_DEFAULT: ClassVar = ("external_etcd",)
+
     cluster: str
     name: str
     place: str
@@ -56,6 +60,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
     switching: Switching = Switching()
     etcd_deadline_ms: int = 800
     tls: str = ""  # the folder of its certificate (coordinator/tls.py)
+    external_etcd: ExternalEtcd | None = None
 
 
 def load(path: Path) -> CoordinatorSettings:

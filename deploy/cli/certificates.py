@@ -21,6 +21,7 @@ from deploy.cli.options import cli_errors, topology_or_default
 from deploy.cli.params import Parsed
 from deploy.clusters.cluster_status import with_etcd
 from deploy.inputs.values import InputError, clean, did_you_mean, parse_enum, quote
+from deploy.operations import etcd_auth
 from deploy.tls import certificates as directory
 from deploy.tls.certificates import Holder
 from deploy.tls.checks import check_all
@@ -98,6 +99,8 @@ def issue(topology: Topology, folder: Path | None, holder: Holder, as_json: bool
     with cli_errors():
         issued = str(directory.issue(_resolve(topology, folder), topology.cluster, *holder))
     print_result(as_json, {"directory": issued}, issued)
+    if topology.hosts and topology.etcd and holder.role not in MERCHANT_ROLES:
+        click.echo("Run `kessai init` to create its etcd user.", err=True)
 
 
 @certificates.command()
@@ -163,9 +166,16 @@ def revoke(
             "are case-sensitive; certificates of any other name stay valid.",
             err=True,
         )
-    if holder.role not in MERCHANT_ROLES:
+    if holder.role in MERCHANT_ROLES or not topology.etcd:
+        return
+    with cli_errors():
+        in_folder = msgspec.structs.replace(topology, tls=str(folder.absolute()))
+        removed = serial is None and etcd_auth.remove_user(in_folder, holder)
+    if removed:
+        click.echo("Its etcd user was deleted. Give its successor another name.", err=True)
+    else:
         click.echo(
-            "Warning: etcd ignores revocations. This certificate can write to etcd until it "
+            "Warning: etcd ignores revocations. This certificate keeps its access until it "
             "expires or the cluster CA is replaced (docs/operations/certificates.md).",
             err=True,
         )

@@ -35,6 +35,7 @@ from deploy.local.folder import Folder
 from deploy.local.migrations import move_legacy_folder
 from deploy.local.ports import PortBusy
 from deploy.local.processes import first_configuration
+from deploy.operations import etcd_auth
 from deploy.operations.service_windows import local
 from deploy.topology import Topology
 
@@ -44,10 +45,20 @@ _FOLLOW_INTERVAL_S: Final = 0.5
 @click.command()
 @topology_option
 @json_option
-def init(topology: Topology, as_json: bool) -> None:
+@click.option(
+    "--etcd-auth/--no-etcd-auth",
+    "auth",
+    default=None,
+    help="Enable etcd authentication and create missing users. Default: with [[hosts]].",
+)
+def init(topology: Topology, auth: bool | None, as_json: bool) -> None:
     """Write a running cluster's initial configuration to etcd. `kessai up` does this too."""
+    if auth and not etcd_auth.applies(topology):
+        raise click.UsageError("--etcd-auth needs TLS and the cluster's own [[etcd]] members")
     with cli_errors():
         configuration, is_new = first_configuration(topology)
+        if auth or (auth is None and topology.hosts):
+            etcd_auth.enable(topology)
     state = "was created" if is_new else "already exists and is unchanged"
     members = sorted(map(str, configuration.members))
     text = f"the configuration of {topology.cluster} {state}; in sync: {', '.join(members)}"
@@ -267,6 +278,8 @@ def new_disk(topology: Topology, node: str, as_json: bool) -> None:
     cluster = cluster_of(topology, as_json)
     with cli_errors():
         cluster.log(node)  # validates the name
+        if node not in topology.terminal_endpoints:
+            raise ClusterError(f"{node} is not a settlement node")
         current = fetch_status(topology)
         status = current.statuses.get(node)
         in_sync = {replica for site in current.sites() for replica in site.in_sync}

@@ -27,6 +27,8 @@ def etcdctl(topology: Topology, member: str | None, arguments: tuple[str, ...]) 
 
     Put the options below before etcdctl's own: kessai etcdctl --member e1 endpoint status
     """
+    if topology.external_etcd:
+        raise click.ClickException("Kessai does not administer an external etcd: run your etcdctl")
     clients = [each.client for each in topology.etcd if member in (None, each.name)]
     if not clients:
         names = ", ".join(each.name for each in topology.etcd)

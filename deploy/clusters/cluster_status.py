@@ -12,8 +12,8 @@ from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from coordinator.configuration import Configuration
-from coordinator.etcd import EtcdClient as Etcd
 from coordinator.event_log import record
+from coordinator.identity import Role
 from coordinator.keyvalue import EtcdRequestError, Get, KeyValueStore
 from coordinator.records import (
     EventRecord,
@@ -24,7 +24,7 @@ from coordinator.records import (
     ReportRecord,
 )
 from coordinator.transactions import seen_in_outcome
-from deploy.clusters import etcd_health
+from deploy.clusters import etcd_client, etcd_health
 from deploy.clusters.node_client import NodeStatus, StatusPoll, leader_of
 from deploy.topology import Endpoint, Topology
 
@@ -44,14 +44,14 @@ class EtcdRecords:
 
 
 def with_etcd(
-    topology: Topology, request: Callable[[KeyValueStore], Awaitable[_Result]]
+    topology: Topology,
+    request: Callable[[KeyValueStore], Awaitable[_Result]],
+    role: Role = Role.OPERATOR,
 ) -> _Result:
     """Runs `request` on a temporary etcd connection and returns its result."""
 
     async def asked() -> _Result:
-        registry = Etcd(
-            topology.etcd_endpoints, topology.timings.etcd_deadline_ms, topology.credentials()
-        )
+        registry = etcd_client.connect(topology, role)
         try:
             return await request(registry)
         finally:
@@ -60,9 +60,9 @@ def with_etcd(
     return asyncio.run(asked())
 
 
-def read(topology: Topology) -> EtcdRecords:
+def read(topology: Topology, role: Role = Role.OPERATOR) -> EtcdRecords:
     """Reads the cluster's records. Raises `EtcdRequestError` if etcd is unavailable."""
-    return with_etcd(topology, lambda registry: read_records(registry, topology.cluster))
+    return with_etcd(topology, lambda registry: read_records(registry, topology.cluster), role)
 
 
 async def read_records(registry: KeyValueStore, cluster: str) -> EtcdRecords:
@@ -209,18 +209,21 @@ class ClusterStatus:
         return self.records
 
 
-def fetch_status(topology: Topology, timeout_s: float = 1.0) -> ClusterStatus:
+def fetch_status(
+    topology: Topology, timeout_s: float = 1.0, role: Role = Role.OPERATOR
+) -> ClusterStatus:
     """Queries nodes and etcd concurrently. Unreachable processes are reported, not raised."""
     problem = ""
     found: EtcdRecords | None = None
-    tls = topology.credentials()
+    tls = topology.credentials(role)
+    endpoints = {node.name: Endpoint(node.peers, tls) for node in topology.nodes}
     with ThreadPoolExecutor(2 + len(topology.etcd)) as pool:
-        asked = pool.submit(read, topology)
+        asked = pool.submit(read, topology, role)
         healthy = {
             member.name: pool.submit(etcd_health.health, member.client, tls, timeout_s)
             for member in topology.etcd
         }
-        statuses = poll_nodes(topology.control_endpoints, timeout_s)
+        statuses = poll_nodes(endpoints, timeout_s)
         try:
             found = asked.result()
         except EtcdRequestError as caught:

@@ -1,13 +1,16 @@
-"""Queries the health, alarms and leadership of etcd members over HTTP."""
+"""Queries the health, alarms and leadership of etcd members."""
 
 from __future__ import annotations
 
 import http.client
 import json
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
+from coordinator.etcd_admin import EtcdAdmin
+from coordinator.keyvalue import EtcdRequestError
 from coordinator.tls import Credentials
 from deploy.topology import EtcdMember
 
@@ -60,9 +63,9 @@ def leader(
     does. Each may take `timeout_s` to answer."""
     found = []
     for member in members:
-        said = request(member.client, tls, timeout_s, "POST", "/v3/maintenance/status", "{}")
-        if "leader" in said and said["leader"] == said["header"]["member_id"]:
-            found.append((int(said["raftTerm"]), member.name))
+        with suppress(EtcdRequestError):
+            if term := EtcdAdmin([member.client], tls, timeout_s).leader_term():
+                found.append((term, member.name))
     return max(found)[1] if found else ""
 
 

@@ -9,18 +9,19 @@ from __future__ import annotations
 
 import re
 import sys
+import time
 from functools import partial
 from pathlib import Path
 from typing import Final
 
+from coordinator.etcd_admin import EtcdAdmin
+from coordinator.keyvalue import EtcdRequestError
 from coordinator.settings import bind_addresses, path_addresses
 from coordinator.tls import CERTIFICATE, CLUSTER_CA
-from deploy.clusters.etcd_health import request
 from deploy.local.tools.tool import Tool, ToolMissing, version_of
 from deploy.topology import EtcdMember, Topology, listen_host
 
 LEAST: Final = (3, 5, 16)
-_MEMBER_LIST: Final = "/v3/cluster/member/list"
 
 
 def check(etcd: Path) -> None:
@@ -109,19 +110,23 @@ def has_data(data: Path) -> bool:
     return (data / "member" / "wal").exists()
 
 
+def archive_data(data: Path) -> None:
+    """Rename a stopped member's files within `data`, so that it starts empty."""
+    if (data / "member").exists():
+        (data / "member").rename(data / f"member.{time.time_ns()}")
+
+
 def awaits_join(topology: Topology, member: EtcdMember) -> bool:
     """Whether the other members list `member` as added but never started.
 
     A member that lost its data and was not re-added must not join: it has forgotten its votes.
     """
-    tls = topology.credentials()
-    return any(
-        not listed.get("name") and url.endswith(f"//{member.peers}")
-        for other in topology.etcd
-        if other != member
-        for listed in request(other.client, tls, 3.0, "POST", _MEMBER_LIST, "{}").get("members", ())
-        for url in listed["peerURLs"]
-    )
+    others = [other.client for other in topology.etcd if other != member]
+    try:
+        listed = EtcdAdmin(others, topology.credentials(), 3.0).member(member.peers, stale=True)
+    except EtcdRequestError:
+        return False
+    return listed is not None and not listed.started
 
 
 if __name__ == "__main__":

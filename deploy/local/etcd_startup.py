@@ -8,6 +8,7 @@ from typing import Final
 
 from coordinator.configuration import majority
 from deploy.clusters import etcd_health
+from deploy.clusters.cluster_status import read
 from deploy.local import etcd
 from deploy.local.folder import Folder
 from deploy.local.program import Program, ProgramFailed
@@ -39,6 +40,9 @@ class EtcdStartup:
 
     def start_quorum(self, launch: Callable[[Sequence[str]], None]) -> None:
         """Launch all members and wait for a majority; in a new cluster, for all of them."""
+        if self._topology.external_etcd:
+            read(self._topology)  # fails now if it is unreachable or rejects the credentials
+            return
         quorum = majority(len(self._members))
         if quorum <= len(self._with_data) < len(self._members):
             launch(self._with_data)  # a replacement can only join a running cluster
@@ -66,7 +70,7 @@ class EtcdStartup:
             checks = {
                 each.name: etcd_health.health(each.client, tls) for each in self._topology.etcd
             }
-            self.alarm = max(check.alarm for check in checks.values())
+            self.alarm = max((check.alarm for check in checks.values()), default="")
             failing = [name for name, check in checks.items() if not (check.ok or check.alarm)]
             if len(checks) - len(failing) >= count:
                 return

@@ -87,6 +87,11 @@ def opened(kind: Kind, topology: Topology, root: Path, **options: Any) -> Iterat
 
     `options` are passed to `ProcessCluster`. Raises `ClusterError`.
     """
+    if topology.external_etcd:
+        raise ClusterError(
+            "a temporary cluster would share its keys in [external_etcd] with the real one: "
+            "use a topology with [[etcd]] members"
+        )
     if topology.secured:  # never reuse another cluster's certificates
         topology = msgspec.structs.replace(topology, tls="")
     relocated = on_free_loopback(topology) if kind is Kind.PROCESSES else topology

@@ -152,7 +152,8 @@ class ProcessCluster(DeprecatedMethods, Cluster):
         with self._locked("start"):
             before = self.running()
             self._prepare(in_use=bool(before))
-            _ = self._etcd_binary  # download tools before starting any process
+            if self._etcd:
+                _ = self._etcd_binary  # download tools before starting any process
             if Ability.CLOCK in self.abilities:
                 _ = self._faketime
             check_free(self._addresses(before))
@@ -274,6 +275,9 @@ class ProcessCluster(DeprecatedMethods, Cluster):
         """The archive stays in the node's data directory."""
         if self._program(node).running():
             raise ClusterError(f"{node} is running: its disk cannot be replaced; stop it first")
+        if node in self._etcd:
+            etcd.archive_data(self._folder.data(node))
+            return
         try:
             set_aside(self._folder.data(node))
         except StoreRefused as problem:
@@ -386,7 +390,8 @@ class ProcessCluster(DeprecatedMethods, Cluster):
             self._launch(name, bootstrap=bootstrap)
 
     def _start_all(self, startup: EtcdStartup, wait_s: float) -> None:
-        EtcdPeerMigration(self._etcd_binary, self.topology, self._folder).run(self._say)
+        if self._etcd:
+            EtcdPeerMigration(self._etcd_binary, self.topology, self._folder).run(self._say)
         startup.start_quorum(
             lambda names: self._launch_all("etcd", names, bootstrap=startup.is_new)
         )

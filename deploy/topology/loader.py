@@ -12,7 +12,7 @@ import msgspec
 
 from deploy.inputs import files, schema
 from deploy.inputs.values import InputError, did_you_mean
-from deploy.topology import rules
+from deploy.topology import external_etcd, rules
 from deploy.topology.model import Topology
 from node.settings import Timings
 
@@ -41,6 +41,10 @@ def load(path: Path) -> Topology:
                 with files.naming("tls"):
                     folder = files.resolve(topology.tls, path.parent)
                 topology = msgspec.structs.replace(topology, tls=str(folder))
+            if topology.external_etcd:
+                with files.naming("external_etcd"):
+                    external = external_etcd.normalise(topology.external_etcd, path.parent)
+                topology = msgspec.structs.replace(topology, external_etcd=external)
             topology = _resolve_host_files(topology, path.parent)
     except InputError as problem:
         raise TopologyError(str(problem)) from problem

@@ -12,6 +12,7 @@ from typing import Annotated, ClassVar, Final
 import msgspec
 
 from coordinator.addresses import join_address, split_address
+from coordinator.external_etcd import ExternalEtcd
 from coordinator.monitor.settings import CoordinatorSettings, MonitoredNode, Switching
 from coordinator.settings import WILDCARDS, path_addresses
 from coordinator.tls import CLUSTER_CA, Credentials, Role, credentials
@@ -140,13 +141,13 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     a local cluster generates its own certificates.
     """
 
-    OMIT_IF_DEFAULT: ClassVar = ("postgres", "hosts", "ssh_config")
+    OMIT_IF_DEFAULT: ClassVar = ("external_etcd", "postgres", "hosts", "ssh_config")
 
     cluster: Name
     active_site: Name
     copies_min: int
     sites: tuple[Site, ...]
-    etcd: tuple[EtcdMember, ...]
+    etcd: tuple[EtcdMember, ...] = ()
     coordinators: tuple[Coordinator, ...] = ()
     switching: Switching = Switching()
     operators: Operators = Operators()
@@ -156,6 +157,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     tls: Tls = ""
     hosts: tuple[Host, ...] = ()
     ssh_config: str = ""
+    external_etcd: ExternalEtcd | None = None
     postgres: Postgres | None = None
 
     @property
@@ -179,6 +181,8 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def etcd_endpoints(self) -> tuple[str, ...]:
         """The client address of each etcd member."""
+        if self.external_etcd:
+            return self.external_etcd.endpoints
         return tuple(member.client for member in self.etcd)
 
     @property
@@ -310,6 +314,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             batch_every_ms=site.batch_every_ms,
             gateways=self.gateways,
             tls=self.certificate(node),
+            external_etcd=self.external_etcd,
             listen=listen_host(own),
             postgres=self._postgres_settings(),
         )
@@ -338,6 +343,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             switching=self.switching,
             etcd_deadline_ms=self.timings.etcd_deadline_ms,
             tls=self.certificate(name),
+            external_etcd=self.external_etcd,
         )
 
     def _etcd_near(self, place: str) -> tuple[str, ...]:
@@ -345,6 +351,8 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
         The member at `place` comes first, because it survives the loss of any other failure domain.
         """
+        if self.external_etcd:
+            return self.external_etcd.endpoints
         nearest = sorted(self.etcd, key=lambda member: member.place != place)
         every = [path_addresses(member.client, member.paths) for member in nearest]
         return tuple(each for row in zip_longest(*every) for each in row if each is not None)

@@ -39,7 +39,9 @@ def _names(topology: Topology) -> Iterator[str]:
     sites = [site.name for site in topology.sites]
     if len(sites) > 2 or not sites:
         yield f"expected one or two sites, not {len(sites)}"
-    if len(topology.etcd) not in (1, 3, 5):
+    if topology.external_etcd and topology.etcd:
+        yield "expected either [[etcd]] members or [external_etcd], not both"
+    if not topology.external_etcd and len(topology.etcd) not in (1, 3, 5):
         yield (
             f"expected 1, 3 or 5 etcd members, so that one side of a split is a majority, "
             f"not {len(topology.etcd)}"
@@ -86,6 +88,8 @@ def _places(topology: Topology) -> Iterator[str]:
         return
     if watched and watched != sorted(known):
         yield f"expected one coordinator in each of {', '.join(known)}: two of three must agree"
+    if topology.external_etcd:
+        return
     for site in sites:
         here = [each.name for each in topology.etcd if each.place == site]
         if not here:

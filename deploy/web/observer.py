@@ -16,6 +16,7 @@ from coordinator.records import EventRecord
 from coordinator.tls import CertificateError
 from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import ClusterStatus, read_records
+from deploy.clusters.etcd_client import connect
 from deploy.clusters.node_client import Control, ControlError, NodeStatus, StatusPoll, leader_of
 from deploy.topology import Topology
 from deploy.web.charts import TrafficHistory
@@ -55,10 +56,7 @@ class ClusterPoller:
 
     async def run(self) -> None:
         """Polls until cancelled."""
-        topology = self._topology
-        registry = Etcd(
-            topology.etcd_endpoints, topology.timings.etcd_deadline_ms, topology.credentials()
-        )
+        registry = connect(self._topology)
         try:
             while True:
                 self._topology = self._reload()

@@ -92,6 +92,8 @@ def next_failures(cluster: ClusterStatus) -> Iterator[Row]:
                 stops,
             )
         yield _whole_site(cluster, leader, counts)
+    if cluster.topology.external_etcd:  # its members are unknown
+        return
     left = sum(cluster.etcd.values()) - 1 >= majority(len(cluster.topology.etcd))
     more = NONE if left else ("leader election becomes impossible", "以後リーダー交代不可")
     yield ("an etcd member", "etcd 1 台"), ("0 s", "0 秒"), more, "" if left else "amber"

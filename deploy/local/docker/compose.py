@@ -14,6 +14,7 @@ import msgspec
 from coordinator.bootstrap import BootstrapRequest
 from coordinator.configuration import majority
 from coordinator.log_rotation import BACKUPS, MAX_MIB
+from deploy.clusters import ClusterError
 from deploy.local import etcd
 from deploy.local.folder import Folder
 from deploy.local.processes import coordinator_command, node_command, plan_of
@@ -53,6 +54,8 @@ def addresses(topology: Topology, subnet: str) -> dict[str, str]:
 
 def document(topology: Topology, root: Path, image: str) -> dict[str, Any]:
     """Prepares settings, certificates and data directories, and returns the Compose file."""
+    if topology.external_etcd:
+        raise ClusterError("a Compose cluster runs its own etcd: use [[etcd]], not [external_etcd]")
     root = root.resolve()
     hosts = addresses(topology, subnet(topology.cluster))
     topology = readdressed(topology, {name: (address,) for name, address in hosts.items()})

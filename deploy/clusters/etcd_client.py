@@ -1,0 +1,26 @@
+"""Opens clients for a topology's etcd."""
+
+from __future__ import annotations
+
+from coordinator.etcd import EtcdClient
+from coordinator.etcd_admin import EtcdAdmin
+from coordinator.tls import Role
+from deploy.topology import Topology
+
+
+def connect(topology: Topology, role: Role = Role.OPERATOR) -> EtcdClient:
+    """A client on the running event loop; the caller closes it. Raises `CertificateError`.
+
+    It uses the certificate of `role`, unless the etcd is external and has its own credentials.
+    """
+    return EtcdClient(
+        topology.etcd_endpoints,
+        topology.timings.etcd_deadline_ms,
+        topology.credentials(role),
+        topology.external_etcd,
+    )
+
+
+def admin(topology: Topology) -> EtcdAdmin:
+    """An administrative client for the topology's own members, never for an external etcd."""
+    return EtcdAdmin([member.client for member in topology.etcd], topology.credentials())

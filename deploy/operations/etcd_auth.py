@@ -1,0 +1,116 @@
+"""Maps the cluster's certificates to etcd users with least privilege (docs/operations/etcd.md).
+
+etcd takes the user name from the common name (CN) of the client certificate. The functions raise
+`CertificateError` and `EtcdRequestError`, and leave an external etcd alone.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from cryptography.x509.oid import NameOID
+
+from coordinator.etcd import HEALTH_KEY
+from coordinator.etcd_admin import ROOT, Grant
+from coordinator.identity import MERCHANT_ROLES, CertificateError, Role, read_identity
+from coordinator.records import Keys
+from coordinator.revocations import REVOKED_FILE, is_revoked, read_revocations
+from coordinator.trust import read_certificates
+from deploy.clusters.etcd_client import admin
+from deploy.tls.certificates import Holder, inventory
+from deploy.topology import Topology
+
+_READER: Final = "kessai-reader"
+_ROLES: Final = {
+    Role.OPERATOR: ROOT,
+    Role.NODE: "kessai-node",
+    Role.COORDINATOR: "kessai-coordinator",
+}
+"""The etcd role by certificate role. Every other client is a `_READER`."""
+
+
+def applies(topology: Topology) -> bool:
+    """Whether the topology has its own etcd, and certificates to authenticate with."""
+    return topology.secured and bool(topology.etcd)
+
+
+def is_enabled(topology: Topology) -> bool:
+    """Whether the topology's own etcd checks permissions."""
+    return applies(topology) and admin(topology).auth_enabled()
+
+
+def enable(topology: Topology) -> None:
+    """Create the missing roles and users, then turn authentication on. Safe under load."""
+    if not applies(topology):
+        return
+    etcd, wanted = admin(topology), users(topology)
+    for role, grants in _grants(Keys(topology.cluster)).items():
+        etcd.add_role(role, grants)
+    for user, role in wanted.items():
+        etcd.add_user(user, role)
+    etcd.enable_auth()
+
+
+def add_users(topology: Topology) -> None:
+    """Create users for new certificates, if authentication is on."""
+    if is_enabled(topology):
+        enable(topology)
+
+
+def remove_user(topology: Topology, holder: Holder) -> bool:
+    """Take etcd access from `holder`'s certificate, and return whether that was possible.
+
+    It is not while authentication is off, or if another holder in use has the same common name.
+    """
+    file = holder.file(Path(topology.tls))
+    if not (is_enabled(topology) and file.exists()):
+        return False
+    user = _common_name(file)
+    if user in users(topology, without=holder):
+        return False
+    admin(topology).remove_user(user)
+    return True
+
+
+def users(topology: Topology, without: Holder | None = None) -> dict[str, str]:
+    """The etcd role of each user, from the unrevoked certificates in the cluster's directory.
+
+    The default operator is always included: without it, nobody could administer etcd.
+    """
+    folder = Path(topology.tls)
+    revoked, found = read_revocations(folder / REVOKED_FILE), {ROOT: ROOT}
+    for holder in inventory(folder, topology):
+        if holder.role in MERCHANT_ROLES or holder.role is Role.ETCD:
+            continue
+        file = holder.file(folder)
+        identity = read_identity(read_certificates(file)[0])
+        excluded = str(holder) == str(without) or is_revoked(identity, revoked)
+        if excluded and not (holder.role is Role.OPERATOR and holder.required):
+            continue
+        user, role = _common_name(file), _ROLES.get(holder.role, _READER)
+        if found.setdefault(user, role) != role:
+            raise CertificateError(
+                f"{file}: the common name {user!r} is also used for the etcd role {found[user]}; "
+                "certificates of different roles need different common names"
+            )
+    return found
+
+
+def _grants(keys: Keys) -> dict[str, list[Grant]]:
+    # Earlier releases treat a denied health check as a failed one.
+    read = [Grant(keys.prefix), Grant(HEALTH_KEY)]
+    fail_over = [Grant(key, write=True) for key in (keys.configuration, keys.leader, keys.events)]
+    return {
+        ROOT: [],
+        _READER: read,
+        _ROLES[Role.NODE]: [*read, *fail_over, Grant(keys.nodes, write=True)],
+        _ROLES[Role.COORDINATOR]: [*read, *fail_over, Grant(keys.reports, write=True)],
+    }
+
+
+def _common_name(file: Path) -> str:
+    names = read_certificates(file)[0].subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    if not names:
+        raise CertificateError(f"{file} has no common name (CN), which etcd needs as the user name")
+    return str(names[-1].value)
