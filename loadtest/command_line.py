@@ -189,6 +189,12 @@ SECTIONS: Final = {
             "訓練を一覧・作成・実行します。",
         ),
         Entry(
+            "review",
+            "loadtest.cli.review",
+            "Compare designs and what each change buys.",
+            "構成を比較し、各変更の効果を示します。",
+        ),
+        Entry(
             "compare",
             "loadtest.cli.compare",
             "Run the same drills on two topologies.",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from collections.abc import Callable, Collection, Iterator
@@ -94,6 +95,8 @@ def opened(kind: Kind, topology: Topology, root: Path, **options: Any) -> Iterat
         )
     if topology.secured:  # never reuse another cluster's certificates
         topology = msgspec.structs.replace(topology, tls="")
+    if topology.rtt_ms and kind is not Kind.NETNS:
+        logging.getLogger(__name__).warning("rtt_ms is ignored outside network namespaces")
     relocated = on_free_loopback(topology) if kind is Kind.PROCESSES else topology
     with KINDS[kind](relocated, root, owned=True, **options) as cluster:
         cluster.clear()

@@ -141,7 +141,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     a local cluster generates its own certificates.
     """
 
-    OMIT_IF_DEFAULT: ClassVar = ("external_etcd", "postgres", "hosts", "ssh_config")
+    OMIT_IF_DEFAULT: ClassVar = ("external_etcd", "postgres", "rtt_ms", "hosts", "ssh_config")
 
     cluster: Name
     active_site: Name
@@ -157,6 +157,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     tls: Tls = ""
     hosts: tuple[Host, ...] = ()
     ssh_config: str = ""
+    rtt_ms: Annotated[float, msgspec.Meta(ge=0, le=1000)] = 0.0
     external_etcd: ExternalEtcd | None = None
     postgres: Postgres | None = None
 

@@ -83,6 +83,8 @@ def _places(topology: Topology) -> Iterator[str]:
             )
     watched = sorted(each.place for each in topology.coordinators)
     if len(sites) == 1:
+        if topology.rtt_ms:
+            yield "rtt_ms: expected none with one site; it is the round trip between two sites"
         if watched:
             yield "expected no coordinators: with one site there is nothing to switch to"
         return

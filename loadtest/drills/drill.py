@@ -204,6 +204,8 @@ def load(path: Path, topology: str = "") -> Drill:
             )
             _check_values(drill)
             _check_against_topology(drill)
+            if drill.on is None and find_topology(drill.topology).rtt_ms:
+                drill = msgspec.structs.replace(drill, on=Kind.NETNS)
     except InputError as problem:
         raise DrillError(str(problem)) from problem
     return drill

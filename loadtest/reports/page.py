@@ -30,7 +30,7 @@ def html(comparison: Comparison) -> str:
     counts = Counter(report.ruling for report in comparison.reports)
     judged = counts if comparison.renewal is None else _of_last_column(comparison)
     return (
-        _environment()
+        environment()
         .get_template("page.html")
         .render(
             comparison=comparison,
@@ -86,9 +86,10 @@ def _asked(finding: Finding) -> tuple[BilingualText, BilingualText]:
     return BilingualText(*checker.question), BilingualText(*checker.how)
 
 
-def _environment() -> jinja2.Environment:
+def environment(*folders: Path) -> jinja2.Environment:
+    """The report's templates, filters and styles, plus the templates in `folders`."""
     made = jinja2.Environment(
-        loader=jinja2.FileSystemLoader(_TEMPLATES),
+        loader=jinja2.FileSystemLoader([*folders, _TEMPLATES]),
         autoescape=True,
         trim_blocks=True,
         lstrip_blocks=True,

@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from itertools import permutations
 from typing import Final
 
 from deploy.clusters import ClusterError
@@ -107,6 +108,7 @@ class Network:
                     for name, host in self.layout.hosts.items()
                 ]
             )
+            self.set(())
             self._stack = stack.pop_all()
         return self
 
@@ -115,7 +117,8 @@ class Network:
 
     def set(self, impairments: Collection[Impairment]) -> None:
         """Replaces the active faults. After a failure, the next call redoes all affected hosts."""
-        wanted, before = translated(self.layout, impairments), self._faults
+        distance = site_delays(self.layout.topology)
+        wanted, before = translated(self.layout, [*distance, *impairments]), self._faults
         touched = {**before.drops, **wanted.drops}
         self._faults = NetworkFaultState(
             dict.fromkeys(touched, ("not known",)), before.down | wanted.down
@@ -282,6 +285,12 @@ def _output(command: Sequence[str]) -> str:
 
 
 # Translating faults to kernel rules - -------------------------------------------------------------
+
+
+def site_delays(topology: Topology) -> list[Delay]:
+    """The permanent delays that emulate the topology's `rtt_ms`."""
+    sites = [SITE + site.name for site in topology.sites if topology.rtt_ms]
+    return [Delay(src, dst, topology.rtt_ms / 2) for src, dst in permutations(sites, 2)]
 
 
 def translated(layout: Layout, impairments: Iterable[Impairment]) -> NetworkFaultState:

@@ -1,0 +1,188 @@
+"""`kessai review`: compares topologies and attributes the results to design changes."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+import sys
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import click
+from msgspec.structs import replace
+
+from deploy.cli import params
+from deploy.cli.errors import Interrupted
+from deploy.cli.extras import require
+from deploy.cli.json_output import json_option
+from deploy.cli.screenshot import save_screenshot
+from deploy.cli.terminal import plain_console
+from deploy.clusters.interface import NETWORK
+from deploy.inputs import values
+from deploy.local.open import Kind, enter
+from deploy.state import PROJECT
+from loadtest.availability.assumptions import Assumptions, load_assumptions
+from loadtest.availability.measurements import FILE_NAME, SHIPPED
+from loadtest.cli.compare import machine
+from loadtest.cli.drill import DrillCommand, progress_display
+from loadtest.cli.output import show_markdown
+from loadtest.reports.markdown import Markers
+from loadtest.review.plan import DEFAULT_RATE, Plan, ReviewError
+from loadtest.review.runner import run_missing, run_on_cluster
+from loadtest.review.store import ReviewStore
+from loadtest.review.summary import Review, summarise
+
+MAX_NODES: Final = 9
+DOCS: Final = PROJECT / "docs" / "review.md"
+TABLES: Final = Markers("<!-- review: made by `kessai review --write` -->", "<!-- review: end -->")
+
+
+def parse_counts(text: str) -> tuple[int, ...]:
+    """Parses node counts such as `2,3,5`. Raises `ValueError`."""
+    counts = tuple(map(values.parse_integer, re.findall(r"[^\s,、]+", values.clean(text))))
+    if not counts or not all(1 <= count <= MAX_NODES for count in counts):
+        raise ValueError(f"expected numbers from 1 to {MAX_NODES}, such as 2,3,5, not {text!r}")
+    return counts
+
+
+@click.command(cls=DrillCommand)
+@click.argument("topologies", nargs=-1, type=params.TEXT, metavar="[TOPOLOGY]...")
+@click.option(
+    "--design",
+    type=params.TEXT,
+    metavar="TOPOLOGY",
+    help="The design under review. Default: the last TOPOLOGY of a new review.",
+)
+@click.option(
+    "--nodes",
+    type=params.Parsed("counts", parse_counts),
+    help="Add the design with these numbers of nodes per site, such as 2,3,5.",
+)
+@click.option(
+    "--rtt-ms",
+    type=params.Duration("ms", max=1000),
+    help="Round-trip time between the sites. Default: each topology's rtt_ms.",
+)
+@click.option(
+    "--quick/--full",
+    default=None,
+    help="One run of eight failures, or three runs of ten (the default).",
+)
+@click.option("--repeat", type=params.Integer(1, 100), help="Total runs of each scenario.")
+@click.option(
+    "--rate", type=params.Number(min=1), help=f"Requests per second. Default: {DEFAULT_RATE:g}."
+)
+@click.option(
+    "--attribution/--no-attribution",
+    default=None,
+    help="Also run the design without each of its changes (the default).",
+)
+@click.option(
+    "--assumptions",
+    type=click.Path(path_type=Path),
+    help="Failure rates and repair times, as for `kessai availability`.",
+)
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path, file_okay=False),
+    default="review",
+    show_default=True,
+    help="The review directory.",
+)
+@click.option("--no-run", is_flag=True, help="Only write the page from the stored results.")
+@click.option("--write", is_flag=True, hidden=True, help="Update docs/review.md.")
+@json_option
+def review(
+    assumptions: Path | None, out: Path, no_run: bool, write: bool, as_json: bool, **settings: Any
+) -> None:
+    """Compare topologies, and show what each design change buys.
+
+    TOPOLOGY is a built-in name or a file; the default is legacy-2node and renewed-3node. The review
+    directory remembers its settings and results, so running the command again resumes, and adding
+    a topology or raising --repeat runs only what is missing.
+
+    Exit status 0: complete; 1: a consistency check failed; 2: incomplete; 3: could not start;
+    130: interrupted.
+    """
+    require("review")
+    try:
+        assumed, store = load_assumptions(assumptions), ReviewStore(out)
+        if no_run and not store.runs:
+            raise ReviewError(f"{out} holds no results; run the review without --no-run")
+        store.plan = _updated(store.plan, **settings)
+        interrupted = not no_run and not _run(store, as_json)
+    except (values.InputError, ReviewError) as problem:
+        raise click.ClickException(str(problem)) from problem
+    results = summarise(store.plan, store.runs)
+    _report(results, assumed, store, show=not interrupted, write=write, as_json=as_json)
+    if interrupted:
+        raise Interrupted(f"interrupted; resume with: kessai review --out {shlex.quote(str(out))}")
+    sys.exit(1 if results.violated else 2 if results.missing else 0)
+
+
+def _updated(
+    plan: Plan,
+    topologies: Sequence[str],
+    design: str | None,
+    nodes: tuple[int, ...] | None,
+    **settings: Any,
+) -> Plan:
+    """The stored plan with the options that were given."""
+    given = {key: value for key, value in settings.items() if value is not None}
+    if given.get("quick", plan.quick) != plan.quick:
+        given.setdefault("repeat", 1 if given["quick"] else Plan().repeat)
+    counts = tuple(sorted({*plan.nodes, *(nodes or ())}))
+    return replace(plan, nodes=counts, **given).with_topologies(topologies, design)
+
+
+def _run(store: ReviewStore, as_json: bool) -> bool:
+    """Runs what is missing. Returns false if it was interrupted."""
+    console, plan = plain_console(stderr=as_json), store.plan
+    if jobs := list(plan.missing(store.runs)):
+        enter(Kind.NETNS, NETWORK, console.print)
+    with store.locked(), progress_display(console) as display:
+        store.save()
+        if store.runs:
+            usable = len(plan.current(store.runs))
+            display.say(f"Reusing {usable} of {len(store.runs)} stored runs; {len(jobs)} to go.")
+        try:
+            run_missing(store, partial(run_on_cluster, store, display), machine(), display.say)
+        except KeyboardInterrupt:
+            return False
+    return True
+
+
+def _report(
+    results: Review,
+    assumed: Assumptions,
+    store: ReviewStore,
+    *,
+    show: bool,
+    write: bool,
+    as_json: bool,
+) -> None:
+    from loadtest.review import page, tables  # they need the `review` extra
+
+    lines = tables.as_markdown(results, page.write(results, assumed, store.folder))
+    html, document = store.folder / page.PAGE, store.folder / page.DOCUMENT
+    if show and as_json:
+        click.echo(document.read_bytes())
+    elif show:
+        show_markdown(lines)
+    if write and (results.missing or results.violated):
+        click.echo(f"{DOCS} was not updated: the review is incomplete or failed", err=True)
+    elif write:
+        _publish(lines, html, store.plan)
+    click.echo(f"Open the review: {html} (data: {document})", err=as_json)
+
+
+def _publish(lines: Sequence[str], html: Path, plan: Plan) -> None:
+    """Updates this checkout's docs and the measurements that `kessai availability` uses."""
+    save_screenshot(html.resolve().as_uri(), DOCS.with_suffix(".png"), "1200,1440")
+    picture = f"![The top of the review page]({DOCS.stem}.png)"
+    TABLES.update(DOCS, ["", picture, "", *lines, "```sh", f"./{plan.command()}", "```", ""])
+    shutil.copyfile(html.with_name(FILE_NAME), SHIPPED)
+    click.echo(f"Updated {DOCS} and {SHIPPED}", err=True)

@@ -1,0 +1,1 @@
+"""The design review: the same failures on several topologies, and what each change buys."""

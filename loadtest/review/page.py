@@ -1,0 +1,56 @@
+"""Writes a review as a self-contained page and as JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from loadtest.availability.assumptions import Assumptions
+from loadtest.availability.estimate import Estimate, estimate
+from loadtest.availability.measurements import FILE_NAME, save_measurements
+from loadtest.availability.page import html_section
+from loadtest.reports.page import both, environment
+from loadtest.review import tables, words
+from loadtest.review.scenarios import SCENARIOS
+from loadtest.review.store import REPORTS
+from loadtest.review.summary import NOISE_MS, Review
+from loadtest.review.yearly import anchor, measurements
+
+FORMAT: Final = 1
+PAGE: Final = "review.html"
+DOCUMENT: Final = "review.json"
+
+
+def write(review: Review, assumptions: Assumptions, folder: Path) -> dict[str, Estimate]:
+    """Writes the page, its JSON and the measurements. Returns each system's yearly estimate."""
+    measured = measurements(review)
+    save_measurements(folder / FILE_NAME, measured)
+    estimates = {m.name: estimate(m.name, m.topology, assumptions, m.measured) for m in measured}
+    document = {
+        "format": FORMAT,
+        "kind": "kessai design review",
+        "review": review,
+        "availability": estimates,
+    }
+    (folder / DOCUMENT).write_bytes(msgspec.json.format(msgspec.json.encode(document), indent=2))
+    (folder / PAGE).write_text(_html(review, estimates, assumptions), encoding="utf-8")
+    return estimates
+
+
+def _html(review: Review, estimates: Mapping[str, Estimate], assumptions: Assumptions) -> str:
+    template = environment(Path(__file__).parent / "templates").get_template("review.html")
+    return template.render(
+        review=review,
+        estimates=estimates,
+        availability=html_section(list(estimates.values()), assumptions),
+        scenarios=SCENARIOS,
+        tables=tables,
+        words=words,
+        t=lambda *arguments: both(words.text(*arguments)),
+        anchor=anchor,
+        reports=REPORTS,
+        noise_ms=NOISE_MS,
+    )

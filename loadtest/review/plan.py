@@ -1,0 +1,140 @@
+"""A review's settings, and the runs that are still missing."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from deploy.topology import DEFAULT, Topology, check, find
+from loadtest.review.observations import Run
+from loadtest.review.scenarios import SCENARIOS, Scenario, batches
+from loadtest.review.variants import OLD_SYSTEM, Variant, resized, variants
+
+DEFAULT_RATE: Final = 50.0
+
+
+class ReviewError(ValueError):
+    """Invalid review settings, or a review directory that cannot be used."""
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A batch of scenarios to run on one new cluster."""
+
+    name: str
+    topology: Topology
+    seed: int
+    batch: tuple[Scenario, ...]
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """What a review covers. `design` is the one of `topologies` from which others are derived.
+
+    `sources` are their files or built-in names. `rtt_ms`, if set, replaces that of every topology
+    with two sites.
+    """
+
+    topologies: dict[str, Topology] = {}
+    sources: dict[str, str] = {}
+    design: str = ""
+    nodes: tuple[int, ...] = ()
+    rtt_ms: float | None = None
+    rate: float = DEFAULT_RATE
+    repeat: int = 3
+    quick: bool = False
+    attribution: bool = True
+
+    def with_topologies(self, sources: Sequence[str], design: str | None) -> Plan:
+        """Adds or updates topologies, given as built-in names or files.
+
+        Raises `ReviewError`, `TopologyError`.
+        """
+        if not self.topologies:
+            sources = sources or (OLD_SYSTEM, design or DEFAULT.stem)
+            design = design or sources[-1]
+        if design and design not in (*self.topologies, *map(_name_of, sources)):
+            sources = (*sources, design)
+        added: dict[str, Topology] = {}
+        for source in sources:
+            _add(added, _name_of(source), find(source))
+        chosen = _name_of(design) if design else self.design
+        files = self.sources | {_name_of(each): each for each in sources}
+        plan = replace(self, topologies=self.topologies | added, sources=files, design=chosen)
+        for name, topology in plan.all_topologies().items():
+            check(topology, Path(name))
+            if topology.postgres and topology.postgres.dsn:
+                raise ReviewError(f"{name}: a review starts its own database; remove postgres.dsn")
+        return plan
+
+    def command(self) -> str:
+        """The command that reproduces the review in a new directory."""
+        words = ["kessai", "review", *self.sources.values(), "--design", self.design]
+        words += ["--quick"] * self.quick + ["--no-attribution"] * (not self.attribution)
+        if self.nodes:
+            words += ["--nodes", ",".join(map(str, self.nodes))]
+        if self.rtt_ms is not None:
+            words += ["--rtt-ms", f"{self.rtt_ms:g}"]
+        return shlex.join([*words, "--repeat", str(self.repeat), "--rate", f"{self.rate:g}"])
+
+    def columns(self) -> dict[str, Topology]:
+        """The topologies that are shown side by side."""
+        columns: dict[str, Topology] = {}
+        for name, given in self.topologies.items():
+            keep = self.rtt_ms is None or len(given.sites) == 1
+            topology = given if keep else replace(given, rtt_ms=self.rtt_ms)
+            counts = self.nodes if name == self.design else ()
+            family = [(name, topology), *(resized(name, topology, count) for count in counts)]
+            for member in sorted(family, key=lambda each: len(each[1].nodes)):
+                _add(columns, *member)
+        return columns
+
+    def variants(self) -> tuple[Variant, ...]:
+        """The design without each of its changes."""
+        return tuple(variants(self.design, self.columns()[self.design])) if self.attribution else ()
+
+    def all_topologies(self) -> dict[str, Topology]:
+        """The columns, followed by the variants."""
+        topologies = self.columns()
+        for variant in self.variants():
+            _add(topologies, variant.name, variant.topology)
+        return topologies
+
+    def scenarios(self, name: str) -> tuple[Scenario, ...]:
+        """The scenarios wanted for a topology, including those that do not apply to it."""
+        wanted = tuple(SCENARIOS.values())
+        if name not in self.columns():
+            wanted = next(each.scenarios for each in self.variants() if each.name == name)
+        return tuple(each for each in wanted if each.quick or not self.quick)
+
+    def current(self, runs: Sequence[Run]) -> list[Run]:
+        """The runs whose topology and load have not changed since."""
+        topologies = self.all_topologies()
+        return [r for r in runs if (r.topology, r.rate) == (topologies.get(r.name), self.rate)]
+
+    def missing(self, runs: Sequence[Run]) -> Iterator[Job]:
+        """Yields the jobs left to do. Every topology runs once before any is repeated."""
+        done = {(r.name, r.seed, each) for r in self.current(runs) for each in r.observations}
+        for seed in range(1, self.repeat + 1):
+            for name, topology in self.all_topologies().items():
+                wanted = [
+                    each
+                    for each in self.scenarios(name)
+                    if (name, seed, each.name) not in done and not each.unsupported(topology)
+                ]
+                yield from (Job(name, topology, seed, each) for each in batches(wanted, topology))
+
+
+def _name_of(source: str) -> str:
+    path = Path(source)
+    return path.stem if path.suffix.lower() == ".toml" else path.name
+
+
+def _add(topologies: dict[str, Topology], name: str, topology: Topology) -> None:
+    if topologies.setdefault(name, topology) != topology:
+        raise ReviewError(f"two different topologies would be named {name!r}; rename the file")

@@ -1,0 +1,108 @@
+"""Runs what a review is missing, one cluster at a time."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from deploy.state import STATE
+from loadtest.drills import record
+from loadtest.drills.record import DrillEvidence
+from loadtest.drills.runner import ProgressReporter, RunOptions, run_drill
+from loadtest.reports import page
+from loadtest.reports.build import build
+from loadtest.reports.compare import compare
+from loadtest.review.observations import Run, observe, violations
+from loadtest.review.plan import Job
+from loadtest.review.scenarios import CAPACITY, drill_of
+from loadtest.review.store import EVIDENCE, REPORTS, ReviewStore
+from loadtest.review.words import describe
+
+_CLUSTER_S, _FAULT_S, _CAPACITY_S = 20.0, 10.0, 30.0  # first estimates of the time left
+_ROOT: Final = STATE / "runs" / "review"
+
+
+def run_on_cluster(store: ReviewStore, display: ProgressReporter, job: Job) -> DrillEvidence:
+    """Runs a job in network namespaces, and stores its evidence, log and report."""
+    folder = store.folder
+    drill = drill_of(job.batch, job.name, job.topology, store.plan.rate)
+    options = RunOptions(job.seed, folder.resolve() / EVIDENCE, store.plan.command(), fitted=True)
+    with (folder / "review.log").open("a", encoding="utf-8", buffering=1) as log:
+        reporter = dataclasses.replace(display, say=partial(print, job.name, file=log))
+        evidence = record.read(run_drill(drill, job.topology, _ROOT, options, reporter).folder)
+    page.write(compare([build(evidence)]), folder / REPORTS / f"{evidence.folder.name}.html")
+    return evidence
+
+
+def run_missing(
+    store: ReviewStore,
+    execute: Callable[[Job], DrillEvidence],
+    machine: str,
+    say: Callable[[str], None],
+) -> None:
+    """Runs and saves every missing job. What a job fails to measure is retried once, at the end."""
+    queue = deque(store.plan.missing(store.runs))
+    planned, started = len(queue), time.monotonic()
+    done: list[Job] = []
+    while queue:
+        pace = (time.monotonic() - started) / _estimate_s(done) if done else 1.0
+        minutes = math.ceil(pace * _estimate_s(queue) / 60)
+        done.append(job := queue.popleft())
+        position = f"[{len(done)}/{len(done) + len(queue)}]"
+        say(f"{position} {job.name}, run {job.seed}; about {minutes} min left")
+        run = _attempt(
+            job, Run(job.name, job.topology, job.seed, store.plan.rate, machine), execute
+        )
+        store.runs.append(run)
+        store.save()
+        for name, observation in run.observations.items():
+            say(f"  {name:29} {describe(observation).en}")
+        if run.problem:
+            say(f"  incomplete: {run.problem}")
+        if len(done) <= planned:
+            queue += _retries(job, run)
+
+
+def _attempt(job: Job, blank: Run, execute: Callable[[Job], DrillEvidence]) -> Run:
+    try:
+        evidence = execute(job)
+        observations = observe(evidence, job.batch)
+    except Exception as problem:  # whatever went wrong, the other clusters can still run
+        return replace(blank, problem=f"{type(problem).__name__}: {problem}")
+    course = evidence.verdict.course
+    missing = ", ".join(each.name for each in job.batch if each.name not in observations)
+    reasons = (missing and f"no result for {missing}", course.broken, course.unplayed)
+    return replace(
+        blank,
+        observations=observations,
+        actual_rate=course.fit.played if course.fit else 0.0,
+        evidence=evidence.folder.name,
+        seal=evidence.seal,
+        problem="; ".join(filter(None, reasons)),
+        violations=violations(evidence),
+    )
+
+
+def _retries(job: Job, run: Run) -> Iterator[Job]:
+    """Isolates the likely culprit, so that it cannot block the other scenarios again.
+
+    That is the first one without a result, or the last one if no ledger could be checked.
+    """
+    left = tuple(each for each in job.batch if each.name not in run.observations)
+    cut = 1 if run.observations else -1
+    return (dataclasses.replace(job, batch=part) for part in (left[:cut], left[cut:]) if part)
+
+
+def _estimate_s(jobs: Iterable[Job]) -> float:
+    return sum(
+        _CLUSTER_S
+        + sum(_CAPACITY_S if s is CAPACITY else _FAULT_S * (len(s.faults) or 1) for s in job.batch)
+        for job in jobs
+    )

@@ -1,0 +1,180 @@
+"""What a review measures, and how several measurements are combined into one drill."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from deploy.local.open import Kind
+from deploy.topology import Topology
+from loadtest.drills import targets
+from loadtest.drills.drill import Drill, Load, Thresholds
+from loadtest.drills.faults import Fault
+from loadtest.drills.faults.network import Cut, LossySwitch, SwitchDown
+from loadtest.drills.faults.planned import HandOver
+from loadtest.drills.faults.process import Kill, Stop
+from loadtest.drills.steps import (
+    AwaitInSync,
+    Heal,
+    Hold,
+    MeasureCapacity,
+    Operators,
+    Services,
+    Steady,
+    Step,
+)
+from loadtest.reports.words import BilingualText
+
+STEADY_STATE_S: Final = 10.0
+_BASELINE_S: Final = 1.5
+_RECOVERY_TIMEOUT_S: Final = 90.0
+_PATRONI_FAILOVER_S: Final = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class Scenario:
+    """One row of the review. The last of `faults` is measured; earlier ones set the scene."""
+
+    name: str
+    title: BilingualText
+    faults: tuple[Fault, ...] = ()
+    quick: bool = True
+
+    def unsupported(self, topology: Topology) -> str:
+        """Why the scenario does not apply to a topology; empty if it does."""
+        needed = [fault.target for fault in self.faults]
+        if self is HANDOVER:
+            needed.append("follower")
+        return targets.missing(needed, topology, topology.active_site)
+
+
+STEADY: Final = Scenario("steady", BilingualText("Steady state", "定常状態"))
+CAPACITY: Final = Scenario("capacity", BilingualText("Capacity", "処理能力"))
+LEADER: Final = Scenario("leader", BilingualText("Leader fails", "リーダー停止"), (Kill("leader"),))
+FOLLOWER: Final = Scenario(
+    "follower", BilingualText("Follower fails", "フォロワー停止"), (Kill("follower"),)
+)
+HANDOVER: Final = Scenario(
+    "handover", BilingualText("Planned handover", "計画的なリーダー交代"), (HandOver("leader"),)
+)
+SWITCH: Final = Scenario(
+    "switch", BilingualText("Network switch fails", "スイッチ停止"), (SwitchDown("switch-1"),)
+)
+LOSSY_SWITCH: Final = Scenario(
+    "switch-lossy",
+    BilingualText("Network switch drops packets", "スイッチのパケット損失"),
+    (LossySwitch("switch-1", 0.3),),
+    quick=False,
+)
+STANDBY: Final = Scenario(
+    "standby",
+    BilingualText("Link to the standby is cut", "サイト間回線の切断"),
+    (Cut("between-sites"),),
+)
+SITE: Final = Scenario(
+    "site", BilingualText("Active site is lost", "稼働系サイトの全損"), (Kill("active-site"),)
+)
+DURING_MAINTENANCE: Final = Scenario(
+    "leader-during-maintenance",
+    BilingualText("Leader fails during a follower's maintenance", "フォロワー保守中のリーダー停止"),
+    (Stop("follower"), Kill("leader")),
+)
+DURING_OUTAGE: Final = Scenario(
+    "leader-during-standby-outage",
+    BilingualText("Leader fails during a standby outage", "待機サイト停止中のリーダー停止"),
+    (Kill("standby-site"), Kill("leader")),
+)
+SITE_DURING_MAINTENANCE: Final = Scenario(
+    "site-during-maintenance",
+    BilingualText(
+        "Active site is lost during standby maintenance", "待機系保守中の稼働系サイト全損"
+    ),
+    (Stop("standby-node"), Kill("active-site")),
+    quick=False,
+)
+
+SINGLE_FAILURES: Final = (LEADER, FOLLOWER, HANDOVER, SWITCH, STANDBY, SITE)
+"""The inputs of the availability model, which knows them by the same names."""
+
+DOUBLE_FAILURES: Final = (DURING_MAINTENANCE, DURING_OUTAGE, SITE_DURING_MAINTENANCE)
+FAILURES: Final = (*SINGLE_FAILURES, LOSSY_SWITCH, *DOUBLE_FAILURES)
+SCENARIOS: Final = {each.name: each for each in (STEADY, CAPACITY, *FAILURES)}
+
+# A site failover must be the last event on its cluster: it swaps the sites' roles and starts the
+# coordinators' cooldown. Network faults come first, because the scripted operator treats an outage
+# as a network failure only if all faults so far were.
+_SEQUENCES: Final = (
+    (STEADY, SWITCH, STANDBY, FOLLOWER, HANDOVER, LEADER, SITE),
+    (CAPACITY, DURING_OUTAGE, DURING_MAINTENANCE),
+    (SITE_DURING_MAINTENANCE,),
+    (LOSSY_SWITCH,),
+)
+
+
+def batches(wanted: Collection[Scenario], topology: Topology) -> Iterator[tuple[Scenario, ...]]:
+    """Groups scenarios so that each group can run on one cluster, which saves its start-up."""
+    for sequence in _SEQUENCES:
+        batch: list[Scenario] = []
+        for scenario in (each for each in sequence if each in wanted):
+            batch.append(scenario)
+            if _forces_site_failover(scenario, topology):
+                yield tuple(batch)
+                batch = []
+        if batch:
+            yield tuple(batch)
+
+
+def _forces_site_failover(scenario: Scenario, topology: Topology) -> bool:
+    site = topology.site(topology.active_site)
+    if scenario is SWITCH:
+        return site.switches == 1 and topology.operators.network_failures
+    return scenario in (LEADER, DURING_OUTAGE) and len(site.nodes) == 1
+
+
+def drill_of(batch: Sequence[Scenario], name: str, topology: Topology, rate: float) -> Drill:
+    """The drill that runs a batch. It sets no downtime threshold: a review measures."""
+    steps: list[Step | Fault] = [] if batch[0] is STEADY else [Steady(_BASELINE_S)]
+    for scenario in batch:
+        steps += _steps(scenario, _failover_timeout_s(topology), last=scenario is batch[-1])
+    return Drill(
+        title=f"Design review of {name}",
+        title_ja=f"{name} の設計レビュー",
+        about=" ".join(f"{each.title.en}." for each in batch),
+        steps=tuple(steps),
+        thresholds=Thresholds(services=0),  # a limited standby may refuse the other services
+        load=Load(rate),
+        topology=name,
+        on=Kind.NETNS,
+        longest_s=300.0 * len(batch) + topology.operators.decide_s,
+        name="review",
+    )
+
+
+def _failover_timeout_s(topology: Topology) -> float:
+    """How long a fault is left in place before the outage counts as lasting until repair."""
+    if topology.postgres:
+        return _PATRONI_FAILOVER_S
+    timings = topology.timings
+    return (timings.lease_ms + 2 * timings.eviction_ms + topology.switching.agree_ms) / 1000
+
+
+def _steps(scenario: Scenario, failover_s: float, *, last: bool) -> Iterator[Step | Fault]:
+    """A scenario's steps, which end in a steady state."""
+    if scenario is STEADY:
+        yield Steady(STEADY_STATE_S)
+        return
+    if scenario is CAPACITY:
+        yield MeasureCapacity("healthy", "全系稼働")
+        yield AwaitInSync(_RECOVERY_TIMEOUT_S)
+        return
+    *earlier, measured = scenario.faults
+    for fault in earlier:  # it may stop a small topology by itself
+        yield fault
+        yield AwaitInSync(2 * failover_s, required=False)
+        yield Steady(_BASELINE_S, 2 * failover_s, required=False)
+    yield from (measured, Operators(failover_s), Hold(1.0), Services(4.0, required=False), Heal())
+    if last:
+        yield Operators(failover_s)  # reinitialises the nodes that a forced failover discarded
+    yield AwaitInSync(_RECOVERY_TIMEOUT_S, required=not last)
+    yield Steady(0.0 if last else _BASELINE_S, _RECOVERY_TIMEOUT_S)

@@ -1,0 +1,70 @@
+"""The review directory (docs/review.md), which is saved after every run."""
+
+from __future__ import annotations
+
+import fcntl
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from loadtest.review.observations import Run
+from loadtest.review.plan import Plan, ReviewError
+
+FORMAT: Final = 1
+RESULTS: Final = "results.json"
+EVIDENCE: Final = "evidence"
+REPORTS: Final = "reports"
+
+
+class _Header(msgspec.Struct):
+    format: int
+
+
+class _Results(_Header):
+    plan: Plan
+    runs: list[Run]
+
+
+class ReviewStore:
+    """The plan and runs stored in `folder`; empty if there are none. Raises `ReviewError`."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        stored = _read(folder / RESULTS)
+        self.plan, self.runs = stored.plan, stored.runs
+
+    def save(self) -> None:
+        """Replaces the stored results atomically."""
+        incomplete = self.folder / f"{RESULTS}.incomplete"
+        incomplete.write_bytes(msgspec.json.encode(_Results(FORMAT, self.plan, self.runs)))
+        incomplete.replace(self.folder / RESULTS)
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Creates the directory and excludes other writers. Raises `ReviewError`."""
+        self.folder.mkdir(parents=True, exist_ok=True)
+        with (self.folder / "lock").open("a") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise ReviewError(f"another review is running in {self.folder}") from None
+            self.runs = _read(self.folder / RESULTS).runs  # one may have just finished
+            yield
+
+
+def _read(path: Path) -> _Results:
+    try:
+        data = path.read_bytes()
+        if (found := msgspec.json.decode(data, type=_Header).format) != FORMAT:
+            raise ValueError(f"it has format {found}, and this release reads format {FORMAT}")
+        results = msgspec.json.decode(data, type=_Results)
+        if results.plan.design not in results.plan.topologies:
+            raise ValueError("its design is not one of its topologies")
+    except FileNotFoundError:
+        return _Results(FORMAT, Plan(), [])
+    except (OSError, ValueError, msgspec.MsgspecError) as problem:
+        raise ReviewError(f"cannot read {path}: {problem}; choose another --out") from problem
+    return results

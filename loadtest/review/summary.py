@@ -1,0 +1,212 @@
+"""Aggregates runs into the review's tables, without I/O. This is the schema of review.json."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, TypeVar
+
+from deploy.topology import Topology
+from loadtest.evidence.metrics import Spread
+from loadtest.evidence.ruling import Ruling
+from loadtest.reports.model import DowntimeEnd
+from loadtest.review.observations import Capacity, Impact, Run, SteadyState
+from loadtest.review.plan import Plan
+from loadtest.review.scenarios import CAPACITY, STEADY, Scenario
+from loadtest.review.variants import Variant
+
+NOISE_MS: Final = 300.0
+"""Downtimes differ only if their ranges are further apart than this."""
+
+_SEVERITY: Final = list(DowntimeEnd)
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """One failure on one topology. A value without a spread is the worst of all runs."""
+
+    runs: int
+    downtime_ms: Spread
+    ended_by: DowntimeEnd
+    lost: Spread
+    duplicates: int
+    services: int
+    site_failover: bool
+
+    @classmethod
+    def of(cls, impacts: Sequence[Impact]) -> Outcome:
+        """Aggregates at least one run."""
+        return cls(
+            runs=len(impacts),
+            downtime_ms=Spread.of([each.downtime_ms for each in impacts]),
+            ended_by=max((each.ended_by for each in impacts), key=_SEVERITY.index),
+            lost=Spread.of([each.lost for each in impacts]),
+            duplicates=max(each.duplicates for each in impacts),
+            services=min(each.services for each in impacts),
+            site_failover=any(each.site_failover for each in impacts),
+        )
+
+    @property
+    def tolerated(self) -> bool:
+        """Whether payments resumed unaided, with none lost or duplicated."""
+        return self.ended_by is DowntimeEnd.ITSELF and not (self.lost.greatest or self.duplicates)
+
+
+@dataclass(frozen=True, slots=True)
+class System:
+    """The results of one topology. Unmeasured costs are None, and unmeasured failures absent."""
+
+    name: str
+    topology: Topology
+    servers: int
+    p50_ms: Spread | None
+    p99_ms: Spread | None
+    capacity: Spread | None
+    failures: dict[str, Outcome]
+    not_applicable: dict[str, str]
+    runs: tuple[Run, ...]
+
+    @property
+    def tolerated(self) -> int:
+        """The number of failures that it tolerated."""
+        return sum(each.tolerated for each in self.failures.values())
+
+
+class Benefit(enum.StrEnum):
+    """What a change buys in one failure, most valuable first."""
+
+    NO_LOSS = "no_loss"
+    NO_OUTAGE = "no_outage"
+    NO_OPERATOR = "no_operator"
+    NO_SITE_FAILOVER = "no_site_failover"
+    FASTER = "faster"
+    UNKNOWN = "unknown"
+    NOTHING = "nothing"
+    WORSE = "worse"
+
+
+@dataclass(frozen=True, slots=True)
+class Attribution:
+    """What one change buys, by failure, against the system `without` it."""
+
+    change: str
+    without: str
+    base: str
+    benefits: dict[str, Benefit]
+
+    @property
+    def decisive(self) -> str:
+        """The failure in which the change buys most."""
+        return min(self.benefits, key=lambda name: list(Benefit).index(self.benefits[name]))
+
+
+@dataclass(frozen=True, slots=True)
+class Review:
+    """`systems` holds the `columns` and the variants. `missing` counts measurements."""
+
+    design: str
+    rate: float
+    columns: tuple[str, ...]
+    failures: tuple[str, ...]
+    systems: dict[str, System]
+    attribution: tuple[Attribution, ...]
+    missing: int
+
+    @property
+    def runs(self) -> list[Run]:
+        """Every run, by system."""
+        return [run for system in self.systems.values() for run in system.runs]
+
+    @property
+    def violated(self) -> bool:
+        """Whether a consistency check failed in any run."""
+        return any(run.violations for run in self.runs)
+
+    @property
+    def ruling(self) -> Ruling:
+        """Whether the design tolerated every failure that applies to it."""
+        design = self.systems[self.design]
+        if design.tolerated < len(design.failures) or any(run.violations for run in design.runs):
+            return Ruling.FAIL
+        return Ruling.INCONCLUSIVE if self.missing else Ruling.PASS
+
+
+def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
+    """The review of the runs that match the plan."""
+    runs = plan.current(runs)
+    systems = {
+        name: _system(name, topology, plan.scenarios(name), [r for r in runs if r.name == name])
+        for name, topology in plan.all_topologies().items()
+    }
+    design = systems[plan.design]
+    failures = tuple(each.name for each in plan.scenarios(plan.design) if each.faults)
+    return Review(
+        design=plan.design,
+        rate=plan.rate,
+        columns=tuple(plan.columns()),
+        failures=failures,
+        systems=systems,
+        attribution=tuple(
+            _attribute(v, design, systems[v.name], failures) for v in plan.variants()
+        ),
+        missing=sum(len(job.batch) for job in plan.missing(runs)),
+    )
+
+
+def samples(runs: Sequence[Run], scenario: Scenario, kind: type[_T]) -> list[_T]:
+    """The observations of one scenario."""
+    return [each for run in runs if isinstance(each := run.observations.get(scenario.name), kind)]
+
+
+def benefit(present: Outcome | None, absent: Outcome | None) -> Benefit:
+    """Compares the outcomes of one failure with and without a change."""
+    if present is None or absent is None:
+        return Benefit.UNKNOWN
+    gain, cost = _advantage(present, absent), _advantage(absent, present)
+    return Benefit.WORSE if list(Benefit).index(cost) < list(Benefit).index(gain) else gain
+
+
+def _advantage(one: Outcome, other: Outcome) -> Benefit:
+    if other.lost.greatest and not one.lost.greatest:
+        return Benefit.NO_LOSS
+    if _SEVERITY.index(one.ended_by) < _SEVERITY.index(other.ended_by):
+        return Benefit.NO_OPERATOR if other.ended_by is DowntimeEnd.OPERATORS else Benefit.NO_OUTAGE
+    if one.ended_by is not DowntimeEnd.ITSELF:  # the drill chose the duration
+        return Benefit.NOTHING
+    if other.site_failover and not one.site_failover:
+        return Benefit.NO_SITE_FAILOVER
+    faster = one.downtime_ms.greatest + NOISE_MS < other.downtime_ms.least
+    return Benefit.FASTER if faster else Benefit.NOTHING
+
+
+def _attribute(
+    variant: Variant, design: System, without: System, failures: Sequence[str]
+) -> Attribution:
+    compared = {each.name for each in variant.scenarios} - design.not_applicable.keys()
+    benefits = {
+        name: benefit(design.failures.get(name), without.failures.get(name))
+        for name in failures
+        if name in compared
+    }
+    return Attribution(variant.change, variant.name, variant.base or design.name, benefits)
+
+
+def _system(name: str, topology: Topology, wanted: Sequence[Scenario], runs: list[Run]) -> System:
+    latencies = [each.latency for each in samples(runs, STEADY, SteadyState)]
+    return System(
+        name=name,
+        topology=topology,
+        servers=len(topology.nodes),
+        p50_ms=_spread([each.p50_ms for each in latencies]),
+        p99_ms=_spread([each.p99_ms for each in latencies]),
+        capacity=_spread([each.rate for each in samples(runs, CAPACITY, Capacity)]),
+        failures={s.name: Outcome.of(found) for s in wanted if (found := samples(runs, s, Impact))},
+        not_applicable={s.name: why for s in wanted if (why := s.unsupported(topology))},
+        runs=tuple(runs),
+    )
+
+
+def _spread(values: Sequence[float]) -> Spread | None:
+    return Spread.of(values) if values else None

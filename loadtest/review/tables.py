@@ -1,0 +1,146 @@
+"""The review's tables, shared by the page and the Markdown output. Every cell has a link."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from loadtest.availability.estimate import Estimate
+from loadtest.availability.labels import format_duration
+from loadtest.evidence.metrics import Spread
+from loadtest.reports.markdown import escape_markdown, markdown
+from loadtest.reports.model import DowntimeEnd
+from loadtest.reports.words import BilingualText, same
+from loadtest.review import words
+from loadtest.review.scenarios import CAPACITY, SCENARIOS, STEADY, Scenario
+from loadtest.review.summary import Attribution, Benefit, Review, System
+from loadtest.review.words import text
+from loadtest.review.yearly import anchor
+
+_SUMMARY: Final = (
+    "tolerated",
+    "worst_rto",
+    "worst_rpo",
+    "yearly",
+    "servers",
+    "p50_ms",
+    "p99_ms",
+    "capacity",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Cell:
+    """A figure, and the id of its evidence or assumption. `bad` highlights it."""
+
+    value: BilingualText
+    source: str
+    details: tuple[BilingualText, ...] = ()
+    bad: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """A table row. Only attribution tables have a `benefit`."""
+
+    title: BilingualText
+    cells: Sequence[Cell]
+    benefit: Benefit | None = None
+
+
+def summary(review: Review, estimates: Mapping[str, Estimate]) -> Iterator[Row]:
+    """Benefit and cost of each column."""
+    columns = [_summary_cells(review.systems[name], estimates[name]) for name in review.columns]
+    for key, *cells in zip(_SUMMARY, *columns, strict=True):
+        yield Row(text(key), cells)
+
+
+def failures(review: Review) -> Iterator[Row]:
+    """RTO and RPO of each failure in each column."""
+    for name in review.failures:
+        yield Row(
+            SCENARIOS[name].title, [_failure(review.systems[c], name) for c in review.columns]
+        )
+
+
+def attribution(
+    review: Review, change: Attribution, estimates: Mapping[str, Estimate]
+) -> Iterator[Row]:
+    """The design without and with one change."""
+    pair = review.systems[change.without], review.systems[review.design]
+    for name, benefit in change.benefits.items():
+        yield Row(SCENARIOS[name].title, [_failure(each, name) for each in pair], benefit)
+    yield Row(text("yearly"), [_yearly(estimates[each.name]) for each in pair])
+    if all(each.p50_ms for each in pair):
+        yield Row(text("p50_ms"), [_cost(each, STEADY, each.p50_ms, " ms") for each in pair])
+
+
+def as_markdown(review: Review, estimates: Mapping[str, Estimate]) -> list[str]:
+    """The answer and all tables, for the terminal and docs/review.md."""
+    names = [escape_markdown(name) for name in review.columns]
+    lines = [f"**{escape_markdown(words.headline(review.systems[review.design]).en)}**", ""]
+    for warning in words.warnings(review):
+        lines += [escape_markdown(warning.en), ""]
+    for head, rows in (("metric", summary(review, estimates)), ("failure", failures(review))):
+        lines += [*markdown([text(head).en, *names], [_plain(row) for row in rows]), ""]
+    for change in review.attribution:
+        heads = [text(key).en for key in (change.change, "without", "with", "buys")]
+        body = [
+            [*_plain(row), text(row.benefit).en if row.benefit else ""]
+            for row in attribution(review, change, estimates)
+        ]
+        lines += [*markdown(heads, body), ""]
+    return [*lines, words.conditions(review).en, ""] if review.runs else lines
+
+
+def _plain(row: Row) -> list[str]:
+    return [row.title.en, *(words.joined([cell.value, *cell.details]).en for cell in row.cells)]
+
+
+def _summary_cells(system: System, estimate: Estimate) -> Iterator[Cell]:
+    yield from _worst_cases(system)
+    yield _yearly(estimate)
+    yield Cell(same(str(system.servers)), anchor(system.name, "topology"))
+    yield _cost(system, STEADY, system.p50_ms, " ms")
+    yield _cost(system, STEADY, system.p99_ms, " ms")
+    yield _cost(system, CAPACITY, system.capacity, "/s")
+
+
+def _worst_cases(system: System) -> list[Cell]:
+    """Failures tolerated, worst downtime and worst loss."""
+    found, everything = system.failures, anchor(system.name, "evidence")
+    if not found:
+        return [Cell(text("not_measured"), everything)] * 3
+    slowest = max(
+        found, key=lambda n: (found[n].ended_by is DowntimeEnd.REPAIR, found[n].downtime_ms.median)
+    )
+    lost, lossiest = max((each.lost.greatest, name) for name, each in found.items())
+    return [
+        Cell(text("count_of", system.tolerated, len(found)), everything),
+        replace(_failure(system, slowest), details=()),
+        Cell(
+            same(f"{lost:,.0f}"),
+            anchor(system.name, lossiest) if lost else everything,
+            bad=lost > 0,
+        ),
+    ]
+
+
+def _failure(system: System, name: str) -> Cell:
+    if name in system.not_applicable:
+        return Cell(text("not_applicable"), anchor(system.name, "topology"))
+    if (outcome := system.failures.get(name)) is None:
+        return Cell(text("not_measured"), anchor(system.name, "evidence"))
+    details = tuple(words.consequences(outcome))
+    return Cell(words.downtime(outcome), anchor(system.name, name), details, not outcome.tolerated)
+
+
+def _cost(system: System, scenario: Scenario, spread: Spread | None, unit: str) -> Cell:
+    if spread is None:
+        return Cell(text("not_measured"), anchor(system.name, "evidence"))
+    return Cell(same(words.with_range(spread, unit)), anchor(system.name, scenario.name))
+
+
+def _yearly(estimate: Estimate) -> Cell:
+    return Cell(same(format_duration(estimate.downtime_s)), "availability")

@@ -1,0 +1,111 @@
+"""Topologies derived from the design under review: other sizes, and one change removed."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from coordinator.configuration import majority
+from coordinator.monitor.settings import Mode
+from deploy.topology import Node, Site, Topology, find
+from loadtest.review import scenarios
+from loadtest.review.scenarios import Scenario
+
+OLD_SYSTEM: Final = "legacy-2node"
+
+
+@dataclass(frozen=True, slots=True)
+class Variant:
+    """The design without one `change` (a key of words.toml), and the scenarios to compare.
+
+    `base` names the topology that it was derived from, if that is not the design itself.
+    """
+
+    change: str
+    name: str
+    topology: Topology
+    scenarios: tuple[Scenario, ...]
+    base: str = ""
+
+
+def resized(name: str, topology: Topology, count: int) -> tuple[str, Topology]:
+    """The topology with `count` nodes in every site, and its name.
+
+    `copies_min` is kept unless one site alone could no longer meet it.
+    """
+    if all(len(site.nodes) == count for site in topology.sites):
+        return name, topology
+    sites = tuple(
+        replace(site, nodes=tuple(itertools.islice(_nodes(site, topology), count)))
+        for site in topology.sites
+    )
+    copies_min = min(topology.copies_min, majority(count))
+    derived = re.sub(r"-\d+node$", "", name) + f"-{count}node"
+    return (
+        f"{name}-both-sites" if derived == name else derived,
+        replace(topology, sites=sites, copies_min=copies_min, hosts=()),
+    )
+
+
+def _nodes(site: Site, topology: Topology) -> Iterator[Node]:
+    """The site's nodes, followed by any number of new ones."""
+    yield from site.nodes
+    for number in itertools.count(len(site.nodes) + 1):
+        name, host = f"{site.name[:28]}{number}", f"127.1.{topology.sites.index(site)}.{number}"
+        if name not in topology.programs:
+            yield Node(name, f"{host}:7101", f"{host}:7201", f"{host}:7301")
+
+
+def variants(name: str, design: Topology) -> Iterator[Variant]:
+    """Yields a variant for each change that the design contains."""
+    active = design.site(design.active_site)
+    if len(active.nodes) > 2:
+        yield from _two_nodes(name, design)
+    if active.switches > 1:
+        sites = tuple(replace(site, switches=1) for site in design.sites)
+        affected = (scenarios.SWITCH, scenarios.LOSSY_SWITCH)
+        yield Variant("second_switch", f"{name}-one-switch", replace(design, sites=sites), affected)
+    if design.coordinators:
+        yield from _weaker_standby(name, design)
+
+
+def _two_nodes(name: str, design: Topology) -> Iterator[Variant]:
+    """A pair must give up either availability or the second copy, so both choices are measured."""
+    name, pair = resized(name, design, 2)
+    affected = (scenarios.LEADER, scenarios.FOLLOWER, scenarios.SITE, *scenarios.DOUBLE_FAILURES)
+    yield Variant("third_node", name, pair, (scenarios.STEADY, *affected))
+    if pair.copies_min > 1:
+        alone = replace(pair, copies_min=1)
+        yield Variant(
+            "third_node_one_copy", f"{name}-one-copy", alone, scenarios.DOUBLE_FAILURES, name
+        )
+
+
+def _weaker_standby(name: str, design: Topology) -> Iterator[Variant]:
+    manual = replace(design, switching=replace(design.switching, mode=Mode.MANUAL))
+    if not any(site.batch_every_ms for site in design.sites):
+        old = find(OLD_SYSTEM).sites[-1]
+        # Coordinators never promote a standby that lacks data, so failover is manual too.
+        lagging = _with_standby(manual, batch_every_ms=old.batch_every_ms, services=old.services)
+        local_copies = majority(len(design.site(design.active_site).nodes))
+        yield Variant(
+            "synchronous_standby",
+            f"{name}-async",
+            replace(lagging, copies_min=min(design.copies_min, local_copies)),
+            (scenarios.STEADY, scenarios.STANDBY, scenarios.SITE),
+        )
+    if design.switching.mode is Mode.AUTOMATIC:
+        affected = (scenarios.LEADER, scenarios.SITE)
+        yield Variant("automatic_failover", f"{name}-manual", manual, affected)
+
+
+def _with_standby(topology: Topology, **settings: Any) -> Topology:
+    sites = (
+        s if s.name == topology.active_site else replace(s, **settings) for s in topology.sites
+    )
+    return replace(topology, sites=tuple(sites))

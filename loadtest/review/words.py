@@ -1,0 +1,94 @@
+"""The review's English and Japanese text (`words.toml`), and the wording of its results."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+from loadtest.client.services import OFFERED
+from loadtest.evidence.metrics import Spread
+from loadtest.reports.compare import seconds
+from loadtest.reports.model import DowntimeEnd
+from loadtest.reports.words import BilingualText, same
+from loadtest.review.observations import Capacity, Observation, SteadyState
+from loadtest.review.summary import Outcome, Review, System
+
+_TABLE: Final = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
+
+
+def text(key: str, *values: object) -> BilingualText:
+    """The text for `key` with its placeholders filled in."""
+    return BilingualText(*(each.format(*values) for each in _TABLE[key]))
+
+
+def joined(parts: Iterable[BilingualText]) -> BilingualText:
+    """A comma-separated list."""
+    parts = list(parts)
+    return BilingualText(", ".join(p.en for p in parts), "、".join(p.ja for p in parts))
+
+
+def with_range(spread: Spread, unit: str = "") -> str:
+    """The median as a whole number, followed by the range if runs differ."""
+    low, high = f"{spread.least:,.0f}", f"{spread.greatest:,.0f}"
+    return f"{spread.median:,.0f}{unit}" + (f" ({low}–{high})" if low != high else "")
+
+
+def downtime(outcome: Outcome) -> BilingualText:
+    """The median downtime. One that lasts until the repair has no meaningful duration."""
+    if outcome.ended_by is DowntimeEnd.REPAIR:
+        return text("until_repair")
+    spread = outcome.downtime_ms
+    extent = f" ({spread.least / 1000:.2f}–{spread.greatest / 1000:.2f})"
+    return same(seconds(spread.median) + (extent if outcome.runs > 1 else ""))
+
+
+def consequences(outcome: Outcome) -> Iterator[BilingualText]:
+    """What a failure costs besides downtime."""
+    yield text("lost", with_range(outcome.lost))
+    if outcome.duplicates:
+        yield text("duplicates", outcome.duplicates)
+    if outcome.ended_by is DowntimeEnd.REPAIR:
+        return
+    if outcome.ended_by is DowntimeEnd.OPERATORS:
+        yield text("manual_failover")
+    elif outcome.site_failover:
+        yield text("site_failover")
+    if outcome.services < len(OFFERED):
+        yield text("services", outcome.services, len(OFFERED))
+
+
+def describe(result: Observation | Outcome) -> BilingualText:
+    """A result in one line."""
+    if isinstance(result, SteadyState):
+        return same(f"p50 / p99 {result.latency}")
+    if isinstance(result, Capacity):
+        return text("requests_s", result.rate)
+    outcome = result if isinstance(result, Outcome) else Outcome.of([result])
+    return joined([downtime(outcome), *consequences(outcome)])
+
+
+def headline(system: System) -> BilingualText:
+    """The review's answer for one topology."""
+    if not system.failures:
+        return text("no_headline", system.name)
+    return text("headline", system.name, system.tolerated, len(system.failures))
+
+
+def warnings(review: Review) -> Iterator[BilingualText]:
+    """What qualifies the answer."""
+    if review.missing:
+        yield text("incomplete", review.missing)
+    if failed := sum(bool(run.problem) for run in review.runs):
+        yield text("failed_runs", failed)
+    for run in review.runs:
+        if run.violations:
+            yield text("violation", run.name, ", ".join(run.violations))
+        if run.observations and run.actual_rate < run.rate:
+            yield text("reduced", run.name, run.actual_rate)
+
+
+def conditions(review: Review) -> BilingualText:
+    """The load and the hardware."""
+    return text("method_load", review.rate, "; ".join(sorted({r.machine for r in review.runs})))
