@@ -9,76 +9,21 @@ unknown or not proposed (T9).
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Final
 
-import msgspec
-
-from node.engine import EngineError, NotProposed, OutcomeUnknown, Overloaded, StorageDown
-from node.group_commit import GroupCommit
-from node.ledger.admission import MAY_CHANGE, Refusal, RefusalKind
-from node.ledger.commands import Command, Receipt, Type, encode_batch
+from node.command_queue import Batch, CommandQueue, Pending
+from node.engine import EngineError, NotProposed, OutcomeUnknown, StorageDown
+from node.ledger.admission import MAY_CHANGE, Refusal
+from node.ledger.commands import Receipt, encode_batch
 from node.ledger.windows import AdmitAt
 from node.replication.interface import NotProposed as CoreNotProposed
 from node.replication.interface import Placed
 from node.settings import Limits
 from node.timestamps import TimestampSource
 
-BACKLOG_S: Final = 0.2
-"""A command that has waited this long for a batch shows that commits are not keeping up."""
 
-TIMER_RESOLUTION_S: Final = 0.0005
-"""uvloop rounds shorter delays to zero."""
-
-Answer = Receipt | Refusal
-
-
-@dataclass(slots=True, eq=False)
-class Pending:
-    """An in-flight command and the callers waiting for it, in arrival order.
-
-    `over` is created on demand, and resolves when the command is no longer in flight.
-    """
-
-    command: Command
-    futures: list[asyncio.Future[Answer]]
-    submitted_at: float
-    over: asyncio.Future[None] | None = None
-
-    def is_waited_for(self) -> bool:
-        """False once every caller has gone away."""
-        return any(not future.done() for future in self.futures)
-
-    def answer(self, answer: Answer) -> None:
-        """Resolve all callers; all but the first get the receipt marked as replayed."""
-        first = True
-        for future in self.futures:
-            if not future.done():
-                if first or not isinstance(answer, Receipt):
-                    future.set_result(answer)
-                else:
-                    future.set_result(msgspec.structs.replace(answer, replayed=True))
-            first = False
-
-    def fail(self, error: Callable[[], EngineError]) -> None:
-        """Fail all callers, each with its own exception instance."""
-        for future in self.futures:
-            if not future.done():
-                future.set_exception(error())
-
-
-@dataclass(slots=True, eq=False)
-class Batch:
-    """Commands that share one log entry; `payload` is set once they are encoded."""
-
-    pending: list[Pending]
-    started_at: float = 0.0
-    payload: bytes = b""
-
-
-class Batcher:
+class Batcher(CommandQueue):
     """Groups commands into log entries and tracks them until they complete. Event loop only."""
 
     def __init__(
@@ -98,84 +43,17 @@ class Batcher:
         to the core; `may_propose` is false during a planned move (H1, H2); `prove` is done once
         this node is known to have led after the call (R1); `log_format` is the cluster's (E6).
         """
-        self._loop = asyncio.get_running_loop()
+        super().__init__(limits, limits.batches_under_way, may_propose)
         self._admit = admit
         self._propose = propose
-        self._may_propose = may_propose
         self._prove = prove
         self._leader_endpoint = leader_endpoint
         self._log_format = log_format
         self.stamps = stamps
-        self.limits = limits
-        self._group_commit = GroupCommit(limits)
-        self._timer: asyncio.TimerHandle | None = None
-        self._by_key: dict[str, Pending] = {}
-        self._acts: Counter[str] = Counter()  # commands here, by the original that they name
-        self._waiting: deque[Pending] = deque()
         self._admitted: deque[Batch] = deque()
         self._proposing: dict[int, Batch] = {}
         self._placed: dict[int, Batch] = {}
-        self._under_way = 0
         self._tickets = 0
-        self._pump_due = False
-        self._ordering = False
-        self.on_batch: Callable[[int], None] = lambda commands: None
-
-    def __len__(self) -> int:
-        return len(self._by_key)
-
-    def submit(self, command: Command) -> asyncio.Future[Answer]:
-        """Queue a command and return its future. Raises `Overloaded` if the queue is full."""
-        future: asyncio.Future[Answer] = self._loop.create_future()
-        known = self._by_key.get(command.key)
-        if known is not None:
-            if known.command.fingerprint != command.fingerprint:
-                future.set_result(
-                    Refusal(
-                        RefusalKind.KEY_REUSED,
-                        "stan",
-                        f"key {command.key} is in flight with different content",
-                    )
-                )
-            else:
-                known.futures.append(future)
-            return future
-        if len(self._waiting) >= self.limits.waiting_commands:
-            raise Overloaded()
-        pending = Pending(command, [future], self._loop.time())
-        self._by_key[command.key] = pending
-        if command.original_key:
-            self._acts[command.original_key] += 1
-        self._waiting.append(pending)
-        if self._timer is None or self._is_complete():
-            self._pump_soon()
-        return future
-
-    def is_backlogged(self) -> bool:
-        """Should new commands wait outside, where they can still be shed cheaply?"""
-        return bool(self._waiting) and self._loop.time() - self._waiting[0].submitted_at > BACKLOG_S
-
-    async def settled(self, key: str) -> None:
-        """Wait until no command with this key is in flight (C5)."""
-        pending = self._by_key.get(key)
-        if pending is None:
-            return
-        if pending.over is None:
-            pending.over = self._loop.create_future()
-        await asyncio.shield(pending.over)  # others may wait for it, too
-
-    def _forget(self, pending: Pending) -> None:
-        """Stop tracking a completed command."""
-        command = pending.command
-        if self._by_key.get(command.key) is not pending:
-            return
-        del self._by_key[command.key]
-        if command.original_key:
-            self._acts[command.original_key] -= 1
-            if not self._acts[command.original_key]:
-                del self._acts[command.original_key]
-        if pending.over is not None and not pending.over.done():
-            pending.over.set_result(None)
 
     def _may_change(self, pending: Pending, answer: Refusal) -> bool:
         """Whether a command in flight could invalidate this rejection (C5)."""
@@ -183,55 +61,6 @@ class Batcher:
         return answer.kind in MAY_CHANGE and (original in self._by_key or self._acts[original] > 1)
 
     # -- the way in -----------------------------------------------------------------------------
-
-    def _pump_soon(self) -> None:
-        """Defer batching by one loop iteration, so that ready requests can join."""
-        if not self._pump_due:
-            self._pump_due = True
-            self._loop.call_soon(self._pump)
-
-    def _pump(self) -> None:
-        self._pump_due = False
-        at_once, most = self.limits.batches_under_way, self.limits.batch_commands
-        while self._under_way < at_once and self._may_propose() and self._one_waits():
-            if (self._under_way and self._goes_alone()) or self._is_early():
-                return
-            taken = [self._waiting.popleft()]
-            self._ordering = taken[0].command.type == Type.ORDER
-            while self._one_waits() and len(taken) < most and not self._goes_alone():
-                taken.append(self._waiting.popleft())
-            self._under_way += 1
-            now = self._loop.time()
-            self._group_commit.started(now)
-            self._prepare(Batch(taken, now))
-
-    def _one_waits(self) -> bool:
-        """Drop cancelled commands from the head of the queue; return whether any remain."""
-        while self._waiting and not self._waiting[0].is_waited_for():
-            self._forget(self._waiting.popleft())
-        return bool(self._waiting)
-
-    def _goes_alone(self) -> bool:
-        """Whether the next command is or follows a control command, which is batched alone."""
-        return self._ordering or self._waiting[0].command.type == Type.ORDER
-
-    def _is_complete(self) -> bool:
-        return self._group_commit.is_complete(len(self._waiting), self._under_way)
-
-    def _is_early(self) -> bool:
-        """Should the next batch wait for more commands? If so, a timer is set for it."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        wait_s = self._group_commit.due_at(self._under_way) - self._loop.time()
-        if wait_s < TIMER_RESOLUTION_S or self._is_complete():
-            return False
-        self._timer = self._loop.call_later(wait_s, self._on_timer)
-        return True
-
-    def _on_timer(self) -> None:
-        self._timer = None
-        self._pump()
 
     def _prepare(self, batch: Batch) -> None:
         """Resolve replays and rejections from the ledger, then encode and propose the rest."""
@@ -311,13 +140,8 @@ class Batcher:
         """Complete the commands of applied entries."""
         for index, answers in receipts:
             batch = self._placed.pop(index, None)
-            if batch is None:
-                continue
-            self._under_way -= 1
-            self._group_commit.committed(self._loop.time() - batch.started_at, len(self._by_key))
-            for pending, answer in zip(batch.pending, answers, strict=True):
-                self._forget(pending)
-                pending.answer(answer)
+            if batch is not None:
+                self._complete(batch, answers)
         if self._waiting:
             self._pump_soon()
 
@@ -338,8 +162,3 @@ class Batcher:
     def _not_proposed(self) -> Callable[[], EngineError]:
         endpoint = self._leader_endpoint()
         return lambda: NotProposed(endpoint)
-
-    def _fail(self, batch: Batch, error: Callable[[], EngineError]) -> None:
-        for pending in batch.pending:
-            self._forget(pending)
-            pending.fail(error)

@@ -1,4 +1,4 @@
-"""The interface between the API server and the replicated ledger, and its errors.
+"""The interface between the API server and a ledger engine, and its errors.
 
 The server validates a request, submits a `Command` and waits; it knows nothing of logs, quorums or
 files. Operator calls return the messages documented in proto/control.proto.
@@ -7,8 +7,8 @@ files. Operator calls return the messages documented in proto/control.proto.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection
-from typing import Protocol
+from collections.abc import AsyncIterator, Collection, Iterable
+from typing import Final, Protocol, runtime_checkable
 
 import msgspec
 
@@ -25,6 +25,9 @@ from node.ledger.admission import Refusal
 from node.ledger.apply import Interim
 from node.ledger.commands import Command, Receipt
 from node.ledger.tables import Record, Table
+
+COURSE_ENTRIES: Final = 4096
+"""How many recent batches an engine remembers for `course`."""
 
 
 class EngineError(Exception):
@@ -52,6 +55,14 @@ class NotProposed(LeaderElsewhere):
 
 class OutcomeUnknown(LeaderElsewhere):
     """The leader stepped down after proposing the command, which may still commit (T9)."""
+
+
+class CommitUnconfirmed(OutcomeUnknown):
+    """The database did not confirm the command's transaction, which may still have committed."""
+
+
+class Unsupported(EngineError):
+    """The operation does not apply to this engine."""
 
 
 class NoQuorum(EngineError):
@@ -91,6 +102,19 @@ class InquiryResult(msgspec.Struct, frozen=True):
     commit_index: int
 
 
+def course_reply(
+    batches: Iterable[tuple[int, int, int]], after_index: int, waits: Iterable[int]
+) -> CourseReply:
+    """The reply to `Engine.course`, from each recent batch's index, timestamp and size."""
+    reply = CourseReply(waits=waits)
+    for index, stamp_ms, settled in batches:
+        if index > after_index and stamp_ms:
+            reply.index.append(index)
+            reply.stamp_ms.append(stamp_ms)
+            reply.settled.append(settled)
+    return reply
+
+
 class Engine(Protocol):
     """The payment and operator calls that the API server makes, all on the event loop."""
 
@@ -124,10 +148,6 @@ class Engine(Protocol):
         """This node's current status."""
         ...
 
-    async def handover(self, target: str) -> MoveReply:
-        """Begin a planned change of leader; an empty target lets the leader choose (H1)."""
-        ...
-
     async def audit(self, at_index: int, incremental: bool = False) -> AuditReply:
         """A full or routine audit at exactly `at_index` (0: now). Cancelling the call stops it.
 
@@ -140,10 +160,6 @@ class Engine(Protocol):
 
         Raises `AuditUnavailable`, `StorageDown`, at the first step.
         """
-        ...
-
-    async def switch_site(self, site: str) -> MoveReply:
-        """Begin a planned switch of the active site (H2)."""
         ...
 
     async def finish_upgrade(self, copies_min: int = 0) -> FinishUpgradeReply:
@@ -164,6 +180,19 @@ class Engine(Protocol):
 
     async def order_windows(self, text: bytes) -> WindowsReply:
         """Replace the service windows, or reply with the reason for rejecting them."""
+        ...
+
+
+@runtime_checkable
+class QuorumLog(Protocol):
+    """The operator calls that only the embedded engine has."""
+
+    async def handover(self, target: str) -> MoveReply:
+        """Begin a planned change of leader; an empty target lets the leader choose (H1)."""
+        ...
+
+    async def switch_site(self, site: str) -> MoveReply:
+        """Begin a planned switch of the active site (H2)."""
         ...
 
     async def fence(self, epoch: int) -> FenceReply:

@@ -27,7 +27,7 @@ from node.ledger.commands import Outcome, Service
 
 LATENCY_S: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 BATCH_COMMANDS: Final = (1, 2, 4, 8, 16, 32, 64, 128, 256)
-ROLES: Final = ("unconfigured", "follower", "campaigning", "takeover", "leader", "halted")
+ROLES: Final = ("unconfigured", "follower", "campaigning", "takeover", "leader", "halted", "writer")
 DEGRADED: Final = "degraded"
 
 
@@ -65,7 +65,9 @@ class Metrics(Collector):
         *,
         etcd_reachable: Callable[[], bool] = lambda: False,
         reasons: Iterable[str] = (),
+        engine_metrics: Callable[[], Iterable[Metric]] = tuple,
     ) -> None:
+        self._engine_metrics = engine_metrics
         self._etcd_reachable = etcd_reachable
         self._status = status
         self._fsyncs = fsyncs
@@ -114,6 +116,7 @@ class Metrics(Collector):
         status = self._status()
         yield from self._state(status)
         yield from _certificates(status)
+        yield from self._engine_metrics()
         yield GaugeMetricFamily(
             "kessai_etcd_reachable",
             "1 if etcd answered this node's last lease request",

@@ -10,7 +10,6 @@ import contextlib
 import random
 import secrets
 import signal
-from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -26,22 +25,19 @@ from coordinator.revocations import REVOKED_FILE, Revocations
 from coordinator.session import Session
 from coordinator.settings import path_addresses
 from coordinator.tls import CertificateError, Credentials
-from node.api import control, http, messages
+from node.api import http
 from node.api.access import Access
 from node.api.errors import REASONS
 from node.api.forwarding import Relay
-from node.api.health import Health, payment_health
-from node.api.server import ListenError, build_server, listen
-from node.api.settlement import SettlementService
-from node.api.shedding import COOLDOWN_S
+from node.api.server import ListenError
 from node.certificate_expiry import ExpiryMonitor
 from node.driver import Progress
 from node.ledger.commands import newest_format
 from node.metrics import Metrics
-from node.replicated_ledger import ReplicatedLedger
 from node.replication.interface import Event, PeerRefused
 from node.replication.messages import Offer
 from node.replication.replica import Halted
+from node.serving import ALIVE_S, make_servers, report_overload, touch_alive
 from node.settings import Settings
 from node.storage import Recovered, Store, StoreRefused
 from node.transport.handshake import Hello, SnapshotRequest, cannot_read
@@ -50,56 +46,12 @@ from node.transport.peers import PeerLink, Peers
 from node.transport.snapshot_transfer import SnapshotSender, fetch
 from node.wiring import hand_over, make_engine, make_replica
 
-
-def make_servers(
-    settings: Settings,
-    engine: ReplicatedLedger,
-    metrics: Metrics,
-    relay: Relay,
-    tls: Credentials | None = None,
-    access_checks: Sequence[Access | None] = (None, None),
-) -> tuple[grpc.aio.Server, ...]:
-    """Bind the payment and operator gRPC servers to all addresses, without starting them.
-
-    Raises `ListenError` for an address in use.
-    """
-    terminals = build_server(
-        [
-            SettlementService(
-                engine, metrics, relay=relay, nodes=[settings, *settings.others]
-            ).handler()
-        ],
-        services=[messages.SERVICE],
-        health=payment_health(engine.status),
-        message_bytes=settings.limits.message_bytes,
-        access=access_checks[0],
-        admission=engine.admission,
-    )
-    for address in settings.bound(settings.terminals):
-        listen(terminals, address, tls.server(shops=True) if tls else None)
-    operators = build_server(
-        [control.handler(engine)],
-        services=[control.SERVICE],
-        health=Health({control.SERVICE: lambda: True}),
-        message_bytes=settings.limits.message_bytes,
-        access=access_checks[1],
-    )
-    for address in settings.bound(settings.peers):
-        listen(operators, address, tls.server() if tls else None)
-    return terminals, operators
-
-
 RECORDED = frozenset(
     {"alarm", "breach", "fenced", "follower", "handover", "in-sync", "rolled-back", "serving"}
     | {"failover", "halted", "overload", "set-change", "snapshot", "switch", "window", "windows"}
 )
 """Event kinds that are written to etcd as well as to the node's log."""
 
-
-ALIVE_S = 1.0
-"""How often the liveness file `alive` is touched. Its age shows only that the event loop runs, so a
-lost quorum causes no restarts.
-"""
 
 _ALIVE_A_RECORD = 5
 """Liveness intervals between updates of the node's record in etcd."""
@@ -219,7 +171,7 @@ class Node:
             for note in self._recovered.notes:
                 self._journal.say("recovered", note)
             telling = asyncio.create_task(self._publish_liveness(session))
-            reporting = asyncio.create_task(self._report_overload())
+            reporting = asyncio.create_task(report_overload(engine.admission, self._record))
             try:
                 await self._wait_for_stop(session)
             finally:
@@ -338,28 +290,16 @@ class Node:
 
     async def _publish_liveness(self, session: Session) -> None:
         """Periodically touch the liveness file and update this node's record in etcd."""
-        alive = Path(self._settings.folder) / "alive"
         while True:
             for _ in range(_ALIVE_A_RECORD):
-                # A failed or hung disk must not end this task or block the event loop (T10).
-                with contextlib.suppress(OSError):
-                    await asyncio.to_thread(alive.touch)
+                await touch_alive(self._settings)
                 await asyncio.sleep(ALIVE_S)
             role = self._driver.replica.role
             health = "ready" if not isinstance(role, Halted) else f"halted: {role.reason}"
             session.publish(self._driver.replica.state.log.last_index, health)
 
-    async def _report_overload(self) -> None:
-        """Record an event when sustained load shedding starts, and when it ends."""
-        admission, loop = self._engine.admission, asyncio.get_running_loop()
-        reported = False
-        while True:
-            await asyncio.sleep(COOLDOWN_S / 2)
-            if admission.is_overloaded(loop.time()) != reported:
-                reported = not reported
-                change = "started" if reported else "ended"
-                detail = f"load shedding {change}; {admission.shed:,} calls rejected since start"
-                self._on_event(Event("overload", detail))
+    def _record(self, kind: str, detail: str) -> None:
+        self._on_event(Event(kind, detail))
 
     async def _shut_down(self, session: Session, servers: tuple[grpc.aio.Server, ...]) -> None:
         await self._listener.stop()

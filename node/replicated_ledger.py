@@ -30,9 +30,11 @@ from kessai_wire.control_pb2 import (
 )
 from node import audit
 from node.api.shedding import AdmissionQueue
-from node.batcher import Answer, Batcher
+from node.batcher import Batcher
+from node.command_queue import Answer
 from node.driver import Driver, Receipts
 from node.engine import (
+    COURSE_ENTRIES,
     EtcdUnavailable,
     InquiryResult,
     NoQuorum,
@@ -40,6 +42,7 @@ from node.engine import (
     OutcomeUnknown,
     Overloaded,
     StorageDown,
+    course_reply,
 )
 from node.ledger.admission import Refusal
 from node.ledger.apply import Interim
@@ -53,6 +56,7 @@ from node.ledger.windows import (
     encode_windows,
     is_order,
     order,
+    order_events,
 )
 from node.replication import Replica
 from node.replication import interface as core
@@ -66,7 +70,6 @@ from node.storage import Storage, StoreClosed, StoreFailed
 QUORUM_CHECK_MS = 50
 READS_BOUND = 4096
 CLIENT_READ_SLOTS = 64
-COURSE_ENTRIES = 4096
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -276,13 +279,7 @@ class ReplicatedLedger:
         return FinishUpgradeReply(log_format=state.log_format, refused=refused)
 
     async def course(self, after_index: int) -> CourseReply:
-        reply = CourseReply(waits=self.waits())
-        for index, stamp_ms, settled in self._course:
-            if index > after_index and stamp_ms:
-                reply.index.append(index)
-                reply.stamp_ms.append(stamp_ms)
-                reply.settled.append(settled)
-        return reply
+        return course_reply(self._course, after_index, self.waits())
 
     async def fence(self, epoch: int) -> FenceReply:
         if isinstance(self._replica.role, Halted):
@@ -398,16 +395,8 @@ class ReplicatedLedger:
         """Reload windows and registry after a control entry, before later requests are checked."""
         self.registry = self.registry.refreshed()
         before, self.windows = self.windows, self._store.windows()
-        if self.windows != before:
-            ids = " ".join(each.id for each in self.windows.windows)
-            self._journal(core.Event("windows", f"revision {self.windows.revision}: {ids}"))
-        edge_ms = int(key.partition(".")[2]) if key.startswith("edge.") else 0
-        for each in self.windows.windows:
-            if edge_ms in (each.start_ms, each.end_ms):
-                word = "begins" if edge_ms == each.start_ms else "ends"
-                self._journal(core.Event("window", f"{each.id} {word}"))
-            elif each.is_open(edge_ms) and edge_ms in each.edges_ms():
-                self._journal(core.Event("window", f"{each.id} starts a scheduled stop"))
+        for kind, detail in order_events(self.windows, key, changed=self.windows != before):
+            self._journal(core.Event(kind, detail))
 
     def _mark_edge(self) -> None:
         """Have it in the log that a window has begun or ended (node/ledger/windows.py)."""

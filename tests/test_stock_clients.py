@@ -159,7 +159,7 @@ async def test_the_service_config_retries_a_nodes_rejections():
 
 
 def test_the_page_lists_every_rpc_and_error_reason():
-    control_only = {"ETCD_AWAY", "AUDIT_UNAVAILABLE"}
+    control_only = {"ETCD_AWAY", "AUDIT_UNAVAILABLE", "UNSUPPORTED"}
     names = {*REASONS, *pb.DESCRIPTOR.services_by_name["Settlement"].methods_by_name}
     assert {name for name in names - control_only if f"`{name}`" not in PAGE} == set()
 

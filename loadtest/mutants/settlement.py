@@ -14,7 +14,8 @@ from loadtest.mutants.mutant import Mutant, Patch, mutant
 from loadtest.simulator.disk import SimDisk
 from loadtest.simulator.store import SimStore
 from node import timestamps
-from node.batcher import Answer, Batcher, Pending
+from node.batcher import Batcher
+from node.command_queue import Answer, CommandQueue, Pending
 from node.ledger import admission, apply
 from node.ledger.admission import Refusal
 from node.ledger.apply import _settle, apply_payload, inquire
@@ -89,8 +90,8 @@ def void_refused_too_soon(batcher: Batcher, pending: Pending, answer: Refusal) -
     return False
 
 
-@mutant("C6", "_goes_alone", Batcher)
-def orders_not_waited_for(batcher: Batcher) -> bool:
+@mutant("C6", "_goes_alone", CommandQueue)
+def orders_not_waited_for(queue: CommandQueue) -> bool:
     """Payments are checked against the old service windows while a change is in flight."""
     return False
 

@@ -15,7 +15,7 @@ from coordinator.clocks import wall_ms
 from kessai_wire import control_pb2 as pb
 from node.api.errors import UNREADABLE, of_engine, refuse
 from node.api.server import deserializer
-from node.engine import Engine, EngineError
+from node.engine import Engine, EngineError, QuorumLog, Unsupported
 from node.ledger import registry
 from node.ledger.admission import Refusal
 from node.ledger.tables import Table
@@ -32,6 +32,14 @@ Request = TypeVar("Request", bound=Message)
 def handler(engine: Engine) -> grpc.GenericRpcHandler:
     """The handler to register with a server."""
 
+    def log() -> QuorumLog:
+        if not isinstance(engine, QuorumLog):
+            raise Unsupported(
+                "PostgreSQL replicates this ledger: use the database's own tools, "
+                "such as `patronictl switchover` or `patronictl failover`"
+            )
+        return engine
+
     async def status(request: pb.StatusRequest) -> pb.NodeStatus:
         reply = engine.status()
         reply.wall_ms = wall_ms()
@@ -46,11 +54,11 @@ def handler(engine: Engine) -> grpc.GenericRpcHandler:
             "Status": _unary(pb.StatusRequest, status),
             "Handover": _unary(
                 pb.HandoverRequest,
-                lambda request: engine.handover(request.target[:MAX_NAME_LENGTH]),
+                lambda request: log().handover(request.target[:MAX_NAME_LENGTH]),
             ),
             "SwitchSite": _unary(
                 pb.SwitchSiteRequest,
-                lambda request: engine.switch_site(request.site[:MAX_NAME_LENGTH]),
+                lambda request: log().switch_site(request.site[:MAX_NAME_LENGTH]),
             ),
             "FinishUpgrade": _unary(
                 pb.FinishUpgradeRequest, lambda request: engine.finish_upgrade(request.copies_min)
@@ -60,13 +68,13 @@ def handler(engine: Engine) -> grpc.GenericRpcHandler:
             "OrderWindows": _unary(
                 pb.OrderWindowsRequest, lambda request: engine.order_windows(request.windows)
             ),
-            "Fence": _unary(pb.FenceRequest, lambda request: engine.fence(request.epoch)),
+            "Fence": _unary(pb.FenceRequest, lambda request: log().fence(request.epoch)),
             "Registry": _unary(pb.RowsRequest, partial(_read_rows, engine, Table.REGISTRY)),
             "UpdateRegistry": _unary(pb.UpdateRegistryRequest, partial(_update_registry, engine)),
             "WindowHistory": _unary(pb.RowsRequest, partial(_read_rows, engine, Table.HISTORY)),
             "Audit": _unary(pb.AuditRequest, audit),
             "Export": _lines(pb.ExportRequest, lambda request: engine.export(request.at_index)),
-            "Since": _lines(pb.SinceRequest, lambda request: engine.since(request.after_index)),
+            "Since": _lines(pb.SinceRequest, lambda request: log().since(request.after_index)),
         },
     )
 

@@ -16,6 +16,7 @@ from google.rpc import error_details_pb2, status_pb2
 from kessai_wire import settlement_pb2 as pb
 from node.engine import (
     AuditUnavailable,
+    CommitUnconfirmed,
     EngineError,
     EtcdUnavailable,
     NoQuorum,
@@ -24,6 +25,7 @@ from node.engine import (
     OutcomeUnknown,
     Overloaded,
     StorageDown,
+    Unsupported,
 )
 from node.ledger.admission import Refusal, RefusalKind
 from node.ledger.validation import FieldProblem
@@ -152,6 +154,15 @@ _ENGINE_REJECTIONS: Final[dict[type[EngineError], Rejection]] = {
         retry_same_key=True,
         outcome_unknown=True,
     ),
+    CommitUnconfirmed: Rejection(
+        _UNAVAILABLE,
+        "OUTCOME_UNKNOWN",
+        "the commit was not confirmed, outcome unknown: retry with the same key, never a new one",
+        TOO_LATE,
+        retry_same_key=True,
+        outcome_unknown=True,
+    ),
+    Unsupported: Rejection(grpc.StatusCode.FAILED_PRECONDITION, "UNSUPPORTED", "{error}"),
     NoQuorum: Rejection(
         _UNAVAILABLE, "NO_QUORUM", f"{{error}}; {_SAME_KEY}", INOPERATIVE, retry_same_key=True
     ),

@@ -7,7 +7,7 @@ all replicas agree regardless of their clocks. Times are Unix milliseconds.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Annotated, Final
 
@@ -195,6 +195,19 @@ def edge(at_ms: int) -> Command:
     No later entry has an earlier timestamp, however slow the next leader's clock is.
     """
     return control_command(f"edge.{at_ms}", "")
+
+
+def order_events(windows: Windows, key: str, *, changed: bool) -> Iterator[tuple[str, str]]:
+    """The kind and text of each event to log after the control command `key` was applied."""
+    if changed:
+        ids = " ".join(each.id for each in windows.windows)
+        yield "windows", f"revision {windows.revision}: {ids}"
+    edge_ms = int(key.partition(".")[2]) if key.startswith("edge.") else 0
+    for each in windows.windows:
+        if edge_ms in (each.start_ms, each.end_ms):
+            yield "window", f"{each.id} {'begins' if edge_ms == each.start_ms else 'ends'}"
+        elif each.is_open(edge_ms) and edge_ms in each.edges_ms():
+            yield "window", f"{each.id} starts a scheduled stop"
 
 
 def is_order(receipts: Sequence[Receipt]) -> bool:

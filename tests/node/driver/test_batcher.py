@@ -8,7 +8,8 @@ from collections.abc import Sequence
 import pytest
 from msgspec.structs import replace
 
-from node.batcher import BACKLOG_S, Batcher
+from node.batcher import Batcher
+from node.command_queue import BACKLOG_S
 from node.engine import NotProposed, OutcomeUnknown, Overloaded, StorageDown
 from node.group_commit import HISTORY, PIPELINE_AFTER_S, SPACING
 from node.ledger.admission import Refusal, RefusalKind

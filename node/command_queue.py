@@ -1,0 +1,215 @@
+"""The queue in front of either engine: merges retries, bounds the backlog and forms batches."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+
+from node.engine import EngineError, Overloaded
+from node.group_commit import GroupCommit
+from node.ledger.admission import Refusal, RefusalKind
+from node.ledger.commands import Command, Receipt, Type
+from node.settings import Limits
+
+BACKLOG_S: Final = 0.2
+"""A command that has waited this long for a batch shows that commits are not keeping up."""
+
+TIMER_RESOLUTION_S: Final = 0.0005
+"""uvloop rounds shorter delays to zero."""
+
+Answer = Receipt | Refusal
+
+
+@dataclass(slots=True, eq=False)
+class Pending:
+    """An in-flight command and the callers waiting for it, in arrival order.
+
+    `over` is created on demand, and resolves when the command is no longer in flight.
+    """
+
+    command: Command
+    futures: list[asyncio.Future[Answer]]
+    submitted_at: float
+    over: asyncio.Future[None] | None = None
+
+    def is_waited_for(self) -> bool:
+        """False once every caller has gone away."""
+        return any(not future.done() for future in self.futures)
+
+    def answer(self, answer: Answer) -> None:
+        """Resolve all callers; all but the first get the receipt marked as replayed."""
+        first = True
+        for future in self.futures:
+            if not future.done():
+                if first or not isinstance(answer, Receipt):
+                    future.set_result(answer)
+                else:
+                    future.set_result(msgspec.structs.replace(answer, replayed=True))
+            first = False
+
+    def fail(self, error: Callable[[], EngineError]) -> None:
+        """Fail all callers, each with its own exception instance."""
+        for future in self.futures:
+            if not future.done():
+                future.set_exception(error())
+
+
+@dataclass(slots=True, eq=False)
+class Batch:
+    """Commands that share one log entry; `payload` is set once they are encoded."""
+
+    pending: list[Pending]
+    started_at: float = 0.0
+    payload: bytes = b""
+
+
+class CommandQueue(ABC):
+    """Groups commands into batches, paced by `GroupCommit`. Event loop only.
+
+    At most `max_batches` are in flight, and none starts while `may_propose` is false.
+    """
+
+    def __init__(
+        self, limits: Limits, max_batches: int, may_propose: Callable[[], bool] = lambda: True
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._max_batches = max_batches
+        self._may_propose = may_propose
+        self.limits = limits
+        self._group_commit = GroupCommit(limits)
+        self._timer: asyncio.TimerHandle | None = None
+        self._by_key: dict[str, Pending] = {}
+        self._acts: Counter[str] = Counter()  # commands here, by the original that they name
+        self._waiting: deque[Pending] = deque()
+        self._under_way = 0
+        self._pump_due = False
+        self._ordering = False
+        self.on_batch: Callable[[int], None] = lambda commands: None
+
+    def __len__(self) -> int:
+        return len(self._by_key)
+
+    def submit(self, command: Command) -> asyncio.Future[Answer]:
+        """Queue a command and return its future. Raises `Overloaded` if the queue is full."""
+        future: asyncio.Future[Answer] = self._loop.create_future()
+        known = self._by_key.get(command.key)
+        if known is not None:
+            if known.command.fingerprint != command.fingerprint:
+                future.set_result(
+                    Refusal(
+                        RefusalKind.KEY_REUSED,
+                        "stan",
+                        f"key {command.key} is in flight with different content",
+                    )
+                )
+            else:
+                known.futures.append(future)
+            return future
+        if len(self._waiting) >= self.limits.waiting_commands:
+            raise Overloaded()
+        pending = Pending(command, [future], self._loop.time())
+        self._by_key[command.key] = pending
+        if command.original_key:
+            self._acts[command.original_key] += 1
+        self._waiting.append(pending)
+        if self._timer is None or self._is_complete():
+            self._pump_soon()
+        return future
+
+    def is_backlogged(self) -> bool:
+        """Should new commands wait outside, where they can still be shed cheaply?"""
+        return bool(self._waiting) and self._loop.time() - self._waiting[0].submitted_at > BACKLOG_S
+
+    async def settled(self, key: str) -> None:
+        """Wait until no command with this key is in flight (C5)."""
+        pending = self._by_key.get(key)
+        if pending is None:
+            return
+        if pending.over is None:
+            pending.over = self._loop.create_future()
+        await asyncio.shield(pending.over)  # others may wait for it, too
+
+    def _forget(self, pending: Pending) -> None:
+        """Stop tracking a completed command."""
+        command = pending.command
+        if self._by_key.get(command.key) is not pending:
+            return
+        del self._by_key[command.key]
+        if command.original_key:
+            self._acts[command.original_key] -= 1
+            if not self._acts[command.original_key]:
+                del self._acts[command.original_key]
+        if pending.over is not None and not pending.over.done():
+            pending.over.set_result(None)
+
+    def _pump_soon(self) -> None:
+        """Defer batching by one loop iteration, so that ready requests can join."""
+        if not self._pump_due:
+            self._pump_due = True
+            self._loop.call_soon(self._pump)
+
+    def _pump(self) -> None:
+        self._pump_due = False
+        at_once, most = self._max_batches, self.limits.batch_commands
+        while self._under_way < at_once and self._may_propose() and self._one_waits():
+            if (self._under_way and self._goes_alone()) or self._is_early():
+                return
+            taken = [self._waiting.popleft()]
+            self._ordering = taken[0].command.type == Type.ORDER
+            while self._one_waits() and len(taken) < most and not self._goes_alone():
+                taken.append(self._waiting.popleft())
+            self._under_way += 1
+            now = self._loop.time()
+            self._group_commit.started(now)
+            self._prepare(Batch(taken, now))
+
+    def _one_waits(self) -> bool:
+        """Drop cancelled commands from the head of the queue; return whether any remain."""
+        while self._waiting and not self._waiting[0].is_waited_for():
+            self._forget(self._waiting.popleft())
+        return bool(self._waiting)
+
+    def _goes_alone(self) -> bool:
+        """Whether the next command is or follows a control command, which is batched alone."""
+        return self._ordering or self._waiting[0].command.type == Type.ORDER
+
+    def _is_complete(self) -> bool:
+        return self._group_commit.is_complete(len(self._waiting), self._under_way)
+
+    def _is_early(self) -> bool:
+        """Should the next batch wait for more commands? If so, a timer is set for it."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        wait_s = self._group_commit.due_at(self._under_way) - self._loop.time()
+        if wait_s < TIMER_RESOLUTION_S or self._is_complete():
+            return False
+        self._timer = self._loop.call_later(wait_s, self._on_timer)
+        return True
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self._pump()
+
+    @abstractmethod
+    def _prepare(self, batch: Batch) -> None:
+        """Start committing a batch, which already counts in `_under_way`."""
+
+    def _complete(self, batch: Batch, answers: Sequence[Answer]) -> None:
+        """Answer the callers of a committed batch."""
+        self._under_way -= 1
+        self._group_commit.committed(self._loop.time() - batch.started_at, len(self._by_key))
+        for pending, answer in zip(batch.pending, answers, strict=True):
+            self._forget(pending)
+            pending.answer(answer)
+
+    def _fail(self, batch: Batch, error: Callable[[], EngineError]) -> None:
+        for pending in batch.pending:
+            self._forget(pending)
+            pending.fail(error)
