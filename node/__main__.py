@@ -24,7 +24,7 @@ from coordinator.journal import print_error
 from coordinator.settings import SettingsError
 from coordinator.tls import CertificateError, Credentials, checked_credentials
 from node.process import DISK_FULL, Node
-from node.settings import Settings, load
+from node.settings import Postgres, Settings, load
 from node.storage import Recovered, Store, StoreFull, StoreRefused, set_aside
 
 DISK_FULL_RETRY_S = 1.0
@@ -52,17 +52,17 @@ def main() -> int:
     try:
         settings = load(arguments.settings)
         tls = checked_credentials(settings.tls)
+        if settings.postgres:
+            if arguments.new_disk:
+                raise SettingsError("--new-disk does not apply: the ledger is in PostgreSQL")
+            return _run_on_postgres(settings, settings.postgres, tls)
         if arguments.new_disk:
             print_error(f"old data moved to: {set_aside(Path(settings.folder))}")
         store, recovered = _open(settings)
     except (CertificateError, SettingsError, StoreRefused) as problem:
         print_error(f"refused to start: {problem}")
         return 2
-    raise_file_limit()
-    sys.setswitchinterval(SWITCH_INTERVAL_S)
-    # What is there now stays; later garbage has few cycles, and each search for them is a stall.
-    gc.freeze()
-    gc.set_threshold(GARBAGE_THRESHOLD, 20, 50)
+    _tune_interpreter()
     try:
         exit_code = _run(settings, store, recovered, tls)
     finally:
@@ -71,6 +71,25 @@ def main() -> int:
         # Re-execute, so that no state of the failed incarnation survives.
         os.execv(sys.executable, [sys.executable, "-m", "node", str(arguments.settings)])
     return exit_code
+
+
+def _run_on_postgres(settings: Settings, database: Postgres, tls: Credentials | None) -> int:
+    try:
+        from node.postgres.process import PostgresNode
+    except ImportError as problem:
+        raise SettingsError(
+            f"the PostgreSQL engine needs the extra `kessai[postgres]`: {problem}"
+        ) from problem
+    _tune_interpreter()
+    return uvloop.run(PostgresNode(settings, database, tls).run())
+
+
+def _tune_interpreter() -> None:
+    raise_file_limit()
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    # What is there now stays; later garbage has few cycles, and each search for them is a stall.
+    gc.freeze()
+    gc.set_threshold(GARBAGE_THRESHOLD, 20, 50)
 
 
 def raise_file_limit() -> None:

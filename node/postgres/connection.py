@@ -1,0 +1,104 @@
+"""Connection strings: validation, safe defaults, and errors that reveal no password."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from ipaddress import ip_address
+from typing import Any, Final, TypeAlias
+
+import psycopg
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
+
+from node.postgres.errors import DatabaseError
+
+Connection: TypeAlias = psycopg.Connection[tuple[Any, ...]]
+
+SESSION_SETUP: Final = """
+SET search_path = kessai; SET synchronous_commit = on; SET statement_timeout = 0;
+SET default_transaction_isolation = 'read committed'; SET client_min_messages = warning;
+SET client_encoding = 'UTF8'; SET jit = off
+"""
+"""Overrides whatever the server, database or role has configured."""
+
+_SECRETS: Final = frozenset(
+    {"password", "sslpassword", "oauth_client_secret", "scram_client_key", "scram_server_key"}
+)
+_DEFAULTS: Final = {
+    "connect_timeout": "2",
+    "fallback_application_name": "kessai",
+    "load_balance_hosts": "random",  # a deposed primary may still accept connections
+    "keepalives_idle": "10",
+    "keepalives_interval": "2",
+}
+_MALFORMED: Final = (
+    "the DSN is not a valid libpq connection string: "
+    "expected `host=HOST port=PORT dbname=NAME user=ROLE`, `service=NAME` or a postgresql:// URI"
+)
+
+
+def check_dsn(dsn: str) -> dict[str, str]:
+    """Parse a DSN. Raises `DatabaseError`, which never quotes it, if it is unusable."""
+    try:
+        options = {key: str(value) for key, value in conninfo_to_dict(dsn).items()}
+    except (psycopg.Error, UnicodeError):
+        raise DatabaseError(_MALFORMED) from None
+    # libpq takes part of a URI's password for the port or path if it has an unescaped slash.
+    if _SECRETS & options.keys() or re.search(r"(?i)://[^/@]*:[^=]*@|password\s*=", dsn):
+        raise DatabaseError(
+            "the DSN must not contain a password, because it is copied into settings and evidence: "
+            "use a password file (`passfile=PATH` or ~/.pgpass) or a service file"
+        )
+    if not options or "\0" in dsn or not re.fullmatch(r"[0-9,]*", options.get("port", "")):
+        raise DatabaseError(_MALFORMED)
+    return options
+
+
+def with_defaults(dsn: str, *, primary: bool = True) -> str:
+    """Add Kessai's defaults for the options that `dsn` does not set."""
+    options = _DEFAULTS | check_dsn(dsn)
+    if primary:
+        options["target_session_attrs"] = "read-write"
+    hosts = options.get("hostaddr") or options.get("host") or os.environ.get("PGHOST", "")
+    if not all(map(_is_local, hosts.split(","))) and "PGSSLMODE" not in os.environ:
+        options.setdefault("sslmode", "verify-full")
+    return make_conninfo("", **options)
+
+
+def check_encryption(info: psycopg.ConnectionInfo) -> None:
+    """Refuse opportunistic TLS to a remote server, which a service file gets by default."""
+    mode = info.get_parameters().get("sslmode", "prefer")
+    if mode in ("allow", "prefer") and not _is_local(info.hostaddr):
+        raise DatabaseError(
+            f"sslmode={mode} does not protect the connection to {info.host}: "
+            "set sslmode=verify-full and sslrootcert"
+        )
+
+
+def _is_local(host: str) -> bool:
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host in ("", "localhost") or host.startswith(("/", "@"))
+
+
+@contextmanager
+def database_errors() -> Iterator[None]:
+    """Convert psycopg's errors to `DatabaseError`, without the details that quote row data."""
+    try:
+        yield
+    except psycopg.Error as problem:
+        message = problem.diag.message_primary or " ".join(str(problem).split())
+        raise DatabaseError(f"PostgreSQL: {message}") from problem
+
+
+@contextmanager
+def connect(dsn: str, *, primary: bool = True) -> Iterator[Connection]:
+    """A blocking autocommit connection for administration. Raises `DatabaseError`."""
+    conninfo = with_defaults(dsn, primary=primary)
+    with database_errors(), psycopg.connect(conninfo, autocommit=True) as connection:
+        check_encryption(connection.info)
+        connection.execute(SESSION_SETUP)
+        yield connection

@@ -1,0 +1,226 @@
+"""Implements the API server's `Engine` on PostgreSQL. Every node accepts payments."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from contextlib import aclosing, suppress
+from typing import Any
+
+import msgspec
+
+from kessai_wire.control_pb2 import (
+    AuditReply,
+    CourseReply,
+    FinishUpgradeReply,
+    NodeStatus,
+    WindowsReply,
+)
+from node.api.shedding import AdmissionQueue
+from node.command_queue import Answer
+from node.engine import (
+    COURSE_ENTRIES,
+    AuditUnavailable,
+    InquiryResult,
+    Overloaded,
+    StorageDown,
+    course_reply,
+)
+from node.ledger import apply, windows
+from node.ledger.admission import Refusal
+from node.ledger.commands import Command, Receipt, newest_format
+from node.ledger.contracts import interim_refusal
+from node.ledger.tables import LedgerStorage, Table
+from node.postgres import schema, snapshot_worker
+from node.postgres.committer import Committer
+from node.postgres.connection import with_defaults
+from node.postgres.durability import parse_standbys
+from node.postgres.errors import DatabaseError
+from node.postgres.metrics import DatabaseMetrics
+from node.postgres.writer import Transaction, Writer
+from node.settings import Postgres, Settings
+
+
+class PostgresLedger:
+    """Serves payments, reads and operator calls while `committer.run` runs. Event loop only."""
+
+    def __init__(
+        self, settings: Settings, database: Postgres, record: Callable[[str, str], None]
+    ) -> None:
+        """`record(kind, detail)` logs an event. Raises `DatabaseError` for a malformed DSN."""
+        self._settings = settings
+        self._database = database
+        self._primary_dsn = with_defaults(database.dsn)
+        self._record = record
+        self._writer = Writer(database, settings.cluster, settings.node)
+        self.committer = Committer(settings, self._writer)
+        self.committer.on_commit = self._on_commit
+        self.committer.on_failure = self._on_failure
+        self.admission: AdmissionQueue[Any] = AdmissionQueue(
+            settings.limits, self.committer.is_backlogged
+        )
+        self.metrics = DatabaseMetrics(self.status)
+        self.waits: Callable[[], Sequence[int]] = tuple
+        """Returns this node's latency histogram; set by the owner of the metrics."""
+        self.extend_status: Callable[[NodeStatus], object] = lambda status: None
+        self._last: Transaction | None = None
+        self._reported: deque[str] = deque(maxlen=16)  # the problems of the current outage
+        self._settled = 0
+        self._course: deque[tuple[int, int, int]] = deque(maxlen=COURSE_ENTRIES)
+        self._edge_ms = 0
+        self._audits: dict[object, int] = {}
+
+    def submit(self, command: Command) -> asyncio.Future[Answer]:
+        return self.committer.submit(command)
+
+    async def read_rows(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
+        storable = [key for key in keys if "\0" not in key]  # a NUL would fail the whole batch
+        seen = await self.committer.fetch(lambda rows, _: rows.get(table, storable))
+        return seen.rows.get(table, storable)
+
+    async def inquire(self, key: str) -> InquiryResult:
+        await self.committer.settled(key)  # what is in flight here must not be denied (C5)
+        seen = await self.committer.fetch(lambda rows, _: apply.inquire(rows, key))
+        return InquiryResult(apply.inquire(seen.rows, key), seen.index)
+
+    async def interim(self, terminal: str, service: int) -> apply.Interim | Refusal:
+        def read(rows: LedgerStorage, stamp_ms: int, index: int = 0) -> apply.Interim | Refusal:
+            return interim_refusal(rows, terminal, service, stamp_ms) or apply.Interim(
+                apply.interim(rows, terminal, service), index, stamp_ms, apply.owner(rows, terminal)
+            )
+
+        seen = await self.committer.fetch(read)
+        return read(seen.rows, seen.stamp_ms, seen.index)
+
+    async def read_windows(self, refused: str = "") -> WindowsReply:
+        seen = await self.committer.fetch()
+        text = windows.encode_windows(windows.stored(seen.rows))
+        return WindowsReply(windows=text, now_ms=seen.stamp_ms, refused=refused)
+
+    async def order_windows(self, text: bytes) -> WindowsReply:
+        try:
+            wanted = windows.decode_windows(text)
+        except msgspec.MsgspecError as problem:
+            return WindowsReply(refused=str(problem))
+        seen = await self.committer.fetch()
+        if seen.meta.log_format < 2:
+            return WindowsReply(refused="the log format is too old: run `kessai upgrade finish`")
+        why = windows.stored(seen.rows).refusal(wanted, seen.stamp_ms, seen.meta.log_format)
+        if not why and isinstance(await self.submit(windows.order(wanted)), Refusal):
+            why = "the windows were changed concurrently"
+        return await self.read_windows(why)
+
+    async def finish_upgrade(self, copies_min: int = 0) -> FinishUpgradeReply:
+        """Raise the log format. `copies_min` is ignored: each node has it in its settings."""
+        nodes, behind = [peer.node for peer in self._settings.others], []
+        if await self._log_format() < newest_format():
+            try:
+                behind = await asyncio.to_thread(schema.raise_log_format, self._primary_dsn, nodes)
+            except DatabaseError as problem:
+                raise StorageDown(str(problem)) from problem
+        refused = "; ".join(f"{node} has not run this release yet: upgrade it" for node in behind)
+        return FinishUpgradeReply(log_format=await self._log_format(), refused=refused)
+
+    async def _log_format(self) -> int:
+        return (await self.committer.fetch()).meta.log_format
+
+    async def course(self, after_index: int) -> CourseReply:
+        return course_reply(self._course, after_index, self.waits())
+
+    async def audit(self, at_index: int, incremental: bool = False) -> AuditReply:
+        """Always a full audit, since there is no log that lists the recent changes."""
+        _require_current(at_index)
+        node = self._settings.node
+        job = snapshot_worker.run("audit", self._primary_dsn, node)
+        self._audits[job] = 0
+        try:
+            async for message in job:
+                if report := message.report:
+                    fields = msgspec.structs.asdict(report)
+                    return AuditReply(node=node, prune_index=report.index, **fields)
+                self._audits[job] = message.percent
+        finally:
+            del self._audits[job]
+            await job.aclose()
+        raise StorageDown("the audit process exited without a report")
+
+    async def export(self, at_index: int) -> AsyncIterator[list[str]]:
+        _require_current(at_index)
+        job = snapshot_worker.run("export", self._primary_dsn, self._settings.node)
+        async with aclosing(job):
+            async for message in job:
+                yield message.lines
+
+    def status(self) -> NodeStatus:
+        now = asyncio.get_running_loop().time()
+        status = NodeStatus(
+            node=self._settings.node,
+            site=self._settings.site,
+            engine="postgres",
+            role="writer",
+            serving=not self.committer.problem,
+            reason=self.committer.problem,
+            copies_min=self._database.copies_min,
+            log_format_max=newest_format(),
+            settled=self._settled,
+            shed=self.admission.shed,
+            overloaded=self.admission.is_overloaded(now),
+            queue_delay_ms=round(1000 * self.admission.delay_s(now)),
+            audit_progress=", ".join(f"full {percent}%" for percent in self._audits.values()),
+        )
+        if self._last is not None:
+            self._describe_database(status, self._last)
+        self.extend_status(status)
+        return status
+
+    def _describe_database(self, status: NodeStatus, last: Transaction) -> None:
+        status.cluster_id = last.meta.cluster_id
+        status.log_format = last.meta.log_format
+        status.schema_version = last.meta.schema_version
+        status.commit_index = status.applied_index = last.index
+        status.last_index = status.prune_index = last.index
+        status.index_used = last.index / schema.MAX_INDEX
+        if status.serving:
+            _, standbys = parse_standbys(last.position.synchronous_standby_names)
+            status.database_primary = self._writer.server
+            status.database_standbys.extend(standbys)
+            status.open_windows.extend(windows.stored(last.rows).open_at(last.stamp_ms))
+
+    def _on_failure(self, problem: str) -> None:
+        self.metrics.failures += 1
+        self._edge_ms = 0  # its marker may have been lost
+        if problem not in self._reported:
+            self._reported.append(problem)
+            self._record("database", f"not serving: {problem}")
+
+    def _on_commit(self, transaction: Transaction, seconds: float) -> None:
+        self.metrics.transactions.observe(seconds)
+        resumed, self._last = self._last is None or bool(self._reported), transaction
+        if resumed:
+            self._reported.clear()
+            self._record("serving", f"connected to the primary at {self._writer.server}")
+        schedule = windows.stored(transaction.rows)
+        applied = [a for a in transaction.answers if isinstance(a, Receipt) and not a.replayed]
+        if applied:
+            self._settled += len(applied)
+            self._course.append((transaction.index, transaction.stamp_ms, len(applied)))
+        if windows.is_order(applied):
+            changed = Table.WINDOWS in transaction.rows.changed
+            for kind, detail in windows.order_events(schedule, applied[0].key, changed=changed):
+                self._record(kind, detail)
+        self._mark_edge(schedule.last_edge_ms(transaction.stamp_ms))
+
+    def _mark_edge(self, edge_ms: int) -> None:
+        """Record that a window began or ended. All nodes try, and all but one get a replay."""
+        if edge_ms > self._edge_ms:
+            with suppress(Overloaded):  # retried after the next commit
+                self.submit(windows.edge(edge_ms)).add_done_callback(asyncio.Future.exception)
+                self._edge_ms = edge_ms
+
+
+def _require_current(at_index: int) -> None:
+    if at_index:
+        raise AuditUnavailable(
+            "the PostgreSQL engine reads only the current ledger: omit the index"
+        )

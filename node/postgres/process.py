@@ -1,0 +1,138 @@
+"""Starts and stops a node on PostgreSQL. It uses etcd only for revocations and events."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections.abc import Coroutine
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any, Final
+
+from coordinator.clocks import wall_ms
+from coordinator.etcd import EtcdClient
+from coordinator.event_log import EventRecorder
+from coordinator.journal import Journal, print_error
+from coordinator.keyvalue import EtcdRequestError, Get
+from coordinator.records import Keys
+from coordinator.revocations import REVOKED_FILE, Revocations
+from coordinator.tls import CertificateError, Credentials
+from coordinator.watch import Watcher
+from node.api import http
+from node.api.access import Access
+from node.api.errors import REASONS
+from node.api.server import ListenError
+from node.certificate_expiry import ExpiryMonitor
+from node.metrics import Metrics
+from node.postgres.errors import DatabaseError
+from node.postgres.ledger import PostgresLedger
+from node.serving import ALIVE_S, make_servers, report_overload, touch_alive
+from node.settings import Postgres, Settings
+
+DRAIN_S: Final = 1.0
+"""How long calls in flight may take to finish at shutdown."""
+
+ETCD_CHECK_S: Final = 5.0
+
+
+class PostgresNode:
+    """A running node. It keeps running without the database, and reports why it cannot serve."""
+
+    def __init__(self, settings: Settings, database: Postgres, tls: Credentials | None) -> None:
+        self._settings = settings
+        self._database = database
+        self._tls = tls
+        self._keys = Keys(settings.cluster)
+        self._journal = Journal("node", settings.node)
+        self._cleanup = AsyncExitStack()
+        self._tasks: list[asyncio.Task[object]] = []
+        self._recorder: EventRecorder | None = None
+        self._etcd_reachable = False
+
+    async def run(self) -> int:
+        """Run until SIGTERM or SIGINT. Returns the exit code."""
+        stopping = asyncio.Event()
+        for signum in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(signum, stopping.set)
+        async with self._cleanup:
+            try:
+                await self._start()
+            except (CertificateError, DatabaseError, ListenError, OSError) as problem:
+                print_error(f"refused to start: {problem}")
+                return 2
+            self._spawn(stopping.wait())
+            done, _ = await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                task.result()  # a background task ends only by failing
+        self._journal.say("stopped", "")
+        return 0
+
+    async def _start(self) -> None:
+        settings, tls = self._settings, self._tls
+        engine = PostgresLedger(settings, self._database, self._record)
+        await asyncio.to_thread(Path(settings.folder).mkdir, 0o700, parents=True, exist_ok=True)
+        self._connect_etcd()
+        metrics = Metrics(
+            engine.status,
+            lambda: (0, 0.0),
+            etcd_reachable=lambda: self._etcd_reachable,
+            reasons=REASONS,
+            engine_metrics=engine.metrics.collect,
+        )
+        engine.committer.on_batch = metrics.batch
+        engine.waits = metrics.waits
+        if tls is not None:
+            engine.extend_status = ExpiryMonitor(tls).add_to
+        self._spawn(engine.committer.run())
+        access_checks = (Access(tls, settings.gateways), Access(tls)) if tls else (None, None)
+        for server in make_servers(settings, engine, metrics, None, tls, access_checks):
+            await server.start()
+            self._cleanup.push_async_callback(server.stop, DRAIN_S)
+        http.serve(metrics, engine.status, settings.bound(settings.metrics)[0], tls)
+        self._spawn(report_overload(engine.admission, self._record))
+        self._spawn(self._publish_liveness())
+        self._journal.say("started", "PostgreSQL engine")
+
+    def _connect_etcd(self) -> None:
+        """Apply the saved revocations, then follow those in etcd and record events there."""
+        settings, prefix, revocations = self._settings, self._keys.revoked, None
+        if self._tls is not None:
+            path = Path(settings.folder) / REVOKED_FILE
+            revocations = Revocations(prefix, path, self._tls.revoke)
+        if not settings.etcd:
+            return
+        deadline_ms = settings.timings.etcd_deadline_ms
+        etcd = EtcdClient(settings.etcd, deadline_ms, self._tls)
+        self._cleanup.push_async_callback(etcd.close)
+        self._recorder = EventRecorder(etcd, self._keys, settings.node, settings.site, wall_ms)
+        for work in (etcd.tend(), self._recorder.run(), self._check_etcd(etcd)):
+            self._spawn(work)
+        if revocations is not None:
+            self._spawn(Watcher(etcd, prefix, revocations.deliver, deadline_ms).run())
+        self._cleanup.push_async_callback(self._recorder.flush)
+
+    def _record(self, kind: str, detail: str) -> None:
+        self._journal.say(kind, detail)
+        if self._recorder is not None:
+            self._recorder.say(kind, detail)
+
+    async def _check_etcd(self, etcd: EtcdClient) -> None:
+        while True:
+            try:
+                await etcd.transact((), (Get(self._keys.revoked),))
+                self._etcd_reachable = True
+            except EtcdRequestError:
+                self._etcd_reachable = False
+            await asyncio.sleep(ETCD_CHECK_S)
+
+    async def _publish_liveness(self) -> None:
+        while True:
+            await touch_alive(self._settings)
+            await asyncio.sleep(ALIVE_S)
+
+    def _spawn(self, work: Coroutine[Any, Any, object]) -> None:
+        """Run `work` until everything that was started after it has stopped."""
+        task = asyncio.create_task(work)
+        self._tasks.append(task)
+        self._cleanup.push_async_callback(asyncio.wait, [task])
+        self._cleanup.callback(task.cancel)

@@ -1,0 +1,63 @@
+"""The rows of one transaction, held in memory while the ledger rules run. No I/O."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+
+from node.ledger.tables import Table, terminal_of
+from node.postgres.locks import GUARDS
+
+
+@dataclass(slots=True)
+class Footprint:
+    """What a transaction locks and fetches: its rows, and whether it must run alone."""
+
+    keys: defaultdict[Table, set[str]] = field(default_factory=lambda: defaultdict(set))
+    exclusive: bool = False
+
+
+class TransactionRows:
+    """A `LedgerStorage` over the rows that were fetched for a footprint.
+
+    Any access outside the footprint extends it and clears `is_complete`. The results are then void,
+    and the transaction must start again. No rule can thus use a row without holding its lock.
+    """
+
+    def __init__(
+        self, footprint: Footprint, fetched: Iterable[tuple[Table, str, bytes]] = ()
+    ) -> None:
+        self.is_complete = True
+        self.fetched: defaultdict[Table, dict[str, bytes]] = defaultdict(dict)
+        self.changed: defaultdict[Table, dict[str, bytes]] = defaultdict(dict)
+        self._footprint = footprint
+        for table, key, value in fetched:
+            self.fetched[table][key] = value
+
+    def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
+        self._require(table, keys)
+        layers = (self.fetched[table], self.changed.get(table))
+        return {key: rows[key] for rows in layers if rows for key in keys if key in rows}
+
+    def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
+        if table not in GUARDS:
+            self._require_exclusive()
+        elif table is Table.CLOSING:  # always a new row, whose key is not known in advance
+            self._require(Table.TOTAL, [terminal_of(key) for key, _ in rows])
+        else:
+            self._require(table, [key for key, _ in rows])
+        self.changed[table].update(rows)
+
+    def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:
+        raise TypeError("a transaction reads only by key: use a snapshot")
+
+    def _require(self, table: Table, keys: Collection[str]) -> None:
+        covered = self._footprint.keys[table]
+        if not covered.issuperset(keys):
+            covered.update(keys)
+            self.is_complete = False
+
+    def _require_exclusive(self) -> None:
+        self.is_complete &= self._footprint.exclusive
+        self._footprint.exclusive = True

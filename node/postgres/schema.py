@@ -1,0 +1,158 @@
+"""Creates and migrates the `kessai` schema, and checks its `meta` row."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final, Literal
+
+import msgspec
+
+from node.ledger.commands import newest_format
+from node.postgres.connection import Connection, connect
+from node.postgres.errors import DatabaseError
+from node.postgres.locks import LEDGER_LOCK
+
+MIGRATIONS: Final = sorted((Path(__file__).parent / "migrations").glob("*.sql"))
+"""The Nth file produces schema version N. A released file never changes."""
+
+MAX_INDEX: Final = 16**9 - 1
+HAS_META: Final = b"SELECT to_regclass('kessai.meta') IS NOT NULL"
+READ_META: Final = b"SELECT to_json(meta)::text FROM kessai.meta"
+NOT_INITIALISED: Final = "the database has no Kessai schema: run `kessai init`"
+
+LedgerState = Literal["ready", "importing", "retired"]
+
+_NOT_READY: Final = {
+    "importing": "an import into this database is unfinished: run `kessai database import` again",
+    "retired": "this ledger was retired by `kessai database dump`, and takes no more payments",
+}
+
+
+class _Version(msgspec.Struct, frozen=True):
+    """The one column of `meta` that every future schema must keep."""
+
+    schema_version: int
+
+
+class DatabaseMeta(_Version, frozen=True):
+    """The `meta` row: whose ledger this is, and which rules apply to it."""
+
+    cluster: str
+    cluster_id: str
+    log_format: int
+    state: LedgerState
+
+    def check_owner(self, cluster: str) -> None:
+        """Raise `DatabaseError` if the ledger is another cluster's."""
+        if self.cluster != cluster:
+            raise DatabaseError(
+                f"the database belongs to cluster {self.cluster!r}, not {cluster!r}: check the DSN"
+            )
+
+    def check_ready(self) -> None:
+        """Raise `DatabaseError` unless the ledger may take payments."""
+        if self.state != "ready":
+            raise DatabaseError(_NOT_READY[self.state])
+
+
+def decode_meta(text: bytes | str) -> DatabaseMeta:
+    """Decode the result of `READ_META`. Raises `DatabaseError` if this release cannot use it."""
+    if (version := _known_version(text)) < len(MIGRATIONS):
+        raise DatabaseError(
+            f"the database has schema version {version}, and this release needs "
+            f"{len(MIGRATIONS)}: run `kessai init` to migrate it"
+        )
+    meta = msgspec.json.decode(text, type=DatabaseMeta)
+    if meta.log_format > newest_format():
+        raise DatabaseError(
+            f"the ledger has log format {meta.log_format}, and this release supports up to "
+            f"{newest_format()}: upgrade Kessai"
+        )
+    return meta
+
+
+def _known_version(text: bytes | str) -> int:
+    try:
+        version = msgspec.json.decode(text, type=_Version).schema_version
+    except msgspec.MsgspecError:
+        raise DatabaseError("kessai.meta has no schema version: restore it from a backup") from None
+    if version > len(MIGRATIONS):
+        raise DatabaseError(
+            f"the database has schema version {version}, and this release supports up to "
+            f"{len(MIGRATIONS)}: upgrade Kessai"
+        )
+    return version
+
+
+def _meta_text(connection: Connection) -> str | None:
+    if connection.execute(HAS_META).fetchone() != (True,):
+        return None
+    row = connection.execute(READ_META).fetchone()
+    return str(row[0]) if row else "null"
+
+
+def read_meta(connection: Connection) -> DatabaseMeta:
+    """The `meta` row. Raises `DatabaseError` if the schema is missing or of another version."""
+    if (text := _meta_text(connection)) is None:
+        raise DatabaseError(NOT_INITIALISED)
+    return decode_meta(text)
+
+
+@contextmanager
+def exclusive_transaction(dsn: str) -> Iterator[Connection]:
+    """A transaction that waits for the batches in flight, and holds back new ones."""
+    with connect(dsn) as connection, connection.transaction():
+        connection.execute("SET LOCAL lock_timeout = '30s'")
+        connection.execute("SELECT pg_advisory_xact_lock(%s)", (LEDGER_LOCK,))
+        yield connection
+
+
+def initialise(dsn: str, cluster: str) -> str:
+    """Create or migrate the schema in one transaction, and return the cluster id.
+
+    Safe to repeat, also while nodes run. Raises `DatabaseError`.
+    """
+    with exclusive_transaction(dsn) as connection:
+        return migrate(connection, cluster).cluster_id
+
+
+def migrate(connection: Connection, cluster: str) -> DatabaseMeta:
+    """Apply the missing migrations. Requires an `exclusive_transaction`."""
+    text = _meta_text(connection)
+    version = 0 if text is None else _known_version(text)
+    # IF NOT EXISTS would need the CREATE privilege even if an administrator has made the schema.
+    if connection.execute("SELECT to_regnamespace('kessai')").fetchone() == (None,):
+        connection.execute("CREATE SCHEMA kessai")
+    for migration in MIGRATIONS[version:]:
+        connection.execute(migration.read_bytes())
+    if text is None:
+        connection.execute(
+            "INSERT INTO meta (schema_version, cluster, cluster_id, log_format, state) "
+            "VALUES (%s, %s, %s, %s, 'ready')",
+            (len(MIGRATIONS), cluster, uuid.uuid4().hex, newest_format()),
+        )
+    elif version < len(MIGRATIONS):
+        connection.execute("UPDATE meta SET schema_version = %s", (len(MIGRATIONS),))
+    meta = read_meta(connection)
+    meta.check_owner(cluster)
+    return meta
+
+
+def set_state(dsn: str, state: LedgerState) -> None:
+    """Allow or stop payments on all nodes. Raises `DatabaseError`."""
+    with exclusive_transaction(dsn) as connection:
+        connection.execute("UPDATE meta SET state = %s", (state,))
+
+
+def raise_log_format(dsn: str, nodes: Sequence[str]) -> list[str]:
+    """Enable this release's newest log format, or return the `nodes` that prevent it (E6)."""
+    newest = newest_format()
+    with exclusive_transaction(dsn) as connection:
+        able = connection.execute("SELECT node FROM writer WHERE log_format_max >= %s", (newest,))
+        behind = sorted(set(nodes) - {node for (node,) in able})
+        if not behind:
+            connection.execute("UPDATE meta SET log_format = greatest(log_format, %s)", (newest,))
+    return behind

@@ -1,0 +1,99 @@
+"""Reads the whole ledger from one consistent snapshot of a primary or a standby."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Generator, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import count
+from typing import Final
+
+import msgspec
+
+from node.ledger.audit import digest
+from node.ledger.tables import Table
+from node.postgres.connection import Connection, connect
+from node.postgres.errors import DatabaseError
+from node.postgres.schema import read_meta
+from node.replication.log import Entry
+from node.storage.audit import AuditReport, Progress, add_up
+from node.storage.export import lines
+from node.storage.schema import Meta
+from node.storage.snapshot import FrozenLedger
+
+_AUDIT_PASSES: Final = 4
+_ROWS: Final = """
+SELECT key, value FROM (
+    SELECT key, value FROM ledger WHERE tab = %(table)s
+    UNION ALL
+    SELECT key, record FROM payments WHERE %(table)s = 'record'
+) stored
+"""
+
+
+class Snapshot:
+    """A read-only `LedgerStorage` over a transaction in which the ledger does not change."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.meta = read_meta(connection)
+        ((self.index, self.stamp_ms),) = connection.execute(
+            "SELECT coalesce(max(batch_index), 0), coalesce(max(stamp_ms), 0) FROM writer"
+        )
+        self._connection = connection
+        self._cursors = count()
+
+    def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
+        arguments = {"table": table.value, "keys": list(keys)}
+        found = self._connection.execute(_ROWS + "WHERE key = ANY (%(keys)s)", arguments)
+        return dict(found.fetchall())
+
+    def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
+        raise TypeError("a snapshot is read-only")
+
+    def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:
+        with self._connection.cursor(f"scan_{next(self._cursors)}", binary=True) as cursor:
+            cursor.execute(_ROWS + "ORDER BY key", {"table": table.value})
+            while rows := cursor.fetchmany(2000):
+                yield from rows
+
+    def size(self) -> int:
+        """The number of rows."""
+        ((rows,),) = self._connection.execute(
+            "SELECT (SELECT count(*) FROM ledger) + (SELECT count(*) FROM payments)"
+        )
+        return int(rows)
+
+    def frozen(self, chain_hash: bytes) -> FrozenLedger:
+        """The ledger as a replica would hold it after pruning its whole log."""
+        last = Entry(self.index, 0, b"", chain_hash)
+        meta = Meta("", cluster_id=self.meta.cluster_id, applied_index=self.index)
+        return FrozenLedger(
+            meta.pruned(last, self.stamp_ms), last, self, lambda: iter(()), lambda: None
+        )
+
+
+@contextmanager
+def open_snapshot(dsn: str) -> Iterator[Snapshot]:
+    """A snapshot of whichever server `dsn` selects. Raises `DatabaseError`."""
+    with connect(dsn, primary=False) as connection, connection.transaction():
+        connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
+        # An abandoned snapshot would keep vacuum from removing old row versions.
+        connection.execute("SET LOCAL idle_in_transaction_session_timeout = '5min'")
+        try:
+            yield Snapshot(connection)
+        except msgspec.MsgspecError as problem:
+            raise DatabaseError(f"a ledger row is damaged: {problem}") from problem
+
+
+def audit(dsn: str, progress: Progress | None = None) -> AuditReport:
+    """Check all totals and balances against the records. The chain hash is the digest."""
+    progress = progress or Progress()
+    with open_snapshot(dsn) as snapshot:
+        progress.total = _AUDIT_PASSES * snapshot.size()
+        report = add_up(snapshot.frozen(b""), progress)
+    return msgspec.structs.replace(report, chain_hash=report.ledger_digest)
+
+
+def export(dsn: str, name: str) -> Generator[str]:
+    """The ledger in the format of `node.storage.export`, labelled as that of replica `name`."""
+    with open_snapshot(dsn) as snapshot:
+        yield from lines(snapshot.frozen(digest(snapshot)), name)

@@ -1,0 +1,91 @@
+"""Runs an audit or export in a child process, where it cannot delay payments or bloat the node."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import sys
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+from functools import lru_cache
+from itertools import islice
+from pathlib import Path
+from typing import Final, Literal
+
+import msgspec
+
+from node.audit import EXPORT_LINES
+from node.engine import StorageDown
+from node.postgres import snapshot
+from node.postgres.errors import DatabaseError
+from node.storage.audit import AuditReport, Progress
+from node.storage.audit_worker import NICENESS
+
+_MAX_MESSAGE_BYTES: Final = 4 * 1024**2
+
+
+class Message(msgspec.Struct, omit_defaults=True):
+    """One line of the child's output."""
+
+    percent: int = 0
+    report: AuditReport | None = None
+    lines: list[str] = []
+    failure: str = ""
+
+
+async def run(kind: Literal["audit", "export"], dsn: str, node: str) -> AsyncGenerator[Message]:
+    """Start a child and yield its messages. Closing the generator kills it.
+
+    Raises `StorageDown`.
+    """
+    try:
+        child = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", __name__, kind, dsn, node),
+            cwd=Path(__file__).parents[2],
+            stdout=asyncio.subprocess.PIPE,
+            limit=_MAX_MESSAGE_BYTES,
+        )
+    except OSError as problem:
+        raise StorageDown(f"cannot start the {kind} process: {problem}") from problem
+    assert child.stdout is not None, "it is a pipe"
+    try:
+        while (line := await child.stdout.readline()).endswith(b"\n"):
+            message = msgspec.json.decode(line, type=Message)
+            if message.failure:
+                raise StorageDown(message.failure)
+            yield message
+        if status := await child.wait():
+            raise StorageDown(f"the {kind} process exited with status {status}")
+    finally:
+        with suppress(ProcessLookupError):
+            child.kill()
+        await child.communicate()
+
+
+def main(kind: str, dsn: str, node: str) -> None:
+    """The child. If the node has gone, it exits at its next message."""
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+    os.nice(NICENESS)
+    try:
+        if kind == "audit":
+            _send(Message(report=snapshot.audit(dsn, Progress(_send_progress))))
+        else:
+            lines = snapshot.export(dsn, node)
+            while chunk := list(islice(lines, EXPORT_LINES)):
+                _send(Message(lines=chunk))
+    except DatabaseError as problem:
+        _send(Message(failure=str(problem)))
+
+
+@lru_cache(maxsize=1)  # only when it changes
+def _send_progress(percent: int) -> None:
+    _send(Message(percent))
+
+
+def _send(message: Message) -> None:
+    print(msgspec.json.encode(message).decode(), flush=True)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,65 @@
+-- The prepared statements of a node's session (writer.py).
+
+-- A plan made while the tables are empty must still suit them when they are large.
+SET enable_seqscan = off;
+SET enable_bitmapscan = off;
+SET plan_cache_mode = force_generic_plan;
+
+PREPARE lock_shared (bigint, bigint) AS
+SELECT pg_advisory_xact_lock($1), pg_advisory_xact_lock_shared($2);
+
+PREPARE lock_all (bigint[]) AS
+SELECT count(pg_advisory_xact_lock(id)) FROM unnest($1) id;
+
+PREPARE read_meta AS
+SELECT to_json(meta) FROM meta;
+
+-- Arguments: payment keys, and other keys by table.
+-- LIMIT keeps the planner from replacing the index lookups with a join.
+PREPARE read_rows (json, json) AS
+SELECT coalesce(json_agg(ARRAY[tab, key, encode(value, 'hex')]), '[]') FROM (
+    SELECT 'record' AS tab, key, record AS value
+    FROM payments WHERE key = ANY (ARRAY(SELECT json_array_elements_text($1)))
+    UNION ALL
+    SELECT found.*
+    FROM json_each($2) wanted (tab, keys), json_array_elements_text(wanted.keys) wanted_key, LATERAL (
+        SELECT tab, key, value FROM ledger WHERE tab = wanted.tab AND key = wanted_key LIMIT 1
+    ) found
+) fetched;
+
+PREPARE read_position (boolean) AS
+SELECT json_build_object(
+    'index', CASE WHEN $1 THEN nextval('batch_index') ELSE 0 END,
+    'last_index', coalesce(max(batch_index), 0),
+    'last_stamp_ms', coalesce(max(stamp_ms), 0),
+    'clock_ms', (extract(epoch FROM clock_timestamp()) * 1000)::bigint,
+    'configured_at', pg_conf_load_time()::text,
+    'fsync', current_setting('fsync'),
+    'full_page_writes', current_setting('full_page_writes'),
+    'synchronous_standby_names', current_setting('synchronous_standby_names')
+) FROM writer;
+
+PREPARE configured_at AS
+SELECT pg_conf_load_time()::text;
+
+-- Without ON CONFLICT: the primary key is a second defence against settling a key twice.
+PREPARE insert_payments (json) AS
+INSERT INTO payments SELECT * FROM json_populate_recordset(NULL::payments, $1);
+
+PREPARE update_payments (json) AS
+INSERT INTO payments SELECT * FROM json_populate_recordset(NULL::payments, $1)
+ON CONFLICT (key) DO UPDATE SET
+    state = excluded.state,
+    captured_minor = excluded.captured_minor,
+    refunded_minor = excluded.refunded_minor,
+    record = excluded.record;
+
+PREPARE write_rows (json) AS
+INSERT INTO ledger (tab, key, value)
+SELECT tab.key, changed.key, decode(changed.value, 'hex')
+FROM json_each($1) tab, json_each_text(tab.value) changed
+ON CONFLICT (tab, key) DO UPDATE SET value = excluded.value;
+
+PREPARE advance (text, bigint, bigint, integer) AS
+INSERT INTO writer (node, batch_index, stamp_ms, log_format_max) VALUES ($1, $2, $3, $4)
+ON CONFLICT (node) DO UPDATE SET batch_index = $2, stamp_ms = $3, log_format_max = $4;

@@ -1,0 +1,67 @@
+"""Bulk-loads an embedded ledger into PostgreSQL."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from node.ledger.audit import digest
+from node.ledger.tables import LedgerStorage, Table
+from node.postgres.connection import Connection
+from node.postgres.errors import DatabaseError
+from node.postgres.payments import Payment, is_payment, to_payment
+from node.postgres.schema import exclusive_transaction, migrate
+from node.postgres.snapshot import Snapshot
+from node.storage.snapshot import FrozenLedger
+
+_COPY_PAYMENTS: Final = f"COPY payments ({', '.join(Payment.__struct_fields__)}) FROM STDIN"
+
+
+def reserve(dsn: str, cluster: str) -> None:
+    """Create the schema if necessary, and keep nodes from using it until an import is finished.
+
+    Raises `DatabaseError` if it holds a ledger that has been in use.
+    """
+    with exclusive_transaction(dsn) as connection:
+        _reserve(connection, cluster)
+
+
+def _reserve(connection: Connection, cluster: str) -> None:
+    if migrate(connection, cluster).state != "importing" and Snapshot(connection).index:
+        raise DatabaseError("the database already holds a ledger: import into an empty database")
+    connection.execute("UPDATE meta SET state = 'importing'")
+
+
+def load(dsn: str, cluster: str, source: FrozenLedger, log_format: int, stamp_ms: int) -> bytes:
+    """Copy `source` in one transaction, and return its digest after comparing it with the copy's.
+
+    Replaces an unfinished import. Nodes serve only after `set_state(dsn, "ready")`.
+    Raises `DatabaseError`.
+    """
+    expected, index = digest(source.rows), source.last.index
+    with exclusive_transaction(dsn) as connection:
+        _reserve(connection, cluster)
+        connection.execute("TRUNCATE ledger, payments, writer")
+        _copy(connection, source.rows)
+        connection.execute("INSERT INTO writer VALUES ('', %s, %s, 0)", (index, stamp_ms))
+        connection.execute("SELECT setval('batch_index', %s, false)", (index + 1,))
+        connection.execute(
+            "UPDATE meta SET cluster_id = %s, log_format = %s", (source.meta.cluster_id, log_format)
+        )
+        connection.execute("ANALYZE ledger, payments")
+        if digest(Snapshot(connection)) != expected:
+            raise DatabaseError("the copy's digest differs from the source's: nothing was imported")
+    return expected
+
+
+def _copy(connection: Connection, rows: LedgerStorage) -> None:
+    with connection.cursor().copy(_COPY_PAYMENTS.encode()) as copy:
+        for key, value in rows.scan(Table.RECORD):
+            if is_payment(Table.RECORD, key):
+                copy.write_row(msgspec.structs.astuple(to_payment(key, value)))
+    with connection.cursor().copy("COPY ledger (tab, key, value) FROM STDIN") as copy:
+        for table in Table:
+            for key, value in rows.scan(table):
+                if not is_payment(table, key):
+                    copy.write_row((table.value, key, value))

@@ -1,0 +1,229 @@
+"""Commits one batch as one PostgreSQL transaction.
+
+A transaction locks its rows, reads them and only then draws its index. Transactions that conflict
+therefore commit in index order, and the ledger equals a serial run of all batches in that order.
+
+Reads, replays and rejections also update the node's `writer` row. That makes their commit wait for
+the standbys, so a deposed primary cannot report state that only it holds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from coordinator.clocks import wall_ms
+from node.ledger.admission import Refusal
+from node.ledger.commands import Receipt, newest_format
+from node.ledger.tables import Table
+from node.postgres import schema
+from node.postgres.batch import Work
+from node.postgres.connection import SESSION_SETUP
+from node.postgres.durability import ServerSettings, check_durability
+from node.postgres.errors import CommitInDoubt, DatabaseError
+from node.postgres.locks import LEDGER_LOCK, node_lock, row_locks
+from node.postgres.payments import Payment, is_payment, to_payment
+from node.postgres.registry_cache import RegistryCache, RowsMissing
+from node.postgres.rows import Footprint, TransactionRows
+from node.postgres.session import Session
+from node.settings import Postgres
+from node.timestamps import MAX_CLOCK_AHEAD_MS
+
+_STATEMENTS: Final = (Path(__file__).parent / "statements.sql").read_bytes()
+_WRITES: Final = {b"insert_payments": b"'[]'", b"update_payments": b"'[]'", b"write_rows": b"'{}'"}
+
+
+class Position(ServerSettings, frozen=True):
+    """The result of the statement `read_position`. `index` is 0 if none was drawn."""
+
+    index: int
+    last_index: int
+    last_stamp_ms: int
+    clock_ms: int
+    configured_at: str
+
+    def stamp_ms(self, node_clock_ms: int) -> int:
+        """The database's time, but never an earlier one, nor one far ahead of the node's (C3)."""
+        return max(self.last_stamp_ms, min(self.clock_ms, node_clock_ms + MAX_CLOCK_AHEAD_MS))
+
+
+@dataclass(frozen=True, slots=True)
+class Transaction:
+    """A batch's answers, and the rows and settings that it saw."""
+
+    answers: list[Receipt | Refusal]
+    rows: TransactionRows
+    meta: schema.DatabaseMeta
+    position: Position
+    stamp_ms: int
+
+    @property
+    def index(self) -> int:
+        """The index of the newest change that it made or could see."""
+        return self.position.index if self.rows.changed else self.position.last_index
+
+
+_decode_position: Final = msgspec.json.Decoder(Position).decode
+_decode_rows: Final = msgspec.json.Decoder(list[tuple[Table, str, str]]).decode
+
+
+class Writer:
+    """Runs a node's transactions, one at a time. It connects on demand and after any failure."""
+
+    def __init__(self, settings: Postgres, cluster: str, node: str) -> None:
+        self._settings = settings
+        self._cluster = cluster
+        self._node = node
+        self._session: Session | None = None
+        self._registry = RegistryCache()
+
+    @property
+    def server(self) -> str:
+        """The primary's address, or "" while not connected."""
+        return self._session.server if self._session else ""
+
+    def close(self) -> None:
+        """Disconnect. Must not be called while `commit` is waiting."""
+        if self._session is not None:
+            self._session.close()
+            self._session = None
+
+    async def commit(self, work: Work) -> Transaction:
+        """Run `work`, and return once its outcome is durable.
+
+        Raises `CommitInDoubt`; after any other `DatabaseError`, nothing was written.
+        """
+        try:
+            session = self._session or await self._connect()
+            transaction = await self._prepare(session, work)
+            await self._make_durable(session, transaction)
+        except BaseException:
+            self.close()
+            raise
+        return transaction
+
+    async def _connect(self) -> Session:
+        timeout_ms = self._settings.timeout_ms
+        self._registry = RegistryCache()  # a failover may have lost what an unconfirmed batch read
+        self._session = session = await Session.open(self._settings.dsn, timeout_ms)
+        (has_meta,) = await session.execute(
+            SESSION_SETUP.encode(),
+            # These two release the locks of a node that is frozen or partitioned.
+            b"SET idle_in_transaction_session_timeout = %d" % timeout_ms,
+            b"SET tcp_user_timeout = %d" % timeout_ms,
+            # Otherwise abandoned sessions would queue for a lock until no connections are left.
+            b"SET lock_timeout = %d" % max(1, timeout_ms * 2 // 3),
+            schema.HAS_META,
+        )
+        if has_meta != b"t":
+            raise DatabaseError(schema.NOT_INITIALISED)
+        self._check_meta(*await session.execute(schema.READ_META))
+        # Report a missing privilege or a reset sequence now, and not only at the next payment.
+        empty_writes = (b"EXECUTE %b(%b)" % each for each in _WRITES.items())
+        self._check_position(
+            *await session.execute(_STATEMENTS, *empty_writes, b"EXECUTE read_position(true)")
+        )
+        return session
+
+    async def _prepare(self, session: Session, work: Work) -> Transaction:
+        """Lock, read and run the rules. Starts again if they needed rows that were not foreseen."""
+        footprint, begin = work.footprint(), b"BEGIN"
+        while True:
+            *_, meta_text, fetched, position_text = await session.execute(
+                begin,
+                *self._lock(footprint),
+                b"EXECUTE read_meta",
+                _read(session, footprint),
+                b"EXECUTE read_position(%r)" % bool(work.commands),
+            )
+            meta, position = self._check_meta(meta_text), self._check_position(position_text)
+            found = ((tab, key, bytes.fromhex(value)) for tab, key, value in _decode_rows(fetched))
+            rows, stamp_ms = TransactionRows(footprint, found), position.stamp_ms(wall_ms())
+            begin = b"ROLLBACK AND CHAIN"
+            try:
+                registry = self._registry.view(rows)
+                answers = work.run(rows, registry, position.index, stamp_ms, meta.log_format)
+            except RowsMissing:
+                continue
+            except msgspec.MsgspecError as problem:
+                raise DatabaseError(f"a ledger row is damaged: {problem}") from problem
+            if rows.is_complete:
+                return Transaction(answers, rows, meta, position, stamp_ms)
+
+    def _lock(self, footprint: Footprint) -> Iterator[bytes]:
+        first = (node_lock(self._node), LEDGER_LOCK)
+        if footprint.exclusive:
+            yield b"EXECUTE lock_all('{%d,%d}')" % first
+        else:
+            yield b"EXECUTE lock_shared(%d, %d)" % first
+            locks = b",".join(b"%d" % lock for lock in row_locks(footprint.keys))
+            yield b"EXECUTE lock_all('{%b}')" % locks
+
+    def _check_meta(self, text: bytes) -> schema.DatabaseMeta:
+        meta = schema.decode_meta(text)
+        meta.check_owner(self._cluster)
+        meta.check_ready()
+        return meta
+
+    def _check_position(self, text: bytes) -> Position:
+        position = _decode_position(text)
+        check_durability(position, self._settings)
+        if 0 < position.index <= position.last_index:
+            raise DatabaseError(
+                "the sequence kessai.batch_index is behind the ledger, so RRNs would repeat: "
+                f"run SELECT setval('kessai.batch_index', {position.last_index})"
+            )
+        return position
+
+    async def _make_durable(self, session: Session, transaction: Transaction) -> None:
+        """Commit, and confirm that the settings checked beforehand still applied.
+
+        A reload can release a waiting COMMIT without its standbys. An empty transaction then checks
+        the new settings, and its commit covers all earlier ones.
+        """
+        try:
+            while not await self._commit_without_reload(session, transaction):
+                transaction = await self._prepare(session, Work())
+        except DatabaseError as problem:
+            raise CommitInDoubt(f"a commit was not confirmed: {problem}") from problem
+
+    async def _commit_without_reload(self, session: Session, transaction: Transaction) -> bool:
+        row = (session.literal(self._node), transaction.index, transaction.stamp_ms)
+        await session.execute(
+            *_write(session, transaction.rows),
+            b"EXECUTE advance(%b, %d, %d, %d)" % (*row, newest_format()),
+            b"COMMIT",
+        )
+        if session.warnings:  # a cancelled wait for the standbys is a success with a warning
+            raise DatabaseError(f"PostgreSQL: {session.warnings[0]}")
+        if self._settings.durability == "provider":
+            return True
+        # In its own round trip, because a session notices a reload only between messages.
+        (configured_at,) = await session.execute(b"EXECUTE configured_at")
+        return configured_at.decode() == transaction.position.configured_at
+
+
+def _read(session: Session, footprint: Footprint) -> bytes:
+    records = footprint.keys[Table.RECORD]
+    payments = {key for key in records if is_payment(Table.RECORD, key)}
+    others = {**footprint.keys, Table.RECORD: records - payments}
+    return b"EXECUTE read_rows(%b, %b)" % (session.literal(payments), session.literal(others))
+
+
+def _write(session: Session, rows: TransactionRows) -> Iterator[bytes]:
+    inserted: list[Payment] = []
+    updated: list[Payment] = []
+    others: dict[Table, dict[str, str]] = {}
+    for table, changed in rows.changed.items():
+        for key, value in changed.items():
+            if is_payment(table, key):
+                (updated if key in rows.fetched[table] else inserted).append(to_payment(key, value))
+            else:
+                others.setdefault(table, {})[key] = value.hex()
+    for statement, argument in zip(_WRITES, (inserted, updated, others), strict=True):
+        if argument:
+            yield b"EXECUTE %b(%b)" % (statement, session.literal(argument))
