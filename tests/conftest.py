@@ -11,7 +11,9 @@ import pytest
 from hypothesis import settings
 
 from deploy.signals import interrupt_on_signals
+from node.postgres.schema import initialise
 from tests.etcd_cluster import EtcdCluster
+from tests.postgres_server import PostgresServer
 
 os.environ["KESSAI_LANG"] = "en"  # whatever the developer's locale
 
@@ -38,3 +40,24 @@ def etcd(shared_etcd: EtcdCluster) -> Iterator[EtcdCluster]:
     """The same, whole again after the test."""
     yield shared_etcd
     shared_etcd.heal()
+
+
+@pytest.fixture(scope="session")
+def postgres(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PostgresServer]:
+    """A PostgreSQL server without standbys."""
+    with PostgresServer(tmp_path_factory.mktemp("postgres")) as server:
+        yield server
+
+
+@pytest.fixture
+def empty_database(postgres: PostgresServer) -> str:
+    """The DSN of a database without Kessai's schema."""
+    postgres.execute("DROP SCHEMA IF EXISTS kessai CASCADE")
+    return postgres.dsn()
+
+
+@pytest.fixture
+def database(empty_database: str) -> str:
+    """The DSN of an empty ledger of the cluster "tokyo"."""
+    initialise(empty_database, "tokyo")
+    return empty_database

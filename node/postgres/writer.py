@@ -122,11 +122,11 @@ class Writer:
         if has_meta != b"t":
             raise DatabaseError(schema.NOT_INITIALISED)
         self._check_meta(*await session.execute(schema.READ_META))
+        await session.execute(_STATEMENTS)
         # Report a missing privilege or a reset sequence now, and not only at the next payment.
         empty_writes = (b"EXECUTE %b(%b)" % each for each in _WRITES.items())
-        self._check_position(
-            *await session.execute(_STATEMENTS, *empty_writes, b"EXECUTE read_position(true)")
-        )
+        trial = (b"BEGIN", *empty_writes, b"EXECUTE read_position(true)", b"ROLLBACK")
+        self._check_position(*await session.execute(*trial))
         return session
 
     async def _prepare(self, session: Session, work: Work) -> Transaction:

@@ -1,0 +1,56 @@
+"""Runs PostgreSQL engines in the test's process."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+
+import psycopg
+
+from node.postgres.ledger import PostgresLedger
+from node.postgres.writer import Writer
+from node.settings import Limits, Peer, Postgres, Settings
+from tests.waiting import LIMIT_S
+
+CLUSTER = "tokyo"
+DEFAULTS: dict[str, Any] = {"copies_min": 1, "timeout_ms": 120_000}
+
+
+def sql(dsn: str, query: Any) -> list[tuple[Any, ...]]:
+    with psycopg.connect(dsn, autocommit=True, options="-c synchronous_commit=local") as connection:
+        cursor = connection.execute(query)
+        return cursor.fetchall() if cursor.description else []
+
+
+def writer(dsn: str, node: str = "a1", **options: Any) -> Writer:
+    return Writer(Postgres(dsn, **DEFAULTS | options), CLUSTER, node)
+
+
+async def eventually(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(LIMIT_S):
+        while not condition():  # noqa: ASYNC110 (the state is in another process)
+            await asyncio.sleep(0.02)
+
+
+@asynccontextmanager
+async def serving(
+    dsn: str,
+    node: str = "a1",
+    record: Callable[[str, str], None] = lambda kind, detail: None,
+    limits: Limits | None = None,
+    **options: Any,
+) -> AsyncIterator[PostgresLedger]:
+    """Node a1 or a2 of a two-node cluster, once it serves."""
+    others = tuple(Peer(name, "a", "", "") for name in ("a1", "a2") if name != node)
+    settings = Settings(CLUSTER, node, "a", *[""] * 5, (), others, limits=limits or Limits())
+    engine = PostgresLedger(settings, Postgres(dsn, **DEFAULTS | options), record)
+    task = asyncio.create_task(engine.committer.run())
+    try:
+        await eventually(lambda: engine.status().serving or (task.done() and task.result()))
+        yield engine
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+        assert task.cancelled(), task.exception()

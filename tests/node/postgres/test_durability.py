@@ -1,0 +1,168 @@
+"""No answer may rest on a commit that a failover could lose."""
+
+import asyncio
+from contextlib import closing
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from node.api.errors import of_engine
+from node.engine import EngineError, OutcomeUnknown, StorageDown
+from node.ledger.commands import Service, Type
+from node.postgres import schema, snapshot
+from node.postgres.batch import Work
+from node.postgres.durability import ServerSettings, check_durability, parse_standbys
+from node.postgres.errors import CommitInDoubt, DatabaseError
+from node.postgres.writer import Position
+from node.settings import Postgres
+from tests.node.ledger.desk import Desk, approved
+from tests.node.postgres.nodes import CLUSTER, eventually, serving, writer
+from tests.postgres_server import PostgresServer
+
+SALE = Desk().command(Service.CREDIT, Type.SALE)
+WAITING = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+
+
+@pytest.mark.parametrize(
+    ("names", "copies_min"),
+    [("", 1), ("s2", 2), ('2 (s2,"s-3")', 3), ("ANY 2 (s2, s3)", 2), ("first 1(s2)", 2)],
+)
+def test_waiting_for_every_named_standby_is_safe(names, copies_min):
+    server = ServerSettings("on", "on", names)
+    check_durability(server, Postgres("", copies_min=copies_min))
+    with pytest.raises(DatabaseError, match="at least 3"):
+        check_durability(server, Postgres("", copies_min=4))
+
+
+@pytest.mark.parametrize(
+    ("server", "named"),
+    [
+        (("off", "on", "s2"), "fsync"),
+        (("on", "off", "s2"), "full_page_writes"),
+        *(
+            (("on", "on", names), "synchronous_standby_names")
+            for names in ("", "*", '"*"', "s2, s3", "ANY 1 (s2,s3)", "2 (s2, *)")
+        ),
+    ],
+)
+def test_an_unsafe_setting_is_named_unless_the_provider_is_trusted(server, named):
+    with pytest.raises(DatabaseError, match=named):
+        check_durability(ServerSettings(*server), Postgres(""))
+    check_durability(ServerSettings(*server), Postgres("", "provider"))
+
+
+@settings(derandomize=True, max_examples=50)
+@given(st.lists(st.text('a1 ,()"*\n', min_size=1), min_size=1), st.integers(1, 9))
+def test_quoted_standby_names_round_trip(names, count):
+    listed = ", ".join('"' + name.replace('"', '""') + '"' for name in names)
+    assert parse_standbys(listed) == (1, tuple(names))
+    assert parse_standbys(f"ANY {count} ({listed})") == (count, tuple(names))
+
+
+@pytest.mark.parametrize(
+    ("database_ms", "node_ms", "stamp_ms"),
+    [(60_000, 59_000, 60_000), (0, 60_000, 50_000), (10**9, 60_000, 65_000), (60_000, 0, 50_000)],
+)
+def test_one_wrong_clock_moves_time_neither_back_nor_far_ahead(database_ms, node_ms, stamp_ms):
+    assert Position("", "", "", 2, 1, 50_000, database_ms, "").stamp_ms(node_ms) == stamp_ms
+
+
+def require_standby(server, name):
+    server.configure(synchronous_standby_names=name)
+    server.execute("CHECKPOINT")  # the checkpointer is what publishes the setting to sessions
+
+
+@pytest.fixture
+def absent_standby(postgres, database):
+    """Commits wait for a standby that never connects."""
+    require_standby(postgres, "absent")
+    yield
+    require_standby(postgres, "")
+
+
+@pytest.mark.usefixtures("absent_standby")
+async def test_a_commit_that_a_reload_releases_is_not_confirmed(postgres, database):
+    with closing(writer(database, copies_min=2)) as node:
+        commit = asyncio.create_task(node.commit(Work([SALE])))
+        await eventually(lambda: postgres.execute(f"SELECT pid {WAITING}"))
+        postgres.configure(synchronous_standby_names="")
+        with pytest.raises(CommitInDoubt, match="synchronous_standby_names = ''"):
+            await commit
+
+
+@pytest.mark.usefixtures("absent_standby")
+async def test_abandoning_a_commit_neither_cancels_it_nor_piles_up_sessions(postgres, database):
+    with closing(writer(database)) as node:
+        commit = asyncio.create_task(node.commit(Work([SALE])))
+        await eventually(lambda: postgres.execute(f"SELECT pid {WAITING}"))
+        commit.cancel()
+        await asyncio.wait([commit])
+    with pytest.raises(DatabaseError) as caught:
+        await writer(database, timeout_ms=200).commit(Work([SALE]))
+    assert not isinstance(caught.value, CommitInDoubt)
+    await eventually(lambda: not postgres.execute("SELECT 1 FROM pg_locks WHERE NOT granted"))
+    assert postgres.execute(f"SELECT count(*) {WAITING}") == [(1,)]
+    assert snapshot.audit(database).records == 0
+
+
+@pytest.fixture(scope="module")
+def primary(tmp_path_factory):
+    with PostgresServer(tmp_path_factory.mktemp("replicated")) as server:
+        schema.initialise(server.dsn(), CLUSTER)
+        yield server
+
+
+@pytest.fixture
+def standby(primary, tmp_path):
+    server = primary.add_standby(tmp_path.name)
+    require_standby(primary, server.name)
+    yield server
+    server.stop()
+
+
+async def test_a_node_stops_at_unsafe_replication_and_resumes(primary, standby, monkeypatch):
+    monkeypatch.setattr("node.postgres.committer.HEARTBEAT_S", 0.05)
+    async with serving(primary.dsn(), copies_min=2) as node:
+        for names in ("", "*", f"ANY 1 ({standby.name}, s3)"):
+            primary.configure(synchronous_standby_names=names)
+            setting = f"synchronous_standby_names = '{names}'"
+            await eventually(lambda setting=setting: setting in node.status().reason)
+            assert not node.status().serving
+            with pytest.raises(StorageDown):
+                await node.submit(SALE)
+            primary.configure(synchronous_standby_names=standby.name)
+            await eventually(lambda: node.status().serving)
+        approved(await node.submit(SALE))
+        assert node.status().database_standbys == [standby.name]
+    expected = list(snapshot.export(primary.dsn(), "copy"))
+    assert SALE.key in "".join(expected)
+    await eventually(lambda: list(snapshot.export(standby.dsn(), "copy")) == expected)
+    assert snapshot.audit(standby.dsn()) == snapshot.audit(primary.dsn())
+
+
+async def test_a_deposed_primary_answers_nothing_even_if_its_commit_is_cancelled(
+    primary, standby, monkeypatch
+):
+    monkeypatch.setattr("node.postgres.committer.HEARTBEAT_S", 3600)
+    kept, lost = (Desk().command(Service.CREDIT, Type.SALE, terminal=name) for name in "AB")
+    async with serving(primary.dsn(), "a1") as one, serving(primary.dsn(), "a2") as other:
+        before = approved(await one.submit(kept))
+        standby.promote()
+        require_standby(standby, "")
+        payment = one.submit(lost)
+        await eventually(lambda: primary.execute(f"SELECT pg_cancel_backend(pid) {WAITING}"))
+        with pytest.raises(OutcomeUnknown) as caught:
+            await payment
+        assert of_engine(caught.value).outcome_unknown
+        # The payment is now visible on the old primary, and only there.
+        assert (lost.key,) in primary.execute("SELECT key FROM kessai.payments")
+        other._writer._session._timeout_ms = 300
+        answers = await asyncio.gather(
+            other.inquire(lost.key), other.interim("B", 0), return_exceptions=True
+        )
+        assert all(isinstance(answer, EngineError) for answer in answers)
+    async with serving(standby.dsn()) as node:
+        assert (await node.inquire(lost.key)).record is None
+        assert (await node.submit(kept)).rrn == before.rrn
+        assert approved(await node.submit(lost)).rrn > before.rrn

@@ -1,0 +1,158 @@
+"""Concurrent transactions must equal a serial run in index order."""
+
+import asyncio
+import itertools
+from contextlib import closing
+
+import pytest
+
+from node.ledger import windows
+from node.ledger.audit import digest
+from node.ledger.commands import Service, Type, newest_format
+from node.ledger.contracts import RegistryView
+from node.ledger.tables import MemoryStorage
+from node.postgres import snapshot
+from node.postgres.batch import Work
+from node.postgres.errors import CommitInDoubt
+from node.postgres.writer import Position, Writer
+from tests.node.ledger.days import day
+from tests.node.ledger.desk import START_MS, Desk, approved
+from tests.node.postgres.nodes import eventually, serving, sql, writer
+
+NO_CREDIT = windows.Window("w", 0, 2**42, (windows.Stop(0, (windows.Act.PAY,), (Service.CREDIT,)),))
+
+
+@pytest.fixture(autouse=True)
+def _on_the_business_date(monkeypatch):
+    monkeypatch.setattr(Position, "stamp_ms", lambda position, _: START_MS + position.index)
+
+
+def window_change(revision):
+    return windows.order(windows.Windows(revision, (NO_CREDIT,) * (revision % 2)))
+
+
+def equals_serial_replay(dsn, history):
+    rows = MemoryStorage()
+    for work, done in sorted(history, key=lambda each: each[1].position.index):
+        index, registry = done.position.index, RegistryView(rows.get)
+        if work.run(rows, registry, index, done.stamp_ms, newest_format()) != done.answers:
+            return False
+    report = snapshot.audit(dsn)
+    return (report.ledger_digest, report.problem) == (digest(rows), "")
+
+
+async def test_payments_closes_and_window_changes_race_on_four_nodes(database):
+    batches, revisions, history = enumerate(day(1, 900)), itertools.count(1), []
+
+    async def run(node):
+        with closing(writer(database, node)) as own:
+            for number, (_, commands) in batches:
+                work = Work(commands if number % 15 else [window_change(next(revisions))])
+                history.append((work, await own.commit(work)))
+
+    await asyncio.gather(*map(run, "1234"))
+    assert len(history) > 100
+    assert equals_serial_replay(database, history)
+
+
+def same_card(desk):
+    sales = [desk.command(Service.E_MONEY, Type.SALE, 600, terminal=name) for name in ("T2", "T3")]
+    return [desk.command(Service.E_MONEY, Type.TOP_UP)], *sales
+
+
+def sale_and_close(desk):
+    return [], desk.command(Service.CREDIT, Type.SALE), desk.command(0, Type.CLOSE)
+
+
+def two_refunds(desk):
+    sale = desk.command(Service.CREDIT, Type.SALE)
+    refund = (Service.CREDIT, Type.REFUND)
+    return [sale], *(desk.command(*refund, of=sale.key, terminal=name) for name in ("T2", "T3"))
+
+
+def window_and_sale(desk):
+    return [], window_change(1), desk.command(Service.CREDIT, Type.SALE)
+
+
+def released_receipt(desk):
+    """The cancellation names neither the receipt, its terminal, nor the other card."""
+    sale = desk.command(Service.CREDIT, Type.SALE)
+    earn = desk.command(Service.POINT, Type.EARN, of=sale.key, terminal="T2")
+    cancel = desk.command(Service.POINT, Type.CANCEL, of=earn.key, terminal="T2")
+    again = desk.command(Service.POINT, Type.EARN, of=sale.key, terminal="T3", token="tok-two")
+    return [sale, earn], cancel, again
+
+
+def pause_before_commit(node):
+    """Returns two events: the writer sets the first, then waits for the second."""
+    paused, resume, commit = asyncio.Event(), asyncio.Event(), node._make_durable
+
+    async def pausing(*arguments):
+        paused.set()
+        await resume.wait()
+        await commit(*arguments)
+
+    node._make_durable = pausing
+    return paused, resume
+
+
+@pytest.mark.parametrize("locking", [True, False])
+@pytest.mark.parametrize(
+    "conflict", [same_card, sale_and_close, two_refunds, window_and_sale, released_receipt]
+)
+async def test_a_conflict_is_serialized_only_by_its_lock(database, monkeypatch, conflict, locking):
+    if not locking and conflict is window_and_sale:
+        monkeypatch.setattr(Writer, "_lock", lambda *_: ())
+    elif not locking:
+        monkeypatch.setattr("node.postgres.writer.row_locks", lambda keys: [])
+    before, *racing = conflict(Desk())
+    works = [Work(before), *(Work([command]) for command in racing)]
+    with closing(writer(database, "a1")) as one, closing(writer(database, "a2")) as other:
+        prepared = await one.commit(works[0])
+        paused, resume = pause_before_commit(one)
+        first = asyncio.create_task(one.commit(works[1]))
+        await paused.wait()
+        second = asyncio.create_task(other.commit(works[2]))
+        blocked = "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
+        await eventually(lambda: second.done() or sql(database, blocked))
+        resume.set()
+        history = zip(works, (prepared, await first, await second), strict=True)
+    assert equals_serial_replay(database, history) == locking
+
+
+async def test_one_key_at_two_nodes_settles_once(database):
+    sale = Desk().command(Service.CREDIT, Type.SALE)
+    async with serving(database, "a1") as one, serving(database, "a2") as other:
+        first, second = await asyncio.gather(one.submit(sale), other.submit(sale))
+    assert approved(first).rrn == approved(second).rrn
+    assert first.replayed != second.replayed
+    assert sql(database, "SELECT key, rrn FROM kessai.payments") == [(sale.key, first.rrn)]
+
+
+async def test_one_balance_is_not_spent_twice_at_two_nodes(database):
+    desk = Desk()
+    (top_up,), here, there = same_card(desk)
+    async with serving(database, "a1") as one, serving(database, "a2") as other:
+        await one.submit(top_up)
+        receipts = await asyncio.gather(one.submit(here), other.submit(there))
+        balance = await other.submit(desk.command(Service.E_MONEY, Type.BALANCE))
+    assert sorted(each.response_code for each in receipts) == ["00", "51"]
+    assert balance.balance_minor == 400
+
+
+async def test_a_frozen_node_loses_its_locks_and_its_batch(database):
+    work = Work([Desk().command(Service.CREDIT, Type.SALE)])
+    with closing(writer(database, "a1")) as frozen, closing(writer(database, "a2")) as other:
+        paused, resume = pause_before_commit(frozen)
+        stuck = asyncio.create_task(frozen.commit(work))
+        await paused.wait()
+        # Shortened only now, so that a slow machine cannot trigger it earlier.
+        timeout = b"idle_in_transaction_session_timeout"
+        found = await frozen._session.execute(b"SHOW " + timeout, b"SET %b = 100" % timeout)
+        assert found == [b"2min"]
+        (receipt,) = (await other.commit(work)).answers
+        resume.set()
+        with pytest.raises(CommitInDoubt):
+            await stuck
+        (retried,) = (await frozen.commit(work)).answers
+    assert (retried.rrn, retried.replayed) == (approved(receipt).rrn, True)
