@@ -1,4 +1,4 @@
-"""Settings and credentials for an etcd that Kessai does not operate (docs/operations/etcd.md)."""
+"""Settings and credentials for an etcd that Kessai does not operate (docs/etcd.md)."""
 
 from __future__ import annotations
 

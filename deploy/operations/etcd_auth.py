@@ -1,4 +1,4 @@
-"""Maps the cluster's certificates to etcd users with least privilege (docs/operations/etcd.md).
+"""Maps the cluster's certificates to etcd users with least privilege (docs/etcd.md).
 
 etcd takes the user name from the common name (CN) of the client certificate. The functions raise
 `CertificateError` and `EtcdRequestError`, and leave an external etcd alone.
