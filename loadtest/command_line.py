@@ -139,6 +139,12 @@ SECTIONS: Final = {
             "初期構成を etcd に書き込みます。",
         ),
         Entry(
+            "patronictl",
+            "deploy.cli.patroni",
+            "Run patronictl against a local database.",
+            "patronictl を実行します。",
+        ),
+        Entry(
             "etcdctl",
             "deploy.cli.etcd",
             "Run etcdctl against the cluster.",

@@ -25,6 +25,7 @@ WITHOUT_JSON = {
     "etcdctl",
     "etcdutl",
     "logs",
+    "patronictl",
 }
 
 

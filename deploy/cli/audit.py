@@ -20,6 +20,7 @@ from deploy.operations.service_windows import local
 from deploy.topology import Topology
 
 PROGRESS_EVERY_S: Final = 3.0
+_CONSISTENT: Final = "the primary's ledger is consistent"
 
 
 @click.command()
@@ -56,6 +57,8 @@ def audit(
     Each replica verifies what changed since its last routine audit. --full also finds corruption in
     older rows. Ctrl-C cancels the audit on every node.
 
+    With PostgreSQL, one node checks every row in a snapshot of the primary.
+
     Exits with 0 if every replica was compared and all agree, in every round.
     """
     endpoints = topology.control_endpoints
@@ -70,6 +73,8 @@ def audit(
             agreed += found.ok
             if as_json:
                 click.echo(msgspec.json.encode({**msgspec.to_builtins(found), "ok": found.ok}))
+            elif topology.postgres:
+                click.echo(_database_line(found))
             else:
                 click.echo(line(found, len(endpoints)))
             if next_round > end:
@@ -78,7 +83,8 @@ def audit(
     except KeyboardInterrupt:
         click.echo("audit cancelled", err=True)
     if (for_s or continuous) and not as_json:
-        click.echo(f"{agreed} of {rounds} rounds: all replicas agree")
+        result = _CONSISTENT if topology.postgres else "all replicas agree"
+        click.echo(f"{agreed} of {rounds} rounds: {result}")
     sys.exit(0 if rounds and agreed == rounds else 1)
 
 
@@ -94,6 +100,16 @@ def _printer() -> ShowProgress:
             click.echo(f"auditing: {text}", err=True)
 
     return show
+
+
+def _database_line(found: ClusterAudit) -> str:
+    words = [local(wall_ms(), "%H:%M:%S JST"), f"index {found.index}"]
+    words += [f"digest {a.ledger_digest[:16]}  {a.records} records" for a in found.replicas]
+    if found.problems:
+        words.append("WRONG: " + "; ".join(found.problems))
+    else:
+        words.append(_CONSISTENT if found.ok else "NOT PROVEN")
+    return "  ".join([*words, *(f"{name} {why}" for name, why in found.silent.items())])
 
 
 def line(found: ClusterAudit, replicas: int) -> str:

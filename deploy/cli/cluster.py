@@ -14,7 +14,7 @@ import click
 from coordinator.event_log import events as recorded
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.records import EventRecord
-from deploy.cli import options, params
+from deploy.cli import extras, options, params
 from deploy.cli.actions import record_action
 from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
 from deploy.cli.options import (
@@ -36,6 +36,7 @@ from deploy.local.migrations import move_legacy_folder
 from deploy.local.ports import PortBusy
 from deploy.local.processes import first_configuration
 from deploy.operations import etcd_auth
+from deploy.operations.database_schema import initialise_schema
 from deploy.operations.service_windows import local
 from deploy.topology import Topology
 
@@ -52,7 +53,16 @@ _FOLLOW_INTERVAL_S: Final = 0.5
     help="Enable etcd authentication and create missing users. Default: with [[hosts]].",
 )
 def init(topology: Topology, auth: bool | None, as_json: bool) -> None:
-    """Write a running cluster's initial configuration to etcd. `kessai up` does this too."""
+    """Write a running cluster's initial configuration to etcd. `kessai up` does this too.
+
+    With PostgreSQL, create or migrate the database schema instead.
+    """
+    if topology.postgres:
+        extras.require("postgres")
+        with cli_errors():
+            result = {"cluster_id": initialise_schema(topology)}
+        print_result(as_json, result, f"the database schema of {topology.cluster} is up to date")
+        return
     if auth and not etcd_auth.applies(topology):
         raise click.UsageError("--etcd-auth needs TLS and the cluster's own [[etcd]] members")
     with cli_errors():
@@ -119,6 +129,8 @@ def up(topology: Topology, as_json: bool) -> None:
             f"metrics {'https' if topology.secured else 'http'}://{node.metrics}/metrics"
         )
     click.echo(f"  etcd  {', '.join(topology.etcd_endpoints)}")
+    if topology.patroni:
+        click.echo(f"  PostgreSQL  {topology.database_dsn}")
     if topology.coordinators:
         names = ", ".join(f"{each.name} ({each.place})" for each in topology.coordinators)
         click.echo(f"  coordinators  {names}; site failover is {topology.switching.mode}")
@@ -158,7 +170,10 @@ def down(topology: Topology | None, as_json: bool) -> None:
     help="Number of lines.",
 )
 def logs(topology: Topology, node: str, follow: bool, lines: int) -> None:
-    """Show the log of a node, etcd member or coordinator."""
+    """Show the log of a node, etcd member or coordinator.
+
+    NODE.db names the log of the local Patroni and PostgreSQL beside a node.
+    """
     with cli_errors():
         path = cluster_of(topology).log(node)
     if not path.exists():

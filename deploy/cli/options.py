@@ -15,12 +15,15 @@ from coordinator.bootstrap import InitialiseError
 from coordinator.configuration import SwitchRefused
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.tls import CertificateError
+from deploy.cli.engine_support import require_support
 from deploy.cli.errors import CannotRunError
 from deploy.cli.json_output import progress_printer
 from deploy.clusters import ClusterError
+from deploy.clusters.cluster_status import poll_nodes
 from deploy.clusters.node_client import Control, leader_of
 from deploy.local import started
 from deploy.local.folder import Folder
+from deploy.local.postgres.cluster import PatroniCluster, PostgresCluster
 from deploy.local.processes import ProcessCluster
 from deploy.topology import DEFAULT, Topology, TopologyError, find, with_certificates
 
@@ -64,6 +67,8 @@ def _option(
             raise NotRunningError(
                 f"{given.cluster} is not up: `kessai up` with the same option starts it"
             )
+        if given is not None:
+            require_support(ctx, given)
         return with_certificates(given, CLUSTERS / given.cluster) if given else None
 
     return click.option(
@@ -93,7 +98,7 @@ topology_or_none = _option(lambda: started.default_topology(CLUSTERS), "the clus
 @contextmanager
 def connect_to_leader(topology: Topology, to: str) -> Iterator[Control]:
     """Connects to the leader's control port. `to` names the purpose in the `ClusterError`."""
-    leader = leader_of(cluster_of(topology).statuses())
+    leader = leader_of(poll_nodes(topology.control_endpoints, _CONNECT_TIMEOUT_S))
     if leader is None:
         raise ClusterError(f"there is no leader to {to}: see `kessai status`")
     with Control(topology.control_endpoints[leader.node]) as control:
@@ -128,4 +133,7 @@ def cli_errors() -> Iterator[None]:
 
 def cluster_of(topology: Topology, as_json: bool = False) -> ProcessCluster:
     """The cluster that `kessai up` starts for this topology."""
-    return ProcessCluster(topology, CLUSTERS / topology.cluster, say=progress_printer(as_json))
+    backend: type[ProcessCluster] = ProcessCluster
+    if topology.postgres:
+        backend = PatroniCluster if topology.patroni else PostgresCluster
+    return backend(topology, CLUSTERS / topology.cluster, say=progress_printer(as_json))

@@ -14,7 +14,7 @@ from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, cluster_of, topology_option
 from deploy.cli.status import await_recovery
 from deploy.clusters import ClusterError, etcd_health
-from deploy.clusters.node_client import leader_of
+from deploy.clusters.node_client import WRITER, leader_of
 from deploy.local.folder import Folder
 from deploy.local.processes import ProcessCluster
 from deploy.operations.alarms import fresh
@@ -120,6 +120,8 @@ def _is_member(cluster: ProcessCluster, name: str, since_ms: int = 0) -> bool:
     leader, node = leader_of(statuses), statuses.get(name)
     if leader is None or node is None:
         return False
+    if node.role == WRITER:
+        return node.serving
     return node.leader == leader.node and node.replica in leader.in_sync + leader.standby_in_sync
 
 

@@ -87,11 +87,8 @@ def _open_windows(cluster: ClusterStatus) -> list[Window]:
 def _print_status(cluster: ClusterStatus, windows: Sequence[Window]) -> None:
     console = plain_console(width=None if sys.stdout.isatty() else 160)
     console.print(view.headline(cluster, windows), soft_wrap=True)
-    if len(cluster.topology.sites) > 1:
-        console.print(view.sites(cluster))
-    console.print(view.table(cluster))
-    if cluster.topology.coordinators:
-        console.print(view.coordinators(cluster))
+    for table in view.tables(cluster):
+        console.print(table)
     for line in view.reasons(cluster):
         console.print(line, style="dim", soft_wrap=True)
     raised = alarms(cluster)

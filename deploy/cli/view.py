@@ -11,6 +11,7 @@ from rich.text import Text
 
 from deploy.cli.language import tr
 from deploy.clusters.cluster_status import ClusterStatus, SiteStatus, strip_disk_ids
+from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms import alarms
 from deploy.operations.service_windows import local
@@ -45,6 +46,8 @@ _JAPANESE: Final = {
     "leader": "リーダー",
     "follower": "フォロワー",
     "no leader": "リーダー不在",
+    "state": "状態",
+    "database": "DB",
     "degraded": "縮退運転",
     "one site": "単一サイト",
     "asynchronous standby": "待機系は非同期",
@@ -66,7 +69,9 @@ def health(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> str:
 def headline(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> str:
     """The leader, the replication mode, a failover pause and open service windows."""
     parts = [_term("no leader")]
-    if leader := cluster.leader:
+    if database := cluster.database:
+        parts = _database_headline(cluster, database)
+    elif leader := cluster.leader:
         where = f" in site {leader.site}" if len(cluster.topology.sites) > 1 else ""
         parts[0] = tr(
             f"{leader.node} leads epoch {leader.epoch}{where}",
@@ -85,6 +90,45 @@ def headline(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> str
             )
         )
     return f"{cluster.topology.cluster}: {', '.join(parts)}"
+
+
+def _database_headline(cluster: ClusterStatus, database: DatabaseStatus) -> list[str]:
+    serving, total = len(cluster.serving), len(cluster.statuses)
+    parts = [tr(f"{serving} of {total} nodes serve", f"{total} 台中 {serving} 台が稼働")]
+    if database.primary:
+        standbys = " ".join(database.synchronous) or tr("none", "なし")
+        parts.append(f"PostgreSQL {tr('primary', 'プライマリ')} {database.primary}")
+        parts.append(f"{tr('synchronous standbys', '同期スタンバイ')} {standbys}")
+    return parts
+
+
+def tables(cluster: ClusterStatus) -> Iterator[Table]:
+    """The tables that apply to this cluster."""
+    if database := cluster.database:
+        yield _database_nodes(cluster, database)
+        return
+    if len(cluster.topology.sites) > 1:
+        yield sites(cluster)
+    yield table(cluster)
+    if cluster.topology.coordinators:
+        yield coordinators(cluster)
+
+
+def _database_nodes(cluster: ClusterStatus, database: DatabaseStatus) -> Table:
+    """`database` is the role of the server beside the node, or else the node's primary."""
+    result = _table("node", "site", "state", "database")
+    result.add_column(_term("processed"), justify="right")
+    for name, each in cluster.statuses.items():
+        state = "unreachable" if each is None else "serving" if each.serving else "unavailable"
+        connected = each.database_primary if each else ""
+        result.add_row(
+            name,
+            cluster.topology.site_of(name),
+            Text(_term(state), "" if state == "serving" else "red"),
+            Text(database.role_of(name) if database.members else connected or "-"),
+            str(each.settled) if each else "-",
+        )
+    return result
 
 
 def sites(cluster: ClusterStatus) -> Table:
@@ -182,6 +226,8 @@ def _assessment(active_site: str, unserved_ms: int) -> str:
 def reasons(cluster: ClusterStatus) -> Iterator[str]:
     """The operation in progress, the last membership change, and why a node is neither leader nor
     follower."""
+    if cluster.database:  # the alarms give each node's reason
+        return
     leader = cluster.leader
     if leader is not None and leader.manoeuvre:
         yield f"in progress  {strip_disk_ids(leader.manoeuvre)}"
@@ -231,6 +277,8 @@ def document(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> byt
         "pause": cluster.pause,
         "open_windows": [{"id": each.id, "end_ms": each.end_ms} for each in open_windows],
     }
+    if database := cluster.database:
+        result |= {"leader": None, "epoch": None, "database": database}
     return msgspec.json.format(msgspec.json.encode(result), indent=2)
 
 

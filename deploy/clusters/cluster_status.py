@@ -25,6 +25,7 @@ from coordinator.records import (
 )
 from coordinator.transactions import seen_in_outcome
 from deploy.clusters import etcd_client, etcd_health
+from deploy.clusters.database import DatabaseStatus, Members, poll_members
 from deploy.clusters.node_client import NodeStatus, StatusPoll, leader_of
 from deploy.topology import Endpoint, Topology
 
@@ -128,6 +129,7 @@ class ClusterStatus:
     etcd_problem: str = ""
     at_ms: int = 0
     etcd_alarms: Mapping[str, str] = field(default_factory=dict)
+    patroni: Members = field(default_factory=dict)
 
     def with_etcd_health(self, checks: Mapping[str, etcd_health.Health]) -> ClusterStatus:
         """A copy with the results of these health checks, by member name."""
@@ -143,6 +145,19 @@ class ClusterStatus:
         return leader_of(self.statuses)
 
     @property
+    def serving(self) -> list[NodeStatus]:
+        """The nodes that commit payments: the leader or, with PostgreSQL, all that serve."""
+        nodes = self.statuses.values() if self.topology.postgres else [self.leader]
+        return [each for each in nodes if each and each.serving]
+
+    @property
+    def database(self) -> DatabaseStatus | None:
+        """None with the embedded engine."""
+        if self.topology.postgres is None:
+            return None
+        return DatabaseStatus.of(self.topology, self.leader, self.patroni)
+
+    @property
     def pause(self) -> PauseRecord | None:
         """The pause of automatic site failover, if etcd reports one."""
         return self.records.pause if self.records else None
@@ -150,6 +165,8 @@ class ClusterStatus:
     @property
     def active_site(self) -> str:
         """According to the leader, or else etcd; empty if unknown."""
+        if database := self.database:
+            return database.site
         if self.leader is not None:
             return self.leader.active_site
         configuration = self.records.configuration if self.records else None
@@ -160,6 +177,8 @@ class ClusterStatus:
         """The replication mode: in sync, degraded, batches or one site; empty if unknown."""
         if len(self.topology.sites) == 1:
             return "one site"
+        if database := self.database:
+            return database.mode
         if self.leader is not None and self.leader.mode:
             return self.leader.mode
         standby = [site for site in self.sites() if site.role == "standby"]
@@ -182,7 +201,10 @@ class ClusterStatus:
         for site in self.topology.sites:
             role = "" if not active else "active" if site.name == active else "standby"
             in_sync: tuple[str, ...] = ()
-            if leader is not None:
+            if database := self.database:
+                copies = (database.primary, *database.synchronous)
+                in_sync = tuple(node.name for node in site.nodes if node.name in copies)
+            elif leader is not None:
                 in_sync = leader.in_sync if role == "active" else leader.standby_in_sync
             elif configuration is not None:
                 members = configuration.in_sync.get(site.name, frozenset())
@@ -223,6 +245,7 @@ def fetch_status(
             member.name: pool.submit(etcd_health.health, member.client, tls, timeout_s)
             for member in topology.etcd
         }
+        members = pool.submit(poll_members, topology.database_servers, timeout_s)
         statuses = poll_nodes(endpoints, timeout_s)
         try:
             found = asked.result()
@@ -230,7 +253,7 @@ def fetch_status(
             problem = str(caught)
         etcd = {name: answer.result() for name, answer in healthy.items()}
     sight = ClusterStatus(topology, statuses, found, {}, problem, time.time_ns() // 1_000_000)
-    return sight.with_etcd_health(etcd)
+    return replace(sight, patroni=members.result()).with_etcd_health(etcd)
 
 
 def poll_nodes(endpoints: Mapping[str, Endpoint], timeout_s: float) -> dict[str, NodeStatus | None]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from enum import StrEnum
@@ -22,9 +22,11 @@ from deploy.local.docker import engine, image
 from deploy.local.netns import NetnsCluster
 from deploy.local.network import namespaces, network
 from deploy.local.ports import on_free_loopback
+from deploy.local.postgres import patroni, programs
+from deploy.local.postgres.cluster import NetnsPatroniCluster, PatroniCluster
 from deploy.local.processes import ProcessCluster
 from deploy.local.tools import faketime, nft
-from deploy.topology import Topology
+from deploy.topology import Topology, rules
 
 
 class Kind(StrEnum):
@@ -40,6 +42,10 @@ KINDS: Final[dict[Kind, type[ProcessCluster]]] = {
     Kind.NETNS: NetnsCluster,
     Kind.DOCKER: DockerCluster,
 }
+PATRONI_KINDS: Final[dict[Kind, type[ProcessCluster]]] = {
+    Kind.PROCESSES: PatroniCluster,
+    Kind.NETNS: NetnsPatroniCluster,
+}
 
 
 def choose(who: str, needs: Collection[Ability], kind: Kind | None = None) -> Kind:
@@ -51,12 +57,21 @@ def choose(who: str, needs: Collection[Ability], kind: Kind | None = None) -> Ki
     raise NotAble(f"{who} needs {lacking}, which {kind or 'no kind of cluster'} does not have")
 
 
-def enter(kind: Kind, needs: Collection[Ability], say: Callable[[str], None]) -> None:
-    """Prepares the backend's environment. Raises `ClusterError`.
+def enter(
+    kind: Kind,
+    needs: Collection[Ability],
+    say: Callable[[str], None],
+    topologies: Iterable[Topology] = (),
+) -> None:
+    """Prepares the backend's environment for clusters of `topologies`. Raises `ClusterError`.
 
     This may re-execute the current command in a network namespace, so call it first.
     """
     os.environ.pop("KESSAI_TLS", None)  # exported for another cluster; ours has its own CA
+    if any(each.postgres for each in topologies):
+        _patroni_backend(kind)
+        programs.find(say)
+        patroni.find(say)
     if kind is Kind.DOCKER and NETWORK & set(needs):
         if os.geteuid() != 0:
             raise ClusterError("network faults in containers need root: use sudo, or `--on netns`")
@@ -97,7 +112,26 @@ def opened(kind: Kind, topology: Topology, root: Path, **options: Any) -> Iterat
         topology = msgspec.structs.replace(topology, tls="")
     if topology.rtt_ms and kind is not Kind.NETNS:
         logging.getLogger(__name__).warning("rtt_ms is ignored outside network namespaces")
+    backend = KINDS[kind]
+    if topology.postgres:
+        backend, topology = _patroni_backend(kind), _with_own_database(topology)
     relocated = on_free_loopback(topology) if kind is Kind.PROCESSES else topology
-    with KINDS[kind](relocated, root, owned=True, **options) as cluster:
+    with backend(relocated, root, owned=True, **options) as cluster:
         cluster.clear()
         yield cluster
+
+
+def _patroni_backend(kind: Kind) -> type[ProcessCluster]:
+    if kind not in PATRONI_KINDS:
+        raise NotAble(f"a local Patroni cluster runs on {' or '.join(PATRONI_KINDS)}, not {kind}")
+    return PATRONI_KINDS[kind]
+
+
+def _with_own_database(topology: Topology) -> Topology:
+    """Drops the DSN: a temporary cluster must never write to the user's database."""
+    assert topology.postgres is not None
+    replace = msgspec.structs.replace
+    topology = replace(topology, postgres=replace(topology.postgres, dsn=""), hosts=())
+    for rule in rules.postgres(topology):
+        raise ClusterError(f"{topology.cluster} cannot run with a local database: {rule}")
+    return topology

@@ -54,6 +54,7 @@ def on_free_loopback(topology: Topology) -> Topology:
         try:
             check_free(address for node in found.nodes for address in node.addresses())
             check_free(address for member in found.etcd for address in member.addresses())
+            check_free(address for each in found.database_servers for address in each.addresses())
         except PortBusy:
             continue
         return found

@@ -374,7 +374,7 @@ class ProcessCluster(DeprecatedMethods, Cluster):
                 if not clock.exists():
                     self.set_clock(name, 0)
                 command = [*faketime.under(self._faketime, clock), *command]
-        program, environment = self._programs[name], child_environment()
+        program, environment = self._programs[name], self._environment()
         if not self._owned:  # an owned cluster is short-lived, and its logs may become evidence
             environment[log_rotation.LOG_FILE] = str(program.log)
             if name in self._etcd:
@@ -395,16 +395,26 @@ class ProcessCluster(DeprecatedMethods, Cluster):
         startup.start_quorum(
             lambda names: self._launch_all("etcd", names, bootstrap=startup.is_new)
         )
+        self._start_storage(wait_s)
         begun = time.monotonic()
         self._launch_all("the nodes", self._nodes)
         self._await_nodes(self._nodes, wait_s)
         if not startup.alarm:  # an election needs a write to etcd
-            self._initialise(self.topology)
-            if leader_of(self.statuses()) is None:
-                self._say("waiting for a leader")
-                self._await("a leader", (), wait_s, lambda: leader_of(self.statuses()) is not None)
+            self._await_serving(wait_s)
             self.served_after_s = time.monotonic() - begun
         self._launch_all("the coordinators", self._coordinators)
+
+    def _start_storage(self, wait_s: float) -> None:
+        """Hook: prepares whatever holds the ledger outside the nodes."""
+
+    def _await_serving(self, wait_s: float) -> None:
+        self._initialise(self.topology)
+        if leader_of(self.statuses()) is None:
+            self._say("waiting for a leader")
+            self._await("a leader", (), wait_s, lambda: leader_of(self.statuses()) is not None)
+
+    def _environment(self) -> dict[str, str]:
+        return child_environment()
 
     def _await_nodes(self, names: Sequence[str], wait_s: float) -> None:
         endpoints = {name: self.topology.control_endpoints[name] for name in names}

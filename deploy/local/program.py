@@ -24,6 +24,7 @@ import msgspec
 import psutil
 
 from deploy.clusters import ClusterError
+from deploy.local import postmasters
 from deploy.state import PROJECT
 
 _BOOT: Final = Path("/proc/sys/kernel/random/boot_id")
@@ -182,6 +183,8 @@ def end_all(root: Path) -> None:
         program.signal(signal.SIGKILL)
     for program in programs:
         program.kill()
+    if any(root.glob(f"data/*/{postmasters.DATABASE}")):
+        postmasters.kill(root.resolve())
 
 
 class ClusterWatchdog:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from itertools import starmap
 from typing import Final, Literal, NamedTuple
 
 from coordinator.configuration import majority
@@ -12,7 +13,9 @@ from coordinator.identity import EXPIRY_WARNING
 from coordinator.records import Reach, ReportRecord
 from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
+from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.node_client import NodeStatus
+from deploy.operations.database_alarms import database_conditions, revocation_conditions
 from deploy.operations.service_windows import local
 from node.ledger.commands import Service
 
@@ -54,10 +57,22 @@ ALARM_TYPES: Final = {
     "coordinator-down": AlarmType("warning", "coordinator-lost", "監視役 {} が応答なし"),
     "certificate-expiring": AlarmType("warning", "certificates", "{} の証明書の期限が間近"),
     "failover-paused": AlarmType("warning", "pause-failover", "自動サイト切替を一時停止中（{}）"),
+    "database-unavailable": AlarmType("critical", "database", "DB を利用できず決済停止"),
+    "database-unreachable": AlarmType("warning", "database", "{} が DB を利用できません"),
+    "database-degraded": AlarmType("warning", "database", "縮退運転：保存先はサイト {} のみ"),
+    "database-server-down": AlarmType("warning", "database", "DB サーバー {} に異常"),
+    "database-index-low": AlarmType("warning", "database", "バッチ番号の残りが僅少"),
+    "revocation-unavailable": AlarmType("warning", "database", "etcd 停止中、証明書を失効不可"),
 }
 """By code. Codes are public: `kessai status --json` prints them."""
 
-_ADVISORY: Final = {"certificate-expiring", "failover-paused", "no-redundancy", "services-limited"}
+_ADVISORY: Final = {
+    "database-index-low",
+    "certificate-expiring",
+    "failover-paused",
+    "no-redundancy",
+    "services-limited",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +112,8 @@ def tolerates_node_loss(leader: NodeStatus) -> bool:
 
 def alarms(cluster: ClusterStatus) -> list[Alarm]:
     """Empty for a healthy cluster."""
+    if database := cluster.database:
+        return list(_postgres_alarms(cluster, database))
     return [
         *_availability(cluster),
         *_etcd_alarms(cluster),
@@ -114,20 +131,31 @@ def alarms(cluster: ClusterStatus) -> list[Alarm]:
     ]
 
 
+def _postgres_alarms(cluster: ClusterStatus, database: DatabaseStatus) -> Iterator[Alarm]:
+    yield from _availability(cluster, "database-unavailable")
+    if cluster.topology.patroni:  # its failover depends on this etcd
+        yield from (*_etcd_alarms(cluster), *_etcd_members(cluster))
+    else:
+        yield from starmap(Alarm, revocation_conditions(cluster))
+    yield from _overload(cluster)
+    yield from starmap(Alarm, database_conditions(cluster, database))
+    yield from _certificates(cluster)
+
+
 def fresh(cluster: ClusterStatus) -> list[ReportRecord]:
     """The coordinators' recent reports."""
     reports = cluster.records.reports if cluster.records else ()
     return [report for report in reports if cluster.at_ms - report.at_ms <= QUIET_ALARM_MS]
 
 
-def _availability(cluster: ClusterStatus) -> Iterator[Alarm]:
+def _availability(cluster: ClusterStatus, code: str = "unavailable") -> Iterator[Alarm]:
     statuses = cluster.statuses
     if cluster.leader is None:
         reasons = sorted({each.reason for each in statuses.values() if each and each.reason})
         if not any(statuses.values()):
             reasons = ["no node is reachable; `kessai up` starts stopped nodes"]
         text = "; ".join(reasons) or "no leader is serving"
-        yield Alarm("unavailable", f"payments unavailable: {text}")
+        yield Alarm(code, f"payments unavailable: {text}")
     identities = {each.cluster_id for each in statuses.values() if each and each.cluster_id}
     if len(identities) > 1:
         text = ", ".join(sorted(identities))
@@ -319,7 +347,7 @@ def _certificates(cluster: ClusterStatus) -> Iterator[Alarm]:
             yield Alarm(
                 "certificate-expiring", f"{what} {names} expires on {first:%Y-%m-%d} (UTC)", names
             )
-    if (leader := cluster.leader) and leader.expiring_clients:
+    if leader := next((each for each in cluster.serving if each.expiring_clients), None):
         yield Alarm(
             "certificate-expiring",
             f"client certificates with under {EXPIRY_WARNING.days} days left: "

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import grpc
 
-from deploy.clusters.node_client import Control, ControlError, NodeAudit, NodeStatus
+from deploy.clusters.node_client import WRITER, Control, ControlError, NodeAudit, NodeStatus
 from deploy.topology import Endpoint
 
 _POLL_INTERVAL_S: Final = 0.1
@@ -63,7 +63,9 @@ def audit(
             name: stack.enter_context(Control(endpoint)) for name, endpoint in endpoints.items()
         }
         silent: dict[str, str] = {}
-        _statuses(controls, silent)
+        statuses = _statuses(controls, silent)
+        if any(each.role == WRITER for each in statuses.values()):
+            return _audit_database(controls, statuses, show_progress)
         for name in silent:
             del controls[name]
         for ahead in range(1, _MAX_ATTEMPTS + 1):
@@ -82,6 +84,20 @@ def audit(
             return ClusterAudit(index, tuple(found.values()), compare(found), silent | failed)
         missed = dict.fromkeys(controls, "could not be audited at a common index")
         return ClusterAudit(0, (), (), {**silent, **missed})
+
+
+def _audit_database(
+    controls: Mapping[str, Control], statuses: Mapping[str, NodeStatus], show_progress: ShowProgress
+) -> ClusterAudit:
+    """All nodes of the PostgreSQL engine read one primary, so one node's audit covers it."""
+    errors = {name: each.reason for name, each in statuses.items() if not each.serving}
+    for name in [name for name in statuses if name not in errors]:
+        calls = {name: controls[name].begin_audit(0)}
+        found, failed = _gather(controls, calls, 0, show_progress) or ({}, {name: "refused"})
+        if found:
+            return ClusterAudit(found[name].index, (found[name],), compare(found), {})
+        errors |= failed
+    return ClusterAudit(0, (), (), errors)
 
 
 def compare(found: Mapping[str, NodeAudit]) -> tuple[str, ...]:

@@ -31,8 +31,11 @@ _ROLES: Final = {
 
 
 def applies(topology: Topology) -> bool:
-    """Whether the topology has its own etcd, and certificates to authenticate with."""
-    return topology.secured and bool(topology.etcd)
+    """Whether the topology has its own etcd, and certificates to authenticate with.
+
+    A local Patroni uses etcd's HTTP gateway, which does not authenticate by certificate.
+    """
+    return topology.secured and bool(topology.etcd) and not topology.patroni
 
 
 def is_enabled(topology: Topology) -> bool:

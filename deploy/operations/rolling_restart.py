@@ -18,7 +18,13 @@ def restart_order(status: ClusterStatus, names: Iterable[str]) -> list[str]:
         raise ClusterError(f"a rolling restart needs a healthy cluster: {found[0].sentence}")
     leader = status.leader
     assert leader is not None, "having no leader is a fault"
-    if len(leader.in_sync) == 1 or not tolerates_node_loss(leader):
+    if database := status.database:
+        needed = leader.copies_min if database.members else 1
+        has_spare = len(status.serving) > needed
+        leader = status.statuses.get(database.primary) or leader
+    else:
+        has_spare = len(leader.in_sync) > 1 and tolerates_node_loss(leader)
+    if not has_spare:
         raise ClusterError("stopping one node would stop payments; use `kessai restart NODE`")
 
     def rank(name: str) -> tuple[bool, bool, bool]:

@@ -214,7 +214,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if self.postgres is None:
             return ""
         return self.postgres.dsn or self.local_dsn(
-            *self.database_servers, target_session_attrs="read-write", load_balance_hosts="random"
+            *self.database_servers, target_session_attrs="read-write"
         )
 
     def local_dsn(self, *servers: DatabaseServer, **options: str) -> str:

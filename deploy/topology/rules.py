@@ -31,7 +31,7 @@ def broken(topology: Topology) -> Iterator[str]:
     yield from _addresses(topology)
     yield from _bound_ports(topology)
     yield from _standby(topology)
-    yield from _postgres(topology) if topology.postgres else _copies(topology)
+    yield from postgres(topology) if topology.postgres else _copies(topology)
     yield from _timings(topology)
 
 
@@ -204,7 +204,8 @@ def _copies(topology: Topology) -> Iterator[str]:
         )
 
 
-def _postgres(topology: Topology) -> Iterator[str]:
+def postgres(topology: Topology) -> Iterator[str]:
+    """Yield a message per violated rule of the PostgreSQL engine."""
     if topology.coordinators:
         yield "expected no coordinators with [postgres]: the database handles failover"
     if any(site.batch_every_ms or site.services for site in topology.sites):

@@ -5,6 +5,7 @@ Plots are SVG paths, so shapes scale with the page while labels keep their size.
 
 from __future__ import annotations
 
+import bisect
 import heapq
 import math
 from collections import deque
@@ -52,20 +53,20 @@ class TrafficHistory:
     """A sliding window of committed requests and latency percentiles, for the console's charts."""
 
     def __init__(self) -> None:
-        self.last_index = 0
+        self.last_index: dict[str, int] = {}
         self._entries: deque[tuple[int, int]] = deque()
         self._latencies: dict[int, tuple[float, float]] = {}
         self._counts: dict[str, Sequence[int]] = {}
 
-    def add_entries(self, entries: Iterable[tuple[int, int, int]]) -> None:
-        """Adds log entries, in order, as (index, timestamp, request count)."""
+    def add_entries(self, entries: Iterable[tuple[int, int, int]], source: str = "") -> None:
+        """Adds one source's log entries, in order, as (index, timestamp, request count)."""
         for index, stamp_ms, settled in entries:
-            if index > self.last_index:
-                self.last_index = index
-                self._entries.append((stamp_ms, settled))
+            if index > self.last_index.get(source, 0):
+                self.last_index[source] = index
+                bisect.insort(self._entries, (stamp_ms, settled))
 
     def sample_latency(self, now_ms: int, node: str, waits: Sequence[int]) -> None:
-        """Samples the latency histogram of the leader `node` and drops expired data."""
+        """Samples the latency histogram of the serving `node` or nodes, and drops expired data."""
         before, self._counts = self._counts.get(node), {node: waits}
         if before and len(before) == len(waits):
             new = [now - then for now, then in zip(waits, before, strict=True)]

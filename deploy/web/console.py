@@ -8,8 +8,10 @@ from typing import Any, Final
 
 from coordinator.records import Reach
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
+from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms import Alarm, alarms, fresh
 from deploy.operations.service_windows import local
+from deploy.web import database as database_view
 from deploy.web.charts import Outage, Pair, TrafficHistory
 from deploy.web.observer import ConsoleSnapshot
 from deploy.web.redundancy import (
@@ -38,7 +40,7 @@ def page(snapshot: ConsoleSnapshot, history: TrafficHistory) -> dict[str, Any]:
         "link": _link(cluster),
         "third": _witness(cluster),
         "alarms": sorted(map(_alarm, alarms(cluster)), key=lambda each: each["level"] != "bad"),
-        "next": list(next_failures(cluster)),
+        "next": [] if cluster.database else list(next_failures(cluster)),
         "course": history.plots(now_ms, outage),
         "events": [_event(each) for each in reversed(snapshot.events[-_MAX_EVENTS:])],
         "planned": list(_planned(snapshot)),
@@ -53,6 +55,21 @@ def _banner(snapshot: ConsoleSnapshot) -> dict[str, Any]:
     leader = cluster.leader
     if leader is None:
         return _no_leader_banner(cluster, counts)
+    if database := cluster.database:
+        banner = database_view.banner(cluster, database)
+    else:
+        banner = _leader_banner(snapshot, leader, counts)
+    if until_ms := _restricted_until_ms(snapshot):
+        clock = local(until_ms, "%H:%M JST")
+        reserve = (f"restricted until {clock}", f"利用制限中（{clock} まで）")
+        return banner | {"level": "amber", "reserve": reserve}
+    return banner
+
+
+def _leader_banner(
+    snapshot: ConsoleSnapshot, leader: NodeStatus, counts: ReplicaCounts
+) -> dict[str, Any]:
+    cluster = snapshot.cluster
     whole = tolerates_site_loss(cluster, counts)
     node = counts.survives(active=1) and can_elect_leader(cluster)
     site = leader.active_site
@@ -73,12 +90,8 @@ def _banner(snapshot: ConsoleSnapshot) -> dict[str, Any]:
         if whole
         else ("reduced redundancy", "余力はわずかです")
     )
-    until_ms = _restricted_until_ms(snapshot)
-    if until_ms:
-        clock = local(until_ms, "%H:%M JST")
-        reserve = (f"restricted until {clock}", f"利用制限中（{clock} まで）")
     return {
-        "level": "good" if whole and not until_ms else "amber",
+        "level": "good" if whole else "amber",
         "word": ("Serving", "稼働中"),
         "reserve": reserve,
         "facts": [
@@ -138,7 +151,8 @@ def _no_leader_banner(cluster: ClusterStatus, counts: ReplicaCounts) -> dict[str
             ],
         }
     leads = [each for each in cluster.statuses.values() if each and each.role == "leader"]
-    why = strip_disk_ids(leads[0].reason) if leads else "no leader"
+    missing = "no node can commit to the database" if cluster.database else "no leader"
+    why = strip_disk_ids(leads[0].reason) if leads else missing
     return {
         "level": "bad",
         "word": ("Down", "決済停止"),
@@ -184,6 +198,9 @@ def _figures(
 
 
 def _site(cluster: ClusterStatus, name: str) -> dict[str, Any]:
+    if database := cluster.database:
+        view = database_view.site(cluster, database, cluster.topology.site(name))
+        return view | {"helpers": _control_plane(cluster, {name})}
     found = next(site for site in cluster.sites() if site.name == name)
     nodes = [_node(cluster, node, found.in_sync) for node in found.nodes]
     gone = all(state == "silent" for _, state, _, _ in nodes)
@@ -250,6 +267,8 @@ def _link(cluster: ClusterStatus) -> tuple[str, Pair] | None:
     """CSS class and label of the inter-site link; None with one site."""
     if len(cluster.topology.sites) < 2:
         return None
+    if cluster.database and not cluster.mode:
+        return "ready", ("PostgreSQL", "PostgreSQL")
     kinds = {
         "in sync": ("carries", ("in sync", "同期済み")),
         "batches": ("ready", ("asynchronous", "一括送信")),
@@ -284,6 +303,8 @@ _COMMANDS: Final = {
     "node-halted": "kessai logs {} --lines 50",
     "certificate-expiring": "kessai certificates check",
     "overloaded": "kessai events",
+    "database-server-down": "kessai logs {}.db --lines 50",
+    "database-degraded": "kessai patronictl list",
     "etcd-unavailable": "kessai up",
     "etcd-full": "kessai etcdctl alarm list",
     "etcd-faulty": "kessai etcdctl alarm list",
@@ -317,6 +338,7 @@ _EVENTS: Final = {
     "batches": ("", "待機系は一括送信"),
     "alarm": ("amber", "警報"),
     "breach": ("bad", "異常検知"),
+    "database": ("bad", "DB 障害"),
     "halted": ("bad", "ノードが自ら停止"),
     "campaign": ("", "リーダー選出"),
     "takeover": ("", "引継ぎ"),

@@ -16,6 +16,7 @@ from coordinator.records import EventRecord
 from coordinator.tls import CertificateError
 from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import ClusterStatus, read_records
+from deploy.clusters.database import poll_members
 from deploy.clusters.etcd_client import connect
 from deploy.clusters.node_client import Control, ControlError, NodeStatus, StatusPoll, leader_of
 from deploy.topology import Topology
@@ -79,11 +80,19 @@ class ClusterPoller:
 
     async def _poll(self, registry: Etcd, poll: StatusPoll) -> None:
         full_poll = self.polls % _FULL_POLL_EVERY == 0
-        statuses, records = await asyncio.gather(
-            asyncio.to_thread(poll.ask, 0.8), self._read(registry)
+        statuses, records, members = await asyncio.gather(
+            asyncio.to_thread(poll.ask, 0.8),
+            self._read(registry),
+            asyncio.to_thread(poll_members, self._topology.database_servers, 0.8),
         )
         now_ms = time.time_ns() // 1_000_000
-        cluster = replace(records.cluster, topology=self._topology, statuses=statuses, at_ms=now_ms)
+        cluster = replace(
+            records.cluster,
+            topology=self._topology,
+            statuses=statuses,
+            at_ms=now_ms,
+            patroni=members,
+        )
         snapshot = replace(records, cluster=cluster)
         if full_poll:
             snapshot = replace(
@@ -94,14 +103,20 @@ class ClusterPoller:
             self._missed = True  # tolerate one late response
             return
         self._missed = False
-        if leader is not None:
+        waits = {}
+        for node in cluster.serving:
+            # Leaders share one log, but each PostgreSQL node knows only its own batches.
+            source = node.node if cluster.database else ""
             with suppress(ControlError):
-                course, windows = await asyncio.to_thread(self._query_leader, leader)
+                course, windows = await asyncio.to_thread(self._query_node, node, source)
                 self.history.add_entries(
-                    zip(course.index, course.stamp_ms, course.settled, strict=True)
+                    zip(course.index, course.stamp_ms, course.settled, strict=True), source
                 )
-                self.history.sample_latency(now_ms, leader.node, tuple(course.waits))
+                waits[node.node] = tuple(course.waits)
                 snapshot = replace(snapshot, windows=windows)
+        if waits:
+            total = [sum(bucket) for bucket in zip(*waits.values(), strict=False)]
+            self.history.sample_latency(now_ms, " ".join(waits), total)
         self.snapshot = snapshot
         self.polls += 1
 
@@ -122,9 +137,9 @@ class ClusterPoller:
         asked = (asyncio.to_thread(etcd_health.health, each.client, tls) for each in members)
         return dict(zip((each.name for each in members), await asyncio.gather(*asked), strict=True))
 
-    def _query_leader(self, leader: NodeStatus) -> tuple[CourseReply, tuple[Window, ...]]:
-        with Control(self._topology.control_endpoints[leader.node]) as control:
-            course = control.course(self.history.last_index)
+    def _query_node(self, node: NodeStatus, source: str) -> tuple[CourseReply, tuple[Window, ...]]:
+        with Control(self._topology.control_endpoints[node.node]) as control:
+            course = control.course(self.history.last_index.get(source, 0))
             if self.polls % _FULL_POLL_EVERY:
                 return course, self.snapshot.windows
             return course, decode_windows(control.windows().windows).windows

@@ -30,7 +30,7 @@ class ReplicaCounts:
         sites = {site.role: len(site.in_sync) for site in cluster.sites()}
         self.active, self.standby = sites.get("active", 0), sites.get("standby", 0)
         configuration = cluster.records.configuration if cluster.records else None
-        known = configuration.copies_min if configuration else 1
+        known = configuration.copies_min if configuration else cluster.topology.copies_min
         self.least = cluster.leader.copies_min if cluster.leader else known
 
     @property
@@ -126,10 +126,12 @@ def measured_downtime_ms(drill: str, topology: Topology) -> float | None:
     wanted = [[node.name for node in site.nodes] for site in topology.sites]
     for folder in sorted((STATE / "evidence").glob(f"*-{drill}"), reverse=True):
         with suppress(OSError, ValueError, KeyError, TypeError):
-            sites = json.loads((folder / "topology.json").read_bytes())["sites"]
+            tested = json.loads((folder / "topology.json").read_bytes())
+            if tested.get("postgres"):  # the same node names, but another engine
+                continue
             sealed = json.loads((folder / "verdict.json").read_bytes())
             named = json.loads((folder / "drill.json").read_bytes())["name"]
-            nodes = [[node["name"] for node in site["nodes"]] for site in sites]
+            nodes = [[node["name"] for node in site["nodes"]] for site in tested["sites"]]
             if (named, nodes) == (drill, wanted) and sealed["ruling"] != "inconclusive":
                 return float(sealed["figures"]["longest_gap_ms"])
     return None

@@ -28,12 +28,15 @@ HOW: Final = (
     "。",
 )
 _SHOWN: Final = 5
+_NO_LOG: Final = "the PostgreSQL engine has no log to cross-check the ledger against"
 
 
 def check(evidence: Evidence) -> CheckResult:
     """Problems name both replicas and the index or row. Needs two exports or more."""
     given_up = [each for each in evidence.ledgers if each.replica in evidence.given_up]
     ledgers = [each for each in evidence.ledgers if each not in given_up]
+    if [each.meta.source for each in ledgers] == ["database"]:
+        return _check_primary(evidence.audits)
     if len(ledgers) < 2:
         raise InsufficientEvidence(f"{len(ledgers)} ledger exported; two are needed to compare")
     problems: list[str] = []
@@ -63,7 +66,18 @@ def check(evidence: Evidence) -> CheckResult:
         for each in ledgers
         if not each.in_sync
     ]
+    if any(each.meta.source != "replica" for each in ledgers):
+        notes.append(_NO_LOG)
     return CheckResult(compared, tuple(problems), len(problems), tuple(notes))
+
+
+def _check_primary(audits: Sequence[Audit]) -> CheckResult:
+    """Kessai reaches only the primary of a user's database, so only its audit can be checked."""
+    if not any(each.records or each.problem for each in audits):
+        raise InsufficientEvidence("no records of the database were audited")
+    problems = _audits(audits)
+    notes = ("only the primary was audited; the database's standbys were not compared", _NO_LOG)
+    return CheckResult(audits[0].records, tuple(problems), len(problems), notes)
 
 
 def _has_whole_run(ledger: Ledger) -> bool:

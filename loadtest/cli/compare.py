@@ -214,7 +214,12 @@ def compare(
         choose(each.name, each.needs, Kind.NETNS)
     if watch:
         start_live_page()
-    enter(Kind.NETNS, frozenset().union(*(each.needs for each in plan.drills)), say)
+    enter(
+        Kind.NETNS,
+        frozenset().union(*(each.needs for each in plan.drills)),
+        say,
+        map(find_topology, (before, after)),
+    )
     _take_lock()
     for words in lacking:
         say(f"not run, {words}")

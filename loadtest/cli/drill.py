@@ -368,7 +368,7 @@ def run(
     kind = choose(wanted.name, wanted.needs, wanted.on)
     if watch:
         start_live_page()
-    enter(kind, wanted.needs, console.print)
+    enter(kind, wanted.needs, console.print, [find_topology(wanted.topology)])
     played: list[DrillResult] = []
     for number in range(repeat):
         console.print(f"{_title(wanted)}{_of(number, repeat)}")

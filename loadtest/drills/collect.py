@@ -23,6 +23,7 @@ from loadtest.client import history_file
 from loadtest.client.batch import run_calls
 from loadtest.client.history import Line, Result, ResultRecord
 from loadtest.client.history_file import Recorder
+from loadtest.drills.database_evidence import export_database
 from loadtest.drills.exports import LineFilter, export_ledgers
 from loadtest.drills.watch import DrillFailed
 from loadtest.evidence import bundle
@@ -34,6 +35,7 @@ from loadtest.evidence.scope import RunScope
 _GIVE_UP_MS: Final = 15_000.0
 _AUDIT_ATTEMPTS: Final = 3  # a node on a busy machine may miss a status request
 _STILL_S: Final = 15.0
+_DATABASE_FAILOVER_S: Final = 60.0
 _ATTACH_S: Final = 5.0
 
 
@@ -103,14 +105,45 @@ def take_ledgers(
     only the rows of the folder's histories are kept. Raises `DrillFailed` if the in-sync replicas
     do not converge.
     """
+    take = _take_database if cluster.topology.postgres else _take_replicas
+    encoded = msgspec.json.encode(take(folder, cluster, log, start_index))
+    (folder / bundle.REPLICAS).write_bytes(msgspec.json.format(encoded, indent=2))
+
+
+def _run_filter(folder: Path, start_index: int | None, end_index: int) -> LineFilter:
+    if start_index is None:
+        return iter
+    history = history_file.read(sorted(folder.glob("history-*.ndjson")))
+    return RunScope.of(history, start_index, end_index).filter
+
+
+def _take_database(
+    folder: Path, cluster: Cluster, log: EventLog, start_index: int | None
+) -> Replicas:
+    def serving() -> NodeStatus | None:
+        return next((each for each in cluster.statuses().values() if each and each.serving), None)
+
+    node = cluster.wait(serving, _DATABASE_FAILOVER_S, 0.25)
+    if node is None:
+        raise DrillFailed("no node can commit to the database")
+    select = _run_filter(folder, start_index, node.applied_index)
+    names = export_database(folder, cluster, node, select)
+    audited = audit_all(cluster.topology.control_endpoints, log)
+    return Replicas(
+        states=msgspec.to_builtins(cluster.statuses()),
+        audits=msgspec.convert(audited.replicas, tuple[Audit, ...], from_attributes=True),
+        counted=tuple(f"{name}/" for name in names),  # a server has no disk id
+    )
+
+
+def _take_replicas(
+    folder: Path, cluster: Cluster, log: EventLog, start_index: int | None
+) -> Replicas:
     statuses, leader, end_index = _converged(cluster, idle=start_index is None)
     counted = frozenset(leader.counted)
     found = {name: each for name, each in statuses.items() if each is not None}
     endpoints = cluster.topology.control_endpoints
-    select: LineFilter = iter
-    if start_index is not None:
-        history = history_file.read(sorted(folder.glob("history-*.ndjson")))
-        select = RunScope.of(history, start_index, end_index).filter
+    select = _run_filter(folder, start_index, end_index)
     errors = export_ledgers(folder, {name: endpoints[name] for name in found}, select)
     for name, error in errors.items():
         log.note(f"no ledger of {name}", error)
@@ -129,8 +162,7 @@ def take_ledgers(
             log.note(f"no ledger of {name}", "it is unreachable")
         elif each.replica not in counted:
             log.note(f"{name} is not in sync", _why(each, leader))
-    target = folder / bundle.REPLICAS
-    target.write_bytes(msgspec.json.format(msgspec.json.encode(replicas), indent=2))
+    return replicas
 
 
 def audit_all(endpoints: Mapping[str, Endpoint], log: EventLog) -> ClusterAudit:

@@ -21,6 +21,7 @@ from deploy.clusters.interface import NETWORK, Ability
 from deploy.inputs import files, schema
 from deploy.inputs.values import InputError, did_you_mean, parse_choice
 from deploy.local.open import Kind
+from deploy.local.postgres.cluster import NetnsPatroniCluster
 from deploy.operations.cutover import STEPS as CUTOVER_STEPS
 from deploy.operations.cutover import old_system_within
 from deploy.topology import FOLDER as TOPOLOGIES
@@ -35,6 +36,7 @@ from loadtest.drills.overload import Overload  # noqa: F401 (registers the step)
 from loadtest.drills.steps import (
     Await,
     AwaitInSync,
+    AwaitPruned,
     Cutover,
     ExpectNoCommits,
     Heal,
@@ -42,6 +44,7 @@ from loadtest.drills.steps import (
     Operators,
     Rate,
     Services,
+    SnapshotTaken,
     Steady,
     Step,
     describe_step,
@@ -331,8 +334,18 @@ def _check_against_topology(drill: Drill) -> None:
 def unsupported_steps(drill: Drill, topology: Topology) -> Iterator[tuple[Step | Fault, str]]:
     """Yield each step that cannot run on this topology, with the reason."""
     for step in drill.steps:
-        if absent := _absent(step, topology):
+        if absent := _absent(step, topology) or _needs_embedded_engine(step, topology):
             yield step, absent
+
+
+def _needs_embedded_engine(step: Step | Fault, topology: Topology) -> str:
+    if topology.postgres is None:
+        return ""
+    if lacking := step.needs - NetnsPatroniCluster.ABLE:
+        return f"a PostgreSQL cluster does not support {', '.join(sorted(lacking))}"
+    if isinstance(step, AwaitPruned | SnapshotTaken):
+        return "the PostgreSQL engine has no replication log"
+    return ""
 
 
 def _absent(step: Step | Fault, topology: Topology) -> str:

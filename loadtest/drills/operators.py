@@ -47,11 +47,14 @@ class RecoveryPath(enum.StrEnum):
     ONE_SITE = "there is no standby site, so waiting for the repair"
     BY_ITSELF = "failover is automatic, so no operator action is taken"
     REPAIR = "the standby does not cover network failures, so waiting for the repair"
+    DATABASE = "waiting for the database to fail over"
     PEOPLE = "a manual failover is required"
 
 
 def recovery_path(topology: Topology, done: Sequence[Fault]) -> RecoveryPath:
     """Choose how this topology recovers from these faults."""
+    if topology.postgres:
+        return RecoveryPath.DATABASE
     if len(topology.sites) < 2:
         return RecoveryPath.ONE_SITE
     if topology.coordinators and topology.switching.mode is Mode.AUTOMATIC:
@@ -89,6 +92,9 @@ class ScriptedOperator:
             self._note(f"payments have stopped; {way}")
             if way is RecoveryPath.PEOPLE:
                 self._fail_over(began_ms + self._topology.operators.decide_s * 1000)
+            elif postgres := self._topology.postgres:
+                # An earlier repair would end the outage before the leader key could expire.
+                self._makes_progress(began_ms + 2 * postgres.patroni.ttl_s * 1000)
         self._give_new_disks()
 
     # An outage ----------------------------------------------------------------------------------

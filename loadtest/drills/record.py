@@ -142,9 +142,10 @@ def _journal(folder: Path, offset_ms: float) -> tuple[Entry, ...]:
 
 
 def keep_logs(folder: Path, cluster: Cluster) -> None:
-    """Copy the node and coordinator logs into the evidence."""
+    """Copy the node, database and coordinator logs into the evidence."""
     topology = cluster.topology
     names = [each.name for each in topology.nodes]
+    names += [f"{each.name}.db" for each in topology.database_servers]
     for name in [*names, *(each.name for each in topology.coordinators)]:
         if written := cluster.read_log(name):
             (folder / f"log-{name}.txt").write_bytes(written)

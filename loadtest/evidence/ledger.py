@@ -7,7 +7,7 @@ checkers share no code with the node.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 
@@ -119,6 +119,10 @@ class Closing(msgspec.Struct, frozen=True, tag="closing", tag_field="kind"):
     close_key: str = ""
 
 
+ExportSource = Literal["replica", "database-server", "database"]
+"""An embedded replica, one PostgreSQL server, or a PostgreSQL cluster with unknown standbys."""
+
+
 class Meta(msgspec.Struct, frozen=True, tag="meta", tag_field="kind"):
     """The header of a ledger export: its replica and log position.
 
@@ -134,6 +138,7 @@ class Meta(msgspec.Struct, frozen=True, tag="meta", tag_field="kind"):
     chain_hash: str
     prune_index: int
     run_end_index: int | None = None
+    source: ExportSource = "replica"
 
 
 class End(msgspec.Struct, frozen=True, tag="end", tag_field="kind"):

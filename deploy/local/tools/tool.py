@@ -86,7 +86,7 @@ class Tool:
                 return found
         fetched = self._fetched(tools)
         if fetched is None:
-            with _install_lock(tools):
+            with install_lock(tools):
                 fetched = self._fetched(tools) or self._fetch(tools, say)
         return fetched
 
@@ -124,7 +124,7 @@ class Tool:
 
 
 @contextmanager
-def _install_lock(tools: Path) -> Iterator[None]:
+def install_lock(tools: Path) -> Iterator[None]:
     """One installation at a time; the second waits and then finds what the first one installed."""
     tools.mkdir(parents=True, exist_ok=True)
     with (tools / ".lock").open("w") as lock:

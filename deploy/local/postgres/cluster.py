@@ -1,0 +1,260 @@
+"""Local clusters of the PostgreSQL engine: on the user's database, or with their own Patroni."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import cached_property
+from importlib.util import find_spec
+from pathlib import Path
+from typing import ClassVar, Final
+
+import msgspec
+
+from deploy.clusters import ClusterError, database
+from deploy.clusters.database import DatabaseStatus
+from deploy.clusters.interface import NETWORK, Ability
+from deploy.clusters.node_client import NodeStatus, leader_of
+from deploy.environment import child_environment
+from deploy.local.netns import NetnsCluster
+from deploy.local.postgres import patroni, programs
+from deploy.local.postgres.roles import with_database_roles
+from deploy.local.postgres.server import PatroniServer
+from deploy.local.processes import ProcessCluster
+from deploy.local.program import ProgramFailed
+from deploy.operations.database_schema import initialise_schema
+from deploy.topology.postgres import LOCAL_ROLE
+from kessai_wire.control_pb2 import MoveReply
+
+_POLL_INTERVAL_S: Final = 0.25
+_CREATE_DATABASE: Final = r"""
+SET synchronous_commit = local; SET log_statement = none; SET log_min_error_statement = panic;
+SELECT $$CREATE ROLE {role} LOGIN PASSWORD '{password}'$$ WHERE to_regrole('{role}') IS NULL \gexec
+SELECT 'CREATE DATABASE {role} OWNER {role}'
+WHERE NOT EXISTS (SELECT FROM pg_database WHERE datname = '{role}') \gexec
+"""
+
+
+class PostgresCluster(ProcessCluster):
+    """Local nodes whose ledger is in the database that the topology's DSN names."""
+
+    ABLE: ClassVar = frozenset({Ability.KILL, Ability.PAUSE})
+
+    def _prepare(self, *, in_use: bool) -> None:
+        if find_spec("psycopg") is None:
+            raise ClusterError(
+                "[postgres] needs psycopg: run pip install '.[postgres]' in a checkout"
+            )
+        super()._prepare(in_use=in_use)
+
+    def _start_storage(self, wait_s: float) -> None:
+        initialise_schema(self.topology)
+
+    def _await_serving(self, wait_s: float) -> None:
+        def problems() -> set[str]:
+            return {
+                each.reason if each else f"{name} is unreachable"
+                for name, each in self._poll_statuses(1.0).items()
+                if not (each and each.serving)
+            }
+
+        if not self.wait(lambda: not problems(), wait_s, _POLL_INTERVAL_S):
+            reasons = "; ".join(sorted(problems()))
+            raise ProgramFailed(f"not every node serves after {wait_s:.0f} s: {reasons}")
+
+    def _environment(self) -> dict[str, str]:
+        """With the user's DSN, nodes need the same libpq variables as this command."""
+        libpq = {name: value for name, value in os.environ.items() if name.startswith("PG")}
+        return child_environment() | ({} if self.topology.patroni else libpq)
+
+
+class PatroniCluster(PostgresCluster):
+    """Nodes that each share a host with a PostgreSQL server under Patroni.
+
+    A node's name stands for its host: starting, stopping, killing or pausing it includes the
+    server. `statuses` reports the servers' roles (see `with_database_roles`).
+    """
+
+    ABLE: ClassVar = PostgresCluster.ABLE | {Ability.NEW_DISK}
+
+    @cached_property
+    def servers(self) -> dict[str, PatroniServer]:
+        """The database servers, by node name."""
+        return {s.name: PatroniServer(s, self._folder) for s in self.topology.database_servers}
+
+    def log(self, name: str) -> Path:
+        """`NODE.db` names the log of Patroni and PostgreSQL."""
+        logs = {each.patroni.name: each.patroni.log for each in self.servers.values()}
+        return logs.get(name) or super().log(name)
+
+    def statuses(self, timeout_s: float = 1.0) -> dict[str, NodeStatus | None]:
+        found = super().statuses(timeout_s)
+        in_use = {each.database_primary for each in found.values() if each}
+        primaries = [each for each in self.topology.database_servers if each.postgres in in_use]
+        return with_database_roles(
+            self.topology, found, database.poll_members(primaries, timeout_s)
+        )
+
+    def handover(self, leader: str) -> MoveReply:
+        return self.switch_site(leader, self.topology.site_of(leader))
+
+    def switch_site(self, leader: str, site: str) -> MoveReply:
+        """Patroni switches over only to a synchronous standby."""
+        standbys = [name for name in self._database().synchronous if name in self.topology.at(site)]
+        if not standbys:
+            return MoveReply(reason=f"site {site} is not in sync: it has no synchronous standby")
+        reason = database.switchover(self.servers[leader].address, standbys[0], self._password())
+        return MoveReply(started=not reason, reason=reason, target=standbys[0])
+
+    def kill(self, names: Iterable[str]) -> None:
+        chosen = self._resolve(names)
+        self.pause(chosen)  # so that no server sees another one die
+        for server in self._servers_of(chosen):
+            server.kill()
+        super().kill(chosen)
+
+    def replace_disk(self, node: str) -> None:
+        if self._node(node) in self.running() or self.servers[node].postmasters():
+            raise ClusterError(f"{node} is running: its disk cannot be replaced; stop it first")
+        self.servers[node].archive()
+
+    def has_empty_disk(self, node: str) -> bool:
+        return not self.servers[node].has_data
+
+    # Starting -----------------------------------------------------------------------------------
+
+    def _start_storage(self, wait_s: float) -> None:
+        topology = self.topology
+        assert topology.patroni is not None
+        wait_s += topology.patroni.ttl_s  # after a crash, the old leader key must expire first
+        if stopped := [name for name, each in self.servers.items() if not each.patroni.running()]:
+            self._say(f"starting PostgreSQL and Patroni: {', '.join(stopped)}")
+        if not any(each.has_data for each in self.servers.values()):
+            self._start_servers([topology.site(topology.active_site).nodes[0].name], wait_s)
+        self._start_servers(self._nodes, wait_s)
+        self._create_database()
+        super()._start_storage(wait_s)
+
+    def _await_serving(self, wait_s: float) -> None:
+        super()._await_serving(wait_s)
+        # The user may have lowered the count with patronictl, so only a new cluster must reach it.
+        count = patroni.synchronous_count(self.topology) if self._owned else 0
+        self._await_servers(
+            "the synchronous standbys",
+            self._nodes,
+            wait_s,
+            lambda: len(self._database().synchronous) >= count,
+        )
+
+    def _start_servers(self, names: Collection[str], wait_s: float) -> None:
+        def healthy() -> bool:
+            members = database.poll_members(self.servers[name].address for name in names)
+            return all(each and each.healthy for each in members.values())
+
+        for name in names:
+            self._launch_server(name)
+        self._await_servers(f"PostgreSQL on {', '.join(names)}", names, wait_s, healthy)
+
+    def _await_servers(
+        self, what: str, names: Iterable[str], wait_s: float, condition: Callable[[], bool]
+    ) -> None:
+        def reached() -> bool:
+            for each in (server.patroni for server in self._servers_of(names)):
+                if not each.running():
+                    raise ProgramFailed(
+                        f"Patroni exited; the end of {each.log}:\n{each.log_tail()}"
+                    )
+            return condition()
+
+        if not self.wait(reached, wait_s, _POLL_INTERVAL_S):
+            logs = self.root / "log" / "*.db.log"
+            raise ProgramFailed(f"timed out after {wait_s:.0f} s waiting for {what}; see {logs}")
+
+    def _launch(self, name: str, *, bootstrap: bool = False) -> None:
+        if name in self.servers:
+            self._launch_server(name)
+        super()._launch(name, bootstrap=bootstrap)
+
+    def _launch_server(self, name: str) -> None:
+        server = self.servers[name]
+        if server.patroni.running():
+            return
+        settings = patroni.configuration(
+            self.topology, server.address, server.folder, self._postgres.folder, self._password()
+        )
+        server.folder.mkdir(mode=0o700, parents=True, exist_ok=True)  # the file has the password
+        self._folder.write(server.configuration, msgspec.json.format(msgspec.json.encode(settings)))
+        command = patroni.command(patroni.find(self._say), "patroni", server.configuration)
+        wrapped = self.command_on(name, self._postgres.wrap(*command))
+        server.patroni.start(wrapped, server.folder, child_environment())
+
+    def _create_database(self) -> None:
+        dsn = f"{self.topology.database_dsn} dbname=postgres user={patroni.SUPERUSER}"
+        done = subprocess.run(
+            self._postgres.command("psql", "-Xwq", "--set=ON_ERROR_STOP=1", dsn),
+            input=_CREATE_DATABASE.format(role=LOCAL_ROLE, password=self._password()),
+            env=child_environment(),
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        if done.returncode:
+            raise ClusterError(f"cannot create the database: {done.stderr.strip()}")
+
+    def _password(self) -> str:
+        """The password of all roles and of Patroni's API, generated on first use."""
+        assert self.topology.patroni is not None
+        file = Path(self.topology.patroni.passfile)
+        file.touch(0o600)
+        if not file.read_text():
+            file.write_text(f"*:*:*:*:{secrets.token_hex(16)}\n")
+        return file.read_text().strip().rpartition(":")[2]
+
+    @cached_property
+    def _postgres(self) -> programs.PostgresPrograms:
+        return programs.find(self._say)
+
+    def _addresses(self, running: Collection[str]) -> Iterator[tuple[str, str]]:
+        yield from super()._addresses(running)
+        for server in self.servers.values():
+            if not (server.patroni.running() or server.postmasters()):
+                yield from server.address.addresses()
+
+    # Signalling and stopping --------------------------------------------------------------------
+
+    def _signal(self, names: Iterable[str], number: signal.Signals) -> None:
+        chosen = self._resolve(names)
+        super()._signal(chosen, number)
+        for server in self._servers_of(chosen):
+            server.signal(number)
+
+    def _stop(self, names: Iterable[str], grace_s: float) -> None:
+        """Stops the nodes first, so that they can finish their transactions."""
+        chosen = list(names)
+        servers = self._servers_of(chosen)
+        super()._stop([name for name in chosen if name in self.servers], grace_s)
+        for server in servers:
+            server.signal(signal.SIGCONT)
+        for server in servers:
+            server.patroni.terminate()
+        deadline = time.monotonic() + grace_s
+        for server in servers:
+            server.patroni.wait(max(0.0, deadline - time.monotonic()))
+            server.kill()
+        super()._stop(chosen, grace_s)
+
+    def _servers_of(self, names: Iterable[str]) -> list[PatroniServer]:
+        return [self.servers[name] for name in names if name in self.servers]
+
+    def _database(self) -> DatabaseStatus:
+        return DatabaseStatus.of(self.topology, leader_of(self._poll_statuses(1.0)), {})
+
+
+class NetnsPatroniCluster(NetnsCluster, PatroniCluster):
+    """A Patroni cluster with one network namespace per host."""
+
+    ABLE: ClassVar = PatroniCluster.ABLE | NETWORK

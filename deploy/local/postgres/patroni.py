@@ -1,0 +1,142 @@
+"""Installs Patroni into its own directory, and generates its configuration."""
+
+from __future__ import annotations
+
+import hashlib
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from coordinator.tls import CERTIFICATE, CLUSTER_CA
+from deploy.clusters.database import API_USER
+from deploy.local.postgres.programs import LOCAL_PARAMETERS
+from deploy.local.tools.tool import TOOLS, ToolMissing, install_lock
+from deploy.topology import Topology
+from deploy.topology.postgres import DatabaseServer
+
+SUPERUSER: Final = "postgres"
+_LOCK_FILE: Final = Path(__file__).with_name("patroni.lock")
+
+_PARAMETERS: Final = {
+    **LOCAL_PARAMETERS,
+    # Commits wait for a silent synchronous standby until its WAL sender times out.
+    "wal_sender_timeout": "3s",
+    "wal_receiver_timeout": "3s",
+    "wal_retrieve_retry_interval": "500ms",
+    "hot_standby_feedback": "on",  # evidence is exported from standbys
+    "shared_buffers": "512MB",
+    "max_wal_size": "2GB",
+    "max_slot_wal_keep_size": "8GB",
+}
+
+
+def find(say: Callable[[str], None] = lambda line: None, tools: Path = TOOLS) -> Path:
+    """The directory of Patroni's pinned packages, installed if needed. Raises `ToolMissing`."""
+    version = hashlib.sha256(_LOCK_FILE.read_bytes()).hexdigest()[:12]
+    folder = tools / f"patroni-{sys.implementation.cache_tag}-{version}"
+    with install_lock(tools):
+        if not folder.exists():
+            say(f"installing Patroni into {folder}")
+            _install(folder)
+    return folder
+
+
+def _install(folder: Path) -> None:
+    with tempfile.TemporaryDirectory(prefix=".", dir=folder.parent) as work:
+        target = Path(work, "packages")
+        pip = [sys.executable, "-m", "pip", "install", "--no-deps", "--require-hashes"]
+        done = subprocess.run(
+            [*pip, f"--requirement={_LOCK_FILE}", f"--target={target}"],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        if done.returncode:
+            reason = " ".join(done.stderr.splitlines()[-3:])
+            raise ToolMissing(f"pip could not install Patroni: {reason}")
+        target.rename(folder)
+
+
+def command(packages: Path, script: str, *arguments: str | Path) -> list[str]:
+    """Runs `patroni` or `patronictl` with only `packages` and the standard library."""
+    python = ["env", f"PYTHONPATH={packages}", sys.executable, "-S"]
+    return [*python, str(packages / "bin" / script), *map(str, arguments)]
+
+
+def synchronous_count(topology: Topology) -> int:
+    """How many standbys a commit waits for. With two sites, more than the primary's site has."""
+    to_reach_remote = max(len(site.nodes) for site in topology.sites) if topology.sites[1:] else 1
+    return min(max(topology.copies_min - 1, to_reach_remote), len(topology.nodes) - 1)
+
+
+def configuration(
+    topology: Topology, server: DatabaseServer, folder: Path, programs: Path, password: str
+) -> dict[str, Any]:
+    """One member's configuration, with its data below `folder`."""
+    assert topology.patroni is not None
+    etcd_tls, server_tls, client_tls = _tls_options(topology, server.name)
+    priority = 2 if topology.site_of(server.name) == topology.active_site else 1
+    return {
+        "scope": topology.cluster,
+        "name": server.name,
+        "log": {"deduplicate_heartbeat_logs": True},
+        "restapi": {
+            "listen": server.api,
+            "connect_address": server.api,
+            "authentication": {"username": API_USER, "password": password},
+        },
+        "etcd3": {"hosts": topology.etcd_endpoints, "use_proxies": True, **etcd_tls},
+        "bootstrap": {
+            "dcs": _dynamic_configuration(topology),
+            "initdb": [{"encoding": "UTF8"}, "no-locale", "data-checksums"],
+        },
+        "postgresql": {
+            "listen": server.postgres,
+            "connect_address": server.postgres,
+            "data_dir": str(folder / "data"),
+            "bin_dir": str(programs),
+            "pgpass": str(folder / "pgpass"),
+            "authentication": {
+                purpose: {"username": user, "password": password, **client_tls}
+                for purpose, user in (("superuser", SUPERUSER), ("replication", "replicator"))
+            },
+            "pg_hba": ["host all,replication all all scram-sha-256"],
+            "parameters": {**_PARAMETERS, **server_tls, **topology.patroni.parameters},
+            "basebackup": {"checkpoint": "fast"},
+            "use_pg_rewind": True,
+            "remove_data_directory_on_rewind_failure": True,
+        },
+        "watchdog": {"mode": "off"},  # it would reboot this machine
+        "tags": {"failover_priority": priority, "sync_priority": priority},
+    }
+
+
+def _dynamic_configuration(topology: Topology) -> dict[str, Any]:
+    assert topology.patroni is not None
+    return {
+        "ttl": topology.patroni.ttl_s,
+        "loop_wait": topology.patroni.loop_wait_s,
+        "retry_timeout": topology.patroni.retry_timeout_s,
+        "failsafe_mode": True,  # the primary survives an etcd outage while it reaches all members
+        "synchronous_mode": True,
+        "synchronous_mode_strict": topology.copies_min > 1,
+        "synchronous_node_count": synchronous_count(topology),
+        # Patroni takes some settings, such as max_connections, only from here.
+        "postgresql": {"parameters": topology.patroni.parameters},
+    }
+
+
+def _tls_options(topology: Topology, node: str) -> tuple[dict[str, str], ...]:
+    """Options for the etcd client, the server and its clients, with the node's certificate."""
+    if not topology.secured:
+        return {}, {}, {}
+    own, ca = (str(Path(topology.certificate(node), file)) for file in (CERTIFICATE, CLUSTER_CA))
+    return (
+        {"protocol": "https", "cacert": ca, "cert": own, "key": own},
+        {"ssl": "on", "ssl_cert_file": own, "ssl_key_file": own},
+        {"sslmode": "verify-ca", "sslrootcert": ca},
+    )

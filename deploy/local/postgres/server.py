@@ -1,0 +1,57 @@
+"""One member of a local Patroni cluster: Patroni and the PostgreSQL server that it manages."""
+
+from __future__ import annotations
+
+import signal
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+from deploy.local import postmasters
+from deploy.local.folder import Folder
+from deploy.local.program import Program
+from deploy.topology.postgres import DatabaseServer
+
+
+class PatroniServer:
+    """The processes and files of the database server beside a node."""
+
+    def __init__(self, address: DatabaseServer, cluster: Folder) -> None:
+        self.address = address
+        self.patroni = Program(f"{address.name}.db", cluster.root)
+        self.folder = cluster.data(address.name) / postmasters.DATABASE
+        self.configuration = self.folder / "patroni.yml"
+
+    @property
+    def has_data(self) -> bool:
+        return (self.folder / "data" / "PG_VERSION").exists()
+
+    def postmasters(self) -> list[psutil.Process]:
+        """The postmaster, if it is running."""
+        return postmasters.find(self.folder)
+
+    def signal(self, number: signal.Signals) -> None:
+        """Signals Patroni, PostgreSQL and all their children."""
+        postmasters.signal_trees(self._patroni(), number)
+        postmasters.signal_trees(self.postmasters(), number)
+
+    def kill(self) -> None:
+        """Crashes Patroni, its helpers such as pg_basebackup, and PostgreSQL."""
+        self.patroni.signal(signal.SIGSTOP)
+        for process in self._patroni():
+            postmasters.send(postmasters.descendants(process), signal.SIGKILL)
+        self.patroni.kill()
+        postmasters.kill(self.folder)
+
+    def archive(self) -> None:
+        """Moves a stopped server's data aside, so that Patroni clones the primary."""
+        if self.folder.exists():
+            self.folder.rename(Path(tempfile.mkdtemp(prefix="archived-", dir=self.folder.parent)))
+
+    def _patroni(self) -> list[psutil.Process]:
+        with suppress(psutil.NoSuchProcess):
+            if pid := self.patroni.pid():
+                return [psutil.Process(pid)]
+        return []

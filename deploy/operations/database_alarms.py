@@ -1,0 +1,42 @@
+"""The alarm conditions of the PostgreSQL engine, as (code, message, subject)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from deploy.clusters.cluster_status import ClusterStatus
+from deploy.clusters.database import DatabaseStatus
+
+INDEX_ALARM: Final = 0.8
+"""The used fraction of the batch index range."""
+
+Condition = tuple[str, str, str]
+
+
+def database_conditions(cluster: ClusterStatus, database: DatabaseStatus) -> Iterator[Condition]:
+    """Most urgent first."""
+    if database.mode == "degraded":
+        text = f"degraded: no synchronous standby is outside site {database.site}"
+        yield "database-degraded", f"{text}, so new payments are stored only there", database.site
+    for name, node in cluster.statuses.items():
+        if node is None:
+            yield "node-unreachable", f"{name} is unreachable", name
+        elif cluster.leader and not node.serving:
+            yield "database-unreachable", f"{name} is not serving: {node.reason}", name
+    for name, member in database.members.items():
+        if not (member and member.healthy):
+            yield "database-server-down", f"Patroni member {name}: {database.role_of(name)}", name
+    if cluster.leader and cluster.leader.index_used >= INDEX_ALARM:
+        text = f"{cluster.leader.index_used:.0%} of the batch indexes are used"
+        yield "database-index-low", f"{text}; payments stop when they run out", ""
+
+
+def revocation_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
+    """With the user's database, etcd holds only revocations and events."""
+    if cluster.etcd_problem or cluster.etcd_alarms:
+        reason = cluster.etcd_problem or max(cluster.etcd_alarms.values())
+        text = f"etcd is unavailable, so certificates cannot be revoked: {reason}"
+        yield "revocation-unavailable", text, ""
+    elif down := ", ".join(name for name, healthy in cluster.etcd.items() if not healthy):
+        yield "etcd-member-down", f"etcd member down: {down}", down

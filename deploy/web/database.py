@@ -1,0 +1,69 @@
+"""The parts of the console's status page that describe the PostgreSQL engine."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from deploy.clusters.cluster_status import ClusterStatus
+from deploy.clusters.database import DatabaseStatus
+from deploy.operations.alarms import faults
+from deploy.topology import Site
+from deploy.web.charts import Pair
+from deploy.web.redundancy import NONE
+
+_UNREACHABLE: Final = ("unreachable", "応答なし")
+_SERVING: Final = ("serving", "決済中")
+_NOT_SERVING: Final = ("not serving", "決済停止中")
+_SERVER_ROLES: Final = {
+    "primary": "プライマリ",
+    "sync standby": "同期スタンバイ",
+    "async standby": "非同期スタンバイ",
+}
+
+
+def banner(cluster: ClusterStatus, database: DatabaseStatus) -> dict[str, Any]:
+    """The banner while at least one node serves."""
+    serving, total = len(cluster.serving), len(cluster.statuses)
+    standbys = ", ".join(database.synchronous)
+    healthy = not faults(cluster)
+    return {
+        "level": "good" if healthy else "amber",
+        "word": ("Serving", "稼働中"),
+        "reserve": ("on PostgreSQL", "PostgreSQL で稼働") if healthy else ("degraded", "縮退運転"),
+        "facts": [
+            (
+                ("nodes serving", "稼働ノード"),
+                (f"{serving} of {total}", f"{total} 台中 {serving} 台"),
+                NONE,
+            ),
+            (("database primary", "DB プライマリ"), (database.primary,) * 2, NONE),
+            (
+                ("synchronous standbys", "同期スタンバイ"),
+                (standbys or "none", standbys or "なし"),
+                NONE,
+            ),
+        ],
+    }
+
+
+def site(cluster: ClusterStatus, database: DatabaseStatus, of: Site) -> dict[str, Any]:
+    """A site's state and its nodes."""
+    reachable = [status for node in of.nodes if (status := cluster.statuses.get(node.name))]
+    if any(each.serving for each in reachable):
+        kind, role = "settles", _SERVING
+    else:
+        kind, role = ("behind", _NOT_SERVING) if reachable else ("lost", _UNREACHABLE)
+    nodes = [_node(cluster, database, node.name) for node in of.nodes]
+    return {"name": of.name, "kind": kind, "role": role, "nodes": nodes}
+
+
+def _node(
+    cluster: ClusterStatus, database: DatabaseStatus, name: str
+) -> tuple[str, str, Pair, Pair]:
+    status, role = cluster.statuses.get(name), database.role_of(name)
+    server = (f"DB {role}", f"DB {_SERVER_ROLES.get(role, '停止')}") if database.members else NONE
+    if status is None:
+        return name, "silent", _UNREACHABLE, server
+    if not status.serving:
+        return name, "lagging", _NOT_SERVING, server
+    return name, "leader" if name == database.primary else "synced", _SERVING, server

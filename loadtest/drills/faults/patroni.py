@@ -1,0 +1,41 @@
+"""Faults of a local Patroni cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from deploy.clusters import ClusterError
+from deploy.clusters.interface import Ability, Cluster
+from deploy.local.postgres.cluster import PatroniCluster
+from deploy.local.postgres.server import PatroniServer
+from deploy.topology import Topology
+from loadtest.drills.faults import Fault
+from loadtest.drills.targets import TargetKind
+
+
+class KillPatroni(Fault, frozen=True, tag="kill-patroni"):
+    """Kill only Patroni on a node's host, so that nothing demotes its PostgreSQL server."""
+
+    needs = frozenset({Ability.KILL})
+    target_kinds = (TargetKind.NODE,)
+    words = ("Patroni of {} killed", "{} の Patroni 強制停止")
+
+    def missing(self, topology: Topology) -> str:
+        return "" if topology.postgres else "the cluster has no Patroni"
+
+    def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
+        for name in names:
+            _server(cluster, name).patroni.kill()
+
+    def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
+        cluster.start(names)
+
+    def took_effect(self, cluster: Cluster, name: str) -> bool | None:
+        server = _server(cluster, name)
+        return not server.patroni.running() and bool(server.postmasters())
+
+
+def _server(cluster: Cluster, name: str) -> PatroniServer:
+    if not isinstance(cluster, PatroniCluster):
+        raise ClusterError(f"Kessai runs no Patroni for {cluster.topology.cluster}")
+    return cluster.servers[name]
