@@ -102,7 +102,7 @@ class PostgresNode:
         if not settings.etcd:
             return
         deadline_ms = settings.timings.etcd_deadline_ms
-        etcd = EtcdClient(settings.etcd, deadline_ms, self._tls)
+        etcd = EtcdClient(settings.etcd, deadline_ms, self._tls, settings.external_etcd)
         self._cleanup.push_async_callback(etcd.close)
         self._recorder = EventRecorder(etcd, self._keys, settings.node, settings.site, wall_ms)
         for work in (etcd.tend(), self._recorder.run(), self._check_etcd(etcd)):
