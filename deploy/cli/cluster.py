@@ -7,6 +7,7 @@ import os
 import subprocess
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Final
 
 import click
@@ -15,7 +16,8 @@ from coordinator.event_log import events as recorded
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.records import EventRecord
 from deploy.cli import extras, options, params
-from deploy.cli.actions import record_action
+from deploy.cli.actions import confirm, is_interactive, record_action, yes_option
+from deploy.cli.bundle import plan as upgrade_plan
 from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
 from deploy.cli.options import (
     cli_errors,
@@ -28,7 +30,9 @@ from deploy.cli.options import (
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import fetch_status, with_etcd
 from deploy.clusters.etcd_health import describe_alarm
+from deploy.clusters.live import resolve_names
 from deploy.clusters.node_client import Control, leader_of
+from deploy.hosts.cluster import SshCluster
 from deploy.local import started
 from deploy.local.etcd_startup import EtcdDegraded
 from deploy.local.folder import Folder
@@ -65,6 +69,8 @@ def init(topology: Topology, auth: bool | None, as_json: bool) -> None:
         return
     if auth and not etcd_auth.applies(topology):
         raise click.UsageError("--etcd-auth needs TLS and the cluster's own [[etcd]] members")
+    if topology.hosts:
+        options.require_reachable(topology)
     with cli_errors():
         configuration, is_new = first_configuration(topology)
         if auth or (auth is None and topology.hosts):
@@ -81,8 +87,12 @@ def init(topology: Topology, auth: bool | None, as_json: bool) -> None:
 def up(topology: Topology, as_json: bool) -> None:
     """Start etcd, nodes and coordinators in the background.
 
-    Starts only the processes that are not running. Other commands then default to this cluster.
+    Starts only the processes that are not running. Other commands then default to this cluster,
+    unless it is installed on hosts.
     """
+    if topology.hosts:
+        _up_on_hosts(topology, as_json)
+        return
     cluster = cluster_of(topology, as_json)
     with cli_errors():
         move_legacy_folder(cluster.root, progress_printer(as_json))
@@ -112,14 +122,7 @@ def up(topology: Topology, as_json: bool) -> None:
     if running and new:
         record_action(topology, "started", ", ".join(new))
     if as_json:
-        print_json(
-            {
-                "cluster": topology.cluster,
-                "directory": str(cluster.root),
-                "started": new,
-                "endpoints": topology.terminal_endpoints,
-            }
-        )
+        print_json(_up_document(topology, cluster.root, new))
         return
     already = "" if new else " already, and nothing was started"
     click.echo(f"\n{topology.cluster} is up{already}; data and logs are in {cluster.root}\n")
@@ -138,19 +141,59 @@ def up(topology: Topology, as_json: bool) -> None:
     click.echo("Next: kessai status, kessai pay, kessai load. To stop: kessai down")
 
 
+def _up_on_hosts(topology: Topology, as_json: bool) -> None:
+    if topology.postgres:
+        extras.require("postgres")
+    cluster = cluster_of(topology, as_json)
+    with cli_errors():
+        running = cluster.running()
+        cluster.start()
+        new = [name for name in cluster.running() if name not in running]
+    if new:
+        record_action(topology, "started", ", ".join(new))
+    print_result(
+        as_json,
+        _up_document(topology, cluster.root, new),
+        f"{topology.cluster} is up; started {', '.join(new) or 'nothing'}",
+        *(f"  {host.name}  {', '.join(host.processes)}" for host in topology.hosts),
+    )
+
+
+def _up_document(topology: Topology, root: Path, new: list[str]) -> dict[str, object]:
+    return {
+        "cluster": topology.cluster,
+        "directory": str(root),
+        "started": new,
+        "endpoints": topology.terminal_endpoints,
+    }
+
+
 @click.command()
 @topology_or_none
+@yes_option
 @json_option
-def down(topology: Topology | None, as_json: bool) -> None:
-    """Stop the cluster that `kessai up` started. Its data is kept."""
+def down(topology: Topology | None, yes: bool, as_json: bool) -> None:
+    """Stop the cluster that `kessai up` started. Its data is kept.
+
+    A cluster on hosts needs confirmation, or --yes.
+    """
     if topology is None:
         print_result(as_json, {"stopped": []}, "no cluster is up")
         return
+    if topology.hosts and not yes:
+        hosts = ", ".join(host.name for host in topology.hosts)
+        warning = f"This stops all payments of {topology.cluster} on {hosts}."
+        if not is_interactive():
+            raise click.UsageError(f"{warning} Confirm with --yes.")
+        confirm([warning])
     cluster = cluster_of(topology, as_json)
-    running = cluster.running()
     with cli_errors():
+        running = cluster.running()
+        if topology.hosts and running:
+            record_action(topology, "stop-requested", ", ".join(running))
         cluster.stop()
-    started.mark_down(cluster.root)
+    if not topology.hosts:
+        started.mark_down(cluster.root)
     lines = [f"stopped {', '.join(running)}" if running else "nothing was running"]
     if (cluster.root / started.CUT_OVER).exists():
         lines.append(f"`kessai up -t {topology.cluster}` starts it again, as it is now")
@@ -174,8 +217,14 @@ def logs(topology: Topology, node: str, follow: bool, lines: int) -> None:
 
     NODE.db names the log of the local Patroni and PostgreSQL beside a node.
     """
+    cluster = cluster_of(topology)
     with cli_errors():
-        path = cluster_of(topology).log(node)
+        if isinstance(cluster, SshCluster):
+            journalctl = cluster.log_command(node, lines, follow=follow)
+            if subprocess.run(journalctl, stdin=subprocess.DEVNULL, check=False).returncode:
+                raise ClusterError(f"cannot read the journal of {node}")
+            return
+        path = cluster.log(node)
     if not path.exists():
         raise click.ClickException(f"{node} has no log yet: there is no {path}")
     tail = ["tail", f"--lines={lines}", str(path)]
@@ -292,7 +341,7 @@ def new_disk(topology: Topology, node: str, as_json: bool) -> None:
     """
     cluster = cluster_of(topology, as_json)
     with cli_errors():
-        cluster.log(node)  # validates the name
+        resolve_names(topology, [node])
         if node not in topology.terminal_endpoints:
             raise ClusterError(f"{node} is not a settlement node")
         current = fetch_status(topology)
@@ -313,7 +362,7 @@ def new_disk(topology: Topology, node: str, as_json: bool) -> None:
     print_result(as_json, result, f"reinitialised {node}; `kessai status` shows its catch-up")
 
 
-@click.group()
+@click.group(commands=[upgrade_plan])
 def upgrade() -> None:
     """Upgrade a cluster to a new release."""
 

@@ -16,6 +16,7 @@ from deploy.cli.actions import operator
 from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
 from deploy.cli.options import cli_errors, cluster_of, topology_option
 from deploy.clusters import ClusterError
+from deploy.hosts.cluster import SshCluster
 from deploy.inputs.values import did_you_mean
 from deploy.local import started
 from deploy.local.folder import Folder
@@ -77,6 +78,10 @@ def plan(topology: Topology, to: str, windows: Path, name: str, as_json: bool) -
         except TopologyError as problem:
             raise ClusterError(str(problem)) from problem
         Folder(started.CLUSTERS / topology.cluster).check_certificates(carry_over(topology, new))
+        if topology.hosts and isinstance(
+            target := cluster_of(carry_over(topology, new)), SshCluster
+        ):
+            target.connect()
         way_back_ms = 0
         if REHEARSED.exists():
             done = msgspec.json.decode(REHEARSED.read_bytes(), type=Rehearsed)
@@ -91,13 +96,13 @@ def plan(topology: Topology, to: str, windows: Path, name: str, as_json: bool) -
 def next_(topology: Topology, instead: bool, as_json: bool) -> None:
     """Run the next step, or resume an interrupted one."""
     with cli_errors():
-        taken = _runner(topology, as_json).next(instead=instead)
+        taken = _runner(_current(topology), as_json).next(instead=instead)
         print_result(
             as_json,
             _step_document(taken),
             f"{taken.step} ({taken.took_ms / 1000:.1f} s): {taken.said}",
         )
-        if taken.step is Step.COPY:
+        if taken.step is Step.COPY and not topology.hosts:
             (cluster_of(topology).root / started.CUT_OVER).touch()
 
 
@@ -108,7 +113,7 @@ def next_(topology: Topology, instead: bool, as_json: bool) -> None:
 def back(topology: Topology, instead: bool, as_json: bool) -> None:
     """Roll back to the old site, if it is in sync."""
     with cli_errors():
-        result = _runner(topology, as_json).back(instead=instead)
+        result = _runner(_current(topology), as_json).back(instead=instead)
     print_result(as_json, {"result": result}, result)
 
 
@@ -176,6 +181,13 @@ def _show(cutover: Cutover, as_json: bool) -> None:
         )
     if cutover.begun:
         click.echo(f"{cutover.begun} has begun the next step")
+
+
+def _current(topology: Topology) -> Topology:
+    """After the copy step, hosts run the new system even if the operator names the old file."""
+    if topology.hosts and (cutover := _runner(topology, False).read()).taken:
+        return carry_over(topology, cutover.topology)
+    return topology
 
 
 def _runner(topology: Topology, as_json: bool) -> CutoverRunner:

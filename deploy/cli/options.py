@@ -21,6 +21,7 @@ from deploy.cli.json_output import progress_printer
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import poll_nodes
 from deploy.clusters.node_client import Control, leader_of
+from deploy.hosts.cluster import SshCluster
 from deploy.local import started
 from deploy.local.folder import Folder
 from deploy.local.postgres.cluster import PatroniCluster, PostgresCluster
@@ -131,8 +132,10 @@ def cli_errors() -> Iterator[None]:
         raise click.ClickException(str(problem)) from problem
 
 
-def cluster_of(topology: Topology, as_json: bool = False) -> ProcessCluster:
+def cluster_of(topology: Topology, as_json: bool = False) -> ProcessCluster | SshCluster:
     """The cluster that `kessai up` starts for this topology."""
+    if topology.hosts:
+        return SshCluster(topology, CLUSTERS / topology.cluster, say=progress_printer(as_json))
     backend: type[ProcessCluster] = ProcessCluster
     if topology.postgres:
         backend = PatroniCluster if topology.patroni else PostgresCluster

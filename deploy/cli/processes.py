@@ -14,9 +14,10 @@ from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, cluster_of, topology_option
 from deploy.cli.status import await_recovery
 from deploy.clusters import ClusterError, etcd_health
+from deploy.clusters.interface import Cluster
+from deploy.clusters.live import process_names
 from deploy.clusters.node_client import WRITER, leader_of
 from deploy.local.folder import Folder
-from deploy.local.processes import ProcessCluster
 from deploy.operations.alarms import fresh
 from deploy.operations.rolling_restart import restart_order
 from deploy.topology import Topology
@@ -34,7 +35,7 @@ def stop(topology: Topology, names: tuple[str, ...], as_json: bool) -> None:
     A leader hands over first. `kessai restart NODE` or `kessai up` starts them again.
     """
     with cli_errors():
-        cluster = _local_cluster(topology, names, as_json)
+        cluster = _started_cluster(topology, names, as_json)
         running = [name for name in names if name in cluster.running()]
         if running:
             record_action(topology, "stop-requested", ", ".join(running))
@@ -66,9 +67,10 @@ def restart(
     if not names and not rolling:
         raise click.UsageError("Missing argument 'NODE...' (or --rolling).")
     with cli_errors():
-        cluster = _local_cluster(topology, names, as_json)
+        cluster = _started_cluster(topology, names, as_json)
         if rolling:
-            groups = (topology.nodes, topology.coordinators, topology.etcd)
+            services = [each for host in topology.hosts for each in host.services]
+            groups = (topology.nodes, topology.coordinators, topology.etcd, services)
             names = restart_order(
                 cluster.view(), names or [each.name for group in groups for each in group]
             )
@@ -96,19 +98,19 @@ def _when_safe(topology: Topology, names: Sequence[str]) -> Iterator[str]:
         names = names[1:]
 
 
-def _local_cluster(topology: Topology, names: Sequence[str], as_json: bool) -> ProcessCluster:
+def _started_cluster(topology: Topology, names: Sequence[str], as_json: bool) -> Cluster:
     """The cluster that `up` started. Checks every name before anything is stopped."""
     cluster = cluster_of(topology, as_json)
-    if Folder(cluster.root).topology() != cluster.topology:
+    if not topology.hosts and Folder(cluster.root).topology() != cluster.topology:
         raise ClusterError(f"`kessai up` started {topology.cluster} from a different topology")
-    known = [name for place in topology.places() for name in topology.at(place)]
+    known = process_names(topology)
     for name in names:
         if name not in known:
             raise ClusterError(f"unknown process {name!r}; expected one of {', '.join(known)}")
     return cluster
 
 
-def _is_member(cluster: ProcessCluster, name: str, since_ms: int = 0) -> bool:
+def _is_member(cluster: Cluster, name: str, since_ms: int = 0) -> bool:
     """Whether `name` is a healthy etcd member, an in-sync node that follows the leader, or a
     coordinator that has reported after `since_ms`."""
     if any(each.name == name for each in cluster.topology.coordinators):
@@ -125,7 +127,7 @@ def _is_member(cluster: ProcessCluster, name: str, since_ms: int = 0) -> bool:
     return node.leader == leader.node and node.replica in leader.in_sync + leader.standby_in_sync
 
 
-def _await_rejoin(cluster: ProcessCluster, name: str) -> None:
+def _await_rejoin(cluster: Cluster, name: str) -> None:
     deadline = time.monotonic() + _REJOIN_TIMEOUT_S
     restarted_ms = wall_ms()
     while not _is_member(cluster, name, restarted_ms):

@@ -21,7 +21,7 @@ from deploy.local.containers import IMAGE, DockerCluster
 from deploy.local.docker import engine, image
 from deploy.local.netns import NetnsCluster
 from deploy.local.network import namespaces, network
-from deploy.local.ports import on_free_loopback
+from deploy.local.ports import on_free_loopback, without_hosts
 from deploy.local.postgres import patroni, programs
 from deploy.local.postgres.cluster import NetnsPatroniCluster, PatroniCluster
 from deploy.local.processes import ProcessCluster
@@ -108,6 +108,7 @@ def opened(kind: Kind, topology: Topology, root: Path, **options: Any) -> Iterat
             "a temporary cluster would share its keys in [external_etcd] with the real one: "
             "use a topology with [[etcd]] members"
         )
+    topology = without_hosts(topology)
     if topology.secured:  # never reuse another cluster's certificates
         topology = msgspec.structs.replace(topology, tls="")
     if topology.rtt_ms and kind is not Kind.NETNS:
@@ -131,7 +132,7 @@ def _with_own_database(topology: Topology) -> Topology:
     """Drops the DSN: a temporary cluster must never write to the user's database."""
     assert topology.postgres is not None
     replace = msgspec.structs.replace
-    topology = replace(topology, postgres=replace(topology.postgres, dsn=""), hosts=())
+    topology = replace(topology, postgres=replace(topology.postgres, dsn=""))
     for rule in rules.postgres(topology):
         raise ClusterError(f"{topology.cluster} cannot run with a local database: {rule}")
     return topology

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import socket
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 import psutil
 
 from coordinator.addresses import split_address
 from deploy.clusters import ClusterError
-from deploy.topology import Topology
+from deploy.topology import EtcdMember, Node, Topology
 
 _SHOWN: Final = 3
+_Server = TypeVar("_Server", Node, EtcdMember)
 
 
 class PortBusy(ClusterError):
@@ -44,6 +46,26 @@ def check_free(addresses: Iterable[tuple[str, str]]) -> None:
             f"in use: {'; '.join(busy[:_SHOWN])}{more}. Stop that process, or choose other ports "
             "in a copy of the topology file"
         )
+
+
+def without_hosts(topology: Topology) -> Topology:
+    """A copy of an installed cluster for this machine, with none of the real one's addresses."""
+    if not topology.hosts:
+        return topology
+    replace, numbers = msgspec.structs.replace, itertools.count(1)
+
+    def moved(server: _Server, **first_ports: int) -> _Server:
+        number = next(numbers)
+        addresses = {key: f"127.0.0.1:{port + number}" for key, port in first_ports.items()}
+        return replace(server, paths=(), listen="", **addresses)
+
+    ports = {"terminals": 7100, "peers": 7200, "metrics": 7300, "replication": 7600}
+    sites = tuple(
+        replace(site, nodes=tuple(moved(node, **ports) for node in site.nodes))
+        for site in topology.sites
+    )
+    members = tuple(moved(member, client=7400, peers=7500) for member in topology.etcd)
+    return replace(topology, sites=sites, etcd=members, hosts=(), ssh_config="")
 
 
 def on_free_loopback(topology: Topology) -> Topology:

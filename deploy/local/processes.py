@@ -20,10 +20,10 @@ import msgspec
 from coordinator import log_rotation
 from coordinator.bootstrap import BootstrapPlan, initialise
 from coordinator.configuration import Configuration
-from deploy.clusters import ClusterError, cluster_status, etcd_health
-from deploy.clusters.cluster_status import ClusterStatus
-from deploy.clusters.interface import SITE, Ability, Cluster
-from deploy.clusters.node_client import Control, NodeStatus, StatusPoll, leader_of
+from deploy.clusters import ClusterError, cluster_status
+from deploy.clusters.interface import Ability
+from deploy.clusters.live import LiveCluster
+from deploy.clusters.node_client import leader_of
 from deploy.environment import child_environment
 from deploy.local import etcd, observe
 from deploy.local.deprecated import DeprecatedMethods
@@ -35,7 +35,6 @@ from deploy.local.program import ClusterWatchdog, Program, ProgramFailed, end_al
 from deploy.local.tools import faketime
 from deploy.state import PROJECT
 from deploy.topology import Topology, with_certificates
-from kessai_wire.control_pb2 import MoveReply
 from node.storage import StoreRefused, set_aside
 from node.storage.faults import DiskFault
 from node.storage.recovery import DISK
@@ -75,7 +74,7 @@ def first_configuration(topology: Topology) -> tuple[Configuration, bool]:
     return made, made.cluster_id == plan.cluster_id
 
 
-class ProcessCluster(DeprecatedMethods, Cluster):
+class ProcessCluster(DeprecatedMethods, LiveCluster):
     """A cluster of local processes, with its data and logs under `root`.
 
     An `owned` cluster is locked by this process and stops when it exits, even on SIGKILL; otherwise
@@ -120,7 +119,6 @@ class ProcessCluster(DeprecatedMethods, Cluster):
         self._command, self._coordinator_command = command, watcher
         self._say = say
         self._programs: dict[str, Program] = {}
-        self._poll: StatusPoll | None = None
         self._set_topology(with_certificates(topology, root))
         self._watchdog: ClusterWatchdog | None = None
         self._lock: IO[str] | None = None
@@ -182,9 +180,7 @@ class ProcessCluster(DeprecatedMethods, Cluster):
             if self._watchdog is not None:
                 self._watchdog.dismiss()
                 self._watchdog = None
-        if self._poll is not None:
-            self._poll.close()
-            self._poll = None
+        self._close_poll()
         if self._lock is not None:
             self._lock.close()
             self._lock = None
@@ -212,9 +208,7 @@ class ProcessCluster(DeprecatedMethods, Cluster):
         names = (*self._etcd, *self._nodes, *self._coordinators)
         before = self._programs
         self._programs = {name: before.get(name) or self._program_of(name) for name in names}
-        if self._poll is not None:
-            self._poll.close()
-            self._poll = None
+        self._close_poll()
 
     def _prepare(self, *, in_use: bool) -> None:
         faulty_disks = Ability.DISK_FAULTS in self.abilities
@@ -239,23 +233,6 @@ class ProcessCluster(DeprecatedMethods, Cluster):
         except FileNotFoundError:
             return b""
         return written[from_byte if from_byte <= len(written) else 0 :]
-
-    def statuses(self, timeout_s: float = 1.0) -> dict[str, NodeStatus | None]:
-        return self._poll_statuses(timeout_s)
-
-    def view(self) -> ClusterStatus:
-        return cluster_status.fetch_status(self.topology)
-
-    def etcd_leader(self) -> str:
-        return etcd_health.leader(self.topology.etcd, self.topology.credentials())
-
-    def handover(self, leader: str) -> MoveReply:
-        with Control(self.topology.control_endpoints[leader]) as control:
-            return control.handover()
-
-    def switch_site(self, leader: str, site: str) -> MoveReply:
-        with Control(self.topology.control_endpoints[leader]) as control:
-            return control.switch_site(site)
 
     # Fault injection ----------------------------------------------------------------------------
 
@@ -333,20 +310,6 @@ class ProcessCluster(DeprecatedMethods, Cluster):
             raise ClusterError(f"{name!r} is not a node; expected one of {', '.join(self._nodes)}")
         return name
 
-    def _resolve(self, names: Iterable[str]) -> list[str]:
-        """Validates process names and expands selectors such as "site:a"."""
-        found: dict[str, None] = {}
-        for name in names:
-            place = name.removeprefix(SITE)
-            if name in self._programs:
-                found[name] = None
-            elif name.startswith(SITE) and place in self.topology.places():
-                found |= dict.fromkeys(self.topology.at(place))
-            else:
-                known = (*self._programs, *(SITE + each for each in self.topology.places()))
-                raise ClusterError(f"no {name!r} here; expected one of {', '.join(known)}")
-        return list(found)
-
     def _signal(self, names: Iterable[str], number: signal.Signals) -> None:
         chosen = self._resolve(names)
         hit = [name for name in chosen if self._programs[name].signal(number)]
@@ -420,16 +383,6 @@ class ProcessCluster(DeprecatedMethods, Cluster):
         endpoints = {name: self.topology.control_endpoints[name] for name in names}
         what = ", ".join(f"{name} to respond at {at}" for name, at in endpoints.items())
         self._await(what, names, wait_s, lambda: all(self._poll_statuses(0.5, names).values()))
-
-    def _poll_statuses(
-        self, timeout_s: float, names: Iterable[str] = ()
-    ) -> dict[str, NodeStatus | None]:
-        return self._status_poll().ask(timeout_s, names)
-
-    def _status_poll(self) -> StatusPoll:
-        if self._poll is None:
-            self._poll = StatusPoll(self.topology.control_endpoints)
-        return self._poll
 
     def _await(
         self, what: str, names: Iterable[str], wait_s: float, condition: Callable[[], bool]

@@ -45,7 +45,7 @@ def is_down(root: Path, topology: Topology) -> bool:
     A cluster with external certificates, or without TLS, may have been started by other means.
     """
     never_made = not topology.tls and not (root / "certificates").exists()
-    return never_made or (root / _DOWN).exists()
+    return not topology.hosts and (never_made or (root / _DOWN).exists())
 
 
 def mark_dead_clusters_down(clusters: Path, but: str) -> None:

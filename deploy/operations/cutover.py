@@ -151,6 +151,7 @@ def check(now: Topology, new: Topology, active: str) -> None:
     for node in now.site(active).nodes:
         if new_nodes.get(node.name) != node:
             raise ClusterError(f"{node.name} is active and must be unchanged in the new system")
+    _check_hosts(now, new, active)
     # The copy step restarts the live nodes with the new settings, and `back` does not undo that.
     if dropped := _services(now, active) - _services(new, active):
         raise ClusterError(
@@ -166,6 +167,15 @@ def check(now: Topology, new: Topology, active: str) -> None:
                 f"gateway {before.name} would be restricted at the copy step: keep its `terminals` "
                 "and `calls_s` in the new topology, or omit the gateway to carry it over"
             )
+
+
+def _check_hosts(now: Topology, new: Topology, active: str) -> None:
+    if bool(now.hosts) != bool(new.hosts):
+        raise ClusterError("either both systems or neither must have [[hosts]]")
+    staying = [each.name for group in (now.site(active).nodes, now.etcd) for each in group]
+    for name in staying if now.hosts else ():
+        if (host := now.host_of(name)).ssh != new.host_of(name).ssh:
+            raise ClusterError(f"{name} holds live data and must stay on {host.ssh}")
 
 
 def _services(topology: Topology, site: str) -> set[str]:
@@ -186,5 +196,9 @@ def carry_over(now: Topology, new: Topology) -> Topology:
     """Return `new` with the running cluster's name, certificates and any gateways it omits."""
     gateways = {each.name: each for each in (*now.gateways, *new.gateways)}
     return msgspec.structs.replace(
-        new, cluster=now.cluster, tls=now.tls, gateways=tuple(gateways.values())
+        new,
+        cluster=now.cluster,
+        tls=now.tls,
+        ssh_config=now.ssh_config,
+        gateways=tuple(gateways.values()),
     )

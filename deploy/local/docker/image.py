@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import os
-import re
 import shutil
 import subprocess
-import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
 from typing import Final
@@ -20,6 +18,7 @@ from docker.errors import DockerException, ImageNotFound
 from deploy.clusters import ClusterError
 from deploy.local import etcd
 from deploy.local.docker.engine import FOLDER
+from deploy.local.tools import wheels
 from deploy.local.tools.apt import AptFailed, release
 from deploy.local.tools.tool import Tool
 from deploy.state import PROJECT
@@ -60,7 +59,7 @@ def build(client: docker.DockerClient, say: Callable[[str], None]) -> str:
         # The engine's default log driver may be one that cannot be read back.
         output = client.containers.run(base, probe, remove=True, log_config={"type": "json-file"})
         version = output.decode().strip()
-        if version not in ("3.11", "3.12", "3.13"):
+        if version not in wheels.PYTHON_VERSIONS:
             raise ClusterError(f"{base} has Python {version}: {_BASE_ADVICE}")
         with tempfile.TemporaryDirectory(dir=FOLDER) as work:
             _fill(Path(work), version, binary)
@@ -85,19 +84,7 @@ def _suite() -> str:
 def _fill(context: Path, python: str, etcd: Path) -> None:
     """Populates the build context."""
     library = context / "usr" / "lib" / "kessai"
-    wanted = context / "requirements.txt"
-    wanted.write_text("\n".join(_locked()))
-    machine = subprocess.run(["uname", "-m"], capture_output=True, text=True, check=True).stdout
-    platforms = [f"--platform=manylinux_2_{n}_{machine.strip()}" for n in (17, 28, 34)]
-    platforms.append(f"--platform=manylinux2014_{machine.strip()}")
-    install = [
-        *(sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--require-hashes"),
-        *("--only-binary=:all:", "--python-version", python, *platforms),
-        *("--no-user", "--target", str(library), "-r", str(wanted)),
-    ]
-    done = subprocess.run(install, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise ClusterError(f"cannot install the image's packages: {done.stderr.strip()}")
+    wheels.install(wheels.requirements(PACKAGES, python), python, library)
     for package in _packages():
         shutil.copytree(
             package, library / package.name, ignore=shutil.ignore_patterns("__pycache__")
@@ -106,13 +93,6 @@ def _fill(context: Path, python: str, etcd: Path) -> None:
     binary.parent.mkdir(parents=True)
     shutil.copy(etcd, binary)
     shutil.copy(Path(__file__).with_name("Dockerfile"), context)
-
-
-def _locked() -> Iterator[str]:
-    lock = (PROJECT / "deploy" / "requirements.lock").read_text()
-    for entry in re.split(r"\n(?=[a-z])", lock):
-        if entry.partition("==")[0] in PACKAGES:
-            yield re.sub(r"\n *#.*", "", entry)
 
 
 def _digest(etcd: Path) -> str:

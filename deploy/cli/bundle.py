@@ -1,0 +1,85 @@
+"""`kessai bundle` and `kessai upgrade plan`: installing and upgrading a cluster on hosts."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import sysconfig
+from pathlib import Path
+
+import click
+
+from deploy.cli.json_output import json_option, print_result, progress_printer
+from deploy.cli.options import TopologyFile, cli_errors, topology_option
+from deploy.clusters import ClusterError
+from deploy.clusters.cluster_status import fetch_status
+from deploy.hosts.bundle import read_bundle, write_bundle
+from deploy.hosts.package import OWN_PYTHON
+from deploy.hosts.upgrade import check_log_format, host_order
+from deploy.local.tools.wheels import PYTHON_VERSIONS
+from deploy.topology import Topology
+
+_EXISTING_FOLDER = click.Path(path_type=Path, exists=True, file_okay=False)
+
+
+@click.command()
+@click.option(
+    "--topology", "-t", type=TopologyFile(), required=True, help="A topology file with [[hosts]]."
+)
+@click.option(
+    "--python",
+    type=click.Choice(PYTHON_VERSIONS),
+    default=OWN_PYTHON,
+    help="The hosts' Python version. Default: the one that runs this command.",
+)
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path, file_okay=False),
+    default="bundle",
+    show_default=True,
+    help="A new directory, or an earlier bundle to update.",
+)
+@click.option(
+    "--servers-from",
+    type=_EXISTING_FOLDER,
+    help="Package the node and coordinator of this checkout, to roll back to release a6be0eb.",
+)
+@json_option
+def bundle(
+    topology: Topology, python: str, out: Path, servers_from: Path | None, as_json: bool
+) -> None:
+    """Build a Debian package, each host's settings and keys, and Ansible playbooks.
+
+    Contacts no host. The bundle contains private keys.
+    """
+    with cli_errors():
+        built = write_bundle(topology, out, python, progress_printer(as_json), servers_from)
+    hosts = [host.name for host in topology.hosts]
+    ansible = shutil.which("ansible-playbook", path=sysconfig.get_path("scripts"))
+    install = [ansible or "ansible-playbook", "-i", f"{out}/inventory.json", f"{out}/install.yml"]
+    print_result(
+        as_json,
+        {"directory": str(out.resolve()), "version": built.version, "hosts": hosts},
+        f"wrote {out}: kessai {built.version} for {', '.join(hosts)}",
+        f"Next: {shlex.join(install)}",
+    )
+
+
+@click.command()
+@topology_option
+@click.option("--bundle", "folder", type=_EXISTING_FOLDER, required=True, help="The new bundle.")
+@click.option("--force", is_flag=True, help="Accept an unhealthy cluster, and possible downtime.")
+@json_option
+def plan(topology: Topology, folder: Path, force: bool, as_json: bool) -> None:
+    """Check a bundle against the cluster, and order its hosts.
+
+    Changes nothing. upgrade.yml runs this first.
+    """
+    with cli_errors():
+        if not topology.hosts:
+            raise ClusterError(f"{topology.cluster} has no hosts: use `kessai restart --rolling`")
+        new, status = read_bundle(folder, topology.cluster), fetch_status(topology, timeout_s=5.0)
+        check_log_format(status, new)
+        hosts = [host.name for host in topology.hosts] if force else host_order(status)
+    text = f"upgrade order for {new.version}: {', '.join(hosts)}"
+    print_result(as_json, {"version": new.version, "hosts": hosts}, text)

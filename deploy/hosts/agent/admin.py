@@ -1,0 +1,142 @@
+"""Configures this host, and manages the processes and data of its Kessai cluster."""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Final
+
+from deploy.hosts.agent import fault
+from deploy.hosts.agent.configure import configure
+from deploy.hosts.agent.system import (
+    DATA,
+    USER,
+    AgentError,
+    Manifest,
+    journal,
+    print_result,
+    run,
+    states,
+    systemctl,
+)
+
+DATA_DIRECTORIES: Final = {"node": "disk", "etcd": "member"}
+"""Where each kind of server keeps its data, within its state directory."""
+
+_JOINING: Final = Path("/run/kessai-join")
+
+
+def main() -> None:
+    """The entry point of /usr/lib/kessai/bin/admin."""
+    parser = argparse.ArgumentParser(prog="admin", description=__doc__)
+    parser.add_argument("cluster")
+    actions = parser.add_subparsers(dest="action", required=True)
+    actions.add_parser("configure", help="apply a host archive from standard input")
+    actions.add_parser("status", help="show the state of each process")
+    for action, text in (
+        ("start", "start processes, now and at boot"),
+        ("join", "start etcd members that were added to a running etcd cluster"),
+        ("stop", "stop processes until they are started again"),
+    ):
+        actions.add_parser(action, help=text).add_argument("names", nargs="+")
+    for action, text in (
+        ("has-data", "show whether a node or etcd member has data"),
+        ("new-disk", "archive the data of a stopped node or etcd member"),
+        ("put-data", "give an empty, stopped node the tar archive on standard input"),
+    ):
+        actions.add_parser(action, help=text).add_argument("name")
+    log = actions.add_parser("journal", help="show a process's output")
+    log.add_argument("name")
+    log.add_argument("cursor")
+    os.umask(0o022)
+    print_result(lambda: _dispatch(parser.parse_args()))
+
+
+def _dispatch(arguments: argparse.Namespace) -> object:
+    if arguments.action == "configure":
+        return configure(arguments.cluster, sys.stdin.buffer.read())
+    manifest = Manifest.installed(arguments.cluster)
+    match arguments.action:
+        case "status":
+            return states(manifest)
+        case "journal":
+            return journal(manifest, arguments.name, arguments.cursor)
+        case "has-data":
+            return _has_data(manifest, arguments.name)
+        case "start" | "join":
+            _start(manifest, arguments.names, join=arguments.action == "join")
+        case "stop":
+            units = list(map(manifest.unit, arguments.names))
+            fault.release(arguments.names)
+            systemctl("disable --now --no-reload", units)
+        case "new-disk":
+            _archive_data(manifest, arguments.name)
+        case "put-data":
+            _put_data(manifest, arguments.name)
+    return None
+
+
+def _start(manifest: Manifest, names: list[str], *, join: bool) -> None:
+    units = list(map(manifest.unit, names))
+    fault.repair(manifest, names)
+    _JOINING.mkdir(exist_ok=True)
+    for name in names:
+        if join:
+            (_JOINING / name).write_text("ETCD_INITIAL_CLUSTER_STATE=existing\n")
+        else:
+            (_JOINING / name).unlink(missing_ok=True)
+    systemctl("enable --no-reload", units)
+    systemctl("start", units)
+
+
+def _data(manifest: Manifest, name: str) -> Path:
+    if manifest.kinds.get(name) not in DATA_DIRECTORIES:
+        raise AgentError(f"{name!r} is not a node or etcd member of this host")
+    return DATA / name / DATA_DIRECTORIES[manifest.kinds[name]]
+
+
+def _has_data(manifest: Manifest, name: str) -> bool:
+    data = _data(manifest, name)
+    # An etcd member creates its directory even if it then fails to join.
+    return (data / "wal" if manifest.kinds[name] == "etcd" else data).exists()
+
+
+def _idle_data(manifest: Manifest, name: str) -> Path:
+    data = _data(manifest, name)
+    if states(manifest)[name] != "stopped":
+        raise AgentError(f"{name} is running: its disk cannot be replaced; stop it first")
+    return data
+
+
+def _archive_data(manifest: Manifest, name: str) -> None:
+    data = _idle_data(manifest, name)
+    if data.exists():
+        archives = (data.with_name(f"aside-{number}") for number in itertools.count(1))
+        data.rename(next(each for each in archives if not each.exists()))
+        run("sync", data.parent)
+
+
+def _put_data(manifest: Manifest, name: str) -> None:
+    """The data directory appears last, so an interrupted transfer leaves the node empty."""
+    data = _idle_data(manifest, name)
+    if data.exists():
+        raise AgentError(f"{name} already has data in {data}")
+    data.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    shutil.chown(data.parent, USER, USER)
+    # The service user controls this directory, so root must not follow its links.
+    os.setgroups([])
+    os.setgid(data.parent.stat().st_gid)
+    os.setuid(data.parent.stat().st_uid)
+    with tempfile.TemporaryDirectory(prefix=".incoming-", dir=data.parent) as work:
+        if subprocess.run(["tar", "--extract", "--gzip"], cwd=work, check=False).returncode:
+            raise AgentError(f"the data of {name} could not be unpacked")
+        run("sync", "--file-system", work)
+        for entry in sorted(Path(work).iterdir(), key=lambda each: each.name == data.name):
+            entry.rename(data.parent / entry.name)
+    run("sync", data.parent)

@@ -1,0 +1,102 @@
+"""Applies a host's archive from a bundle to /etc/kessai."""
+
+from __future__ import annotations
+
+import io
+import shutil
+import tarfile
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Final
+
+from deploy.hosts.agent.system import CONFIG, MANIFEST, USER, AgentError, Manifest, run, systemctl
+
+_UNITS: Final = Path("/etc/systemd/system")
+_DROP_IN: Final = "50-kessai-bundle.conf"
+_LOCAL_FILE: Final = "environment"
+"""The one file in a process's directory that belongs to the host's administrator."""
+
+_PRIVILEGED_PORTS: Final = """\
+[Service]
+PrivateUsers=no
+CapabilityBoundingSet=CAP_NET_BIND_SERVICE
+AmbientCapabilities=CAP_NET_BIND_SERVICE
+"""
+
+
+def read_archive(archive: bytes) -> tuple[Manifest, dict[Path, bytes]]:
+    """The manifest, and the files by their path on the host. Raises `AgentError`."""
+    files = {}
+    try:
+        with tarfile.open(fileobj=io.BytesIO(archive), mode="r:") as tar:
+            for member in tar:
+                path = CONFIG / member.name
+                content = tar.extractfile(member) if member.isfile() else None
+                if content is None or ".." in path.parts or not path.is_relative_to(CONFIG):
+                    raise AgentError(f"the archive has an unexpected entry: {member.name!r}")
+                files[path] = content.read()
+    except tarfile.TarError as problem:
+        raise AgentError(f"the archive is damaged: {problem}") from problem
+    if CONFIG / MANIFEST not in files:  # it is the last entry
+        raise AgentError(f"the archive is incomplete: it has no {MANIFEST}")
+    return Manifest.decode(files[CONFIG / MANIFEST]), files
+
+
+def configure(cluster: str, archive: bytes) -> list[str]:
+    """Installs the files, and returns the paths that changed. Starts nothing.
+
+    A process that the host no longer runs is stopped and loses its keys, but keeps its data.
+    """
+    manifest, files = read_archive(archive)
+    if manifest.cluster != cluster:
+        raise AgentError(f"the archive is for cluster {manifest.cluster}, not {cluster}")
+    if (CONFIG / MANIFEST).exists():
+        _retire(Manifest.installed(cluster), manifest)
+    files = dict(_drop_ins(manifest)) | files
+    changed = [path for path, content in files.items() if write_file(path, content)]
+    changed += _remove_stale(manifest, files)
+    if any(path.is_relative_to(_UNITS) for path in changed):
+        run("systemctl", "daemon-reload")
+    return list(map(str, changed))
+
+
+def write_file(path: Path, content: bytes) -> bool:
+    """Replaces a file atomically, unless it is up to date. Returns whether it changed."""
+    if path.exists() and path.read_bytes() == content:
+        return False
+    path.parent.mkdir(parents=True, exist_ok=True)
+    part = path.with_name(f".{path.name}.part")
+    part.touch(0o640 if path.is_relative_to(CONFIG) else 0o644)
+    shutil.chown(part, group=USER)
+    part.write_bytes(content)
+    run("sync", part)
+    part.replace(path)
+    return True
+
+
+def _retire(before: Manifest, after: Manifest) -> None:
+    gone = [name for name, kind in before.kinds.items() if after.kinds.get(name) != kind]
+    systemctl("disable --now --no-reload", map(before.unit, gone))
+    for name in gone:
+        shutil.rmtree(CONFIG / name, ignore_errors=True)
+        (_UNITS / f"{before.unit(name)}.d" / _DROP_IN).unlink(missing_ok=True)
+
+
+def _drop_ins(manifest: Manifest) -> Iterator[tuple[Path, bytes]]:
+    """Orders etcd before its clients, so that a leader can still hand over at shutdown."""
+    etcd = " ".join(manifest.unit(name) for name, kind in manifest.kinds.items() if kind == "etcd")
+    for name, kind in manifest.kinds.items():
+        text = "# Generated from the Kessai bundle. Put your own settings in another file.\n"
+        if etcd and kind != "etcd":
+            text += f"[Unit]\nAfter={etcd}\n"
+        if any(port < 1024 for port in manifest.ports.get(name, ())):
+            text += _PRIVILEGED_PORTS
+        yield _UNITS / f"{manifest.unit(name)}.d" / _DROP_IN, text.encode()
+
+
+def _remove_stale(manifest: Manifest, files: Mapping[Path, bytes]) -> Iterator[Path]:
+    for name in manifest.kinds:
+        for path in sorted((CONFIG / name).rglob("*")):
+            if path.is_file() and path not in files and path != CONFIG / name / _LOCAL_FILE:
+                path.unlink()
+                yield path

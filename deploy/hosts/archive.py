@@ -1,0 +1,136 @@
+"""Generates a host's archive: the settings and keys of its own processes, and no others."""
+
+from __future__ import annotations
+
+import dataclasses
+import io
+import json
+import shlex
+import tarfile
+from collections.abc import Generator, Iterator
+from pathlib import Path
+
+import tomlkit
+from msgspec.structs import replace
+
+from coordinator.addresses import split_address
+from coordinator.settings import dump
+from coordinator.tls import CERTIFICATE, Role
+from deploy.clusters import ClusterError
+from deploy.hosts.agent.system import BIN, CONFIG, DATA, MANIFEST, Manifest
+from deploy.local import etcd
+from deploy.tls.certificates import SERVER_ROLES
+from deploy.topology import EtcdMember, Host, HostService, Node, Topology
+
+Files = Iterator[tuple[str, bytes]]
+
+
+def kind_of(topology: Topology, name: str) -> str:
+    """The unit template that runs a program or service."""
+    groups = {"node": topology.nodes, "etcd": topology.etcd, "coordinator": topology.coordinators}
+    kinds = (kind for kind, group in groups.items() if any(each.name == name for each in group))
+    return next(kinds, "service")
+
+
+def ports_of(server: Node | EtcdMember) -> list[int]:
+    """The TCP ports on which a server listens."""
+    return [split_address(address)[1] for _, address in server.addresses()]
+
+
+def topology_toml(topology: Topology) -> bytes:
+    """A topology file that loads as `topology`."""
+    tables = json.loads(
+        dump(topology),
+        object_hook=lambda table: {key: each for key, each in table.items() if each is not None},
+    )
+    return tomlkit.dumps(tables).encode()
+
+
+def host_archive(topology: Topology, host: Host) -> bytes:
+    """A reproducible tar archive of the host's /etc/kessai. Raises `ClusterError`."""
+    try:
+        files = list(_host_files(topology, host))
+    except OSError as problem:
+        raise ClusterError(
+            f"{host.name} needs {problem.filename}, which cannot be read: {problem.strerror}"
+        ) from problem
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as tar:
+        for name, content in files:
+            if name in tar.getnames():
+                raise ClusterError(f"{host.name} would receive two files named {name}")
+            entry = tarfile.TarInfo(name)
+            entry.size, entry.mode = len(content), 0o640
+            tar.addfile(entry, io.BytesIO(content))
+    return buffer.getvalue()
+
+
+def _host_files(topology: Topology, host: Host) -> Files:
+    processes = {name: _program_files(topology, name) for name in host.programs}
+    processes |= {each.name: _service_files(topology, each) for each in host.services}
+    for name, files in processes.items():
+        yield from ((f"{name}/{path}", content) for path, content in files)
+    servers: tuple[Node | EtcdMember, ...] = (*topology.nodes, *topology.etcd)
+    manifest = Manifest(
+        topology.cluster,
+        host.name,
+        kinds={name: kind_of(topology, name) for name in host.processes},
+        ports={each.name: ports_of(each) for each in servers},
+    )
+    yield MANIFEST, json.dumps(dataclasses.asdict(manifest), indent=2).encode()
+
+
+def _program_files(topology: Topology, name: str) -> Files:
+    yield from _certificate_files(topology, name)
+    installed = yield from _relocate(topology, name)
+    match kind_of(topology, name):
+        case "node":
+            yield "settings.json", dump(installed.settings(name, DATA / name))
+        case "coordinator":
+            yield "settings.json", dump(installed.coordinator_settings(name))
+        case "etcd":
+            yield "etcd.env", "".join(_etcd_variables(installed, name)).encode()
+
+
+def _relocate(topology: Topology, name: str) -> Generator[tuple[str, bytes], None, Topology]:
+    """Yields the credentials of an external etcd, and returns the topology as `name` sees it."""
+    if external := topology.external_etcd:
+        for key, path in external.files().items():
+            yield f"etcd/{key}", Path(path).read_bytes()
+        paths = {key: str(CONFIG / name / "etcd" / key) for key in external.files()}
+        topology = replace(topology, external_etcd=replace(external, **paths))
+    return replace(topology, tls=str(CONFIG / name / "certificates"))
+
+
+def _etcd_variables(topology: Topology, name: str) -> Iterator[str]:
+    member = next(each for each in topology.etcd if each.name == name)
+    for option in etcd.command(BIN / "etcd", topology, member, DATA / name)[1:]:
+        key, _, value = option.removeprefix("--").partition("=")
+        yield f"ETCD_{key.upper().replace('-', '_')}={value}\n"
+
+
+def _service_files(topology: Topology, service: HostService) -> Files:
+    for holder in dict.fromkeys(service.certificates):
+        if holder.partition("/")[0] not in set(Role) - SERVER_ROLES:
+            roles = ", ".join(sorted(set(Role) - SERVER_ROLES))
+            raise ClusterError(f"certificates of {service.name}: {holder} is not one of {roles}")
+        yield from _certificate_files(topology, holder)
+    hosts = tuple(replace(host, services=()) for host in topology.hosts)
+    installed = yield from _relocate(replace(topology, hosts=hosts, ssh_config=""), service.name)
+    yield "topology.toml", topology_toml(installed)
+    yield ".command", f"exec /usr/bin/kessai {shlex.join(service.command)}\n".encode()
+    sources = list(map(Path, service.files))
+    yield ".environment", b"\n".join(each.read_bytes() for each in sources if each.match("*.env"))
+    for source in sources:
+        for file in sorted(source.rglob("*")) if source.is_dir() else [source]:
+            if not file.is_dir():
+                yield str(file.relative_to(source.parent)), file.read_bytes()
+
+
+def _certificate_files(topology: Topology, holder: str) -> Files:
+    folder = Path(topology.certificate(holder))
+    if not (folder / CERTIFICATE).exists():
+        raise ClusterError(f"{folder} has no certificate: issue it with `kessai certificates`")
+    for file in sorted(folder.iterdir()):
+        if file.is_file():  # subdirectories belong to other holders of the role
+            yield f"certificates/{holder}/{file.name}", file.read_bytes()

@@ -1,0 +1,117 @@
+"""Writes a bundle: everything needed to install a cluster on hosts without internet access.
+
+bundle.json                 format number, cluster and package version
+kessai.deb                  the same for every host; has no secrets
+hosts/NAME.tar              a host's settings and private keys
+inventory.json, *.yml       for Ansible
+topology.toml               for the health checks of upgrade.yml
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, Literal
+
+import msgspec
+
+from coordinator.settings import SettingsError, dump, read
+from deploy.clusters import ClusterError
+from deploy.hosts import package
+from deploy.hosts.archive import host_archive, topology_toml
+from deploy.state import PROJECT
+from deploy.tls.certificates import add_new_servers
+from deploy.tls.checks import require_usable
+from deploy.topology import Topology
+
+_INDEX: Final = "bundle.json"
+_PACKAGE: Final = "kessai.deb"
+
+
+class Bundle(msgspec.Struct, frozen=True):
+    """The contents of bundle.json. `log_format` is the newest that the packaged nodes read."""
+
+    cluster: str
+    version: str
+    log_format: int
+    format: Literal[1] = 1
+
+
+def read_bundle(folder: Path, cluster: str) -> Bundle:
+    """Raises `ClusterError` unless `folder` is a bundle for `cluster`."""
+    try:
+        found = read(folder / _INDEX, Bundle)
+    except SettingsError as problem:
+        raise ClusterError(f"{folder} is not a bundle: {problem}") from problem
+    if found.cluster != cluster:
+        raise ClusterError(f"{folder} is a bundle for {found.cluster}, not for {cluster}")
+    return found
+
+
+def host_archives(topology: Topology) -> dict[str, bytes]:
+    """The archive of each host, after issuing certificates to new servers.
+
+    Raises `ClusterError` or `CertificateError`.
+    """
+    if not topology.hosts:
+        raise ClusterError(f"{topology.cluster} has no [[hosts]]: see docs/install.md")
+    if topology.patroni:
+        raise ClusterError("Kessai does not install PostgreSQL on hosts: set `postgres.dsn`")
+    if not Path(topology.tls).exists():
+        raise ClusterError(f"{topology.tls} does not exist: run `kessai certificates create` first")
+    require_usable(Path(topology.tls), topology)
+    add_new_servers(Path(topology.tls), topology)
+    return {host.name: host_archive(topology, host) for host in topology.hosts}
+
+
+def write_bundle(
+    topology: Topology,
+    folder: Path,
+    python: str,
+    say: Callable[[str], None],
+    servers_from: Path | None = None,
+) -> Bundle:
+    """Creates or updates the bundle in `folder`. Raises `ClusterError` or `CertificateError`."""
+    files = {f"hosts/{name}.tar": content for name, content in host_archives(topology).items()}
+    files |= {each.name: each.read_bytes() for each in Path(__file__).parent.glob("*.yml")}
+    files["topology.toml"] = topology_toml(topology)
+    try:
+        if any(each.name != _PACKAGE for each in folder.glob("*")):
+            read_bundle(folder, topology.cluster)  # never overwrite other files
+        folder.mkdir(parents=True, exist_ok=True)
+        built = package.build(folder / _PACKAGE, python, say, servers_from)
+        bundle = Bundle(topology.cluster, built.version, built.log_format)
+        (folder / _INDEX).write_bytes(dump(bundle))
+        files["inventory.json"] = json.dumps(_inventory(topology, bundle), indent=2).encode()
+        for stale in folder.glob("hosts/*.tar"):
+            stale.unlink()
+        for name, content in files.items():
+            (folder / name).parent.mkdir(mode=0o700, exist_ok=True)
+            (folder / name).touch(0o600)
+            (folder / name).write_bytes(content)
+    except OSError as problem:
+        raise ClusterError(f"cannot write the bundle {folder}: {problem}") from problem
+    return bundle
+
+
+def _inventory(topology: Topology, bundle: Bundle) -> dict[str, object]:
+    hosts = {}
+    for host in topology.hosts:
+        user, _, address = host.ssh.rpartition("@")
+        hosts[host.name] = {"ansible_host": address} | ({"ansible_user": user} if user else {})
+    variables = {
+        "ansible_pipelining": True,
+        # The default adds compression, which only slows the transfer of the package.
+        "ansible_ssh_args": "-o ControlMaster=auto -o ControlPersist=60s",
+        "ansible_python_interpreter": "auto_silent",
+        "kessai_cluster": bundle.cluster,
+        "kessai_version": bundle.version,
+        "kessai_command": [sys.executable, str(PROJECT / "kessai.py")],
+        "kessai_topology": "{{ inventory_dir }}/topology.toml",
+    }
+    if topology.ssh_config:
+        variables["ansible_ssh_common_args"] = shlex.join(["-F", topology.ssh_config])
+    return {"all": {"hosts": hosts, "vars": variables}}

@@ -1,0 +1,427 @@
+"""Controls a cluster that is installed on the hosts of its topology."""
+
+from __future__ import annotations
+
+import math
+import socket
+import tarfile
+import tempfile
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import IO, Any, ClassVar, Final
+
+import msgspec
+
+from coordinator.addresses import split_address
+from coordinator.bootstrap import InitialiseError
+from coordinator.configuration import majority
+from deploy.clusters import ClusterError, cluster_status, etcd_health
+from deploy.clusters.interface import Ability, Cut, Impairment, Loss
+from deploy.clusters.live import LiveCluster
+from deploy.clusters.node_client import leader_of
+from deploy.hosts.agent.fault import NETWORK
+from deploy.hosts.agent.firewall import DropRule
+from deploy.hosts.agent.system import BIN, unit_name
+from deploy.hosts.archive import host_archive, kind_of
+from deploy.hosts.bundle import host_archives
+from deploy.hosts.network import by_host, drop_rules
+from deploy.hosts.ssh import HostUnreachable, Ssh, on_each
+from deploy.local import etcd
+from deploy.local.processes import first_configuration
+from deploy.operations import etcd_auth
+from deploy.operations.alarms import fresh
+from deploy.operations.database_schema import initialise_schema
+from deploy.topology import EtcdMember, Host, Node, Topology
+
+_POLL_INTERVAL_S: Final = 0.1
+_CRASH_CHECK_INTERVAL_S: Final = 3.0
+_RECONNECT_AFTER_S: Final = 60.0
+_CLOCK_SAMPLES: Final = 3
+
+
+class SshCluster(LiveCluster):
+    """A cluster under systemd, reached over SSH. `root` is its local state directory.
+
+    The cluster outlives this object: leaving the `with` block only repairs the faults that it
+    injected. The hosts also repair each fault themselves after `repair_after_s`.
+    """
+
+    ABLE: ClassVar = frozenset(
+        {Ability.KILL, Ability.PAUSE, Ability.CUT, Ability.LOSS, Ability.NEW_DISK, Ability.BECOME}
+    )
+
+    def __init__(
+        self,
+        topology: Topology,
+        root: Path,
+        *,
+        repair_after_s: float = 120.0,
+        say: Callable[[str], None] = lambda line: None,
+    ) -> None:
+        self.topology, self.root, self.abilities = topology, root, self.ABLE
+        self.repair_after_s = repair_after_s
+        self._say = say
+        self._ssh = Ssh(topology.ssh_config)
+        self._drilling = False
+        self._unreachable: dict[str, tuple[float, str]] = {}  # by host: when, and why
+        self._faulted: set[Host] = set()
+        self._addresses: dict[Host, list[str]] = {}
+        self._counters: dict[Impairment, int] = {}
+        self._rules: dict[Host, list[DropRule]] = {}
+        self._journals: dict[str, tuple[bytes, str]] = {}  # by process: text, and next cursor
+
+    def __exit__(self, *problem: object) -> None:
+        self.take_away()
+
+    def take_away(self) -> None:
+        try:
+            self._repair(self._faulted)
+        finally:
+            self._close_poll()
+            self._ssh.close()
+
+    def connect(self) -> None:
+        """Opens all connections. Raises `ClusterError` unless every host has the package."""
+        check = [str(BIN / "fault"), "--help"]
+        on_each(self.topology.hosts, lambda host: self._ssh.run(host, check))
+
+    # Starting and stopping ----------------------------------------------------------------------
+
+    def start(self, names: Sequence[str] = (), *, wait_s: float = 60.0) -> None:
+        """Also enables the processes at boot. With names, `wait_s=0` does not wait."""
+        if names:
+            self._start(self._resolve(names), wait_s)
+            return
+        with self._reachable() as of_kind:
+            alarm = self._start_etcd(of_kind("etcd"), wait_s)
+            if not alarm:
+                etcd_auth.add_users(self.topology)
+            if self.topology.postgres:
+                initialise_schema(self.topology)
+            self._start(of_kind("node"), wait_s)
+            if alarm:
+                raise ClusterError(etcd_health.describe_alarm(alarm))
+            self._initialise()
+            self._await("a leader", of_kind("node"), wait_s, lambda: leader_of(self.statuses()))
+            # Last, or the coordinators would see a failed site.
+            self._start([*of_kind("coordinator"), *of_kind("service")], wait_s)
+            self._await_reports(of_kind("coordinator"), wait_s)
+            self._raise_if_crashed([*of_kind("etcd"), *of_kind("service")])
+
+    def stop(self, names: Sequence[str] = (), *, grace_s: float = 10.0) -> None:
+        """They stay stopped after a reboot. The unit's `TimeoutStopSec` replaces `grace_s`."""
+        if names and self._drilling:
+            self._inject("stop", names)
+        elif names:
+            self._for_names("admin", ["stop"], names)
+        else:
+            with self._reachable() as of_kind:
+                self._for_names("admin", ["stop"], [*of_kind("service"), *of_kind("coordinator")])
+                self._for_names("admin", ["stop"], of_kind("node"))
+                for name in of_kind("etcd"):  # a stopping leader waits to transfer its leadership
+                    self.stop([name])
+
+    def become(self, topology: Topology) -> None:
+        """Sends every host its settings and keys. New hosts must have the package already.
+
+        A host that is leaving the cluster may be unreachable.
+        """
+        # A stored plan has the paths of the operator who made it.
+        local = {"tls": self.topology.tls, "ssh_config": self.topology.ssh_config}
+        topology = msgspec.structs.replace(topology, **local)
+        archives = host_archives(topology)
+        etcd_auth.add_users(topology)
+        staying = {host.ssh for host in topology.hosts}
+
+        def retire(host: Host) -> None:
+            empty = host_archive(topology, Host(host.name, host.ssh))
+            try:
+                self._call(host, "admin", "configure", stdin=empty)
+            except HostUnreachable as problem:
+                self._say(f"warning: {problem}; purge its kessai package before reconnecting it")
+
+        on_each(
+            topology.hosts, lambda h: self._call(h, "admin", "configure", stdin=archives[h.name])
+        )
+        on_each((host for host in self.topology.hosts if host.ssh not in staying), retire)
+        self.topology, self._addresses = topology, {}
+        self._close_poll()
+
+    def _start(self, names: Sequence[str], wait_s: float) -> None:
+        if self._drilling:
+            self._for_names("fault", ["repair"], names)
+        else:
+            joining = [
+                each.name
+                for each in self.topology.etcd
+                if each.name in names
+                and self.has_empty_disk(each.name)
+                and etcd.awaits_join(self.topology, each)
+            ]
+            self._for_names("admin", ["join"], joining)
+            self._for_names("admin", ["start"], [name for name in names if name not in joining])
+        nodes = {node.name: node.peers for node in self.topology.nodes if node.name in names}
+        for name, address in nodes.items() if wait_s else ():
+            responds = partial(self._responds, name)
+            self._await(f"{name} to respond at {address}", [name], wait_s, responds)
+
+    def _initialise(self) -> None:
+        # Authentication comes first, so that an interrupted first start cannot leave it off.
+        if cluster_status.read(self.topology).configuration is None:
+            etcd_auth.enable(self.topology)
+        if not self.topology.postgres:
+            first_configuration(self.topology)
+
+    def _responds(self, node: str) -> bool:
+        return self._poll_statuses(2.0, [node])[node] is not None
+
+    def _start_etcd(self, names: Sequence[str], wait_s: float) -> str:
+        """Waits for a quorum, and returns its alarm if it has one."""
+        if not self.topology.etcd:
+            return ""
+        quorum, tls = majority(len(self.topology.etcd)), self.topology.credentials()
+        checks: list[etcd_health.Health] = []
+
+        def has_quorum() -> bool:
+            checks[:] = [etcd_health.health(each.client, tls) for each in self.topology.etcd]
+            return sum(check.ok or bool(check.alarm) for check in checks) >= quorum
+
+        # A replacement can only join a running cluster, so it comes second.
+        with_data = [name for name in names if not self.has_empty_disk(name)]
+        first = with_data if len(with_data) >= quorum else names
+        self._for_names("admin", ["start"], first)
+        self._await(
+            f"etcd at {', '.join(self.topology.etcd_endpoints)}", (), wait_s, has_quorum, first
+        )
+        self._start([name for name in names if name not in first], wait_s)
+        return max(check.alarm for check in checks)
+
+    def _await_reports(self, names: Sequence[str], wait_s: float) -> None:
+        def reported() -> bool:
+            return {report.source for report in fresh(self.view())}.issuperset(names)
+
+        self._await(f"reports from {', '.join(names)}", names, wait_s, reported)
+
+    def _await(
+        self,
+        what: str,
+        needed: Sequence[str],
+        wait_s: float,
+        condition: Callable[[], object],
+        involved: Sequence[str] = (),
+    ) -> None:
+        """Fails early if a `needed` process crashes. An `involved` one may explain a timeout."""
+        deadline = time.monotonic() + wait_s
+        while not self.wait(condition, min(wait_s, _CRASH_CHECK_INTERVAL_S), _POLL_INTERVAL_S):
+            self._raise_if_crashed(needed)
+            if time.monotonic() >= deadline:
+                self._raise_if_crashed(involved)
+                raise ClusterError(
+                    f"timed out after {wait_s:.0f} s waiting for {what}: see `kessai logs NAME`, "
+                    "and check host names, clocks and the ports in docs/install.md"
+                )
+
+    def _raise_if_crashed(self, names: Sequence[str]) -> None:
+        for name, state in self._states(by_host(self.topology, names)).items():
+            if name in names and state == "crashed":
+                tail = b"\n".join(self.read_log(name).splitlines()[-5:]).decode(errors="replace")
+                host = self._host(name).name
+                raise ClusterError(f"{name} exited on {host}; the end of its log:\n{tail}")
+
+    @contextmanager
+    def _reachable(self) -> Iterator[Callable[[str], list[str]]]:
+        """Yields the processes on reachable hosts, by kind. Raises for the others afterwards."""
+        names = self._states(self.topology.hosts)
+        lost = [why for _, why in self._unreachable.values()]
+        try:
+            yield lambda kind: [name for name in names if kind_of(self.topology, name) == kind]
+        except (ClusterError, InitialiseError) as problem:
+            raise ClusterError("\n".join([*lost, str(problem)])) from problem
+        if lost:
+            raise ClusterError("\n".join([*lost, "The command succeeded on the other hosts."]))
+
+    # Status -------------------------------------------------------------------------------------
+
+    def running(self) -> tuple[str, ...]:
+        """Outside a drill, the processes of an unreachable host count as not running."""
+        states = self._states(self.topology.hosts)
+        return tuple(name for name, state in states.items() if state in ("running", "paused"))
+
+    def is_paused(self, name: str) -> bool:
+        return self._states([self._host(name)]).get(name) == "paused"
+
+    def read_log(self, name: str, from_byte: int = 0) -> bytes:
+        """Offsets count from the first journal line that this object fetched."""
+        text, cursor = self._journals.get(name, (b"", ""))
+        more = self._call(self._host(name), self._observer, "journal", name, cursor)
+        text += more["text"].encode()
+        self._journals[name] = text, more["cursor"]
+        return text[from_byte:]
+
+    def log_command(self, name: str, lines: int, *, follow: bool) -> list[str]:
+        """A local command that prints the end of a process's journal."""
+        host, unit = self._host(name), unit_name(kind_of(self.topology, name), name)
+        self._call(host, "admin", "status")  # fails with a better message than the command would
+        words = ["journalctl", "--quiet", "--output=cat", f"--lines={lines}", f"--unit={unit}"]
+        return self._ssh.command(host, words + ["--follow"] * follow, root=True)
+
+    def clock_offsets_ms(self) -> dict[str, int]:
+        """By program, its host's wall clock minus ours, to within one SSH round trip."""
+
+        def measure(host: Host) -> int:
+            lowest, highest = -math.inf, math.inf
+            for _ in range(_CLOCK_SAMPLES):
+                sent = time.time()
+                theirs = float(self._ssh.run(host, ["date", "+%s.%N"]).split()[-1])
+                lowest, highest = max(lowest, theirs - time.time()), min(highest, theirs - sent)
+            # The possible offset nearest to zero: NTP is more accurate than this measurement.
+            return round(1000 * max(lowest, min(0.0, highest)))
+
+        offsets = on_each(self.topology.hosts, measure)
+        return {name: offset for host, offset in offsets.items() for name in host.programs}
+
+    def _states(self, hosts: Iterable[Host]) -> dict[str, str]:
+        def fetch(host: Host) -> dict[str, str]:
+            try:
+                found = self._call(host, self._observer, "status")
+            except HostUnreachable:
+                if self._drilling:
+                    raise
+                return {}
+            return {name: found.get(name, "stopped") for name in host.processes}
+
+        results = on_each(hosts, fetch)
+        if all(host.ssh in self._unreachable for host in self.topology.hosts):
+            raise HostUnreachable("\n".join(sorted(why for _, why in self._unreachable.values())))
+        return {name: state for each in results.values() for name, state in each.items()}
+
+    # Data ---------------------------------------------------------------------------------------
+
+    def has_empty_disk(self, node: str) -> bool:
+        return not self._call(self._host(node), "admin", "has-data", node)
+
+    def replace_disk(self, node: str) -> None:
+        """Also accepts an etcd member. The archive stays in /var/lib/kessai/NAME."""
+        self._call(self._host(node), "admin", "new-disk", node)
+
+    def put_data(self, node: str, folder: Path) -> None:
+        """Copies a local data directory to a stopped node that has no data."""
+        self.root.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryFile(dir=self.root) as archive:
+            with tarfile.open(fileobj=archive, mode="w:gz", compresslevel=1) as tar:
+                tar.add(folder, ".")
+            archive.seek(0)
+            self._call(self._host(node), "admin", "put-data", node, stdin=archive)
+
+    # Fault injection ----------------------------------------------------------------------------
+
+    def require_drills_allowed(self) -> None:
+        """Raises `ClusterError` naming each host that is unreachable or forbids drills.
+
+        From then on, only the `fault` program needs sudo, and a stop repairs itself too.
+        """
+        self._drilling = True
+        self._states(self.topology.hosts)
+
+    def kill(self, names: Iterable[str]) -> None:
+        self._inject("kill", list(names))
+
+    def pause(self, names: Iterable[str]) -> None:
+        self._inject("pause", list(names))
+
+    def resume(self, names: Iterable[str]) -> None:
+        self._for_names("fault", ["repair"], list(names))
+
+    def set_network(self, wrong: Collection[Impairment]) -> None:
+        rules: dict[Host, list[DropRule]] = {}
+        for each in wrong:
+            if not isinstance(each, Cut | Loss):
+                self._lacks(each.needs)
+            self._addresses = self._addresses or on_each(self.topology.hosts, self._ip_addresses)
+            counter = self._counters.setdefault(each, len(self._counters))
+            for host, rule in drop_rules(self.topology, self._addresses, each, counter):
+                rules.setdefault(host, []).append(rule)
+
+        def apply(host: Host) -> None:
+            self._rules[host] = []  # unknown, so that a failed call is repeated or repaired
+            if host in rules:
+                request = msgspec.json.encode(rules[host])
+                self._call(host, "fault", "network", self._lifetime, stdin=request)
+                self._rules[host] = rules[host]
+            else:
+                self._call(host, "fault", "repair", NETWORK)
+                del self._rules[host]
+
+        self._faulted.update(rules)
+        on_each((h for h in self.topology.hosts if rules.get(h) != self._rules.get(h)), apply)
+
+    def impairment_hit(self, impairment: Impairment) -> bool:
+        counter = self._counters.get(impairment)
+        return any(
+            counter in self._call(host, "fault", "dropped")
+            for host, rules in self._rules.items()
+            if any(rule.counter == counter for rule in rules)
+        )
+
+    def repair(self) -> dict[str, list[str]]:
+        """Ends all faults, whoever injected them. Returns them by host."""
+        return self._repair(self.topology.hosts)
+
+    def _repair(self, hosts: Iterable[Host]) -> dict[str, list[str]]:
+        repaired = on_each(hosts, lambda host: self._call(host, "fault", "repair"))
+        self._faulted, self._rules = set(), {}
+        return {host.name: list(map(str.lower, each)) for host, each in repaired.items() if each}
+
+    def _inject(self, action: str, names: Sequence[str]) -> None:
+        self._faulted.update(by_host(self.topology, names))
+        if not any(self._for_names("fault", [action, self._lifetime], names)) and action != "stop":
+            raise ClusterError(f"not running: {', '.join(names)}")
+
+    def _ip_addresses(self, host: Host) -> list[str]:
+        """Those of its interfaces, and the advertised ones, which differ behind NAT."""
+        found = set(self._ssh.run(host, ["hostname", "-I"]).decode().splitlines()[-1].split())
+        servers: tuple[Node | EtcdMember, ...] = (*self.topology.nodes, *self.topology.etcd)
+        for server in (each for each in servers if each.name in host.programs):
+            with suppress(OSError):
+                resolved = socket.getaddrinfo(*split_address(server.peers))
+                found.update(str(each[4][0]) for each in resolved)
+        return sorted(found)
+
+    # Calling the programs in deploy/hosts/agent -------------------------------------------------
+
+    @property
+    def _lifetime(self) -> str:
+        return str(math.ceil(self.repair_after_s))
+
+    @property
+    def _observer(self) -> str:
+        return "fault" if self._drilling else "admin"
+
+    def _host(self, name: str) -> Host:
+        return self.topology.host_of(self._resolve([name])[0])
+
+    def _for_names(self, program: str, words: Sequence[str], names: Sequence[str]) -> list[Any]:
+        """Calls `program` on the hosts of `names` in parallel, each with its own names."""
+        grouped = by_host(self.topology, names)
+        results = on_each(grouped, lambda host: self._call(host, program, *words, *grouped[host]))
+        return list(results.values())
+
+    def _call(self, host: Host, program: str, *words: str, stdin: bytes | IO[bytes] = b"") -> Any:
+        failed_at, why = self._unreachable.get(host.ssh, (-math.inf, ""))
+        # A dead host would cost every call a connection timeout. Repairs are always attempted.
+        if program == "admin" and time.monotonic() < failed_at + _RECONNECT_AFTER_S:
+            raise HostUnreachable(why)
+        command = [str(BIN / program), self.topology.cluster, *words]
+        try:
+            output = self._ssh.run(host, command, stdin, root=True)
+        except HostUnreachable as problem:
+            self._unreachable[host.ssh] = time.monotonic(), str(problem)
+            raise
+        self._unreachable.pop(host.ssh, None)
+        try:  # the user's shell may have printed a greeting first
+            return msgspec.json.decode(output.strip().rpartition(b"\n")[2])
+        except msgspec.DecodeError:
+            raise ClusterError(f"{host.name}: unexpected response {output[-200:]!r}") from None

@@ -1,0 +1,210 @@
+"""Builds the Debian package: Kessai, its libraries, a private etcd and the systemd units."""
+
+from __future__ import annotations
+
+import compileall
+import fcntl
+import hashlib
+import os
+import re
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tempfile
+from collections.abc import Callable, Iterator
+from importlib import import_module, metadata
+from pathlib import Path
+from py_compile import PycInvalidationMode
+from typing import Final, NamedTuple
+
+from deploy.clusters import ClusterError
+from deploy.local import etcd
+from deploy.local.tools import wheels
+from deploy.local.tools.tool import TOOLS
+from deploy.state import PROJECT
+from node.ledger.commands import newest_format
+
+OWN_PYTHON: Final = sysconfig.get_python_version()
+
+_DEBIAN: Final = Path(__file__).with_name("debian")
+_CACHE: Final = TOOLS / "package-libraries"
+_HOME: Final = Path("usr/lib/kessai")
+_PACKAGES: Final = ("coordinator", "deploy", "kessai_client", "kessai_wire", "loadtest", "node")
+_SERVER_PACKAGES: Final = ("coordinator", "node", "proto/kessai_wire")
+_PROGRAMS: Final = {
+    "usr/bin/kessai": "kessai",
+    "usr/lib/kessai/bin/admin": "deploy.hosts.agent.admin",
+    "usr/lib/kessai/bin/fault": "deploy.hosts.agent.fault",
+}
+# -I ignores the caller's environment and directory, which matters under sudo. The variable is for
+# child processes, such as the load generator.
+_LAUNCHER: Final = """\
+#!/usr/lib/kessai/bin/python -I
+import os, sys
+os.environ["PYTHONPATH"] = "/usr/lib/kessai/python"
+sys.path.insert(0, os.environ["PYTHONPATH"])
+from {module} import main
+main()
+"""
+_CONTROL: Final = """\
+Package: kessai
+Version: {version}
+Architecture: {architecture}
+Maintainer: Kessai
+Section: database
+Priority: optional
+Depends: python{python}, systemd (>= 247), libc6 (>= 2.34), libstdc++6, tzdata
+Recommends: nftables, sudo
+Description: high-availability payment settlement cluster
+ Settlement nodes, coordinators, etcd and the kessai command.
+"""
+
+
+class Package(NamedTuple):
+    """A package's version, and the newest log format that its nodes read."""
+
+    version: str
+    log_format: int
+
+
+def build(
+    target: Path, python: str, say: Callable[[str], None], servers_from: Path | None = None
+) -> Package:
+    """Writes the package to `target`, unless that file is current. Raises `ClusterError`.
+
+    `servers_from` is a checkout of another release, whose node and coordinator the units then run.
+    """
+    architecture = _run("dpkg", "--print-architecture")
+    files, log_format = dict(_own_files()), newest_format()
+    if servers_from is not None:
+        log_format = _log_format_of(servers_from)
+        for name in _SERVER_PACKAGES:
+            files.update(_tree(servers_from / name, _HOME / "servers" / Path(name).name))
+    files[_HOME / "bin/etcd"] = etcd.find(say=say)
+    version = f"{metadata.version('kessai')}+py{python}.{_digest(files)}"
+    if _version_of(target) != version:
+        cached = libraries(python, say)
+        say(f"building kessai {version} for {architecture}")
+        with tempfile.TemporaryDirectory(prefix=".", dir=_CACHE) as work:
+            root, built = Path(work, "root"), Path(work, target.name)
+            _stage(root, files, python)
+            # Hard links save copying thousands of files.
+            shutil.copytree(
+                cached, root / _HOME / "python", copy_function=os.link, dirs_exist_ok=True
+            )
+            control = _CONTROL.format(version=version, architecture=architecture, python=python)
+            (root / "DEBIAN/control").write_text(control)
+            _run("chmod", "-R", "u=rwX,go=rX,a-s", root)
+            (root / "etc/sudoers.d/kessai-drill").chmod(0o440)
+            _run("dpkg-deb", "--root-owner-group", "-Zzstd", "-z3", "--build", root, built)
+            Path(shutil.move(built, target.with_suffix(".part"))).replace(target)
+    return Package(version, log_format)
+
+
+def library_names() -> set[str]:
+    """Kessai's dependencies, with every extra that is of use on a host."""
+    return wheels.with_dependencies(
+        re.split(r"[^\w-]", each)[0]
+        for each in metadata.requires("kessai") or ()
+        if not re.search(r"extra == .(dev|hosts).", each)
+    )
+
+
+def libraries(python: str, say: Callable[[str], None]) -> Path:
+    """A cached directory with the libraries. Raises `ClusterError`."""
+    pinned = wheels.requirements(library_names(), python)
+    folder = _CACHE / hashlib.sha256(f"{python} {OWN_PYTHON} {pinned}".encode()).hexdigest()[:12]
+    _CACHE.mkdir(parents=True, exist_ok=True)
+    with (_CACHE / ".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not folder.exists():
+            say(f"downloading the libraries for Python {python}")
+            with tempfile.TemporaryDirectory(prefix=".", dir=_CACHE) as work:
+                staged = Path(work, _HOME, "python")
+                wheels.install(pinned, python, staged, "--no-compile")
+                for unused in [staged / "bin", *staged.rglob("tests")]:
+                    shutil.rmtree(unused, ignore_errors=True)
+                _compile(Path(work), python)
+                staged.rename(folder)
+    return folder
+
+
+def _own_files() -> Iterator[tuple[Path, Path]]:
+    """Yields (path in the package, source file), from a checkout or an installed wheel."""
+    code = _HOME / "python"
+    yield code / "kessai.py", PROJECT / "kessai.py"
+    for name in _PACKAGES:
+        yield from _tree(Path(import_module(name).__path__[0]), code / name)
+    yield from _tree(PROJECT / "docs/operations", code / "deploy/runbooks")
+    for script in ("postinst", "prerm", "postrm"):
+        yield Path("DEBIAN", script), _DEBIAN / script
+    for unit in _DEBIAN.glob("*.service"):
+        installed = f"usr/lib/systemd/system/{unit.name}"
+        yield Path(installed), unit
+        yield Path(f"{installed}.d/10-sandbox.conf"), _DEBIAN / "sandbox.conf"
+    yield Path("usr/lib/sysusers.d/kessai.conf"), _DEBIAN / "sysusers.conf"
+    yield Path("etc/sudoers.d/kessai-drill"), _DEBIAN / "sudoers"
+
+
+def _tree(source: Path, target: Path) -> Iterator[tuple[Path, Path]]:
+    for file in source.rglob("*"):
+        if file.is_file() and file.parent.name != "__pycache__":
+            yield target / file.relative_to(source), file
+
+
+def _stage(root: Path, files: dict[Path, Path], python: str) -> None:
+    release = metadata.version("kessai")
+    contents = {str(path): source.read_bytes() for path, source in files.items()}
+    contents |= {path: _LAUNCHER.format(module=name).encode() for path, name in _PROGRAMS.items()}
+    contents["DEBIAN/conffiles"] = b"/etc/sudoers.d/kessai-drill\n"
+    contents[f"{_HOME}/python/kessai-{release}.dist-info/METADATA"] = (
+        metadata.distribution("kessai").read_text("METADATA") or ""
+    ).encode()
+    for path, content in contents.items():
+        (root / path).parent.mkdir(parents=True, exist_ok=True)
+        (root / path).write_bytes(content)
+        if content.startswith((b"#!", b"\x7fELF")):
+            (root / path).chmod(0o755)
+    (root / _HOME / "bin/python").symlink_to(f"/usr/bin/python{python}")
+    _compile(root, python)
+
+
+def _compile(root: Path, python: str) -> None:
+    """The units cannot write bytecode. For another Python version, postinst compiles it."""
+    if python == OWN_PYTHON:
+        mode = PycInvalidationMode.CHECKED_HASH
+        compileall.compile_dir(root, ddir="/", quiet=2, invalidation_mode=mode)
+
+
+def _digest(files: dict[Path, Path]) -> str:
+    digest = hashlib.sha256()
+    for path, source in sorted(files.items()):
+        digest.update(bytes(path) + hashlib.sha256(source.read_bytes()).digest())
+    return digest.hexdigest()[:12]
+
+
+def _version_of(package: Path) -> str:
+    try:
+        return _run("dpkg-deb", "--field", package, "Version")
+    except ClusterError:
+        return ""
+
+
+def _log_format_of(checkout: Path) -> int:
+    if not (checkout / "proto/kessai_wire/control_pb2.py").exists():
+        raise ClusterError(
+            f"{checkout} is not an installed checkout of release a6be0eb or later: "
+            "run `./kessai --help` in it once"
+        )
+    script = "from node.ledger.commands import newest_format; print(newest_format())"
+    return int(_run(sys.executable, "-EBc", script, cwd=checkout))
+
+
+def _run(*command: str | Path, cwd: Path | None = None) -> str:
+    if not shutil.which(command[0]):
+        raise ClusterError(f"building the package needs {command[0]}, which is not installed")
+    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise ClusterError(f"{command[0]} failed: {done.stderr.strip()}")
+    return done.stdout.strip()

@@ -1,0 +1,124 @@
+"""Runs commands on hosts with the OpenSSH client, over one shared connection per host."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import subprocess
+import tempfile
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import IO, Final, TypeVar
+
+from deploy.clusters import ClusterError
+from deploy.topology import Host
+
+T = TypeVar("T")
+
+TIMEOUT_S: Final = 120.0
+_SSH_FAILED: Final = 255
+_OPTIONS: Final = (
+    *("-T", "-oBatchMode=yes", "-oLogLevel=ERROR", "-oConnectTimeout=15"),
+    *("-oServerAliveInterval=5", "-oServerAliveCountMax=4"),
+)
+_ADVICE: Final = {
+    "Permission denied (": "the host rejected your SSH key; check the user name and `ssh-add -l`",
+    "HAS CHANGED": "its host key differs from the one in known_hosts",
+    "Host key verification failed": "its host key is unknown; connect once with ssh to verify it",
+    "a password is required": "this user needs sudo without a password",
+    "/usr/lib/kessai/bin/": "is Kessai installed there? See docs/install.md",
+}
+
+
+class HostUnreachable(ClusterError):
+    """No SSH session could be established, or it broke."""
+
+
+class Ssh:
+    """A pool of connections. `config` replaces the user's OpenSSH configuration file, if set."""
+
+    def __init__(self, config: str = "") -> None:
+        self._client = ["ssh", *(["-F", config] if config else []), *_OPTIONS]
+        # Not under TMPDIR, because a socket's path is limited to 108 bytes.
+        self._sockets = Path(tempfile.mkdtemp(prefix="kessai-ssh-", dir="/tmp"))
+        weakref.finalize(self, _dispose, self._sockets)
+
+    def command(self, host: Host, words: Sequence[str], *, root: bool = False) -> list[str]:
+        """The local command line that runs `words` on `host`."""
+        if not shutil.which("ssh"):
+            raise ClusterError("a topology with hosts needs ssh: install openssh-client")
+        if root:
+            as_root = '[ "$(id -u)" = 0 ] || set -- sudo -n "$@"; exec "$@"'
+            words = ["sh", "-c", as_root, "sh", *words]
+        # The idle limit ends a connection even if this process is killed.
+        shared = ["-oControlMaster=auto", "-oControlPersist=120", "-S", f"{self._sockets}/%C"]
+        return [*self._client, *shared, "--", host.ssh, shlex.join(words)]
+
+    def run(
+        self,
+        host: Host,
+        words: Sequence[str],
+        stdin: bytes | IO[bytes] = b"",
+        *,
+        root: bool = False,
+    ) -> bytes:
+        """A command's output. Raises `ClusterError`, naming the host.
+
+        There is no time limit if `stdin` is a file, which may be large.
+        """
+        data, file = (stdin, None) if isinstance(stdin, bytes) else (None, stdin)
+        try:
+            done = subprocess.run(
+                self.command(host, words, root=root),
+                input=data,
+                stdin=file,
+                capture_output=True,
+                timeout=None if file else TIMEOUT_S,
+                check=False,
+            )
+        except subprocess.TimeoutExpired:
+            raise HostUnreachable(f"{host.name}: no response within {TIMEOUT_S:.0f} s") from None
+        if done.returncode:
+            raise _failure(host, done.returncode, done.stderr.decode(errors="replace").strip())
+        return done.stdout
+
+    def close(self) -> None:
+        """Closes the connections. The next command reopens its own."""
+        _close_all(self._sockets)
+
+
+def on_each(hosts: Iterable[Host], action: Callable[[Host], T]) -> dict[Host, T]:
+    """Runs `action` for all hosts in parallel, then raises one `ClusterError` for all failures."""
+    hosts = list(hosts)
+    with ThreadPoolExecutor(len(hosts) or 1) as pool:
+        futures = {host: pool.submit(action, host) for host in hosts}
+    results, failures = {}, []
+    for host, future in futures.items():
+        try:
+            results[host] = future.result()
+        except ClusterError as problem:
+            failures.append(str(problem))
+    if failures:
+        raise ClusterError("\n".join(failures))
+    return results
+
+
+def _failure(host: Host, status: int, stderr: str) -> ClusterError:
+    reason = stderr.splitlines()[-1].rstrip(".") if stderr else f"exit status {status}"
+    reason += next((f": {advice}" for text, advice in _ADVICE.items() if text in stderr), "")
+    if status == _SSH_FAILED:
+        return HostUnreachable(f"{host.name}: cannot connect to {host.ssh}: {reason}")
+    return ClusterError(f"{host.name}: {reason}")
+
+
+def _close_all(sockets: Path) -> None:
+    for socket in sockets.glob("*"):
+        stop = ["ssh", "-F", "none", "-S", str(socket), "-O", "exit", "localhost"]
+        subprocess.run(stop, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+
+
+def _dispose(sockets: Path) -> None:
+    _close_all(sockets)
+    shutil.rmtree(sockets, ignore_errors=True)

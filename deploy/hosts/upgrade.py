@@ -1,0 +1,34 @@
+"""The checks and the order of a rolling package upgrade or rollback (upgrade.yml)."""
+
+from __future__ import annotations
+
+from deploy.clusters import ClusterError
+from deploy.clusters.cluster_status import ClusterStatus
+from deploy.hosts.bundle import Bundle
+from deploy.operations.rolling_restart import restart_order
+
+
+def check_log_format(status: ClusterStatus, bundle: Bundle) -> None:
+    """Raises `ClusterError` if the bundle's nodes could not read the cluster's log."""
+    formats = [each.log_format for each in status.statuses.values() if each]
+    if status.records and status.records.configuration:
+        formats.append(status.records.configuration.log_format)
+    if max(formats, default=0) > bundle.log_format:
+        raise ClusterError(
+            f"cannot roll back: {bundle.cluster} writes log format {max(formats)}, and the nodes "
+            f"of this bundle read up to format {bundle.log_format}"
+        )
+
+
+def host_order(status: ClusterStatus) -> list[str]:
+    """Hosts without a node, then the standby site, the followers and the leader.
+
+    Raises `ClusterError` unless the cluster can spare each host in turn.
+    """
+    topology = status.topology
+    nodes = restart_order(status, [node.name for node in topology.nodes])
+    with_node = [topology.host_of(name).name for name in nodes]
+    for name in with_node:
+        if with_node.count(name) > 1:
+            raise ClusterError(f"{name} runs several nodes, so upgrading it could stop payments")
+    return [host.name for host in topology.hosts if host.name not in with_node] + with_node
