@@ -22,7 +22,10 @@ MAX_LINES: Final = 500
 # Each library may be imported only by the listed modules and packages.
 IMPORTERS: Final[dict[str, tuple[str, ...]]] = {
     "aetcd": ("coordinator.etcd", "coordinator.etcd_admin"),
-    "apsw": ("node.storage",),
+    "apsw": (
+        "loadtest.load.replay",
+        "node.storage",
+    ),
     "grpc._cython": ("node.api.rpc",),
     "sqlite3": (),
     "locust": ("loadtest",),

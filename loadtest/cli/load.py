@@ -3,84 +3,96 @@
 from __future__ import annotations
 
 import datetime
-import json
 import math
 import os
-import secrets
+import shlex
 import socket
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import asdict, replace
+from contextlib import contextmanager
+from dataclasses import asdict
 from pathlib import Path
 from typing import Final, NoReturn
 
 import click
-from click.core import ParameterSource
 
-from deploy.cli.deprecated import removed_option
 from deploy.cli.errors import CannotRunError, Interrupted
-from deploy.cli.json_output import json_option, progress_printer
-from deploy.cli.options import cli_errors, require_reachable, topology_option
-from deploy.cli.params import INTEGER, Duration, Integer, Number
+from deploy.cli.json_output import json_option, print_json, progress_printer
+from deploy.cli.options import cli_errors, cluster_of, require_reachable, topology_option
+from deploy.cli.params import Integer
 from deploy.clusters.directory import directory
-from deploy.state import STATE
+from deploy.inputs.values import InputError
+from deploy.state import PROJECT, STATE
 from deploy.topology import Topology
 from kessai_client.endpoints import Directory
+from loadtest.cli.load_options import (
+    Traffic,
+    TrafficOptions,
+    WorkerOptions,
+    refuse_options,
+    threshold_options,
+    traffic_options,
+    worker_options,
+)
 from loadtest.cli.output import progress_line
-from loadtest.cli.params import ChoiceWithRemoved, OutputFile
-from loadtest.client import history_file
+from loadtest.cli.params import OutputFile
 from loadtest.client.request import JST, date_of
-from loadtest.drills.verdict import Ruling, worst
-from loadtest.evidence.metrics import Figures, NothingMeasured, measure
-from loadtest.load.generator import Generator, GeneratorFailed, environment, web_page
-from loadtest.load.plan import LoadPlan
+from loadtest.drills.runner import ProgressReporter
+from loadtest.evidence.bundle import EvidenceError
+from loadtest.evidence.metrics import Figures
+from loadtest.evidence.ruling import Ruling
+from loadtest.gate.baseline import read_baseline
+from loadtest.gate.result import HISTORY, Criteria, LoadResult
+from loadtest.gate.run import run_load_test
+from loadtest.load.generator import (
+    WORKER_WAIT_S,
+    GeneratorFailed,
+    environment,
+    web_page,
+    worker_command,
+)
+from loadtest.load.plan import LoadPlan, Workers, new_tag
 from loadtest.load.preflight import certificate_problem
-from loadtest.load.schedule import CATALOGUE, Profile
-from loadtest.load.verdict import LoadThresholds, check, served_share
+from loadtest.load.schedule import Profile
+from loadtest.load.verdict import Check, LoadThresholds
+from loadtest.reports.junit import load_junit_xml
 
 _INTERRUPTED: Final = 130
 _EXIT: Final = {Ruling.PASS: 0, Ruling.FAIL: 1, Ruling.INCONCLUSIVE: 2}
 _MARKS: Final = {Ruling.PASS: "ok", Ruling.FAIL: "NO", Ruling.INCONCLUSIVE: "??"}
-
-_RATE: Final = Number(min=0, min_open=True, max=1_000_000)
-_MS: Final = Duration("ms")
-_COUNT: Final = Integer(min=0)
-
-_USE_CAPACITY: Final = "`kessai capacity --peak RATE` finds the highest sustainable rate"
-_USE_LOCUST: Final = (
-    "run loadtest/load/locustfile.py with Locust's --processes, or --master and --worker"
+_WEB_OPTIONS: Final = frozenset(
+    {"topology", "rate", "peak", "duration", "terminals", "max_p99_ms", "html", "csv", "web_port"}
 )
-_REMOVED_PROFILES: Final = {
-    "ramp": _USE_CAPACITY,
-    "n-minus-one": "run `kessai drill run load-at-n-minus-one`",
-}
+
+
+def _reset_junit(context: click.Context, _: click.Parameter, path: Path | None) -> Path | None:
+    """Runs before anything can fail, so that CI never reads the result of an earlier run."""
+    if not context.resilient_parsing:
+        _write_not_run(path, "did not finish; see its output")
+    return path
+
+
+def _write_not_run(junit: Path | None, reason: str) -> None:
+    if junit:
+        checks = [Check(Ruling.INCONCLUSIVE, f"load test: {reason}")]
+        junit.write_text(load_junit_xml(checks), encoding="utf-8")
 
 
 @click.command()
 @topology_option
+@traffic_options
+@click.option("--verify", is_flag=True, help="Check the ledgers for lost and duplicate payments.")
+@threshold_options
 @click.option(
-    "--profile",
-    type=ChoiceWithRemoved(list(CATALOGUE), _REMOVED_PROFILES),
-    default="steady",
-    show_default=True,
-    help="; ".join(f"{each.name}: {each.about}" for each in CATALOGUE.values()) + ".",
+    "--baseline",
+    type=click.Path(path_type=Path),
+    help="Compare with an earlier run: its directory or --json output.",
 )
-@click.option("--rate", type=_RATE, help="Peak requests/s of all terminals; must be reached.")
-@click.option("--duration", type=Duration(min_open=True), help="Run time, such as 90 or 10m.")
-@click.option("--terminals", type=Integer(1, 5000), help="Number of terminals.")
-@click.option("--seed", type=INTEGER, default=1, show_default=True, help="Random seed.")
-@click.option("--max-p99-ms", type=_MS, help="Threshold for the p99 latency of payments.")
-@click.option("--max-wait-ms", type=_MS, help="Threshold for the maximum latency of payments.")
-@click.option("--max-gap-ms", type=_MS, help="Threshold for the longest downtime.")
-@click.option("--max-unknown", type=_COUNT, help="Results unknown at the end.  [default: 0]")
-@click.option("--max-refused", type=_COUNT, help="Refused requests; a decline is not a refusal.")
+@worker_options
 @click.option(
-    "--max-refused-percent",
-    type=Number(0, 100),
-    help="Refused requests as a percentage.  [default: 1, unless --max-refused is given]",
+    "--junit", type=OutputFile(), is_eager=True, callback=_reset_junit, help="Write JUnit XML."
 )
-@click.option("--max-unsent", type=_COUNT, help="Requests that were never sent.  [default: 0]")
 @click.option("--html", type=OutputFile(), help="Write Locust's HTML report.")
 @click.option("--csv", type=OutputFile(), help="File name prefix for Locust's CSV statistics.")
 @json_option
@@ -92,100 +104,65 @@ _REMOVED_PROFILES: Final = {
     show_default=True,
     help="Port of the web UI.",
 )
-@click.option("--peak", type=_RATE, hidden=True)
-@click.option(
-    "--pattern",
-    type=ChoiceWithRemoved(["poisson"], {"constant": "omit it; arrivals are always Poisson"}),
-    hidden=True,
-    expose_value=False,
-)
-@removed_option("--min-rate", _USE_CAPACITY)
-@removed_option("--workers", _USE_LOCUST)
-@removed_option("--away", _USE_LOCUST)
-@removed_option("--master-host", _USE_LOCUST)
-@removed_option("--master-port", _USE_LOCUST)
 def load(
     topology: Topology,
-    profile: str,
-    rate: float | None,
-    peak: float | None,
-    duration: float | None,
-    terminals: int | None,
-    seed: int,
+    sending: TrafficOptions,
+    verify: bool,
+    limits: LoadThresholds,
+    baseline: Path | None,
+    distribution: WorkerOptions,
+    junit: Path | None,
     html: Path | None,
     csv: Path | None,
     as_json: bool,
     web: bool,
     web_port: int,
-    **limits: float | None,
 ) -> None:
     """Run a load test against a running cluster (see `kessai up`).
 
     Exit status 0: passed, 1: failed, 2: inconclusive or could not run, 130: interrupted.
     """
-    if web:
-        unsupported = {"seed", "as_json", *limits} - {"max_p99_ms"}
-        if profile != "steady":
-            unsupported.add("profile")
-        _refuse_options(unsupported, "cannot be used with --web")
-    else:
-        _refuse_options({"web_port"}, "needs --web")
-    usual = _with_rates(CATALOGUE[profile], rate, peak)
-    wanted = replace(
-        usual, duration_s=duration or usual.duration_s, terminals=terminals or usual.terminals
-    )
+    _refuse_unused_options(sending, web=web, baseline=baseline is not None)
     options = [f"--{name}={path}" for name, path in (("html", html), ("csv", csv)) if path]
+    if web:
+        options += [f"--max-p99-ms={limits.max_p99_ms or 0}"]
+        options += [f"--run-time={math.ceil(sending.duration)}"] if sending.duration else []
+        with _status_2(None):
+            _exec_web_ui(_reachable_nodes(topology), sending.schedule(), options, web_port)
     say = progress_printer(as_json)
-    with _status_2(), cli_errors():
-        nodes = _reachable_nodes(topology)
-        if web:
-            options += [f"--max-p99-ms={limits['max_p99_ms'] or 0}"]
-            options += [f"--run-time={math.ceil(duration)}"] if duration else []
-            _exec_web_ui(nodes, wanted, options, web_port)
-        path, interrupted = _run(nodes, wanted, seed, options, say)
-        try:
-            history = history_file.read([path])
-            figures = measure(history)
-        except (NothingMeasured, history_file.HistoryError, OSError):
-            if interrupted:
-                raise KeyboardInterrupt from None
-            raise
-    say(f"\n{_summary(figures)}\nhistory: {path}")
-    served = served_share(history, figures, wanted) if rate or peak else None
-    checks = [] if interrupted else check(figures, LoadThresholds(**limits), served)
-    ruling = Ruling.INCONCLUSIVE if interrupted else worst(each.ruling for each in checks)
-    for each in checks:
-        say(f"{_MARKS[each.ruling]:4}{each.text}")
-    say("interrupted: the results cover the run so far" if interrupted else ruling.name)
-    if as_json:
-        result = {
-            "ruling": ruling,
-            "checks": [asdict(each) for each in checks],
-            "requests": figures.slots,
-            "outcomes": figures.outcomes,
-            "figures": asdict(figures),
-            "history": str(path),
-        }
-        click.echo(json.dumps(result, indent=2))
-    sys.exit(_INTERRUPTED if interrupted else _EXIT[ruling])
+    with _status_2(junit), tempfile.TemporaryDirectory(prefix="kessai-load-") as scratch:
+        script = Path(scratch, "replay.sqlite")
+        traffic = sending.read(script)
+        criteria = Criteria(
+            traffic.workload,
+            traffic.profile,
+            limits,
+            exact_rate=sending.exact_rate,
+            verify=verify,
+            totals=traffic.replay.totals if traffic.replay else None,
+            baseline=read_baseline(baseline, traffic.workload) if baseline else None,
+        )
+        workers = distribution.resolve(traffic.profile.terminals)
+        plan = _plan(_reachable_nodes(topology), traffic, sending.seed, script, workers)
+        _announce(traffic.profile, plan, say)
+        reporter = ProgressReporter(say, lambda second: say(progress_line(second)))
+        result = run_load_test(plan, criteria, cluster_of(topology), reporter, options)
+        _report(result, Path(plan.history), junit, as_json=as_json)
+    sys.exit(_INTERRUPTED if result.interrupted else _EXIT[result.ruling])
 
 
-def _refuse_options(names: set[str], reason: str) -> None:
-    context = click.get_current_context()
-    given = {n for n in names if context.get_parameter_source(n) is ParameterSource.COMMANDLINE}
-    if given:
-        flags = ", ".join(each.opts[0] for each in context.command.params if each.name in given)
-        raise click.UsageError(f"{flags} {reason}")
-
-
-def _with_rates(profile: Profile, rate: float | None, peak: float | None) -> Profile:
-    """`--peak` is the former name of `--rate`. With both, `--rate` is the base rate of a burst."""
-    if not (rate and peak):
-        return replace(profile, rate=rate or peak or profile.rate)
-    if profile.name != "burst":
-        raise click.UsageError("only --profile burst takes both --rate and --peak")
-    about = f"{peak / rate:.3g} times the load in the middle third"
-    return replace(profile, about=about, rate=peak, shape=(rate / peak, 1.0, rate / peak))
+def _refuse_unused_options(sending: TrafficOptions, *, web: bool, baseline: bool) -> None:
+    if web:
+        values = click.get_current_context().params
+        implied = {"web": True, "profile": "steady", "pattern": "poisson"}
+        others = {name for name, value in values.items() if value != implied.get(name)}
+        refuse_options(others - _WEB_OPTIONS, "cannot be used with --web")
+    else:
+        refuse_options({"web_port"}, "needs --web")
+    if sending.profile != "ramp":
+        refuse_options({"min_rate"}, "needs --profile ramp")
+    if not baseline:
+        refuse_options({"max_regression_percent"}, "needs --baseline")
 
 
 def _reachable_nodes(topology: Topology) -> Directory:
@@ -196,18 +173,16 @@ def _reachable_nodes(topology: Topology) -> Directory:
     return nodes
 
 
-def _run(
-    nodes: Directory, profile: Profile, seed: int, options: list[str], say: Callable[[str], None]
-) -> tuple[Path, bool]:
-    """Runs the load. Returns its history file, and whether it was interrupted."""
-    now = datetime.datetime.now(JST)
-    tag = secrets.token_hex(4).upper()  # no two runs share terminals or a directory
+def _plan(
+    nodes: Directory, traffic: Traffic, seed: int, script: Path, workers: Workers | None
+) -> LoadPlan:
+    now, profile = datetime.datetime.now(JST), traffic.profile
+    tag = new_tag()  # no two runs share terminals or a directory
     folder = (STATE / "load" / f"{now:%Y%m%d-%H%M%S}-{tag}").resolve()
-    history = folder / "history-load.ndjson"
-    plan = LoadPlan(
+    return LoadPlan(
         run=folder.name,
         nodes=nodes,
-        history=str(history),
+        history=str(folder / HISTORY),
         rate=profile.rate,
         terminals=profile.terminals,
         seed=seed,
@@ -215,22 +190,51 @@ def _run(
         business_date=date_of(now),
         duration_s=profile.duration_s,
         tempo=profile.tempo,
+        mix=traffic.mix,
+        script=str(script) if traffic.replay else "",
+        constant=traffic.constant,
+        workers=workers,
     )
+
+
+def _announce(profile: Profile, plan: LoadPlan, say: Callable[[str], None]) -> None:
     say(
         f"\n{profile.name}: {profile.about}\nabout {profile.requests:,.0f} requests in "
-        f"{profile.duration_s:,.0f} s, up to {profile.rate:,.0f}/s, from "
-        f"{profile.terminals:,} terminals, seed {seed}"
+        f"{profile.duration_s:,.0f} s, {'on average' if plan.script else 'up to'} "
+        f"{profile.rate:,.0f}/s, from {profile.terminals:,} terminals, seed {plan.seed}"
     )
-    with Generator(plan, folder, lambda each: say(progress_line(each)), options=options) as running:
-        try:
-            running.wait()
-        except KeyboardInterrupt:
-            say("stopping: waiting for the requests in flight")
-            running.stop()
-            with suppress(GeneratorFailed):  # interrupted during start-up
-                running.wait()
-            return history, True
-    return history, False
+    if plan.workers and plan.workers.remote:
+        command = [each.removeprefix(f"{PROJECT}/") for each in worker_command(plan.workers)]
+        tls = ", with KESSAI_TLS set to a gateway certificate" if plan.nodes.tls else ""
+        say(
+            f"waiting up to {WORKER_WAIT_S} s for {plan.workers.remote} remote worker(s). Start "
+            f"each in a checkout of this release{tls}:\n  {shlex.join(command)}"
+        )
+
+
+def _report(result: LoadResult, history: Path, junit: Path | None, *, as_json: bool) -> None:
+    say, figures = progress_printer(as_json), result.figures
+    if result.steps:
+        say("\noffered/s  served/s   p99 ms  errors")
+    for step in result.steps:
+        say(
+            f"{step.rate:9,.0f} {step.served_per_s:9,.0f} {step.p99_ms:8,.0f} "
+            f"{step.error_percent:6.1f}%{'' if step.sustained else '  not sustained'}"
+        )
+    summary = f"{_summary(figures)}\nhistory: {history}\nevidence: {history.parent}"
+    say(f"\n{summary}")
+    for each in result.checks:
+        say(f"{_MARKS[each.ruling]:4}{each.text}")
+    if result.interrupted:
+        say("interrupted: the results cover the run so far")
+        _write_not_run(junit, "interrupted")
+    else:
+        say(result.ruling.name)
+        if junit:
+            elapsed_s = (figures.stopped_ms - figures.began_ms) / 1000
+            junit.write_text(load_junit_xml(result.checks, summary, elapsed_s), encoding="utf-8")
+    if as_json:
+        print_json({**asdict(result), "history": str(history), "evidence": str(history.parent)})
 
 
 def _summary(figures: Figures) -> str:
@@ -273,13 +277,13 @@ def _exec_web_ui(nodes: Directory, profile: Profile, options: list[str], port: i
 
 
 @contextmanager
-def _status_2() -> Iterator[None]:
+def _status_2(junit: Path | None) -> Iterator[None]:
     """Turns a failure to run into a one-line error with exit status 2."""
     try:
-        yield
-    except (GeneratorFailed, NothingMeasured, history_file.HistoryError, OSError) as problem:
+        with cli_errors():
+            yield
+    except (click.ClickException, EvidenceError, GeneratorFailed, InputError, OSError) as problem:
+        _write_not_run(junit, str(problem))
         raise CannotRunError(str(problem)) from problem
-    except click.ClickException as problem:
-        raise CannotRunError(problem.format_message()) from problem
     except KeyboardInterrupt:
         raise Interrupted("interrupted") from None

@@ -24,6 +24,7 @@ from loadtest.drills.verify import VerificationResult
 from loadtest.drills.verify import verify as verify_evidence
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import EvidenceError
+from loadtest.gate.result import is_load_test, recheck
 from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
@@ -37,15 +38,16 @@ _LATEST: Final = "latest"
 @click.argument("folder", metavar="EVIDENCE")
 @json_option
 def verify(folder: str, as_json: bool) -> None:
-    """Recheck a drill from its evidence: checkers, metrics and file hashes.
+    """Recheck a drill or load test: checkers, metrics and file hashes.
 
-    EVIDENCE is a path, a name in .kessai/evidence, or `latest`.
+    EVIDENCE is a path, a name in .kessai/evidence, or `latest` (drill or `load --verify`).
 
     Exit status 0: confirmed; 1: the verdict differs, or a file was changed, removed or added;
     2: the evidence cannot be read.
     """
     try:
-        verified = verify_evidence(_folder(folder))
+        path = _folder(folder, load_tests=True)
+        verified = recheck(path) if is_load_test(path) else verify_evidence(path)
     except EvidenceError as problem:
         raise CannotRunError(f"cannot be read: {problem}") from problem
     if as_json:
@@ -77,6 +79,8 @@ def report(folders: tuple[str, ...], out: Path, by_topology: bool, as_json: bool
     for name in folders:
         try:
             folder = _folder(name)
+            if is_load_test(folder):
+                raise CannotRunError(f"{folder} is a load test; `load --html` writes its report")
             reports.append(build(record.read(folder), bundle.altered(folder)))
         except EvidenceError as problem:
             raise CannotRunError(f"cannot be read: {problem}") from problem
@@ -90,16 +94,19 @@ def report(folders: tuple[str, ...], out: Path, by_topology: bool, as_json: bool
         click.echo(out.with_suffix(".json").read_bytes())
 
 
-def _folder(name: str) -> Path:
+def _folder(name: str, *, load_tests: bool = False) -> Path:
     """Resolves a path, an evidence name, or `latest` (the newest with a verdict)."""
     path, kept = Path(name), STATE / "evidence"
     if path.exists():
         return path
     if name == _LATEST:  # their names begin with the time
         sealed = [each.parent for each in kept.glob(f"*/{bundle.MANIFEST}")]
+        if load_tests:
+            runs = (each.parent for each in STATE.glob(f"load/*/{bundle.MANIFEST}"))
+            sealed += [each for each in runs if (each / record.EVENTS).exists()]
         if not sealed:
             raise EvidenceError("no drill has run here yet: try `kessai demo`")
-        return max(sealed)
+        return max(sealed, key=lambda each: each.name)
     return kept / name
 
 
@@ -124,6 +131,6 @@ def _show(console: Console, verified: VerificationResult) -> None:
         Text.assemble("\n", word),
         f" the verdict was {verified.sealed or 'not readable'}, "
         f"and is {verified.now or 'none'} now; {len(verified.altered)} of {verified.files} files "
-        f"changed, missing or added since the drill (manifest {verified.seal[:16]})",
+        f"changed, missing or added since the run (manifest {verified.seal[:16]})",
         soft_wrap=True,
     )

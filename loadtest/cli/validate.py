@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -12,19 +13,26 @@ from deploy import topology
 from deploy.cli import params
 from deploy.cli.json_output import json_option, print_result
 from deploy.clusters import ClusterError
+from deploy.inputs.csv_table import CsvTable
 from deploy.inputs.files import read_toml
 from deploy.inputs.values import InputError
 from deploy.local.open import choose
 from deploy.operations import service_windows
 from loadtest.availability import assumptions
 from loadtest.drills import drill
+from loadtest.load.mix_file import CSV_SUFFIXES, read_mix
+from loadtest.load.rate_table import RATE, read_rate_table
+from loadtest.load.replay.compiler import compile_replay
+from loadtest.load.replay.rows import AMOUNT
 
 _IDENTIFYING_KEYS: Final = {
     "drill": {"method", "steps", "title", "title_ja"},
     "windows": {"window"},
     "topology": {"cluster", "sites"},
     "assumptions": set(assumptions.TABLES),
+    "mix": {"payment"},
 }
+_IDENTIFYING_COLUMNS: Final = {"replay": AMOUNT, "rate-table": RATE}
 
 
 @click.command()
@@ -32,7 +40,9 @@ _IDENTIFYING_KEYS: Final = {
     "files", metavar="FILE...", nargs=-1, required=True, type=click.Path(path_type=Path)
 )
 @click.option(
-    "--kind", type=params.Choice(list(_IDENTIFYING_KEYS)), help="Default: detected from the keys."
+    "--kind",
+    type=params.Choice(list({**_IDENTIFYING_KEYS, **_IDENTIFYING_COLUMNS})),
+    help="Default: detected from the keys.",
 )
 @json_option
 def validate(files: tuple[Path, ...], kind: str | None, as_json: bool) -> None:
@@ -55,6 +65,12 @@ def validate(files: tuple[Path, ...], kind: str | None, as_json: bool) -> None:
 
 
 def _detect_kind(file: Path) -> str:
+    if file.suffix.lower() in CSV_SUFFIXES:
+        for kind, column in _IDENTIFYING_COLUMNS.items():
+            with suppress(InputError):
+                CsvTable(file, [column])
+                return kind
+        return "replay"  # its reader names the problem
     table = read_toml(file)
     for kind, keys in _IDENTIFYING_KEYS.items():
         if keys & table.keys():
@@ -67,6 +83,12 @@ def _check(file: Path, kind: str) -> None:
         topology.load(file)
     elif kind == "assumptions":
         assumptions.load_assumptions(file)
+    elif kind == "mix":
+        read_mix(file)
+    elif kind == "replay":
+        compile_replay(file, None)
+    elif kind == "rate-table":
+        read_rate_table(file)
     elif kind == "windows":
         service_windows.read(file, revision=1)
     else:

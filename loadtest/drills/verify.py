@@ -58,18 +58,22 @@ class VerificationResult:
         return same and not self.altered and not self.differences
 
 
+def check_seal(folder: Path) -> VerificationResult:
+    """Compare the files with the manifest. Raises `EvidenceError`."""
+    files = len(bundle.read_manifest(folder).files)
+    seal = bundle.digest(folder / bundle.MANIFEST)
+    return VerificationResult(str(folder), seal, files, bundle.altered(folder))
+
+
 def verify(folder: Path) -> VerificationResult:
     """Verify a directory. Raises `EvidenceError` if it has no readable evidence."""
     manifest = bundle.read_manifest(folder)
-    altered = bundle.altered(folder)
-    found = VerificationResult(
-        str(folder), bundle.digest(folder / bundle.MANIFEST), len(manifest.files), altered
-    )
+    found = check_seal(folder)
     try:
         sealed = record.read_verdict(folder)
         again = record.judge(folder, record.read_drill(folder).thresholds, manifest.format)
     except EvidenceError as problem:
-        if not altered:
+        if not found.altered:
             raise
         return replace(found, notes=(str(problem),))
     compared = (
@@ -121,10 +125,15 @@ def _differences(sealed: DrillVerdict, again: DrillVerdict) -> Iterator[Differen
     if sealed.latencies:  # earlier evidence has none
         pairs += (({"fault latency": sealed.latencies}, {"fault latency": again.latencies}),)
     for before, after in pairs:
-        for name in {**before, **after}:
-            was, now = before.get(name), after.get(name)
-            if not _alike(was, now):
-                yield Difference(name, _words(was), _words(now))
+        yield from differing(before, after)
+
+
+def differing(sealed: Mapping[str, object], again: Mapping[str, object]) -> Iterator[Difference]:
+    """The named values that are not the same when recomputed."""
+    for name in {**sealed, **again}:
+        was, now = sealed.get(name), again.get(name)
+        if not _alike(was, now):
+            yield Difference(name, _words(was), _words(now))
 
 
 def _figures(verdict: DrillVerdict) -> dict[str, object]:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -40,6 +40,8 @@ REPLICAS: Final = "replicas.json"
 FORMAT: Final = 2
 """The evidence format that this release writes; docs/evidence.md lists the differences."""
 _LEDGER_FORMAT: Final = 1
+
+_T = TypeVar("_T")
 
 
 class EvidenceError(ValueError):
@@ -132,13 +134,18 @@ def seal(folder: Path, manifest: Manifest) -> None:
     (folder / MANIFEST).write_bytes(msgspec.json.format(msgspec.json.encode(sealed), indent=2))
 
 
+def read_json(path: Path, kind: type[_T]) -> _T:
+    """Decode one of the JSON files. Raises `EvidenceError`."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=kind)
+    except (OSError, msgspec.MsgspecError) as problem:
+        raise EvidenceError(f"{path}: {problem}") from problem
+
+
 def read_manifest(folder: Path) -> Manifest:
     """The manifest. Raises `EvidenceError`."""
     path = folder / MANIFEST
-    try:
-        manifest = msgspec.json.decode(path.read_bytes(), type=Manifest)
-    except (OSError, msgspec.MsgspecError) as problem:
-        raise EvidenceError(f"{path}: {problem}") from problem
+    manifest = read_json(path, Manifest)
     if not 1 <= manifest.format <= FORMAT:
         raise EvidenceError(
             f"{path}: evidence format {manifest.format} is not supported; "

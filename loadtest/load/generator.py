@@ -18,7 +18,16 @@ import msgspec
 from deploy.environment import child_environment
 from loadtest.client.history_file import read
 from loadtest.client.request import Request
-from loadtest.load.plan import ChangeRate, LoadPlan, Order, Progress, RollOver, SendBatch, Stop
+from loadtest.load.plan import (
+    ChangeRate,
+    LoadPlan,
+    Order,
+    Progress,
+    RollOver,
+    SendBatch,
+    Stop,
+    Workers,
+)
 
 _PROJECT: Final = Path(__file__).resolve().parents[2]
 
@@ -45,12 +54,28 @@ def web_page(endpoints: Sequence[str], port: int, arguments: Sequence[str]) -> l
     return [*_locust("locustfile.py"), "--host", ",".join(endpoints), *page, *arguments]
 
 
+def worker_command(workers: Workers) -> list[str]:
+    """The command that starts one Locust worker."""
+    master = (f"--master-host={workers.host}", f"--master-port={workers.port}")
+    return [*_locust("planned.py"), "--worker", *master]
+
+
+def _master_options(workers: Workers) -> list[str]:
+    return [
+        *("--master", f"--master-bind-host={workers.host}", f"--master-bind-port={workers.port}"),
+        *(f"--expect-workers={workers.count}", f"--expect-workers-max-wait={WORKER_WAIT_S}"),
+    ]
+
+
 def _locust(file: str) -> list[str]:
     return [sys.executable, "-m", "locust", "-f", str(Path(__file__).with_name(file))]
 
 
 _SPARE_S: Final = 20.0
 """How long a run may exceed its planned duration."""
+
+WORKER_WAIT_S: Final = 120
+"""How long the master waits for its workers to connect."""
 
 _LOOK_EVERY_S: Final = 0.05
 
@@ -78,12 +103,17 @@ class Generator:
         folder = folder.resolve()
         folder.mkdir(parents=True, exist_ok=True)
         plan_file = folder / "load-plan.json"
-        plan_file.write_bytes(msgspec.json.format(msgspec.json.encode(plan), indent=2))
+        plan_file.write_bytes(plan.to_json())
         self._on_progress = on_progress
         self._log = folder / "locust.log"
         self._day_s = plan.duration_s
         self._evening_s = plan.drain_s + _SPARE_S
         users = str(plan.terminals)
+        if plan.workers:
+            # Equal shares, since Locust chooses who gets a remainder. Spare users exit at once.
+            users = str(len(plan.own_terminals) * plan.workers.count)
+            options = [*options, *_master_options(plan.workers)]
+            self._day_s += 2 * WORKER_WAIT_S  # to connect, and to fetch a replay
         command = [
             *(*_locust("planned.py"), "--plan", str(plan_file)),
             *("--headless", "--users", users, "--spawn-rate", users),  # all at once

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import secrets
+import string
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -9,6 +12,26 @@ import msgspec
 
 from kessai_client.endpoints import Directory
 from loadtest.client.request import Request
+from loadtest.load.mix import Mix
+
+
+def new_tag() -> str:
+    """A random `LoadPlan.tag`. It has no digits, which could make a token read as a card number."""
+    return "".join(secrets.choice(string.ascii_uppercase) for _ in range(8))
+
+
+class Workers(msgspec.Struct, frozen=True):
+    """The Locust workers on this and on other machines, and the address of their master."""
+
+    local: int
+    remote: int
+    host: str
+    port: int
+
+    @property
+    def count(self) -> int:
+        """The number of all workers."""
+        return self.local + self.remote
 
 
 class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -18,6 +41,9 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     keeps terminal ids distinct from earlier runs on the same ledger. The run ends on "stop", when
     standard input closes, or after `duration_s`; outstanding requests then have `drain_s` to
     finish.
+
+    `mix` replaces the built-in traffic mix. `script`, a compiled replay, replaces both mix and
+    schedule. `constant`: evenly spaced arrivals. `worker_index` selects one worker's terminals.
     """
 
     run: str
@@ -31,6 +57,23 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     duration_s: float = 30.0
     drain_s: float = 12.0
     tempo: tuple[tuple[float, float], ...] = ()
+    mix: Mix | None = None
+    script: str = ""
+    constant: bool = False
+    workers: Workers | None = None
+    worker_index: int = 0
+
+    @property
+    def own_terminals(self) -> range:
+        """The numbers of the terminals that this process runs."""
+        return range(self.worker_index, self.terminals, self.workers.count if self.workers else 1)
+
+    def to_json(self) -> bytes:
+        """The content of `load-plan.json`, without the optional features that are not in use."""
+        optional = ("mix", "script", "constant", "workers", "worker_index")
+        fields = msgspec.structs.asdict(self)
+        used = {name: value for name, value in fields.items() if value or name not in optional}
+        return msgspec.json.format(msgspec.json.encode(used), indent=2)
 
 
 class Progress(msgspec.Struct, frozen=True):
@@ -48,6 +91,13 @@ class Progress(msgspec.Struct, frozen=True):
     unknown: int
     waiting: int
     refused: int = 0
+
+    @classmethod
+    def combine(cls, workers: Sequence[Progress]) -> Progress:
+        """The sum of several workers, with the latency of the slowest."""
+        values = {name: [getattr(each, name) for each in workers] for name in cls.__struct_fields__}
+        highest = {name: max(values.pop(name)) for name in ("at_s", "p50_ms", "p99_ms")}
+        return cls(**highest, **{name: sum(each) for name, each in values.items()})
 
 
 def load_plan(path: Path) -> LoadPlan:

@@ -6,24 +6,27 @@ library for gevent, so nothing but a locust process imports this.
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
 import gevent
+import gevent.event
 import gevent.socket
 import msgspec
 from locust import User, events, task
 from locust.exception import StopUser
 
-from loadtest.client.history import Result, ResultRecord
 from loadtest.client.history_file import Recorder
-from loadtest.client.request import Request
-from loadtest.load.plan import Order, Stop, load_plan
+from loadtest.load.distributed.master import Master
+from loadtest.load.distributed.worker import Worker
+from loadtest.load.locust_run import LocustRun
+from loadtest.load.plan import Order, Progress, Stop, load_plan
 from loadtest.load.shutdown import OrderlyShutdown
-from loadtest.load.terminals import TerminalPool, count, count_failure, open_lines
+from loadtest.load.terminals import TerminalPool
 
 _LINE: Final = 1 << 10
 
@@ -34,85 +37,69 @@ class Terminal(User):
     @task
     def day(self) -> None:
         """Run this terminal until the load ends."""
-        crowd: TerminalPool = self.environment.crowd
-        crowd.work()
+        self.environment.pool.get().work()
         raise StopUser
-
-
-class _Statistics:
-    """Adds each scheduled request to Locust's statistics once, with its final outcome."""
-
-    def __init__(self, environment: Any) -> None:
-        self._environment = environment
-        self._timed_out: dict[str, tuple[Request, ResultRecord]] = {}
-
-    def add(self, request: Request, heard: ResultRecord) -> None:
-        if heard.ask.endswith("/reversal"):  # sent after a timeout, not scheduled
-            return
-        if heard.result is Result.UNKNOWN:
-            self._timed_out[heard.ask] = (request, heard)
-        else:
-            self._timed_out.pop(heard.ask, None)
-            count(self._environment, request, heard)
-
-    def close(self, unsent: int) -> None:
-        for request, heard in self._timed_out.values():
-            count(self._environment, request, heard)
-        for _ in range(unsent):
-            count_failure(self._environment, "none", "never sent", "still queued at the end")
 
 
 @events.init_command_line_parser.add_listener  # type: ignore[untyped-decorator]
 def _add_arguments(parser: Any) -> None:
-    parser.add_argument("--plan", help="the load plan, JSON")
+    parser.add_argument("--plan", help="the load plan, JSON; workers get it from the master")
+    parser.add_argument(
+        "--exit-with-parent", action="store_true", help="a worker exits when standard input closes"
+    )
 
 
 @events.init.add_listener  # type: ignore[untyped-decorator]
 def _prepare(environment: Any, **_: Any) -> None:
-    plan = load_plan(Path(environment.parsed_options.plan))
+    options = environment.parsed_options
     OrderlyShutdown(environment)
-    statistics = _Statistics(environment)
-    recorder, lines = Recorder(Path(plan.history)), open_lines(plan.nodes.tls)
-    crowd = environment.crowd = TerminalPool(plan, recorder, lines, statistics.add)
-    environment.events.spawning_complete.add_listener(lambda **_: crowd.begin())
-    gevent.spawn(_listen, crowd)
-    gevent.spawn(_run, environment, crowd, statistics)
-    gevent.spawn(_tell, crowd)
+    environment.pool = gevent.event.AsyncResult()
+    if options.worker:
+        worker = Worker(environment)
+        if options.exit_with_parent:
+            gevent.spawn(_listen, lambda order: None, worker.abandon)
+        return
+    plan = load_plan(Path(options.plan))
+    if plan.workers:
+        master = Master(environment, plan, plan.workers, _show)
+        gevent.spawn(_listen, master.obey, master.abandon)
+        return
+    run = LocustRun(environment, plan, Recorder(Path(plan.history)))
+    environment.events.spawning_complete.add_listener(lambda **_: run.pool.begin())
+    gevent.spawn(_listen, run.pool.obey, run.pool.abandon)
+    gevent.spawn(_finish, environment, run)
+    gevent.spawn(_show_every_second, run.pool)
 
 
-def _run(environment: Any, crowd: TerminalPool, statistics: _Statistics) -> None:
-    crowd.wait_until_over()
-    environment.runner.stop()
-    crowd.close()
-    statistics.close(crowd.unsent)
+def _finish(environment: Any, run: LocustRun) -> None:
+    run.finish()
     environment.process_exit_code = 0  # the verdict comes from the history
     environment.runner.quit()
 
 
-def _listen(crowd: TerminalPool) -> None:
+def _listen(obey: Callable[[Order], None], abandon: Callable[[], None]) -> None:
     """Apply commands from standard input. EOF before "stop" means that the parent died."""
     received = b""
     while True:
         gevent.socket.wait_read(sys.stdin.fileno())
         piece = os.read(sys.stdin.fileno(), _LINE)
         if not piece:
-            crowd.abandon()
+            abandon()
             return
         *lines, received = (received + piece).split(b"\n")
         for line in lines:
             order = msgspec.json.decode(line, type=Order)
-            crowd.obey(order)
+            obey(order)
             if order == Stop():
                 return
 
 
-def _tell(crowd: TerminalPool) -> None:
-    """One line of progress a second on standard output."""
-    try:
-        while True:
-            gevent.sleep(1.0)
-            sys.stdout.buffer.write(msgspec.json.encode(crowd.progress()) + b"\n")
-            sys.stdout.buffer.flush()
-    except BrokenPipeError:
-        logging.getLogger(__name__).info("nobody reads our progress any more")
-        crowd.stop()
+def _show_every_second(pool: TerminalPool) -> None:
+    while True:
+        gevent.sleep(1.0)
+        _show(pool.progress())
+
+
+def _show(progress: Progress) -> None:
+    with suppress(BrokenPipeError):  # the parent died, which `_listen` handles
+        os.write(sys.stdout.fileno(), msgspec.json.encode(progress) + b"\n")

@@ -6,11 +6,15 @@ measured, and a request that could not be sent is still counted.
 
 from __future__ import annotations
 
+import bisect
 import random
 from collections.abc import Iterator
 from dataclasses import dataclass
-from statistics import fmean
 from typing import Final
+
+MAX_RATE: Final = 1_000_000
+MAX_TERMINALS: Final = 5000
+_PAUSED: Final = 1e-12  # the multiplier for a rate of 0, which `ScheduleClock` cannot invert
 
 
 def arrivals(*, seed: int, terminal: int, terminals: int, rate: float) -> Iterator[float]:
@@ -54,9 +58,8 @@ class ScheduleClock:
 
     def when(self, scheduled_ms: float) -> float:
         """The elapsed time that corresponds to a scheduled time."""
-        found = next(
-            each for each in reversed(self._stretches) if each.scheduled_ms <= scheduled_ms
-        )
+        after = bisect.bisect(self._stretches, scheduled_ms, key=lambda each: each.scheduled_ms)
+        found = self._stretches[after - 1]
         return found.at_ms + (scheduled_ms - found.scheduled_ms) / found.times
 
 
@@ -74,7 +77,8 @@ in the morning, and a night that does not stop."""
 class Profile:
     """A load profile: the request rate over time.
 
-    `rate` is the peak in requests/s. `shape` has its fractions for intervals of equal length.
+    `rate` is the peak in requests/s. `shape` has its fractions for intervals that are of equal
+    length, or begin at the fractions of the duration in `starts`.
     """
 
     name: str
@@ -83,17 +87,24 @@ class Profile:
     duration_s: float
     terminals: int
     shape: tuple[float, ...] = (1.0,)
+    starts: tuple[float, ...] = ()
+
+    @property
+    def intervals(self) -> list[tuple[float, float, float]]:
+        """The start and end in seconds, and the fraction of the peak rate, of each interval."""
+        starts = self.starts or [number / len(self.shape) for number in range(len(self.shape))]
+        times = [self.duration_s * each for each in (*starts, 1.0)]
+        return list(zip(times, times[1:], self.shape, strict=False))
 
     @property
     def requests(self) -> float:
         """The expected number of requests."""
-        return self.rate * self.duration_s * fmean(self.shape)
+        return self.rate * sum((end - start) * share for start, end, share in self.intervals)
 
     @property
     def tempo(self) -> tuple[tuple[float, float], ...]:
         """Pairs of start time in seconds and fraction of the peak rate."""
-        part_s = self.duration_s / len(self.shape)
-        return tuple((number * part_s, share) for number, share in enumerate(self.shape))
+        return tuple((start, share or _PAUSED) for start, _, share in self.intervals)
 
 
 _PROFILES: Final = (

@@ -12,8 +12,9 @@ import os
 import random
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import gevent
 import gevent.event
@@ -23,12 +24,13 @@ from kessai_client.call import CallContext, RecordedCall
 from kessai_client.retry import RetryPolicy
 from kessai_client.transport import ChannelPool, monotonic_ms, run_call
 from loadtest.client.batch import send_batch
-from loadtest.client.history import Header, Mark, Result, ResultRecord, Stall, Unsent
-from loadtest.client.history_file import Recorder
+from loadtest.client.history import Header, Line, Mark, Result, ResultRecord, Stall, Unsent
 from loadtest.client.request import Request, Type
 from loadtest.client.services import label
 from loadtest.evidence.metrics import is_payment, quantile
+from loadtest.load.mix import MixedTraffic
 from loadtest.load.plan import ChangeRate, LoadPlan, Order, Progress, RollOver, SendBatch, Stop
+from loadtest.load.replay.script import ReplayedTraffic, Script
 from loadtest.load.schedule import ScheduleClock, arrivals
 from loadtest.load.traffic import TrafficGenerator
 
@@ -36,6 +38,16 @@ _LOOK_EVERY_MS: Final = 20.0
 _STALL_MS: Final = 50.0
 
 Report = Callable[[Request, ResultRecord], None]
+
+
+class HistoryWriter(Protocol):
+    """Where a process's history goes: a file, or the Locust master."""
+
+    def write(self, line: Line) -> None:
+        """Append one line."""
+
+    def close(self) -> None:
+        """Complete the history."""
 
 
 class RequestFailed(Exception):
@@ -111,14 +123,15 @@ class TerminalPool:
     """
 
     def __init__(
-        self, plan: LoadPlan, recorder: Recorder, lines: ChannelPool, report: Report
+        self, plan: LoadPlan, recorder: HistoryWriter, lines: ChannelPool, report: Report
     ) -> None:
         self.plan = plan
         self.unsent = 0
         self._recorder = recorder
         self._lines = lines
         self._report = report
-        self._numbers = itertools.count()
+        self._numbers = iter(plan.own_terminals)
+        self._script = Script(Path(plan.script)) if plan.script else None
         self._tempo = ScheduleClock()
         for at_s, times in plan.tempo:
             self._tempo.change(at_s * 1000.0, times)
@@ -222,11 +235,11 @@ class TerminalPool:
 
     def work(self) -> None:
         """Run one terminal in the current greenlet until the load ends."""
-        number = next(self._numbers)
+        number = next(self._numbers, None)
+        if number is None:
+            return
         plan = self.plan
-        till = TrafficGenerator(
-            seed=plan.seed, number=number, tag=plan.tag, business_date=plan.business_date
-        )
+        till = self._traffic(number)
         call_context = CallContext(
             monotonic_ms,
             random.Random(f"terminal/{plan.seed}/{number}").random,
@@ -259,6 +272,15 @@ class TerminalPool:
         finally:
             self._at_work -= 1
             self._count_unsent(till.terminal, number, begin_ms, sent)
+
+    def _traffic(self, number: int) -> TrafficGenerator:
+        plan = self.plan
+        create: Callable[..., TrafficGenerator] = TrafficGenerator
+        if self._script:
+            create = partial(ReplayedTraffic, self._script)
+        elif plan.mix:
+            create = partial(MixedTraffic, plan.mix)
+        return create(seed=plan.seed, number=number, tag=plan.tag, business_date=plan.business_date)
 
     def _wait_for(self, begin_ms: float, slot: float) -> bool:
         """Sleep until a scheduled start; False if the load ended first."""
@@ -301,6 +323,10 @@ class TerminalPool:
     def _slots(self, number: int) -> Iterator[float]:
         """A terminal's scheduled starts in milliseconds, before rate changes."""
         plan = self.plan
+        if self._script:
+            return (step.at_ms for step in self._script.steps(number))
+        if plan.constant:
+            return (1000.0 * slot / plan.rate for slot in itertools.count(number, plan.terminals))
         return arrivals(seed=plan.seed, terminal=number, terminals=plan.terminals, rate=plan.rate)
 
     # --- progress --------------------------------------------------------------------------------

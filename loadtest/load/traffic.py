@@ -7,6 +7,7 @@ ledger therefore refuses nothing, and declines only what is meant to be declined
 from __future__ import annotations
 
 import random
+from collections.abc import Mapping
 from dataclasses import dataclass
 from random import Random
 from typing import Final
@@ -111,11 +112,15 @@ def _part(original: Request, amount: int) -> Dcc | None:
 _RATES: Final = (("USD", "0.00667", 0.667), ("EUR", "0.00617", 0.617), ("KRW", "9.09", 9.09))
 """Card currency, its units per JPY, and its minor units in one JPY."""
 
+Amounts = tuple[int, int, float]
+"""A log-normal distribution: its median, upper limit and sigma."""
+
+AMOUNT_SPREAD: Final = 0.8
 _DECLINED_SHARE: Final = 0.015
 _REPEATED_SHARE: Final = 0.02
 _REMEMBERED: Final = 60
 
-_FOLLOWS: Final = {
+FOLLOWS: Final = {
     Type.CAPTURE: Type.AUTHORISE,
     Type.REVERSAL: Type.AUTHORISE,
     Type.VOID: Type.SALE,
@@ -171,6 +176,9 @@ class TrafficGenerator(RequestBuilder):
             business_date,
             random.Random(f"traffic/{seed}/{number}"),
         )
+        self._weights: Mapping[tuple[Service, Type] | Call, float] = _TRAFFIC_MIX
+        self._declined_share = _DECLINED_SHARE
+        self._repeated_share = _REPEATED_SHARE
         self._payments: list[_Payment] = []
         self._purses: dict[tuple[int, str], int] = {}
         self._asked: list[Request] = []
@@ -181,10 +189,10 @@ class TrafficGenerator(RequestBuilder):
         """The terminal's next request; the sequence never ends."""
         if self._next:
             return self._next.pop(0)
-        if self._asked and self._random.random() < _REPEATED_SHARE:
+        if self._asked and self._random.random() < self._repeated_share:
             self._repeated = self._random.choice(self._asked)
             return Action(self._repeated, again=True)
-        act = self._random.choices(list(_TRAFFIC_MIX), list(_TRAFFIC_MIX.values()))[0]
+        act = self._random.choices(list(self._weights), list(self._weights.values()))[0]
         request = self._call(act) if isinstance(act, Call) else self.pay(*act)
         if request.key:
             self._asked = [*self._asked[-30:], request]
@@ -227,16 +235,24 @@ class TrafficGenerator(RequestBuilder):
 
     def _charge(self, service: Service, kind: Type) -> Request:
         """A payment with a new card or coupon."""
-        amount = _amount(self._random, service)
-        declined = kind is not Type.REDEEM and self._random.random() < _DECLINED_SHARE
+        amount = self._amount(service, kind)
+        declined = kind is not Type.REDEEM and self._random.random() < self._declined_share
         token = _token(self._random, declined=declined)
         if kind is Type.REDEEM:  # used once: another run with the same seed must bring others
             token = f"{self.terminal}-{token}"
-        dcc = _offer(self._random, amount) if service is Service.DCC else None
+        dcc = dcc_offer(self._random, amount) if service is Service.DCC else None
         request = self.request(service, kind, amount, token, dcc)
         if not declined:
             self._remember(request)
         return request
+
+    def _amount(self, service: Service, kind: Type) -> int:
+        """A purchase in minor units of JPY: mostly small, now and then large."""
+        typical, most, spread = self._amounts(service, kind)
+        return max(1, min(most, round(typical * self._random.lognormvariate(0.0, spread))))
+
+    def _amounts(self, service: Service, kind: Type) -> Amounts:
+        return *service.facts.amounts, AMOUNT_SPREAD
 
     def _remember(self, request: Request) -> None:
         self._payments = [
@@ -249,11 +265,11 @@ class TrafficGenerator(RequestBuilder):
         earlier = [
             each
             for each in self._payments
-            if (each.request.service, each.request.type) == (service, _FOLLOWS[kind])
+            if (each.request.service, each.request.type) == (service, FOLLOWS[kind])
             and (each.whole or (kind is Type.REFUND and each.left_minor > 0))
         ]
         if not earlier:
-            return self.pay(service, _FOLLOWS[kind])
+            return self.pay(service, FOLLOWS[kind])
         payment = self._random.choice(earlier)
         amount = payment.left_minor
         if kind is Type.REFUND:
@@ -290,18 +306,25 @@ class TrafficGenerator(RequestBuilder):
 
     # --- stored value ----------------------------------------------------------------------------
 
-    def _put_in(self, service: Service, token: str) -> Request:
-        amount = self._random.choice(service.facts.top_ups)
+    def _put_in(self, service: Service, token: str, amount: int = 0) -> Request:
+        kind = top_up_type(service)
+        amount = amount or self._top_up_amount(service, kind)
         purse = (service, token)
         self._purses[purse] = self._purses.get(purse, 0) + amount
-        kind = Type.EARN if Type.EARN in service.facts.traffic else Type.TOP_UP
         return self.request(service, kind, amount, token)
 
+    def _top_up_amount(self, service: Service, kind: Type) -> int:
+        return self._random.choice(service.facts.top_ups)
+
+    def _refill(self, service: Service, token: str, needed: int) -> Request | None:
+        """The top-up of a customer who lacks the `needed` amount; a few try to pay anyway."""
+        return self._put_in(service, token) if self._random.random() < 0.97 else None
+
     def _spend(self, service: Service, kind: Type) -> Request:
-        token, amount = self._holder(service), _amount(self._random, service)
+        token, amount = self._holder(service), self._amount(service, kind)
         held = self._purses.get((service, token), 0)
-        if held < amount and self._random.random() < 0.97:
-            return self._put_in(service, token)
+        if held < amount and (top_up := self._refill(service, token, amount)):
+            return top_up
         request = self.request(service, kind, amount, token)
         if held >= amount:  # else: declined, not enough value
             self._purses[service, token] = held - amount
@@ -332,10 +355,9 @@ class TrafficGenerator(RequestBuilder):
         return f"{service.name}-{self.terminal}-{self._random.randrange(12):02d}"
 
 
-def _amount(draw: Random, service: Service) -> int:
-    """A purchase in minor units of JPY: mostly small, now and then large."""
-    typical, most = service.facts.amounts
-    return max(1, min(most, round(typical * draw.lognormvariate(0.0, 0.8))))
+def top_up_type(service: Service) -> Type:
+    """The transaction that adds stored value."""
+    return Type.EARN if Type.EARN in service.facts.traffic else Type.TOP_UP
 
 
 def _token(draw: Random, *, declined: bool = False) -> str:
@@ -344,7 +366,7 @@ def _token(draw: Random, *, declined: bool = False) -> str:
     return f"{card}-{draw.choice(DECLINE_ENDINGS)}" if declined else card
 
 
-def _offer(draw: Random, amount_minor: int) -> Dcc:
+def dcc_offer(draw: Random, amount_minor: int) -> Dcc:
     """The cardholder's side of a DCC sale for an amount in JPY."""
     currency, rate, minor_per_yen = draw.choice(_RATES)
     return Dcc(max(1, round(amount_minor * minor_per_yen)), currency, rate)

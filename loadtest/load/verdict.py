@@ -25,6 +25,11 @@ class LoadThresholds:
     max_refused: float | None = None
     max_refused_percent: float | None = None
     max_unsent: float | None = None
+    max_p50_ms: float | None = None
+    max_p95_ms: float | None = None
+    max_error_percent: float | None = None
+    max_regression_percent: float | None = None
+    min_rate: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,15 +39,24 @@ class Check:
     ruling: Ruling
     text: str
 
+    @property
+    def name(self) -> str:
+        """What was checked, without the measured value."""
+        return self.text.partition(": ")[0]
+
+
+def error_percent(figures: Figures) -> float:
+    """The requests that were refused, reversed after a timeout, unknown or never sent."""
+    return 100.0 * (figures.refused + figures.reversed + figures.unserved) / max(1, figures.slots)
+
 
 def served_share(history: History, figures: Figures, profile: Profile) -> float:
     """Of the requests due at the profile's highest rate, the share served at that rate.
 
     A backlog that is worked off after the peak, or after the run, does not count.
     """
-    part_ms = 1000.0 * profile.duration_s / len(profile.shape)
-    from_ms = figures.began_ms + part_ms * profile.shape.index(max(profile.shape))
-    to_ms = from_ms + part_ms
+    start_s, end_s, _ = max(profile.intervals, key=lambda interval: interval[2])
+    from_ms, to_ms = figures.began_ms + 1000 * start_s, figures.began_ms + 1000 * end_s
     final = history.final()
     due = [final.get(i.ask) for i in history.customers() if from_ms <= i.intended_ms <= to_ms]
     served = sum(
@@ -61,7 +75,7 @@ def check(figures: Figures, limits: LoadThresholds, served: float | None = None)
     saturated = rate_missed and figures.longest_gap_ms <= SLOW_MS
     checks = [
         Check(Ruling.PASS if approved else Ruling.FAIL, f"payments approved: {approved:,}"),
-        *_thresholds(figures, limits, Ruling.INCONCLUSIVE if saturated else Ruling.FAIL),
+        *check_thresholds(figures, limits, Ruling.INCONCLUSIVE if saturated else Ruling.FAIL),
     ]
     if served is not None:
         text = f"requested rate: {served:.1%} served, minimum {MIN_RATE_SHARE:.0%}"
@@ -69,32 +83,48 @@ def check(figures: Figures, limits: LoadThresholds, served: float | None = None)
     return checks
 
 
-def _thresholds(figures: Figures, limits: LoadThresholds, on_backlog: Ruling) -> Iterator[Check]:
+def check_thresholds(
+    figures: Figures,
+    limits: LoadThresholds,
+    on_backlog: Ruling = Ruling.FAIL,
+    *,
+    defaults: bool = True,
+) -> Iterator[Check]:
+    """Check the given thresholds. An error-rate threshold replaces the `defaults`."""
     for name, value, limit in (
+        ("p50", figures.p50_ms, limits.max_p50_ms),
+        ("p95", figures.p95_ms, limits.max_p95_ms),
         ("p99 from the intended start", figures.p99_ms, limits.max_p99_ms),
         ("max latency", figures.longest_wait_ms, limits.max_wait_ms),
         ("downtime", figures.longest_gap_ms, limits.max_gap_ms),
     ):
         if limit is not None and figures.payments:
-            yield _at_most(name, value, limit, " ms")
+            yield at_most(name, value, limit, " ms")
         elif limit is not None:
             yield Check(Ruling.FAIL, f"{name}: no payment completed")
+    defaults = defaults and limits.max_error_percent is None
+    if limits.max_error_percent is not None:
+        yield at_most("error rate", error_percent(figures), limits.max_error_percent, "%")
     percent = limits.max_refused_percent
     if limits.max_refused is not None:
-        yield _at_most("refused", figures.refused, limits.max_refused)
-    elif percent is None:
+        yield at_most("refused", figures.refused, limits.max_refused)
+    elif percent is None and defaults:
         percent = MAX_REFUSED_PERCENT
     if percent is not None:
-        yield _at_most("refused", figures.refused_percent, percent, "%")
+        yield at_most("refused", figures.refused_percent, percent, "%")
     for name, value, limit in (
         ("results unknown at the end", figures.unknown_at_end, limits.max_unknown),
         ("requests never sent", figures.unserved - figures.unknown_at_end, limits.max_unsent),
     ):
-        yield _at_most(name, value, limit or 0, missed=on_backlog if limit is None else Ruling.FAIL)
+        if limit is not None:
+            yield at_most(name, value, limit)
+        elif defaults:
+            yield at_most(name, value, 0, missed=on_backlog)
 
 
-def _at_most(
+def at_most(
     name: str, value: float, limit: float, unit: str = "", missed: Ruling = Ruling.FAIL
 ) -> Check:
+    """Check an inclusive upper limit."""
     text = f"{name}: {round(value, 2):,.10g}{unit}, limit {limit:,.10g}{unit}"
     return Check(Ruling.PASS if value <= limit else missed, text)

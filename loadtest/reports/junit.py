@@ -1,4 +1,4 @@
-"""JUnit XML from the documents of `kessai drill run --json`: one test case per run."""
+"""JUnit XML: one test case per run of a drill, or per check of a load test."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from typing import Any, Final
 from xml.etree.ElementTree import Element, SubElement, indent, tostring
 
 from loadtest.drills.verdict import row_label
+from loadtest.evidence.ruling import Ruling
+from loadtest.load.verdict import Check
 
 Document = Mapping[str, Any]
 
@@ -36,6 +38,24 @@ def junit_xml(drills: Sequence[Document]) -> str:
             metrics = [f"{row_label(row['what'])}: {row['value']}" for row in run["rows"]]
             output = SubElement(case, "system-out")
             output.text = "\n".join([*metrics, f"evidence: {run['evidence']}"])
+    return _serialise(root)
+
+
+def load_junit_xml(checks: Sequence[Check], summary: str = "", elapsed_s: float = 0.0) -> str:
+    """An inconclusive check is an `error`, as for drills."""
+    root = Element("testsuites", name="kessai")
+    suite = SubElement(root, "testsuite", name="load", time=f"{elapsed_s:.3f}")
+    for check in checks:
+        case = SubElement(suite, "testcase", classname="load", name=check.name, time="0")
+        if check.ruling is not Ruling.PASS:
+            tag = "failure" if check.ruling is Ruling.FAIL else "error"
+            SubElement(case, tag, type=check.ruling, message=check.text)
+        SubElement(case, "system-out").text = check.text
+    SubElement(suite, "system-out").text = summary
+    return _serialise(root)
+
+
+def _serialise(root: Element) -> str:
     for element in (root, *root):
         for key, tag in (("tests", "testcase"), ("failures", "failure"), ("errors", "error")):
             element.set(key, str(len(element.findall(f".//{tag}"))))

@@ -68,6 +68,13 @@ def test_refusals_are_limited_to_one_percent_by_default():
     assert ruling(results, max_refused=2) is ruling(results, max_refused_percent=2) is Ruling.PASS
 
 
+def test_the_error_rate_counts_every_kind_of_failure():
+    results = 97 * OK + REFUSED + [Result.UNKNOWN]
+    assert ruling(results, unsent=1, max_error_percent=3) is Ruling.PASS
+    assert ruling(results, unsent=1, max_error_percent=2.9) is Ruling.FAIL
+    assert ruling(results, unsent=1, max_error_percent=3, max_unknown=0) is Ruling.FAIL
+
+
 def test_the_summary_accounts_for_every_refusal():
     figures = measure(gathered([Mark("load began", 0), Mark("arrivals stopped", 100)]))
     figures.refused_why.update(a=1, b=2, c=4, d=8, e=16)
@@ -98,8 +105,12 @@ def test_neither_refusals_nor_a_backlog_served_after_the_peak_count_towards_the_
         ("--rate nan", "expected a number"),
         ("--rate 1 --peak 2", "only --profile burst"),
         ("--html .", "not a writable file"),
-        ("--profile ramp", "kessai capacity"),
-        ("--workers 2", "--processes"),
+        ("--profile ramp --rate 9 --peak 5", "below its --peak"),
+        ("--min-rate 5", "needs --profile ramp"),
+        ("--speed 2", "needs --replay"),
+        ("--replay a.csv --rate 5", "--rate cannot be used with --replay"),
+        ("--web --verify", "--verify cannot be used with --web"),
+        ("--workers 2 --terminals 1", "more workers than terminals"),
     ],
 )
 def test_an_option_that_cannot_take_effect_is_refused(shop, arguments, message):

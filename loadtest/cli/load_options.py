@@ -1,0 +1,272 @@
+"""The option groups of `kessai load`: traffic, thresholds and workers."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass, fields, replace
+from pathlib import Path
+from typing import Any, Final
+
+import click
+import msgspec
+from click.core import ParameterSource
+
+from deploy.cli.deprecated import alias_option
+from deploy.cli.params import INTEGER, Choice, Duration, Integer, Number
+from loadtest.cli.params import ChoiceWithRemoved
+from loadtest.gate import ramp
+from loadtest.gate.baseline import DEFAULT_REGRESSION_PERCENT, Workload
+from loadtest.load.mix import Mix
+from loadtest.load.mix_file import read_mix
+from loadtest.load.plan import Workers
+from loadtest.load.rate_table import read_rate_table
+from loadtest.load.replay.compiler import Replay, compile_replay
+from loadtest.load.schedule import CATALOGUE, MAX_RATE, MAX_TERMINALS, Profile
+from loadtest.load.verdict import LoadThresholds
+
+_Callback = Callable[..., None]
+_Decorator = Callable[[_Callback], _Callback]
+
+_PROFILES: Final = {**CATALOGUE, ramp.RAMP.name: ramp.RAMP}
+_REMOVED_PROFILES: Final = {"n-minus-one": "run `kessai drill run load-at-n-minus-one`"}
+_RATE: Final = Number(min=0, min_open=True, max=MAX_RATE)
+_MS: Final = Duration("ms")
+_COUNT: Final = Integer(min=0)
+_FILE: Final = click.Path(path_type=Path, dir_okay=False)
+_LOCUST_PORT: Final = 5557
+_REPLAY_TAIL_S: Final = 0.1  # the last row must be due before the load ends
+
+
+def refuse_options(names: set[str], reason: str) -> None:
+    """Raises a usage error if any of these parameters was given."""
+    context = click.get_current_context()
+    given = {n for n in names if context.get_parameter_source(n) is ParameterSource.COMMANDLINE}
+    if given:
+        options = [each for each in context.command.params if each.expose_value]
+        flags = ", ".join(each.opts[0] for each in options if each.name in given)
+        raise click.UsageError(f"{flags} {reason}")
+
+
+def _group(name: str, kind: type[Any], *options: _Decorator) -> _Decorator:
+    """Adds `options`, and passes their values as one dataclass in the parameter `name`."""
+
+    def decorate(callback: _Callback) -> _Callback:
+        @functools.wraps(callback)
+        def collect(**values: Any) -> None:
+            group = kind(**{each.name: values.pop(each.name) for each in fields(kind)})
+            callback(**values, **{name: group})
+
+        decorated: _Callback = collect
+        for option in reversed(options):
+            decorated = option(decorated)
+        return decorated
+
+    return decorate
+
+
+@dataclass(frozen=True, slots=True)
+class Traffic:
+    """The traffic options, with their files read."""
+
+    profile: Profile
+    mix: Mix | None = None
+    replay: Replay | None = None
+    constant: bool = False
+
+    @property
+    def workload(self) -> Workload:
+        """Its identity, for comparison with a baseline."""
+        profile, totals = self.profile, self.replay and self.replay.totals
+        details = (profile.shape, profile.starts, self.mix, totals, self.constant)
+        digest = hashlib.sha256(msgspec.json.encode(details)).hexdigest()[:12]
+        return Workload(profile.name, profile.rate, profile.duration_s, profile.terminals, digest)
+
+
+@dataclass(frozen=True, slots=True)
+class TrafficOptions:
+    """What to send, and when."""
+
+    profile: str
+    rate: float | None
+    peak: float | None
+    duration: float | None
+    terminals: int | None
+    pattern: str
+    seed: int
+    mix: Path | None
+    rate_table: Path | None
+    replay: Path | None
+    speed: float
+
+    @property
+    def exact_rate(self) -> bool:
+        """Whether the user chose the rate, so that it must be reached."""
+        return bool(self.rate or self.peak or self.rate_table or self.replay)
+
+    def read(self, script: Path) -> Traffic:
+        """Read the files; a replay is compiled to `script`. Raises `InputError`."""
+        if not self.replay:
+            mix = read_mix(self.mix) if self.mix else None
+            return Traffic(self.schedule(), mix, constant=self.pattern == "constant")
+        scheduling = {"profile", "rate", "peak", "duration", "pattern", "rate_table"}
+        refuse_options({"mix", *scheduling}, "cannot be used with --replay")
+        click.echo(f"checking {self.replay}", err=True)
+        replay = compile_replay(self.replay, script, self.speed, self.terminals)
+        duration_s = replay.duration_s + _REPLAY_TAIL_S
+        about = (
+            f"{replay.rows:,} rows of {self.replay.name} at speed {self.speed:g}, "
+            f"and {replay.setup:,} setup requests"
+        )
+        if replay.ignored_columns:
+            about += f"; ignored columns: {', '.join(map(repr, replay.ignored_columns))}"
+        rate = (replay.rows + replay.setup) / duration_s
+        return Traffic(Profile("replay", about, rate, duration_s, replay.terminals), replay=replay)
+
+    def schedule(self) -> Profile:
+        """The rate over time, without a replay. Raises `InputError`."""
+        if self.rate_table:
+            refuse_options({"profile"}, "cannot be used with --rate-table")
+        else:
+            refuse_options({"speed"}, "needs --replay or --rate-table")
+        if self.duration:
+            refuse_options({"speed"}, "cannot be used with --duration")
+        usual = read_rate_table(self.rate_table) if self.rate_table else _PROFILES[self.profile]
+        duration_s = self.duration or usual.duration_s / self.speed
+        return self._with_rates(
+            replace(usual, duration_s=duration_s, terminals=self.terminals or usual.terminals)
+        )
+
+    def _with_rates(self, profile: Profile) -> Profile:
+        rate, peak = self.rate, self.peak
+        if profile.name == ramp.RAMP.name:
+            peak = peak or profile.rate
+            if rate and rate >= peak:
+                raise click.UsageError(f"a ramp starts at --rate, below its --peak of {peak:g}")
+            start = rate or min(ramp.START_RATE, peak / 2)
+            return ramp.rising_from(start, replace(profile, rate=peak))
+        if not (rate and peak):
+            return replace(profile, rate=rate or peak or profile.rate)
+        if profile.name != "burst":
+            raise click.UsageError("only --profile burst and ramp take both --rate and --peak")
+        about = f"{peak / rate:.3g} times the load in the middle third"
+        return replace(profile, about=about, rate=peak, shape=(rate / peak, 1.0, rate / peak))
+
+
+traffic_options: Final = _group(
+    "sending",
+    TrafficOptions,
+    click.option(
+        "--profile",
+        type=ChoiceWithRemoved(list(_PROFILES), _REMOVED_PROFILES),
+        default="steady",
+        show_default=True,
+        help="; ".join(f"{each.name}: {each.about}" for each in _PROFILES.values()) + ".",
+    ),
+    click.option(
+        "--rate", type=_RATE, help="Peak requests/s, which must be reached; or a ramp's start."
+    ),
+    click.option("--peak", type=_RATE, help="The top of a ramp or burst that starts at --rate."),
+    click.option("--duration", type=Duration(min_open=True), help="Run time, such as 90 or 10m."),
+    click.option("--terminals", type=Integer(1, MAX_TERMINALS), help="Number of terminals."),
+    click.option(
+        "--pattern",
+        type=Choice(["poisson", "constant"]),
+        default="poisson",
+        show_default=True,
+        help="Random or evenly spaced arrivals.",
+    ),
+    click.option("--seed", type=INTEGER, default=1, show_default=True, help="Random seed."),
+    click.option("--mix", type=_FILE, help="Traffic mix: a TOML file, or a CSV of transactions."),
+    click.option("--rate-table", type=_FILE, help="Follow a CSV file of times and rates."),
+    click.option("--replay", type=_FILE, help="Send the transactions of a CSV file."),
+    click.option(
+        "--speed",
+        type=Number(0.001, 1_000_000),
+        default=1.0,
+        help="Run a replay or rate table this many times faster.",
+    ),
+)
+
+threshold_options: Final = _group(
+    "limits",
+    LoadThresholds,
+    click.option("--max-p50-ms", type=_MS, help="Threshold for the median latency of payments."),
+    click.option("--max-p95-ms", type=_MS, help="Threshold for the p95 latency of payments."),
+    click.option("--max-p99-ms", type=_MS, help="Threshold for the p99 latency of payments."),
+    click.option("--max-wait-ms", type=_MS, help="Threshold for the maximum latency of payments."),
+    click.option("--max-gap-ms", type=_MS, help="Threshold for the longest downtime."),
+    click.option(
+        "--max-error-percent",
+        type=Number(0, 100),
+        help="Failed requests of any kind; replaces the defaults of the next four options.",
+    ),
+    click.option("--max-unknown", type=_COUNT, help="Results unknown at the end.  [default: 0]"),
+    click.option("--max-refused", type=_COUNT, help="Refused requests; declines do not count."),
+    click.option(
+        "--max-refused-percent",
+        type=Number(0, 100),
+        help="Refused requests as a percentage.  [default: 1, unless --max-refused is given]",
+    ),
+    click.option("--max-unsent", type=_COUNT, help="Requests that were never sent.  [default: 0]"),
+    click.option("--min-rate", type=Number(min=0), help="Requests/s that a ramp must sustain."),
+    click.option(
+        "--max-regression-percent",
+        type=Number(min=0),
+        help=f"Tolerance of --baseline.  [default: {DEFAULT_REGRESSION_PERCENT:g}]",
+    ),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerOptions:
+    """Where the load is generated."""
+
+    processes: int
+    remote_workers: int
+    master_host: str
+    master_port: int | None
+
+    def resolve(self, terminals: int) -> Workers | None:
+        """The workers, with a free address for their master; None for a single process."""
+        if not self.remote_workers and self.processes <= 1:
+            return None
+        if self.processes + self.remote_workers > terminals:
+            raise click.UsageError(f"there are more workers than terminals ({terminals})")
+        port = self.master_port or (_LOCUST_PORT if self.remote_workers else 0)
+        try:
+            with socket.create_server((self.master_host, port)) as probe:
+                return Workers(self.processes, self.remote_workers, *probe.getsockname())
+        except OSError as problem:
+            raise click.ClickException(
+                f"Locust cannot listen at {self.master_host}:{port} "
+                f"(--master-host, --master-port): {problem.strerror}"
+            ) from problem
+
+
+worker_options: Final = _group(
+    "distribution",
+    WorkerOptions,
+    click.option("--processes", type=Integer(0, 64), default=0, help="Locust workers to start."),
+    click.option(
+        "--remote-workers",
+        type=Integer(0, 64),
+        default=0,
+        help="Workers on other machines to wait for; their command is printed.",
+    ),
+    click.option(
+        "--master-host",
+        default="127.0.0.1",
+        show_default=True,
+        help="This machine's address for the workers.",
+    ),
+    click.option(
+        "--master-port",
+        type=Integer(1, 65535),
+        help=f"Its port.  [default: {_LOCUST_PORT} with remote workers, else a free one]",
+    ),
+    alias_option("--workers", "processes"),
+    alias_option("--away", "remote_workers"),
+)

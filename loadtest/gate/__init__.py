@@ -1,0 +1,1 @@
+"""A load test as a pass or fail gate: its criteria, result and evidence (docs/load.md)."""

@@ -1,0 +1,92 @@
+"""Compares a load test with an earlier run of the same workload."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from deploy.inputs import files
+from deploy.inputs.values import InputError
+from loadtest.drills.record import VERDICT
+from loadtest.evidence.metrics import Figures
+from loadtest.evidence.ruling import Ruling
+from loadtest.load.verdict import Check, at_most, error_percent
+
+DEFAULT_REGRESSION_PERCENT: Final = 20.0
+_LATENCY_NOISE_MS: Final = 5.0
+_ERROR_NOISE_PERCENT: Final = 0.1
+_MAX_BYTES: Final = 64 * 1024 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class Workload:
+    """What two runs must share to be comparable. `traffic` is a digest of mix and rate curve."""
+
+    profile: str
+    rate: float
+    duration_s: float
+    terminals: int
+    traffic: str
+
+
+@dataclass(frozen=True, slots=True)
+class Baseline:
+    """The part of an earlier run's result that is compared."""
+
+    workload: Workload
+    figures: Figures
+    sustained_rate: float | None = None
+    interrupted: bool = False
+
+
+def read_baseline(path: Path, workload: Workload) -> Baseline:
+    """Read a run's directory or `--json` output. Raises `InputError` unless it is comparable."""
+    text = files.read_text(path / VERDICT if path.is_dir() else path, _MAX_BYTES)
+    try:
+        baseline = msgspec.json.decode(text, type=Baseline)
+    except (msgspec.MsgspecError, RecursionError) as problem:
+        raise InputError(f"{path}: is not a result of `kessai load`: {problem}") from problem
+    if baseline.interrupted:
+        raise InputError(f"{path}: an interrupted run cannot be a baseline")
+    if not baseline.figures.payments_approved or baseline.sustained_rate == 0:
+        raise InputError(f"{path}: a run that served no load cannot be a baseline")
+    then, now = asdict(baseline.workload), asdict(workload)
+    if changes := [f"{key} was {then[key]}, is {now[key]}" for key in now if then[key] != now[key]]:
+        raise InputError(f"{path}: the baseline has another workload: {'; '.join(changes)}")
+    return baseline
+
+
+def compare(
+    baseline: Baseline, figures: Figures, sustained_rate: float | None, percent: float | None
+) -> Iterator[Check]:
+    """Check that no metric is more than `percent` worse. Ramps compare their sustained rate."""
+    share = (DEFAULT_REGRESSION_PERCENT if percent is None else percent) / 100
+    then = baseline.figures
+    if baseline.sustained_rate is not None:
+        yield _not_lower("sustained rate", sustained_rate or 0, baseline.sustained_rate, share)
+        return
+    yield _not_lower("throughput", figures.payments_per_s, then.payments_per_s, share)
+    if not figures.payments:
+        return
+    for name, value, before, noise, unit in (
+        ("p50", figures.p50_ms, then.p50_ms, _LATENCY_NOISE_MS, " ms"),
+        ("p95", figures.p95_ms, then.p95_ms, _LATENCY_NOISE_MS, " ms"),
+        ("p99", figures.p99_ms, then.p99_ms, _LATENCY_NOISE_MS, " ms"),
+        ("error rate", error_percent(figures), error_percent(then), _ERROR_NOISE_PERCENT, "%"),
+    ):
+        limit = round(before + max(noise, before * share), 2)
+        checked = at_most(f"{name} against the baseline", value, limit, unit)
+        yield Check(checked.ruling, f"{checked.text} (was {before:,.2f}{unit})")
+
+
+def _not_lower(name: str, value: float, before: float, share: float) -> Check:
+    minimum = max(0, before * (1 - share))
+    return Check(
+        Ruling.PASS if value and value >= minimum else Ruling.FAIL,
+        f"{name} against the baseline: {value:,.1f}/s, minimum {minimum:,.1f}/s "
+        f"(was {before:,.1f}/s)",
+    )

@@ -1,0 +1,118 @@
+"""A ramp raises the rate in steps until the cluster saturates."""
+
+from __future__ import annotations
+
+import bisect
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from loadtest.client.history import SETTLED, History, Result
+from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, Figures, quantile
+from loadtest.evidence.ruling import Ruling
+from loadtest.load.plan import Progress
+from loadtest.load.schedule import Profile
+from loadtest.load.verdict import MIN_RATE_SHARE, Check, LoadThresholds, check_thresholds
+
+RAMP: Final = Profile("ramp", "rises in steps until saturation", 3000, 120, 600)
+START_RATE: Final = 100.0
+_STEP_S: Final = 3
+_MAX_STEPS: Final = 100
+_DEFAULT_P99_MS: Final = 500.0
+_WARM_UP_S: Final = 3.0
+
+
+@dataclass(frozen=True, slots=True)
+class RampStep:
+    """The result of the requests that were due while `rate` was offered."""
+
+    rate: float
+    served_per_s: float
+    p99_ms: float
+    error_percent: float
+    sustained: bool
+
+
+def rising_from(start: float, profile: Profile) -> Profile:
+    """The profile with equal steps from `start` to its rate."""
+    count = min(_MAX_STEPS, max(2, int(profile.duration_s / _STEP_S)))
+    first = start / profile.rate
+    return replace(
+        profile, shape=tuple(first + (1 - first) * n / (count - 1) for n in range(count))
+    )
+
+
+def _within_limits(p99_ms: float, error_percent: float, limits: LoadThresholds) -> bool:
+    percents = (limits.max_error_percent, limits.max_refused_percent)
+    max_percent = min((each for each in percents if each is not None), default=MAX_REFUSED_PERCENT)
+    max_ms = _DEFAULT_P99_MS if limits.max_p99_ms is None else limits.max_p99_ms
+    return p99_ms <= max_ms and error_percent <= max_percent
+
+
+class SaturationDetector:
+    """Decides from the live progress when a ramp can stop."""
+
+    def __init__(self, limits: LoadThresholds) -> None:
+        self._limits = limits
+        self._bad_seconds = 0
+
+    def is_saturated(self, second: Progress) -> bool:
+        """Whether the limits have now been missed for several seconds in a row."""
+        percent = 100 * second.refused / max(1, second.rate + second.refused)
+        stalled = second.waiting > 0 and not second.rate
+        bad = stalled or not _within_limits(second.p99_ms, percent, self._limits)
+        self._bad_seconds = self._bad_seconds + 1 if bad and second.at_s > _WARM_UP_S else 0
+        return self._bad_seconds > _STEP_S
+
+
+def measure_steps(
+    history: History, figures: Figures, profile: Profile, limits: LoadThresholds
+) -> Iterator[RampStep]:
+    """Each step that began. One that was cut short is not sustained."""
+    final = history.final()
+    intents = sorted(history.customers(), key=lambda each: each.intended_ms)
+    due_s = [(each.intended_ms - figures.began_ms) / 1000 for each in intents]
+    ran_s = (figures.stopped_ms - figures.began_ms) / 1000
+    for start_s, end_s, share in profile.intervals:
+        if start_s >= ran_s:
+            return
+        due = intents[bisect.bisect_left(due_s, start_s) : bisect.bisect_left(due_s, end_s)]
+        latencies_ms = [
+            last.heard_ms - last.intended_ms
+            for each in due
+            if (last := final.get(each.ask)) and last.result in (*SETTLED, Result.READ)
+        ]
+        served, p99_ms = len(latencies_ms), quantile(latencies_ms, 0.99)
+        percent = 100 * (len(due) - served) / max(1, len(due))
+        # Requests that were never sent are not in the history. Allow for Poisson variation.
+        expected = profile.rate * share * (end_s - start_s)
+        enough = served > max(0, MIN_RATE_SHARE * expected - 3 * math.sqrt(expected))
+        complete = ran_s >= end_s - 0.05 * (end_s - start_s)
+        yield RampStep(
+            rate=round(profile.rate * share, 3),
+            served_per_s=served / (min(end_s, ran_s) - start_s),
+            p99_ms=p99_ms,
+            error_percent=percent,
+            sustained=enough and complete and _within_limits(p99_ms, percent, limits),
+        )
+
+
+def sustained_rate(steps: Sequence[RampStep]) -> float:
+    """The highest sustained rate; 0 if there is none."""
+    return max((each.rate for each in steps if each.sustained), default=0.0)
+
+
+def check_ramp(
+    steps: Sequence[RampStep], figures: Figures, limits: LoadThresholds
+) -> Iterator[Check]:
+    """Saturation is the purpose of a ramp, so the errors beyond it fail no default threshold."""
+    rate = sustained_rate(steps) if figures.payments_approved else 0.0
+    saturated = not (rate and steps[-1].sustained)
+    text = f"highest sustained rate: {rate:,.0f} requests/s"
+    text += "" if saturated else " (not saturated; raise --peak)"
+    text += f", minimum {limits.min_rate:,g}" if limits.min_rate else ""
+    missed = Ruling.FAIL if saturated else Ruling.INCONCLUSIVE
+    yield Check(Ruling.PASS if rate and rate >= (limits.min_rate or 0) else missed, text)
+    whole_run = replace(limits, max_p99_ms=None, max_error_percent=None, max_refused_percent=None)
+    yield from check_thresholds(figures, whole_run, defaults=False)

@@ -1,0 +1,188 @@
+"""Computes, seals and rechecks the result of a load test, from its directory alone."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from loadtest.checkers import Finding, Verdict, ask_all
+from loadtest.client import history_file
+from loadtest.client.history import History, Result
+from loadtest.drills import record
+from loadtest.drills.verdict import worst
+from loadtest.drills.verify import VerificationResult, check_seal, differing
+from loadtest.evidence import bundle
+from loadtest.evidence.bundle import EvidenceError, Manifest
+from loadtest.evidence.events import Stopped
+from loadtest.evidence.metrics import Figures, NothingMeasured, measure
+from loadtest.evidence.ruling import Ruling
+from loadtest.gate import ramp
+from loadtest.gate.baseline import Baseline, Workload, compare
+from loadtest.load.replay.compiler import Totals, add_to
+from loadtest.load.replay.script import SETUP_PREFIX
+from loadtest.load.schedule import Profile
+from loadtest.load.verdict import Check, LoadThresholds, check, error_percent, served_share
+
+CRITERIA: Final = "load-test.json"
+HISTORY: Final = "history-load.ndjson"
+_RULINGS: Final = {
+    Verdict.PASS: Ruling.PASS,
+    Verdict.FAIL: Ruling.FAIL,
+    Verdict.UNKNOWN: Ruling.INCONCLUSIVE,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Criteria:
+    """What a load test must meet. `exact_rate`: the user chose it. `totals`: those of a replay."""
+
+    workload: Workload
+    profile: Profile
+    thresholds: LoadThresholds
+    exact_rate: bool = False
+    verify: bool = False
+    totals: Totals | None = None
+    baseline: Baseline | None = None
+    interrupted: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class LoadResult:
+    """The content of `verdict.json`. `totals` are those that a replay had approved."""
+
+    ruling: Ruling
+    checks: tuple[Check, ...]
+    requests: int
+    outcomes: dict[str, int]
+    error_percent: float
+    figures: Figures
+    workload: Workload
+    findings: tuple[Finding, ...]
+    steps: tuple[ramp.RampStep, ...]
+    sustained_rate: float | None
+    totals: Totals | None
+    interrupted: bool
+
+
+def evaluate(folder: Path, criteria: Criteria) -> LoadResult:
+    """Raises `EvidenceError` if the directory has no measurable history."""
+    verify = criteria.verify and not criteria.interrupted
+    findings, ledger_checks = _check_ledgers(folder) if verify else ((), [])
+    try:
+        history = history_file.read(sorted(folder.glob("history-*.ndjson")))
+        figures = measure(history)
+    except (NothingMeasured, history_file.HistoryError, OSError) as problem:
+        raise EvidenceError(f"{folder}: {problem}") from problem
+    profile, limits = criteria.profile, criteria.thresholds
+    steps: tuple[ramp.RampStep, ...] = ()
+    sustained = totals = None
+    if profile.name == ramp.RAMP.name:
+        steps = tuple(ramp.measure_steps(history, figures, profile, limits))
+        sustained = ramp.sustained_rate(steps)
+        checks = list(ramp.check_ramp(steps, figures, limits))
+    else:
+        served = served_share(history, figures, profile) if criteria.exact_rate else None
+        checks = check(figures, limits, served)
+    if criteria.totals is not None:
+        totals = _approved_totals(history)
+        checks += _check_totals(totals, criteria.totals)
+    if criteria.baseline:
+        checks += compare(criteria.baseline, figures, sustained, limits.max_regression_percent)
+    checks += ledger_checks
+    if verify and figures.unknown_at_end:
+        text = f"ledger check: {figures.unknown_at_end:,} outcomes are still unknown"
+        checks.append(Check(Ruling.INCONCLUSIVE, text))
+    return LoadResult(
+        ruling=Ruling.INCONCLUSIVE if criteria.interrupted else worst(c.ruling for c in checks),
+        checks=() if criteria.interrupted else tuple(checks),
+        requests=figures.slots,
+        outcomes=figures.outcomes,
+        error_percent=error_percent(figures),
+        figures=figures,
+        workload=criteria.workload,
+        findings=findings,
+        steps=steps,
+        sustained_rate=sustained,
+        totals=totals,
+        interrupted=criteria.interrupted,
+    )
+
+
+def _check_ledgers(folder: Path) -> tuple[tuple[Finding, ...], list[Check]]:
+    gaps = [each.why for each in record.read_events(folder) if isinstance(each, Stopped)]
+    try:
+        findings = ask_all(bundle.read(folder))
+    except EvidenceError as problem:
+        findings, gaps = (), gaps or [str(problem)]
+    checks = [Check(_RULINGS[each.verdict], _describe(each)) for each in findings]
+    if gaps:
+        checks.append(Check(Ruling.INCONCLUSIVE, f"evidence: {'; '.join(gaps)}"))
+    return findings, checks
+
+
+def _describe(finding: Finding) -> str:
+    counts = f"{finding.checker}: {finding.affected:,} found, {finding.looked_at:,} compared"
+    return "; ".join((counts, *finding.problems[:1], *finding.notes))
+
+
+def _approved_totals(history: History) -> Totals:
+    totals: Totals = {}
+    final = history.final()
+    for intent in history.customers():
+        request, last = intent.request, final.get(intent.ask)
+        if last and last.result is Result.OK and not request.terminal.startswith(SETUP_PREFIX):
+            add_to(totals, request.service, request.type, request.amount_minor)
+    return dict(sorted(totals.items()))
+
+
+def _check_totals(approved: Totals, expected: Totals) -> Iterator[Check]:
+    for label in expected | approved:
+        got, wanted = approved.get(label, (0, 0)), expected.get(label, (0, 0))
+        yield Check(
+            Ruling.PASS if got == wanted else Ruling.FAIL,
+            f"replayed {label}: {got[0]:,} of {wanted[0]:,} approved, "
+            f"amount {got[1]:,} of {wanted[1]:,}",
+        )
+
+
+def seal(folder: Path, criteria: Criteria, result: LoadResult, manifest: Manifest) -> None:
+    """Write the criteria and the result, then the manifest over everything."""
+    for name, content in ((CRITERIA, criteria), (record.VERDICT, result)):
+        (folder / name).write_bytes(msgspec.json.format(msgspec.json.encode(content), indent=2))
+    bundle.seal(folder, manifest)
+
+
+def is_load_test(folder: Path) -> bool:
+    """Whether sealed evidence is from a load test, not a drill. Raises `EvidenceError`."""
+    return CRITERIA in bundle.read_manifest(folder).files
+
+
+def recheck(folder: Path) -> VerificationResult:
+    """Check the hashes and recompute the result. Raises `EvidenceError`."""
+    found = check_seal(folder)
+    try:
+        sealed = bundle.read_json(folder / record.VERDICT, LoadResult)
+        again = evaluate(folder, bundle.read_json(folder / CRITERIA, Criteria))
+    except EvidenceError as problem:
+        if not found.altered:
+            raise
+        return replace(found, notes=(str(problem),))
+    return replace(
+        found,
+        notes=() if again.findings else ("no ledger was checked in this load test (--verify)",),
+        sealed=sealed.ruling,
+        now=again.ruling,
+        findings=again.findings,
+        differences=tuple(differing(_values(sealed), _values(again))),
+    )
+
+
+def _values(result: LoadResult) -> dict[str, object]:
+    values = asdict(replace(result, checks=(), findings=()))
+    figures = values.pop("figures")
+    checks = {f"check {n}": f"{c.ruling}, {c.text}" for n, c in enumerate(result.checks, 1)}
+    return {**values, **figures, **checks, **{each.checker: each for each in result.findings}}

@@ -1,0 +1,73 @@
+"""Runs a load test against a running cluster and seals its evidence."""
+
+from __future__ import annotations
+
+import datetime
+import shlex
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from deploy.clusters.interface import Cluster
+from loadtest.client.request import JST
+from loadtest.drills import collect, record
+from loadtest.drills.runner import ProgressReporter
+from loadtest.evidence.bundle import EvidenceError, Manifest
+from loadtest.evidence.events import EventLog
+from loadtest.gate.ramp import RAMP, SaturationDetector
+from loadtest.gate.result import Criteria, LoadResult, evaluate, seal
+from loadtest.load.generator import Generator, GeneratorFailed
+from loadtest.load.plan import LoadPlan, Progress
+
+
+def run_load_test(
+    plan: LoadPlan,
+    criteria: Criteria,
+    cluster: Cluster,
+    reporter: ProgressReporter,
+    locust_options: Sequence[str] = (),
+) -> LoadResult:
+    """The cluster is only read. Raises `ClusterError`, `EvidenceError`, `GeneratorFailed`."""
+    folder = Path(plan.history).parent
+    started = datetime.datetime.now(JST).isoformat(timespec="seconds")
+    start_index = collect.attach(cluster) if criteria.verify else None
+    try:
+        _generate(plan, criteria, reporter, locust_options)
+        if criteria.verify:
+            log = EventLog(folder / record.EVENTS, reporter.say)
+            log.note("exporting and auditing the ledgers")
+            collect.gather(folder, cluster, log, plan.seed, start_index)
+    except KeyboardInterrupt:
+        criteria = replace(criteria, interrupted=True)
+    try:
+        result = evaluate(folder, criteria)
+    except EvidenceError:
+        if criteria.interrupted:
+            raise KeyboardInterrupt from None
+        raise
+    command = shlex.join(["kessai", *sys.argv[1:]])
+    seal(folder, criteria, result, Manifest("load", command, started, plan.seed, record.versions()))
+    return result
+
+
+def _generate(
+    plan: LoadPlan, criteria: Criteria, reporter: ProgressReporter, options: Sequence[str]
+) -> None:
+    detector = SaturationDetector(criteria.thresholds)
+
+    def on_progress(second: Progress) -> None:
+        reporter.progress(second)
+        if criteria.profile.name == RAMP.name and detector.is_saturated(second):
+            generator.stop()
+
+    with Generator(plan, Path(plan.history).parent, on_progress, options=options) as generator:
+        try:
+            generator.wait()
+        except KeyboardInterrupt:
+            reporter.say("stopping: waiting for the requests in flight")
+            generator.stop()
+            with suppress(GeneratorFailed):  # interrupted during start-up
+                generator.wait()
+            raise

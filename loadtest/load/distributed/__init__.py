@@ -1,0 +1,1 @@
+"""Runs a load plan on Locust workers. Only Locust processes import this package."""

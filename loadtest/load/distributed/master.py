@@ -1,0 +1,132 @@
+"""The Locust master: starts the local workers, hands out the plan and writes the history."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, NoReturn
+
+import gevent
+import msgspec
+from locust import runners
+
+from kessai_client.transport import monotonic_ms
+from loadtest.load.distributed import messages
+from loadtest.load.generator import worker_command
+from loadtest.load.plan import LoadPlan, Order, Progress, Workers
+
+_CHUNK_BYTES: Final = 1024 * 1024
+_MISSED_HEARTBEATS: Final = 20  # a saturated worker misses Locust's default of three
+_EXIT_TIMEOUT_S: Final = 5.0
+
+
+class Master:
+    """Supervises the workers. Losing one fails the run, because its requests would be missing."""
+
+    def __init__(
+        self, environment: Any, plan: LoadPlan, workers: Workers, show: Callable[[Progress], None]
+    ) -> None:
+        self._environment = environment
+        self._runner = environment.runner
+        self._plan = plan
+        self._expected = workers.count
+        self._show = show
+        self._members: list[str] = []
+        self._ready: set[str] = set()
+        self._done: set[str] = set()
+        self._latest: dict[str, Progress] = {}
+        self._failure = ""
+        runners.HEARTBEAT_LIVENESS = _MISSED_HEARTBEATS
+        for kind in messages.TO_MASTER:
+            self._runner.register_message(kind, self._receive)
+        environment.process_exit_code = 1  # until every worker is done
+        environment.events.quit.add_listener(self._await_children)
+        command = [*worker_command(workers), "--loglevel=WARNING", "--exit-with-parent"]
+        self._children = [
+            subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
+            for _ in range(workers.local)
+        ]
+        gevent.spawn(self._supervise)
+
+    def obey(self, order: Order) -> None:
+        """Forward a command to the workers."""
+        if len(self._ready) < self._expected:
+            self._fail("stopped before all workers were ready")
+        self._runner.send_message(messages.ORDER, msgspec.json.encode(order))
+
+    def abandon(self) -> None:
+        """Stop at once, because the parent process is gone."""
+        self._fail("the parent process exited")
+
+    def _receive(self, msg: Any, **_: Any) -> None:
+        try:
+            self._handle(msg.type, msg.node_id, msg.data)
+        except OSError as problem:  # Locust would log it and continue
+            self._failure = str(problem)
+
+    def _handle(self, kind: str, worker: str, data: Any) -> None:
+        match kind:
+            case messages.CLOCK:
+                self._runner.send_message(messages.REPLY, monotonic_ms(), worker)
+            case messages.PLAN:
+                plan = msgspec.structs.replace(self._plan, worker_index=len(self._members))
+                self._members.append(worker)
+                self._runner.send_message(messages.REPLY, msgspec.json.encode(plan), worker)
+            case messages.SCRIPT:
+                with Path(self._plan.script).open("rb") as script:
+                    script.seek(data)
+                    self._runner.send_message(messages.REPLY, script.read(_CHUNK_BYTES), worker)
+            case messages.READY:
+                self._ready.add(worker)
+                if len(self._ready) == self._expected:
+                    self._runner.send_message(messages.REPLY)
+            case messages.HISTORY:
+                with Path(self._plan.history).open("ab") as history:
+                    history.write(data)
+            case messages.PROGRESS:
+                self._latest[worker] = msgspec.json.decode(data, type=Progress)
+                if len(self._latest) == self._expected:
+                    self._show(Progress.combine(list(self._latest.values())))
+                    self._latest.clear()
+            case messages.DONE:
+                self._done.add(worker)
+            case messages.FAILED:
+                self._failure = f"worker {worker} failed: {data}"
+
+    def _supervise(self) -> None:
+        while not (problem := self._failure or self._membership_problem()):
+            if len(self._done) == self._expected:
+                self._environment.process_exit_code = 0
+                self._runner.quit()
+                return
+            gevent.sleep(0.1)
+        self._fail(problem)
+
+    def _membership_problem(self) -> str:
+        clients = self._runner.clients
+        if len(clients) > self._expected:
+            return f"{len(clients)} workers connected, but {self._expected} were expected"
+        for child in self._children:
+            if child.poll() is not None:
+                return f"a worker process exited with status {child.returncode}"
+        for name in self._members:
+            if name not in clients or clients[name].state == runners.STATE_MISSING:
+                return f"worker {name} was lost"
+        return ""
+
+    def _fail(self, reason: str) -> NoReturn:
+        self._runner.send_message("quit")
+        for child in self._children:
+            child.kill()
+        gevent.sleep(0.5)  # lets the message leave
+        sys.exit(reason)
+
+    def _await_children(self, **_: Any) -> None:
+        """They share our log, which must be complete before it is sealed."""
+        for child in self._children:
+            with suppress(subprocess.TimeoutExpired):
+                child.wait(_EXIT_TIMEOUT_S)
+            child.kill()

@@ -1,0 +1,21 @@
+"""The custom Locust messages between master and workers."""
+
+from typing import Final
+
+# A worker's requests. The master answers each with REPLY.
+CLOCK: Final = "kessai_clock"
+PLAN: Final = "kessai_plan"
+SCRIPT: Final = "kessai_script"
+READY: Final = "kessai_ready"  # answered once every worker is ready
+
+# A worker's reports.
+HISTORY: Final = "kessai_history"
+PROGRESS: Final = "kessai_progress"
+DONE: Final = "kessai_done"
+FAILED: Final = "kessai_failed"
+
+TO_MASTER: Final = (CLOCK, PLAN, SCRIPT, READY, HISTORY, PROGRESS, DONE, FAILED)
+
+# From the master.
+REPLY: Final = "kessai_reply"
+ORDER: Final = "kessai_order"

@@ -1,0 +1,105 @@
+"""A Locust worker: fetches its part of the plan, and streams its history to the master."""
+
+from __future__ import annotations
+
+import os
+import sys
+import tempfile
+from typing import Any, Final
+
+import gevent
+import gevent.queue
+import msgspec
+from msgspec.structs import replace
+
+from kessai_client.transport import monotonic_ms
+from loadtest.client.history import Header, Line
+from loadtest.load.distributed import messages
+from loadtest.load.locust_run import LocustRun
+from loadtest.load.plan import LoadPlan, Order
+from loadtest.load.preflight import certificate_problem
+
+_CLOCK_SAMPLES: Final = 10
+_TIMES: Final = frozenset({"at_ms", "intended_ms", "written_ms", "sent_ms", "heard_ms"})
+
+
+class _RemoteHistory:
+    """Sends history lines to the master, with their times converted to its clock."""
+
+    def __init__(self, runner: Any, offset_ms: float) -> None:
+        self._runner = runner
+        self._offset_ms = offset_ms
+        self._lines: list[Line] = []
+
+    def write(self, line: Line) -> None:
+        times = _TIMES.intersection(line.__struct_fields__)
+        changes = {name: round(getattr(line, name) + self._offset_ms, 3) for name in times}
+        if isinstance(line, Header):
+            changes["unix_at_zero_ms"] = line.unix_at_zero_ms - self._offset_ms
+        self._lines.append(replace(line, **changes))
+
+    def flush(self) -> None:
+        lines, self._lines = self._lines, []
+        self._runner.send_message(messages.HISTORY, msgspec.json.Encoder().encode_lines(lines))
+
+    def close(self) -> None:
+        self.flush()
+
+
+class Worker:
+    """Runs a share of the terminals when the master starts the test."""
+
+    def __init__(self, environment: Any) -> None:
+        self._environment = environment
+        self._runner = runner = environment.runner
+        self._replies = gevent.queue.Queue()
+        runner.register_message(messages.REPLY, lambda msg, **_: self._replies.put(msg.data))
+        runner.register_message(messages.ORDER, self._obey, concurrent=True)
+        environment.events.test_start.add_listener(self._start)
+
+    def abandon(self) -> None:
+        """Exit at once, because the master is gone."""
+        sys.exit(1)
+
+    def _start(self, **_: Any) -> None:
+        gevent.spawn(self._run).link_exception(
+            lambda failed: self._runner.send_message(messages.FAILED, str(failed.exception))
+        )
+
+    def _obey(self, msg: Any, **_: Any) -> None:
+        self._environment.pool.get().obey(msgspec.json.decode(msg.data, type=Order))
+
+    def _run(self) -> None:
+        plan = msgspec.json.decode(self._request(messages.PLAN), type=LoadPlan)
+        tls = os.environ.get("KESSAI_TLS", plan.nodes.tls)
+        if problem := certificate_problem(tls, plan.nodes.endpoints):
+            raise ValueError(problem)
+        _, offset_ms = min(self._sample_clock() for _ in range(_CLOCK_SAMPLES))
+        history = _RemoteHistory(self._runner, offset_ms)
+        # The pool opens the script, which stays readable after it is deleted.
+        with tempfile.NamedTemporaryFile(prefix="kessai-replay-") as script:
+            if plan.script:
+                while chunk := self._request(messages.SCRIPT, script.tell()):
+                    script.write(chunk)
+                script.flush()
+                plan = replace(plan, script=script.name)
+            run = LocustRun(self._environment, plan, history)
+        self._request(messages.READY)
+        run.pool.begin()
+        finishing = gevent.spawn(run.finish)
+        while not gevent.wait([finishing], timeout=1.0):
+            history.flush()
+            self._runner.send_message(messages.PROGRESS, msgspec.json.encode(run.pool.progress()))
+        finishing.get()
+        self._runner.send_message(messages.DONE)
+
+    def _sample_clock(self) -> tuple[float, float]:
+        """A round-trip time, and the master's clock minus ours to within half of that."""
+        sent_ms = monotonic_ms()
+        master_ms = self._request(messages.CLOCK)
+        round_trip_ms = monotonic_ms() - sent_ms
+        return round_trip_ms, master_ms - sent_ms - round_trip_ms / 2
+
+    def _request(self, kind: str, data: object = None) -> Any:
+        self._runner.send_message(kind, data)
+        return self._replies.get()

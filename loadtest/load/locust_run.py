@@ -1,0 +1,39 @@
+"""Feeds the results of a planned load into Locust's statistics."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from loadtest.client.history import Result, ResultRecord
+from loadtest.client.request import Request
+from loadtest.load.plan import LoadPlan
+from loadtest.load.terminals import HistoryWriter, TerminalPool, count, count_failure, open_lines
+
+
+class LocustRun:
+    """A process's `pool` of terminals. Locust counts each request once, with its final outcome."""
+
+    def __init__(self, environment: Any, plan: LoadPlan, history: HistoryWriter) -> None:
+        self._environment = environment
+        self._timed_out: dict[str, tuple[Request, ResultRecord]] = {}
+        self.pool = TerminalPool(plan, history, open_lines(plan.nodes.tls), self._add)
+        environment.pool.set(self.pool)
+
+    def finish(self) -> None:
+        """Wait for the end of the load, and complete the history and the statistics."""
+        self.pool.wait_until_over()
+        self._environment.runner.stop()
+        self.pool.close()
+        for request, heard in self._timed_out.values():
+            count(self._environment, request, heard)
+        for _ in range(self.pool.unsent):
+            count_failure(self._environment, "none", "never sent", "still queued at the end")
+
+    def _add(self, request: Request, heard: ResultRecord) -> None:
+        if heard.ask.endswith("/reversal"):  # sent after a timeout, not scheduled
+            return
+        if heard.result is Result.UNKNOWN:
+            self._timed_out[heard.ask] = (request, heard)
+        else:
+            self._timed_out.pop(heard.ask, None)
+            count(self._environment, request, heard)

@@ -1,0 +1,114 @@
+"""Reads a traffic mix from TOML, or derives one from a replay file (docs/traffic.md)."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Final
+
+import msgspec
+
+from deploy.inputs import files
+from deploy.inputs.schema import ServiceName
+from deploy.inputs.values import InputError, parse_amount
+from loadtest.client.request import Call, Type
+from loadtest.client.services import Service
+from loadtest.load.mix import Mix, Share
+from loadtest.load.replay.rows import MAX_AMOUNT, ReplayFile, parse_type
+from loadtest.load.traffic import AMOUNT_SPREAD
+from node.ledger.services import BEGINS, PAIRS
+
+CSV_SUFFIXES: Final = (".csv", ".tsv", ".txt")
+
+_NonNegative = Annotated[float, msgspec.Meta(ge=0)]
+_Percent = Annotated[float, msgspec.Meta(ge=0, lt=100)]
+_Amount = Annotated[int, msgspec.Meta(ge=1, le=MAX_AMOUNT, extra={"parse": parse_amount})]
+
+
+class _Payment(msgspec.Struct, forbid_unknown_fields=True):
+    service: ServiceName
+    weight: _NonNegative
+    type: str = ""
+    amount: _Amount | None = None
+    max_amount: _Amount | None = None
+    spread: Annotated[float, msgspec.Meta(ge=0, le=10)] = AMOUNT_SPREAD
+
+
+class _Calls(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    close: _NonNegative = 0.0
+    interim: _NonNegative = 0.0
+    inquire: _NonNegative = 0.0
+
+
+class _MixFile(msgspec.Struct, forbid_unknown_fields=True):
+    payment: list[_Payment]
+    calls: _Calls = _Calls()
+    declined_percent: _Percent = 0.0
+    repeated_percent: _Percent = 0.0
+
+
+def read_mix(path: Path) -> Mix:
+    """Read a mix file or, by its suffix, a replay file. Raises `InputError`."""
+    if path.suffix.lower() in CSV_SUFFIXES:
+        return _fit(ReplayFile(path))
+    written = files.load(path, _MixFile)
+    shares: dict[tuple[int, int], Share] = {}
+    for index, payment in enumerate(written.payment):
+        with files.naming(f"{path}: payment[{index}]"):
+            share = _share(payment)
+            if shares.setdefault((share.service, share.type), share) is not share:
+                raise InputError("this service and type are already listed")
+    if not any(each.weight for each in shares.values()):
+        raise InputError(f"{path}: expected a [[payment]] with a weight above 0")
+    calls = {Call(name): each for name, each in msgspec.structs.asdict(written.calls).items()}
+    return Mix(tuple(shares.values()), calls, written.declined_percent, written.repeated_percent)
+
+
+def _share(payment: _Payment) -> Share:
+    service = Service[payment.service]
+    with files.naming("type"):
+        kind = parse_type(payment.type, service)
+    if not _can_generate(service, kind):
+        raise InputError("type: a mix reverses only authorisations, which this service lacks")
+    if int(kind) not in BEGINS and (payment.amount or payment.max_amount):
+        raise InputError(f"amount: a {kind.name.lower()} has no amount of its own; omit it")
+    typical, most = service.facts.amounts
+    most = payment.max_amount or (MAX_AMOUNT if payment.amount else most)
+    if payment.amount and payment.amount > most:
+        raise InputError(f"max_amount: expected at least the amount, {payment.amount:,}")
+    return Share(service, kind, payment.weight, payment.amount or typical, most, payment.spread)
+
+
+def _can_generate(service: Service, kind: Type) -> bool:
+    return kind is not Type.REVERSAL or (service, Type.AUTHORISE) in PAIRS
+
+
+@dataclass(slots=True)
+class _LogNormalFit:
+    count: int = 0
+    log_sum: float = 0.0
+    log_square_sum: float = 0.0
+    maximum: int = 0
+
+    def add(self, amount: int) -> None:
+        self.count += 1
+        self.log_sum += math.log(amount)
+        self.log_square_sum += math.log(amount) ** 2
+        self.maximum = max(self.maximum, amount)
+
+    def share(self, service: Service, kind: Type) -> Share:
+        mean = self.log_sum / self.count
+        spread = round(math.sqrt(max(0.0, self.log_square_sum / self.count - mean**2)), 3)
+        return Share(service, kind, self.count, round(math.exp(mean)), self.maximum, spread)
+
+
+def _fit(file: ReplayFile) -> Mix:
+    fits: defaultdict[tuple[Service, Type], _LogNormalFit] = defaultdict(_LogNormalFit)
+    for each in file:
+        if _can_generate(each.service, each.type):
+            fits[each.service, each.type].add(max(1, each.amount))
+    if not fits:
+        raise InputError(f"{file.path}: has only reversals")
+    return Mix(tuple(fits[kind].share(*kind) for kind in sorted(fits)))

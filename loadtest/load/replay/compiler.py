@@ -1,0 +1,220 @@
+"""Checks a whole replay file and turns it into a script, before any load starts.
+
+Sorting and id lookups use temporary SQLite tables, so memory does not grow with the file.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import apsw
+
+from deploy.inputs.files import naming
+from deploy.inputs.values import InputError, quote
+from loadtest.client.request import PAYS, STAN_MAX, Type
+from loadtest.client.services import Service
+from loadtest.load.replay.rows import ReplayFile, Transaction
+from loadtest.load.replay.script import SCHEMA, Step
+from loadtest.load.schedule import MAX_TERMINALS
+from loadtest.load.traffic import FOLLOWS, top_up_type
+
+_DEFAULT_TERMINALS: Final = 100
+_WORK_TABLES: Final = """
+PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA temp_store = FILE;
+CREATE TEMP TABLE input(line, at_s, service, type, amount, terminal, id, original);
+CREATE INDEX input_by_time ON input(at_s, original != '', line);
+CREATE INDEX input_by_id ON input(id);
+CREATE TEMP TABLE terminals(name PRIMARY KEY, number) WITHOUT ROWID;
+CREATE TEMP TABLE originals(id PRIMARY KEY, terminal, stan, service, state, amount) WITHOUT ROWID;
+CREATE INDEX originals_by_step ON originals(terminal, stan)"""
+
+_MAY_FOLLOW: Final = {
+    Type.CAPTURE: {Type.AUTHORISE},
+    Type.REFUND: {Type.SALE, Type.CAPTURE, Type.REFUND},
+    Type.VOID: {Type.SALE, Type.CAPTURE},
+    Type.CANCEL: {Type.EARN, Type.REDEEM},
+    Type.REVERSAL: {*PAYS, Type.TOP_UP, Type.EARN},
+}
+
+Totals = dict[str, tuple[int, int]]
+"""The count and amount of each kind of transaction, such as "CREDIT SALE"."""
+
+
+def add_to(totals: Totals, service: int, kind: int, amount: int) -> None:
+    """Count one transaction."""
+    label = f"{Service(service).name} {Type(kind).name}"
+    count, total = totals.get(label, (0, 0))
+    totals[label] = count + 1, total + amount
+
+
+@dataclass(frozen=True, slots=True)
+class Replay:
+    """A compiled file's summary. `setup` counts the requests that are sent besides its `rows`."""
+
+    rows: int
+    setup: int
+    terminals: int
+    duration_s: float
+    totals: Totals
+    ignored_columns: list[str]
+
+
+class _Original(NamedTuple):
+    """A payment so far: `state` is the type of its latest transaction, `amount` what remains."""
+
+    terminal: int
+    stan: int
+    service: int
+    state: int
+    amount: int
+
+
+def compile_replay(
+    path: Path, script: Path | None, speed: float = 1.0, terminals: int | None = None
+) -> Replay:
+    """Write `script` for at most `terminals`; with None, only check. Raises `InputError`."""
+    file = ReplayFile(path)
+    usual = MAX_TERMINALS if "terminal" in file.table.found else _DEFAULT_TERMINALS
+    try:
+        with closing(apsw.Connection(str(script or ""))) as database:
+            database.execute(f"{_WORK_TABLES}; {SCHEMA}; BEGIN").fetchall()
+            database.executemany("INSERT INTO input VALUES (?, ?, ?, ?, ?, ?, ?, ?)", file)
+            scheduler = _Scheduler(database, terminals or usual)
+            for elapsed_s, each in _in_time_order(database, file.times.resolution_s):
+                with naming(f"{path}: line {each.line}"):
+                    scheduler.add(each, 1000 * elapsed_s / speed)
+            replay = scheduler.finish(file.table.ignored)
+            database.execute("COMMIT")
+    except (apsw.FullError, apsw.IOError, apsw.CantOpenError) as problem:
+        raise InputError(f"{path}: cannot write temporary files (TMPDIR): {problem}") from problem
+    return replay
+
+
+def _in_time_order(
+    database: apsw.Connection, resolution_s: float
+) -> Iterator[tuple[float, Transaction]]:
+    """Rows with the same time are spread evenly over its minute or second."""
+    start_s = database.execute("SELECT min(at_s) FROM input").get
+    rows = database.execute("SELECT * FROM input ORDER BY at_s, original != '', line")
+    for at_s, group in itertools.groupby(rows, key=lambda row: row[1]):
+        count = database.execute("SELECT count(*) FROM input WHERE at_s = ?", (at_s,)).get
+        for position, (line, _, service, kind, *rest) in enumerate(group):
+            each = Transaction(line, at_s, Service(service), Type(kind), *rest)
+            yield at_s - start_s + resolution_s * position / count, each
+
+
+class _Scheduler:
+    """Assigns transactions to terminals. A follow-up goes to its original's, to stay in order."""
+
+    def __init__(self, database: apsw.Connection, terminals: int) -> None:
+        self._execute = database.execute
+        self._numbers = itertools.cycle(range(terminals))
+        self._last: dict[int, Step] = {}
+        self._top_ups: dict[tuple[int, Service], Step] = {}
+        self._spent: Counter[Step] = Counter()
+        self._totals: Totals = {}
+
+    def add(self, each: Transaction, at_ms: float) -> None:
+        """Schedule the next transaction. Raises `InputError` if the ledger would refuse it."""
+        service, kind, amount = each.service, each.type, each.amount
+        if kind in FOLLOWS:
+            payment = _follow(self._original(each, at_ms), each)
+            self._append(payment.terminal, at_ms, service, kind, amount, original=payment.stan)
+            self._execute(
+                "UPDATE originals SET state = ?, amount = ? WHERE terminal = ? AND stan = ?",
+                (payment.state, payment.amount, payment.terminal, payment.stan),
+            )
+        else:
+            step = self._append(self._terminal(each.terminal), at_ms, service, kind, amount)
+            payment = _Original(step.terminal, step.stan, service, kind, amount)
+        if each.id:
+            try:
+                self._execute("INSERT INTO originals VALUES (?,?,?,?,?,?)", (each.id, *payment))
+            except apsw.ConstraintError:
+                raise InputError(f"id: {quote(each.id)} is not unique") from None
+        add_to(self._totals, service, kind, amount)
+
+    def finish(self, ignored_columns: list[str]) -> Replay:
+        """Set each top-up to what its account spends."""
+        for step, amount in self._spent.items():
+            update = "UPDATE steps SET amount = ? WHERE terminal = ? AND stan = ?"
+            self._execute(update, (amount, step.terminal, step.stan))
+        rows = sum(count for count, _ in self._totals.values())
+        return Replay(
+            rows=rows,
+            setup=sum(step.stan for step in self._last.values()) - rows,
+            terminals=len(self._last),
+            duration_s=max(step.at_ms for step in self._last.values()) / 1000,
+            totals=dict(sorted(self._totals.items())),
+            ignored_columns=ignored_columns,
+        )
+
+    def _terminal(self, name: str) -> int:
+        if not name:
+            return next(self._numbers)
+        number = self._execute("SELECT number FROM terminals WHERE name = ?", (name,)).get
+        if number is None:
+            number = next(self._numbers)
+            self._execute("INSERT INTO terminals VALUES (?, ?)", (name, number))
+        return int(number)
+
+    def _original(self, each: Transaction, at_ms: float) -> _Original:
+        """The payment that `each` refers to; one that is not in the file is set up."""
+        if each.original:
+            key = (each.original,)
+            if found := self._execute("SELECT * FROM originals WHERE id = ?", key).get:
+                return _Original(*found[1:])
+            if line := self._execute("SELECT min(line) FROM input WHERE id = ?", key).get:
+                raise InputError(f"original: line {line} is not earlier than this transaction")
+        if each.type is Type.REVERSAL:
+            raise InputError("original: a reversal needs the id of a row in this file")
+        terminal, kind = self._terminal(each.terminal), FOLLOWS[each.type]
+        step = self._append(terminal, at_ms, each.service, kind, each.amount, setup=True)
+        return _Original(terminal, step.stan, each.service, kind, each.amount)
+
+    def _append(
+        self,
+        terminal: int,
+        at_ms: float,
+        service: Service,
+        kind: Type,
+        amount: int,
+        *,
+        setup: bool = False,
+        original: int = 0,
+    ) -> Step:
+        if service.facts.top_ups and kind in PAYS:
+            if (terminal, service) not in self._top_ups:
+                top_up = self._append(terminal, at_ms, service, top_up_type(service), 0, setup=True)
+                self._top_ups[terminal, service] = top_up
+            self._spent[self._top_ups[terminal, service]] += amount
+        last = self._last.get(terminal)
+        stan = last.stan + 1 if last else 1
+        if stan > STAN_MAX:
+            raise InputError(f"a terminal can send at most {STAN_MAX:,} transactions")
+        if setup:  # while the terminal is idle, so that it does not delay the row
+            at_ms = (at_ms + (last.at_ms if last else 0)) / 2
+        step = Step(terminal, stan, at_ms, service, kind, amount, setup, original)
+        self._execute("INSERT INTO steps VALUES (?, ?, ?, ?, ?, ?, ?, ?)", step)
+        self._last[terminal] = step
+        return step
+
+
+def _follow(original: _Original, each: Transaction) -> _Original:
+    """The payment after a follow-up."""
+    if original.service != each.service:
+        raise InputError(f"service: the original is {Service(original.service).name}")
+    if original.state not in _MAY_FOLLOW[each.type]:
+        raise InputError(f"type: {each.type.name} cannot follow {Type(original.state).name}")
+    partial = each.type in (Type.CAPTURE, Type.REFUND)
+    if each.amount > original.amount or (each.amount < original.amount and not partial):
+        bound = "at most" if partial else "exactly"
+        raise InputError(f"amount: expected {bound} the original's remaining {original.amount:,}")
+    remaining = each.amount if each.type is Type.CAPTURE else original.amount - each.amount
+    return original._replace(state=each.type, amount=remaining)

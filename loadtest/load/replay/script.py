@@ -1,0 +1,85 @@
+"""A compiled replay: each terminal's scheduled requests, in a temporary SQLite file."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import apsw
+from msgspec.structs import replace
+
+from loadtest.client.request import REVERSIBLE, Request, Type
+from loadtest.client.services import Service
+from loadtest.load.traffic import Action, TrafficGenerator, dcc_offer
+
+SCHEMA: Final = """
+CREATE TABLE steps(terminal, stan, at_ms, service, type, amount, setup, original,
+    PRIMARY KEY (terminal, stan)) WITHOUT ROWID"""
+SETUP_PREFIX: Final = "S"
+"""Starts the ids of the terminals that send what a file presupposes, such as stored value."""
+
+
+class Step(NamedTuple):
+    """One request. `original` is the STAN of an earlier step of the same terminal, or 0."""
+
+    terminal: int
+    stan: int
+    at_ms: float
+    service: int
+    type: int
+    amount: int
+    setup: bool
+    original: int
+
+
+class Script:
+    """Reads steps one at a time, so memory does not depend on the length of the replay."""
+
+    def __init__(self, path: Path) -> None:
+        self._database = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)
+
+    def steps(self, terminal: int, first: int = 1) -> Iterator[Step]:
+        """A terminal's steps in order, from the STAN `first`."""
+        query = "SELECT * FROM steps WHERE terminal = ? AND stan = ?"
+        for stan in itertools.count(first):
+            if not (found := self._database.execute(query, (terminal, stan)).get):
+                return
+            yield Step(*found)
+
+
+class ReplayedTraffic(TrafficGenerator):
+    """Sends one terminal's steps, with generated ids and card tokens."""
+
+    def __init__(
+        self, script: Script, *, seed: int, number: int, tag: str, business_date: int
+    ) -> None:
+        super().__init__(seed=seed, number=number, tag=tag, business_date=business_date)
+        self._script = script
+        self._steps = script.steps(number)
+
+    def next(self) -> Action:
+        return Action(self._build(next(self._steps)))
+
+    def after_slip(self, request: Request) -> Request | None:
+        """Keep retrying after a timeout: the file says that the payment was made."""
+        return None
+
+    def take_back(self, request: Request) -> Request | None:
+        if request.type not in REVERSIBLE:
+            return None
+        return replace(request, type=Type.REVERSAL, original_key=request.key)
+
+    def _build(self, step: Step) -> Request:
+        service, kind = Service(step.service), Type(step.type)
+        if step.original:
+            original = self._build(next(self._script.steps(step.terminal, step.original)))
+            # Without an offer, the ledger uses the original's.
+            request = replace(self.follow(original, kind, step.amount), dcc=None)
+        else:
+            card = "account" if service.facts.top_ups else f"card{step.stan}"
+            dcc = dcc_offer(self._random, step.amount) if service is Service.DCC else None
+            request = self.request(service, kind, step.amount, f"{self.terminal}-{card}", dcc)
+        terminal = SETUP_PREFIX + self.terminal[1:] if step.setup else self.terminal
+        return replace(request, terminal=terminal, stan=step.stan, card_last4="")

@@ -1,0 +1,193 @@
+"""Replays, mixes and rate tables, checked against the real ledger in memory."""
+
+import random
+from collections import Counter
+from contextlib import suppress
+
+import pytest
+from click.testing import CliRunner
+
+from deploy.inputs.values import InputError
+from deploy.state import PROJECT
+from loadtest.cli.validate import validate
+from loadtest.client.history import Result, gathered
+from loadtest.client.request import Type
+from loadtest.client.services import Service, label
+from loadtest.evidence import bundle
+from loadtest.load.mix import MixedTraffic
+from loadtest.load.mix_file import read_mix
+from loadtest.load.rate_table import read_rate_table
+from loadtest.load.replay.compiler import compile_replay
+from loadtest.load.replay.script import ReplayedTraffic, Script
+from loadtest.load.schedule import ScheduleClock
+from node.ledger.services import PAIRS
+from tests.loadtest import small_town
+
+EXAMPLES = PROJECT / "loadtest/load/examples"
+TERMINAL = {"seed": 1, "tag": "RUN", "business_date": 20261123}
+HEADER = "time,service,type,amount,id,original,card\n"
+
+
+@pytest.fixture
+def write(tmp_path):
+    def write(text, name="in.csv", encoding="utf-8"):
+        (tmp_path / name).write_text(text, encoding=encoding)
+        return tmp_path / name
+
+    return write
+
+
+def settle(requests):
+    town = small_town.live(tills=0)
+    for turn, request in enumerate(requests):
+        small_town._ask(town, request, turn, again=False)
+    assert not town.refused
+    assert {each.result for each in gathered(town.history).heard} == {Result.OK}
+    return town
+
+
+def replayed(path, folder):
+    replay = compile_replay(path, folder / "script", terminals=3)
+    script = Script(folder / "script")
+    for number in range(replay.terminals):
+        terminal = ReplayedTraffic(script, number=number, **TERMINAL)
+        yield from (terminal.next().request for _ in script.steps(number))
+
+
+def ledger_totals(ledger):
+    own = [each for each in ledger.totals if each.terminal.startswith("T")]
+    names = ("captured_minor", "refunded_minor", "voided_minor")
+    return [sum(getattr(each, name) for each in own) for name in names]
+
+
+def test_an_excel_export_settles_exactly_its_totals(write, tmp_path):
+    text = (
+        "売上明細\n\n取引日;時刻;端末ID;サービス;取引区分;金額(円);取引ID;元取引ID\n"
+        "2017/5/30;0:01;新宿;クレジット;返品;▲80;4;1\n"
+        "2017/5/29;23:58;銀座;クレジット;売上;\\1,080;1;\n"
+        "2017/5/29;23:58;銀座;電子マネー;;￥540;2;\n"
+        "2017/5/29;23:59;新宿;銀聯;取消;-\\900;3;昨日\n"
+        "合計;;;;;640;;\n"
+    )
+    town = settle(replayed(write(text, encoding="cp932"), tmp_path))
+    assert ledger_totals(bundle.read(town.write(tmp_path)).ledgers[0]) == [1620, 80, 900]
+
+
+def test_the_ledger_approves_every_row_that_the_compiler_accepts(write, tmp_path):
+    draw, text, ids = random.Random(1), HEADER, {}
+    for number, (service, kind) in enumerate(draw.choices(sorted(PAIRS), k=150)):
+        earlier = ids.setdefault(service, [""])
+        cells = [number, Service(service).name, Type(kind).name, draw.choice([5, 900, 900]), number]
+        row = ",".join(map(str, [*cells, draw.choice(earlier[-3:])])) + "\n"
+        with suppress(InputError):
+            compile_replay(write(text + row), None)
+            text += row
+            earlier.append(number)
+    requests = list(replayed(write(text), tmp_path))
+    settle(requests)
+    assert {each.type for each in requests} == set(Type) - {Type.NONE, Type.ADVICE}
+
+
+@pytest.mark.parametrize(
+    ("times", "expected_ms"),
+    [
+        ("9:01 9:00 9:00", [0, 3000, 6000]),
+        ("9:00:00 9:00:00 9:00:02", [0, 50, 200]),
+        ("0 0 1.5", [0, 0, 150]),
+    ],
+)
+def test_rows_are_sorted_spread_and_sped_up(write, tmp_path, times, expected_ms):
+    path = write("time,amount\n" + "".join(f"{each},1\n" for each in times.split()))
+    compile_replay(path, tmp_path / "script", speed=10, terminals=1)
+    assert [step.at_ms for step in Script(tmp_path / "script").steps(0)] == expected_ms
+
+
+@pytest.mark.parametrize(
+    ("row", "message"),
+    [
+        ("1,credit,sale,5,,,4111-1111-1111-1111", "card: holds a card number"),
+        ("1,credit,sale,4111111111111111", "amount: holds a card number"),
+        ("1,credit,sale,-5", "amount: expected 1 to"),
+        ("1,coupon,sale,5", "type: expected one of"),
+        ("1,,sale,5", "service: expected"),
+        ("1,credit,sale,5,A", "id: 'A' is not unique"),
+        ("1,credit,refund,101,,A", "amount: expected at most"),
+        ("1,credit,refund,1,B,B", "original: line 3 is not earlier"),
+        ("9:00,credit,sale,5", "time: expected an elapsed time"),
+        ("090000,credit,sale,5", "time: expected a time such as"),
+    ],
+)
+def test_a_bad_row_is_named_before_any_load(shop, write, row, message):
+    done = shop.run("load", "--replay", str(write(f"{HEADER}0,credit,sale,100,A\n{row}")))
+    assert done.exit_code == 2
+    assert f"in.csv: line 3: {message}" in done.output
+    assert "1111" not in done.output
+    assert not shop.centre.ledger
+
+
+def generated(path, count):
+    terminal = MixedTraffic(read_mix(path), number=0, **TERMINAL)
+    return [terminal.next().request for _ in range(count)]
+
+
+def test_a_mix_sets_shares_and_amounts():
+    requests = generated(EXAMPLES / "mix.toml", 3000)
+    counts = Counter(map(label, requests))
+    assert counts["CREDIT SALE"] == pytest.approx(1200, rel=0.1)
+    assert counts["E_MONEY SALE"] == pytest.approx(1500, rel=0.1)
+    amounts = sorted(each.amount_minor for each in requests if label(each) == "CREDIT SALE")
+    assert amounts[len(amounts) // 2] == pytest.approx(1200, rel=0.1)
+
+
+def test_every_type_can_be_mixed(write):
+    pairs = {(s, t) for s, t in PAIRS if t != Type.REVERSAL or (s, Type.AUTHORISE) in PAIRS}
+    text = "".join(
+        f"[[payment]]\nservice='{Service(s).name}'\ntype='{Type(t).name}'\nweight=1\n"
+        for s, t in sorted(pairs)
+    )
+    requests = generated(write(text, "mix.toml"), 1000)
+    settle(requests)
+    assert {(each.service, each.type) for each in requests} == pairs
+
+
+def test_a_mix_is_derived_from_transactions(write):
+    (share,) = read_mix(write("time,amount\n0,100\n1,400")).payments
+    assert (share.weight, share.amount, share.max_amount) == (2, 200, 400)
+
+
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        ("weight=0", "weight above 0"),
+        ("weight=1, type='top-up'", r"payment\[0\]: type"),
+        ("weight=1, type='void', amount=5", "no amount of its own"),
+        ("weight=1, amount='¥1,080', max_amount=5", "at least the amount, 1,080"),
+    ],
+)
+def test_a_bad_mix_is_refused(write, keys, message):
+    with pytest.raises(InputError, match=message):
+        read_mix(write(f"payment = {{ service='credit', {keys} }}", "mix.toml"))
+
+
+def test_a_rate_table_has_uneven_steps_and_pauses(write):
+    profile = read_rate_table(write("時刻,TPS\n23:00,10\n23:10,0\n23:30,5\n24:00,0"))
+    assert (profile.duration_s, profile.requests) == (3600, pytest.approx(15_000))
+    clock = ScheduleClock()
+    for at_s, times in profile.tempo:
+        clock.change(at_s * 1000, times)
+    assert clock.when(601_000) == pytest.approx(1_802_000)
+    assert read_rate_table(write("time,rate\n0,1\n1m,2")).duration_s == 120
+
+
+@pytest.mark.parametrize(
+    ("name", "kind"), [("mix.toml", "mix"), ("rates.csv", "rate-table"), ("sales.csv", "replay")]
+)
+def test_validate_accepts_the_examples_and_survives_damage(write, name, kind):
+    def run(text):
+        return CliRunner().invoke(validate, [str(write(text, name))], catch_exceptions=False)
+
+    draw, text = random.Random(1), (EXAMPLES / name).read_text()
+    assert f"valid {kind} file" in run(text).output
+    places = draw.choices(range(len(text)), k=60)
+    codes = {run(text[:n] + draw.choice('09,-:"e\n') + text[n + 1 :]).exit_code for n in places}
+    assert codes == {0, 1}
