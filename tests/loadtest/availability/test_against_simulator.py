@@ -68,7 +68,7 @@ def settles_payments(cluster, within_s):
 
     def approved():
         recent = (each for each in cluster.world.history.heard if each.heard_ms > since)
-        return any(each.result not in (Result.UNKNOWN, Result.REFUSED) for each in recent)
+        return any(each.result is Result.OK for each in recent)
 
     return cluster.wait(approved, within_s, 0.25)
 
