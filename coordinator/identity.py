@@ -23,9 +23,11 @@ class Role(StrEnum):
     WATCHER = "watcher"  # monitoring: reads status and metrics
     GATEWAY = "gateway"  # pays for many terminals: a merchant's concentrator, a load generator
     TERMINAL = "terminal"  # named MERCHANT/TERMINAL
+    SALES = "sales"  # the sales site: reads every merchant's transactions
+    MERCHANT = "merchant"  # signs in to the sales site
 
 
-MERCHANT_ROLES: Final = frozenset({Role.GATEWAY, Role.TERMINAL})
+MERCHANT_ROLES: Final = frozenset({Role.GATEWAY, Role.TERMINAL, Role.MERCHANT})
 """Roles issued by the merchant CA. The cluster CA issues all others."""
 
 MONITORING_ROLES: Final = frozenset({Role.WATCHER, Role.OPERATOR, Role.COORDINATOR})

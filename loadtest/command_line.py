@@ -181,6 +181,14 @@ SECTIONS: Final = {
         ),
         Entry("reverse", "deploy.cli.pay", "Reverse a payment.", "決済を障害取消します。"),
     ),
+    ("Merchants", "加盟店"): (
+        Entry(
+            "sales",
+            "deploy.cli.sales",
+            "Serve the merchants' sales site.",
+            "加盟店向けの売上照会サイトを提供します。",
+        ),
+    ),
     ("Failure drills", "障害訓練"): (
         Entry(
             "demo",

@@ -25,7 +25,7 @@ from coordinator.revocations import REVOKED_FILE, Revocations
 from coordinator.session import Session
 from coordinator.settings import path_addresses
 from coordinator.tls import CertificateError, Credentials
-from node.api import http
+from node.api import http, sales
 from node.api.access import Access
 from node.api.errors import REASONS
 from node.api.forwarding import Relay
@@ -40,6 +40,7 @@ from node.replication.replica import Halted
 from node.serving import ALIVE_S, make_servers, report_overload, touch_alive
 from node.settings import Settings
 from node.storage import Recovered, Store, StoreRefused
+from node.storage.sales import READ_ERRORS, SalesReader
 from node.transport.handshake import Hello, SnapshotRequest, cannot_read
 from node.transport.listener import Listener
 from node.transport.peers import PeerLink, Peers
@@ -155,7 +156,10 @@ class Node:
         servers: tuple[grpc.aio.Server, ...] = ()
         try:
             access_checks = self._access_checks(session)
-            servers = make_servers(settings, engine, metrics, self._relay, self._tls, access_checks)
+            handlers = [sales.handler(SalesReader(self._store).open_day, READ_ERRORS, self._tls)]
+            servers = make_servers(
+                settings, engine, metrics, self._relay, self._tls, access_checks, handlers
+            )
             for server in servers:
                 await server.start()
             http.serve(metrics, engine.status, settings.bound(settings.metrics)[0], self._tls)

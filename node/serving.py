@@ -41,6 +41,7 @@ def make_servers(
     relay: Relay | None,
     tls: Credentials | None = None,
     access_checks: Sequence[Access | None] = (None, None),
+    control_handlers: Sequence[grpc.GenericRpcHandler] = (),
 ) -> tuple[grpc.aio.Server, ...]:
     """Bind the payment and operator gRPC servers to all addresses, without starting them.
 
@@ -61,7 +62,7 @@ def make_servers(
     for address in settings.bound(settings.terminals):
         listen(terminals, address, tls.server(shops=True) if tls else None)
     operators = build_server(
-        [control.handler(engine)],
+        [control.handler(engine), *control_handlers],
         services=[control.SERVICE],
         health=Health({control.SERVICE: lambda: True}),
         message_bytes=settings.limits.message_bytes,

@@ -46,7 +46,7 @@ def console_command(make_drill_tab: Callable[[], Tab]) -> click.Command:
             raise click.ClickException("screenshots need a running cluster: `kessai up` first")
         if not is_port_free(port):
             raise click.ClickException(f"port {port} is in use; choose another with --port")
-        now = partial(_current_topology, topology) if topology else None
+        now = partial(current_topology, topology) if topology else None
         drills = make_drill_tab()
         serving = server.server_of(build_app(topology, now, [drills]), port)
         url = f"http://{HOST}:{port}"
@@ -69,7 +69,7 @@ def console_command(make_drill_tab: Callable[[], Tab]) -> click.Command:
     return console
 
 
-def _current_topology(topology: Topology) -> Topology:
+def current_topology(topology: Topology) -> Topology:
     """Rereads the topology, which a cutover changes."""
     root = CLUSTERS / topology.cluster
     with suppress(ClusterError):

@@ -249,6 +249,12 @@ class Control:
         with _rpc_errors(self.endpoint):
             return str(self._stub.UpdateRegistry(request, timeout=10.0).refused)
 
+    def sales(self, merchant: str, business_date: int) -> Iterator[control_pb2.SalesChunk]:
+        """Streams a merchant's business day."""
+        request = control_pb2.SalesRequest(merchant=merchant, business_date=business_date)
+        with _rpc_errors(self.endpoint):
+            yield from self._stub.Sales(request, timeout=60.0)
+
     def fence(self, epoch: int, timeout_s: float = 5.0) -> FenceReply:
         """Ask this replica for a durable promise to reject leaders below `epoch` (X4)."""
         request = control_pb2.FenceRequest(epoch=epoch)

@@ -62,6 +62,9 @@ class Holder(NamedTuple):
         return folder_of(folder, self.role, self.name) / CERTIFICATE
 
 
+SALES_SITE: Final = Holder(Role.SALES, ALL, other_hosts=("localhost", "127.0.0.1"))
+
+
 def holders(topology: Topology) -> Iterator[Holder]:
     """Every process of the topology, and the default clients."""
     for node in topology.nodes:
@@ -76,6 +79,7 @@ def holders(topology: Topology) -> Iterator[Holder]:
         yield Holder(Role.COORDINATOR, coordinator.name)
     for role in (Role.OPERATOR, Role.WATCHER, Role.GATEWAY):
         yield Holder(role, ALL)
+    yield SALES_SITE
 
 
 def inventory(folder: Path, topology: Topology) -> list[Holder]:

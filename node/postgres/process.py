@@ -6,6 +6,7 @@ import asyncio
 import signal
 from collections.abc import Coroutine
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,7 +19,7 @@ from coordinator.records import Keys
 from coordinator.revocations import REVOKED_FILE, Revocations
 from coordinator.tls import CertificateError, Credentials
 from coordinator.watch import Watcher
-from node.api import http
+from node.api import http, sales
 from node.api.access import Access
 from node.api.errors import REASONS
 from node.api.server import ListenError
@@ -26,6 +27,7 @@ from node.certificate_expiry import ExpiryMonitor
 from node.metrics import Metrics
 from node.postgres.errors import DatabaseError
 from node.postgres.ledger import PostgresLedger
+from node.postgres.sales import open_day
 from node.serving import ALIVE_S, make_servers, report_overload, touch_alive
 from node.settings import Postgres, Settings
 
@@ -85,7 +87,8 @@ class PostgresNode:
             engine.extend_status = ExpiryMonitor(tls).add_to
         self._spawn(engine.committer.run())
         access_checks = (Access(tls, settings.gateways), Access(tls)) if tls else (None, None)
-        for server in make_servers(settings, engine, metrics, None, tls, access_checks):
+        handlers = [sales.handler(partial(open_day, self._database.dsn), (DatabaseError,), tls)]
+        for server in make_servers(settings, engine, metrics, None, tls, access_checks, handlers):
             await server.start()
             self._cleanup.push_async_callback(server.stop, DRAIN_S)
         http.serve(metrics, engine.status, settings.bound(settings.metrics)[0], tls)

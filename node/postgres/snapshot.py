@@ -50,8 +50,20 @@ class Snapshot:
         raise TypeError("a snapshot is read-only")
 
     def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:
+        return self._stream(_ROWS + "ORDER BY key", table=table.value)
+
+    def payments_of(self, merchant: str, day: int) -> Generator[tuple[str, bytes]]:
+        """A merchant's rows of table RECORD for one business date (YYYYMMDD)."""
+        return self._stream(
+            "SELECT key, record FROM payments "
+            "WHERE merchant = %(merchant)s AND business_date = %(day)s::date ORDER BY key",
+            merchant=merchant,
+            day=str(day),
+        )
+
+    def _stream(self, query: str, **arguments: str) -> Generator[tuple[str, bytes]]:
         with self._connection.cursor(f"scan_{next(self._cursors)}", binary=True) as cursor:
-            cursor.execute(_ROWS + "ORDER BY key", {"table": table.value})
+            cursor.execute(query, arguments)
             while rows := cursor.fetchmany(2000):
                 yield from rows
 

@@ -23,6 +23,11 @@ _SELECT: Final = (
     "SELECT json_group_array(json_array(key, hex(value), crc)) FROM ledger "
     "WHERE tab = ? AND key IN (SELECT CAST(value AS TEXT) FROM carray(?))"
 )
+_RANGE: Final = (
+    "SELECT json_group_array(json_array(key, hex(value), crc)) FROM "
+    "(SELECT * FROM ledger WHERE tab = ? AND key > ? AND key < ? ORDER BY key LIMIT ?)"
+)
+_RANGE_ROWS: Final = 500
 _SCAN: Final = "SELECT key, value, crc FROM ledger WHERE tab = ? ORDER BY key"
 _PART: Final = "SELECT tab, key, value, crc FROM ledger NOT INDEXED WHERE rowid > ? AND rowid <= ?"
 _UNFOUND: Final = """SELECT count(*) - count(found.rowid) FROM ledger AS there NOT INDEXED
@@ -86,6 +91,20 @@ def read_range(
         if table is None:
             raise StoreDamaged(f"ledger: row {key!r} has an unknown table number")
         yield table, _check(table, key, value, crc)
+
+
+def read_prefix(
+    connection: apsw.Connection, table: Table, prefix: str
+) -> Iterator[tuple[str, bytes]]:
+    """The rows whose keys extend `prefix`, in order. Raises `StoreDamaged`."""
+    after, end = prefix, prefix + "\U0010ffff"
+    while True:
+        ((answer,),) = connection.execute(_RANGE, (TABLE_NUMBER[table], after, end, _RANGE_ROWS))
+        rows = sorted(_decode(str(answer)))
+        for after, text, crc in rows:
+            yield _check(table, after, bytes.fromhex(text), crc)
+        if len(rows) < _RANGE_ROWS:
+            return
 
 
 def check_rows(connection: apsw.Connection, after: int = 0, last: int = 2**63 - 1) -> None:

@@ -181,6 +181,14 @@ class Store(Storage):
         freeze = partial(snapshot.freeze, self._file, self._database.vfs, readonly=False)
         return self._read_at(0, freeze, read)
 
+    def open_view(self) -> Future[tuple[snapshot.ReadView, int]]:
+        """The ledger as it is now, and its newest timestamp. The caller closes the view."""
+
+        def freeze() -> tuple[snapshot.ReadView, int]:
+            return snapshot.freeze(self._file, self._database.vfs), self._rounds.stamp_ms
+
+        return self._read_at(0, freeze, lambda frozen: frozen)
+
     def snapshot_part(self, index: int, chain: bytes) -> Path:
         """See `Storage.snapshot_part`."""
         return snapshot.part(self._file.parent, index, chain)

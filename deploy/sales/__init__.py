@@ -1,0 +1,1 @@
+"""The merchants' read-only sales site (docs/sales-site.md)."""

@@ -1,0 +1,209 @@
+"""The sales site's routes. The merchant always comes from the client certificate."""
+
+from __future__ import annotations
+
+import logging
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from datetime import date, datetime, timedelta
+from math import ceil
+from pathlib import Path
+from typing import Final, TypeVar
+from urllib.parse import urlencode
+
+import jinja2
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response, StreamingResponse
+from starlette.routing import Mount, Route
+from starlette.staticfiles import StaticFiles
+
+from coordinator.identity import CertificateError, Role
+from coordinator.revocations import is_revoked
+from coordinator.tls import Credentials
+from deploy.clusters import ClusterError
+from deploy.inputs.values import JST, InputError, clean, parse_date, parse_enum, parse_service
+from deploy.sales import formats
+from deploy.sales.source import Day, SalesSource
+from deploy.sales.transactions import Filter, Transaction, summarise
+from deploy.web import server as web
+from node.ledger.commands import State
+from node.ledger.tables import business_date_of
+from node.ledger.windows import Act, Windows
+
+T = TypeVar("T")
+
+CLIENT_CERTIFICATE: Final = "kessai.client_certificate"
+"""The key in the ASGI scope of the client's certificate, in PEM; empty if it sent none."""
+
+_log: Final = logging.getLogger(__name__)
+
+
+class _Stopped(Exception):
+    """A service window stops the site."""
+
+    def __init__(self, until_ms: int) -> None:
+        self.until_ms = until_ms
+
+
+class SalesSite:
+    """The request handlers. They block, so Starlette runs them in its thread pool."""
+
+    def __init__(self, source: SalesSource, tls: Credentials, now_ms: Callable[[], int]) -> None:
+        self._source = source
+        self._tls = tls
+        self._now_ms = now_ms
+        self._windows = Windows()  # the last seen, to explain an outage during a window
+        self._templates = web.environment()
+        folders = [Path(__file__).with_name("templates"), web.HERE / "templates"]
+        self._templates.loader = jinja2.FileSystemLoader(folders)
+        self._templates.filters.update(amount=formats.format_amount, time=formats.format_time)
+        self._templates.globals.update(
+            SERVICES=formats.SERVICES, TYPES=formats.TYPES, STATES=formats.STATES, days=timedelta
+        )
+
+    def application(self) -> Starlette:
+        """The ASGI application."""
+        return Starlette(
+            routes=[
+                Route("/", self._day),
+                Route("/week", self._week),
+                Route("/sales.csv", self._csv),
+                Route("/transactions/{key}", self._transaction),
+                Mount("/static", StaticFiles(directory=web.HERE / "static")),
+            ],
+            exception_handlers=dict.fromkeys(
+                (HTTPException, CertificateError, InputError, ClusterError, _Stopped), self._error
+            ),
+        )
+
+    def _day(self, request: Request) -> Response:
+        chosen, wanted = self._date(request), _filter(request)
+
+        def page(day: Day) -> Response:
+            summary = summarise(day.transactions(), wanted, request.query_params.get("before", ""))
+            return self._render(request, "day", day, date=chosen, wanted=wanted, summary=summary)
+
+        return self._read(request, chosen, page)
+
+    def _week(self, request: Request) -> Response:
+        last, summaries = self._date(request), {}
+        for back in reversed(range(7)):
+            chosen = last - timedelta(back)
+            day, summaries[chosen] = self._read(
+                request, chosen, lambda day: (day, summarise(day.transactions(), Filter()))
+            )
+        return self._render(request, "week", day, date=last, summaries=summaries)
+
+    def _transaction(self, request: Request) -> Response:
+        key = request.path_params["key"]
+        try:
+            chosen = parse_date(str(business_date_of(key)))
+        except InputError:
+            raise HTTPException(404) from None
+
+        def page(day: Day) -> Response:
+            for each in filter(Filter().matches, day.transactions()):
+                if each.record.receipt.key == key:
+                    return self._render(request, "transaction", day, date=chosen, found=each)
+            raise HTTPException(404)
+
+        return self._read(request, chosen, page)
+
+    def _csv(self, request: Request) -> Response:
+        chosen, wanted = self._date(request), _filter(request)
+
+        def download(day: Day) -> Response:
+            name = f"sales-{chosen}-as-of-{formats.format_time(day.as_of_ms, '%Y%m%d-%H%M%S')}.csv"
+            return StreamingResponse(
+                _spooled_csv(filter(wanted.matches, day.transactions())),
+                media_type="text/csv",
+                headers={"Content-Disposition": f'attachment; filename="{name}"'},
+            )
+
+        return self._read(request, chosen, download)
+
+    def _read(self, request: Request, chosen: date, consume: Callable[[Day], T]) -> T:
+        """The only way to the ledger. It checks the certificate, revocations and windows."""
+        if not (certificate := request.scope[CLIENT_CERTIFICATE]):
+            raise CertificateError("the browser sent no certificate")
+        client = self._tls.identify(certificate)
+        if client.role is not Role.MERCHANT:
+            raise CertificateError(f"{client} is not a merchant's certificate")
+
+        def checked(day: Day) -> T:
+            if is_revoked(client, day.revoked):
+                raise CertificateError(f"the certificate of {client} has been revoked")
+            self._windows = day.windows
+            self._check_windows()
+            return consume(day)
+
+        try:
+            return self._source.read(client.name, chosen, checked)
+        except ClusterError:
+            self._check_windows()
+            raise
+
+    def _check_windows(self) -> None:
+        if stopped := self._windows.find(Act.WEB, (), "", self._now_ms()):
+            raise _Stopped(stopped[1])
+
+    def _date(self, request: Request) -> date:
+        if text := request.query_params.get("day"):
+            return parse_date(text)
+        return datetime.fromtimestamp(self._now_ms() / 1000, JST).date()
+
+    def _error(self, request: Request, problem: Exception) -> Response:
+        status, detail, until_ms, retry_s = 503, "", 0, 5
+        if isinstance(problem, _Stopped):
+            until_ms = problem.until_ms
+            retry_s = max(1, ceil((until_ms - self._now_ms()) / 1000))
+        elif isinstance(problem, HTTPException):
+            status = problem.status_code
+        elif isinstance(problem, ClusterError):
+            _log.warning("cannot read the ledger: %s", problem)
+        else:
+            status, detail = 403 if isinstance(problem, CertificateError) else 400, str(problem)
+        page = self._render(request, "error", None, status=status, detail=detail, until=until_ms)
+        page.status_code = status
+        if status == 503:
+            page.headers["Retry-After"] = str(retry_s)
+        return page
+
+    def _render(self, request: Request, name: str, day: Day | None, **more: object) -> Response:
+        def query(**changed: object) -> str:
+            merged = {**request.query_params, **changed}
+            return "?" + urlencode({key: value for key, value in merged.items() if value})
+
+        variables = {"day": day, "here": request.url.path, "now": self._now_ms(), "query": query}
+        return web.render(request, self._templates.get_template(f"{name}.html"), variables | more)
+
+
+def _filter(request: Request) -> Filter:
+    terminal, service, state, text = (
+        clean(request.query_params.get(key, "")) for key in ("terminal", "service", "state", "find")
+    )
+    return Filter(
+        terminal,
+        parse_service(service) if service else 0,
+        parse_enum(state, State) if state else 0,
+        text,
+    )
+
+
+def _spooled_csv(transactions: Iterator[Transaction]) -> Iterator[str]:
+    """Write the whole file before sending any of it: a failover then cannot truncate a download,
+    and a slow client does not hold a view of the ledger open."""
+    with ExitStack() as opened:
+        file = opened.enter_context(tempfile.TemporaryFile("w+", encoding="utf-8", newline=""))
+        formats.write_csv(file, transactions)
+        opened.pop_all()
+
+    def blocks() -> Iterator[str]:
+        with file:
+            file.seek(0)
+            yield from iter(lambda: file.read(65_536), "")
+
+    return blocks()

@@ -1,0 +1,86 @@
+"""How transactions are shown: labels in English and Japanese, amounts, times and CSV."""
+
+from __future__ import annotations
+
+import csv
+from collections.abc import Iterable
+from datetime import datetime
+from typing import IO, Final
+
+from deploy.inputs.values import JST
+from deploy.sales.transactions import Transaction
+from node.ledger.commands import Service, State, Type
+from node.ledger.services import WORDINGS
+
+SERVICES: Final = {service: (each.name, each.name_ja) for service, each in WORDINGS.items()}
+TYPES: Final = {
+    Type.AUTHORISE: ("authorisation", "オーソリ"),
+    Type.CAPTURE: ("capture", "承認後売上"),
+    Type.SALE: ("sale", "売上"),
+    Type.VOID: ("void", "取消"),
+    Type.REFUND: ("refund", "返品"),
+    Type.REVERSAL: ("reversal", "障害取消"),
+    Type.TOP_UP: ("top-up", "チャージ"),
+    Type.BALANCE: ("balance inquiry", "残高照会"),
+    Type.EARN: ("points earned", "付与"),
+    Type.REDEEM: ("redemption", "利用"),
+    Type.CANCEL: ("cancellation", "取消"),
+    Type.ADVICE: ("card write result", "書込結果"),
+}
+STATES: Final = {
+    State.AUTHORISED: ("authorised", "承認済"),
+    State.CAPTURED: ("paid", "確定"),
+    State.VOIDED: ("voided", "取消済"),
+    State.REFUNDED: ("refunded", "返品あり"),
+    State.REVERSED: ("reversed", "障害取消済"),
+    State.EXPIRED: ("expired", "期限切れ"),
+    State.DECLINED: ("declined", "不承認"),
+    State.UNKNOWN: ("unconfirmed", "処理未了"),
+    State.NOT_DONE: ("not completed", "不成立"),
+    State.DONE: ("completed", "完了"),
+}
+_COLUMNS: Final = (
+    "time_jst terminal service brand type state response_code amount net closed "
+    "reference approval_code key original_key"
+)
+_LAST_MS: Final = 253_402_268_399_000  # the end of the year 9999 in Japan
+
+
+def format_amount(minor: int, service: int = 0) -> str:
+    """Yen, or points."""
+    sign = "−" if minor < 0 else ""
+    return f"{sign}{abs(minor):,} pt" if service == Service.POINT else f"{sign}¥{abs(minor):,}"
+
+
+def format_time(at_ms: int, pattern: str = "%Y-%m-%d %H:%M:%S") -> str:
+    """A time in Japan."""
+    return datetime.fromtimestamp(min(at_ms, _LAST_MS) / 1000, JST).strftime(pattern)
+
+
+def write_csv(file: IO[str], transactions: Iterable[Transaction]) -> None:
+    """Write a header and one row per transaction. The byte order mark is for Excel."""
+    file.write("\ufeff")
+    writer = csv.writer(file)
+    writer.writerow(_COLUMNS.split())
+    for each in transactions:
+        record, receipt = each.record, each.record.receipt
+        writer.writerow(
+            (
+                format_time(receipt.settled_at_ms),
+                _text(each.terminal),
+                Service(record.service).name,
+                _text(record.brand),
+                Type(record.type).name,
+                State(record.state).name,
+                _text(receipt.response_code),
+                record.amount_minor,
+                each.net_minor,
+                "yes" if each.closed else "no",
+                *map(_text, (receipt.rrn, receipt.approval_code, receipt.key, record.original_key)),
+            )
+        )
+
+
+def _text(value: str) -> str:
+    """Keep a spreadsheet from reading `-A1` as a formula, or `00000001E005` as a number."""
+    return value if not value or value[0].isalpha() else f"'{value}"

@@ -1,0 +1,122 @@
+"""Serves the sales site over TLS, and passes each client's certificate to the application."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final
+
+import uvicorn
+from uvicorn.protocols.http.h11_impl import H11Protocol
+
+from coordinator.addresses import join_address, split_address
+from coordinator.clocks import wall_ms
+from coordinator.tls import CERTIFICATE, SHOPS_CA, VERIFY_FLAGS, CertificateError
+from deploy.clusters import ClusterError
+from deploy.sales.app import CLIENT_CERTIFICATE, SalesSite
+from deploy.sales.certificates import site_credentials
+from deploy.sales.source import SalesSource
+from deploy.topology import Topology
+
+_POLICY: Final = "default-src 'none'; style-src 'self'; img-src data:; frame-ancestors 'none'"
+_HEADERS: Final = [
+    ("Cache-Control", "no-store"),
+    ("Content-Security-Policy", _POLICY),
+    ("Referrer-Policy", "no-referrer"),
+    ("X-Content-Type-Options", "nosniff"),
+]
+
+
+class _Protocol(H11Protocol):
+    """uvicorn does not put the client's certificate in the ASGI scope."""
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        der = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
+        pem, app = ssl.DER_cert_to_PEM_cert(der) if der else "", self.app
+
+        async def with_certificate(scope: Any, receive: Any, send: Any) -> None:
+            await app({**scope, CLIENT_CERTIFICATE: pem}, receive, send)
+
+        self.app = with_certificate
+
+
+def _tls_context(certificate: Path, merchant_ca: Path) -> ssl.SSLContext:
+    """A server context that reloads the two files when they change. Raises `OSError`."""
+
+    def load() -> ssl.SSLContext:
+        context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=merchant_ca)
+        context.verify_mode = ssl.CERT_OPTIONAL  # so that a page can say what is missing
+        context.verify_flags = VERIFY_FLAGS
+        context.load_cert_chain(certificate, password="")
+        return context
+
+    def version() -> tuple[int, int]:
+        return certificate.stat().st_ctime_ns, merchant_ca.stat().st_ctime_ns
+
+    loaded, current = version(), load()
+
+    def renew(connection: ssl.SSLObject, *_: object) -> None:
+        nonlocal loaded, current
+        with suppress(OSError):  # a half-written file
+            if (found := version()) != loaded:
+                loaded, current = found, load()
+        connection.context = current
+
+    current.sni_callback = renew
+    return current
+
+
+@contextmanager
+def serving(
+    topology: Callable[[], Topology],
+    address: str = "127.0.0.1:0",
+    certificate: Path | None = None,
+    now_ms: Callable[[], int] = wall_ms,
+) -> Iterator[str]:
+    """Run the site in a thread, and yield its URL. Raises `CertificateError` or `ClusterError`.
+
+    `certificate` holds the key and chain shown to browsers; by default the site's own.
+    """
+    tls = site_credentials(topology())
+    certificate = certificate or tls.folder / CERTIFICATE
+    config = uvicorn.Config(
+        SalesSite(SalesSource(topology, tls), tls, now_ms).application(),
+        http=_Protocol,
+        ws="none",
+        loop="asyncio",
+        headers=_HEADERS,
+        log_config=None,
+        timeout_graceful_shutdown=5,
+    )
+    config.load()
+    try:
+        config.ssl = _tls_context(certificate, tls.folder / SHOPS_CA)
+    except OSError as problem:
+        raise CertificateError(
+            f"{certificate}: expected an unencrypted key and its certificate in PEM: {problem}"
+        ) from problem
+    server = uvicorn.Server(config)
+    with _listen(address) as listener:
+        url = f"https://{join_address(*listener.getsockname()[:2])}"
+        thread = threading.Thread(target=server.run, args=([listener],), daemon=True)
+        thread.start()
+        try:
+            yield url
+        finally:
+            server.should_exit = True
+            thread.join()
+
+
+def _listen(address: str) -> socket.socket:
+    try:
+        host, port = split_address(address)
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        return socket.create_server((host, port), family=family)
+    except (OSError, OverflowError, ValueError) as problem:
+        raise ClusterError(f"cannot listen on {address}: {problem}") from problem

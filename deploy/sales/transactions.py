@@ -1,0 +1,137 @@
+"""A merchant's transactions: their effect on the totals, filtering and paging. No I/O."""
+
+from __future__ import annotations
+
+import heapq
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Final, NamedTuple
+
+from deploy.inputs.values import InputError, parse_amount
+from node.ledger.commands import Service, State, Type
+from node.ledger.tables import Record, terminal_of
+
+PAGE_SIZE: Final = 200
+
+_NEGATIVE: Final = frozenset({Type.VOID, Type.REFUND, Type.REVERSAL, Type.CANCEL, Type.ADVICE})
+
+
+class Transaction(NamedTuple):
+    """A ledger record, and whether a daily close has included it."""
+
+    record: Record
+    closed: bool
+
+    @property
+    def terminal(self) -> str:
+        """The terminal that sent it."""
+        return terminal_of(self.record.receipt.key)
+
+    @property
+    def net_minor(self) -> int:
+        """Its effect on the totals: 0 for a decline or authorisation, negative for a refund."""
+        record = self.record
+        if not record.close_number:
+            return 0
+        return -record.amount_minor if record.type in _NEGATIVE else record.amount_minor
+
+
+@dataclass(slots=True)
+class Total:
+    """The sums of the transactions that moved value."""
+
+    count: int = 0
+    gross_minor: int = 0
+    net_minor: int = 0
+    closed_minor: int = 0
+
+    def add(self, net_minor: int, closed: bool) -> None:
+        """Count one transaction."""
+        self.count += 1
+        self.gross_minor += max(net_minor, 0)
+        self.net_minor += net_minor
+        self.closed_minor += net_minor if closed else 0
+
+
+@dataclass(frozen=True)
+class Filter:
+    """Search criteria; an empty one matches all. `text` is an amount, reference, approval code or
+    transaction key."""
+
+    terminal: str = ""
+    service: int = 0
+    state: int = 0
+    text: str = ""
+
+    @cached_property
+    def _amount_minor(self) -> int | None:
+        with suppress(InputError):
+            return abs(parse_amount(self.text))
+        return None
+
+    def matches(self, transaction: Transaction) -> bool:
+        """Whether the transaction is listed. Closes never are."""
+        record, receipt = transaction.record, transaction.record.receipt
+        return (
+            record.type != Type.CLOSE
+            and self.terminal in ("", transaction.terminal)
+            and self.service in (0, record.service)
+            and self.state in (0, record.state)
+            and (
+                self.text in ("", receipt.key, receipt.approval_code)
+                or self.text.upper() == receipt.rrn
+                or self._amount_minor == record.amount_minor
+            )
+        )
+
+
+@dataclass
+class Summary:
+    """A day's totals, and one page of its matching transactions, the newest first.
+
+    Points are not yen, so they appear only in `by_service`.
+    """
+
+    total: Total = field(default_factory=Total)
+    by_service: dict[int, Total] = field(default_factory=lambda: defaultdict(Total))
+    by_terminal: dict[str, Total] = field(default_factory=lambda: defaultdict(Total))
+    closes: list[Transaction] = field(default_factory=list)
+    unconfirmed: int = 0
+    matches: int = 0
+    page: list[Transaction] = field(default_factory=list)
+    has_more: bool = False
+
+    def add(self, transaction: Transaction) -> None:
+        """Count a transaction or close."""
+        record, terminal = transaction.record, self.by_terminal[transaction.terminal]
+        self.unconfirmed += record.state == State.UNKNOWN
+        if record.type == Type.CLOSE:
+            self.closes.append(transaction)
+        elif net_minor := transaction.net_minor:
+            yen = () if record.service == Service.POINT else (self.total, terminal)
+            for total in (self.by_service[record.service], *yen):
+                total.add(net_minor, transaction.closed)
+
+
+def summarise(transactions: Iterable[Transaction], wanted: Filter, before: str = "") -> Summary:
+    """Summarise a day in one pass, keeping only one page of transactions in memory.
+
+    The page starts below the reference `before`. References are unique and never change, so new
+    sales cannot shift a transaction onto another page.
+    """
+    summary = Summary()
+
+    def candidates() -> Iterator[Transaction]:
+        for each in transactions:
+            summary.add(each)
+            if wanted.matches(each):
+                summary.matches += 1
+                if not before or each.record.receipt.rrn < before:
+                    yield each
+
+    newest = heapq.nlargest(PAGE_SIZE + 1, candidates(), key=lambda each: each.record.receipt.rrn)
+    summary.page, summary.has_more = newest[:PAGE_SIZE], len(newest) > PAGE_SIZE
+    return summary

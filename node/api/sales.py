@@ -1,0 +1,85 @@
+"""`Control.Sales`: streams one merchant's business day to the sales site."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Generator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
+from itertools import islice
+from typing import Final
+
+import grpc
+import msgspec
+
+from coordinator.identity import Role
+from coordinator.tls import Credentials
+from kessai_wire import control_pb2 as pb
+from node.api.control import SERVICE, Context
+from node.api.errors import UNREADABLE, refuse
+from node.api.server import deserializer
+from node.ledger import registry, windows
+from node.ledger.tables import LedgerStorage, Table, terminal_of
+from node.storage.sales import OpenDay
+
+_CHUNK_RECORDS: Final = 500
+_IDLE_TIMEOUT_S: Final = 30.0
+"""The view of the ledger is released if its client reads nothing for this long."""
+
+
+def handler(
+    open_day: OpenDay, errors: tuple[type[Exception], ...], tls: Credentials | None
+) -> grpc.GenericRpcHandler:
+    """The handler to register with the control port's server. `open_day` may raise `errors`.
+
+    All calls share one thread, which bounds what the sales site can take from payments.
+    """
+    reader = ThreadPoolExecutor(1, "sales")
+
+    async def call(request: pb.SalesRequest | None, context: Context) -> None:
+        if request is None:
+            await refuse(context, UNREADABLE)
+        revoked = {
+            key: at
+            for key, at in (tls.revoked if tls else {}).items()
+            if key.partition("#")[0] == f"{Role.MERCHANT}/{request.merchant}"
+        }
+        chunks = read_chunks(open_day, request, revoked)
+        try:
+            while chunk := await asyncio.wrap_future(reader.submit(next, chunks, None)):
+                async with asyncio.timeout(_IDLE_TIMEOUT_S):
+                    await context.write(chunk)
+        except TimeoutError:
+            await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "the client stopped reading")
+        except errors as problem:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, str(problem))
+        finally:
+            reader.submit(chunks.close)
+
+    method = grpc.unary_stream_rpc_method_handler(
+        call, deserializer(pb.SalesRequest), pb.SalesChunk.SerializeToString
+    )
+    return grpc.method_handlers_generic_handler(SERVICE, {"Sales": method})
+
+
+def read_chunks(
+    open_day: OpenDay, request: pb.SalesRequest, revoked: Mapping[str, datetime]
+) -> Generator[pb.SalesChunk]:
+    """The reply: a header, then the records."""
+    with open_day(request.merchant, request.business_date) as day:
+        yield pb.SalesChunk(
+            as_of_ms=day.as_of_ms,
+            name=_name(day.ledger, request.merchant),
+            windows=windows.encode_windows(windows.stored(day.ledger)),
+            revocations=msgspec.json.encode(revoked),
+        )
+        while rows := dict(islice(day.records, _CHUNK_RECORDS)):
+            totals = day.ledger.get(Table.TOTAL, set(map(terminal_of, rows)))
+            yield pb.SalesChunk(records=rows.values(), totals=totals)
+
+
+def _name(ledger: LedgerStorage, merchant: str) -> str:
+    shard = registry.merchant_shard(merchant)
+    row = registry.read_shards(ledger.get, registry.read_head(ledger.get), [shard])[shard]
+    found = registry.decode_merchants(row).get(merchant)
+    return found.name if found else ""
