@@ -8,13 +8,12 @@ from typing import Final
 
 import msgspec
 
-from node.ledger.commands import MESSAGE_CLASS, Service, State, Type
+from node.ledger.commands import Service, State, Type
 from node.ledger.tables import Table, decode_record
 
 _SERVICES: Final = {each.value: each.name for each in Service}
 _TYPES: Final = {each.value: each.name for each in Type}
 _STATES: Final = {each.value: each.name for each in State}
-_CLOSE: Final = f".{MESSAGE_CLASS[Type.CLOSE]}"
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
@@ -40,8 +39,8 @@ class Payment(msgspec.Struct, gc=False):
 
 
 def is_payment(table: Table, key: str) -> bool:
-    """Whether a row is stored in `payments`: any record but a close or a control command."""
-    return table is Table.RECORD and key.count(".") == 3 and not key.endswith(_CLOSE)
+    """Whether a row is stored in `payments`: any record but that of a control command."""
+    return table is Table.RECORD and key.count(".") == 3
 
 
 def to_payment(key: str, value: bytes) -> Payment:
