@@ -97,7 +97,9 @@ def issue(topology: Topology, folder: Path | None, holder: Holder, as_json: bool
     if holder.role in directory.SERVER_ROLES:
         raise click.UsageError(f"use `kessai certificates create` for the role {holder.role}")
     with cli_errors():
-        issued = str(directory.issue(_resolve(topology, folder), topology.cluster, *holder))
+        issued = str(
+            directory.issue(_resolve(topology, folder), topology.cluster, holder.role, holder.name)
+        )
     print_result(as_json, {"directory": issued}, issued)
     if topology.hosts and topology.etcd and holder.role not in MERCHANT_ROLES:
         click.echo("Run `kessai init` to create its etcd user.", err=True)
