@@ -133,6 +133,12 @@ SECTIONS: Final = {
             "構成・訓練・利用制限ファイルを検査します。",
         ),
         Entry(
+            "bundle",
+            "deploy.cli.bundle",
+            "Build the package and settings for your hosts.",
+            "ホストへの導入一式を作成します。",
+        ),
+        Entry(
             "init",
             "deploy.cli.cluster",
             "Write the initial configuration to etcd.",
