@@ -33,6 +33,7 @@ from deploy.operations.cutover import (
 )
 from deploy.operations.service_windows import local
 from deploy.topology import Topology
+from node.ledger.registry import read_head
 from node.ledger.windows import Window, Windows, decode_windows
 
 _LAG_MAX: Final = 50
@@ -292,7 +293,7 @@ class CutoverRunner:
         except ClusterError:  # the new site stays active
             self._write(msgspec.structs.replace(cutover, begun="", returning=False), revision)
             raise
-        self._withdraw(window)
+        self._withdraw(window, rolling_back=True)
         kept = cutover.taken[: STEPS.index(Step.COMPARE)]  # the new site keeps replicating
         done = msgspec.structs.replace(begun, taken=kept, begun="", returning=False, agreed="")
         self._write(done, revision)
@@ -358,11 +359,16 @@ class CutoverRunner:
             reply = control.windows()
         return reply.now_ms, decode_windows(reply.windows)
 
-    def _update_windows(self, change: Callable[[Windows, int], tuple[Window, ...]]) -> None:
+    def _update_windows(
+        self,
+        change: Callable[[Windows, int], tuple[Window, ...]],
+        rolled_back: Window | None = None,
+    ) -> None:
         with self._control() as control:
-            service_windows.order(control, change)
+            notifies = rolled_back is not None and _has_registry(control)
+            service_windows.order(control, change, rolled_back if notifies else None)
 
-    def _withdraw(self, window: Window) -> None:
+    def _withdraw(self, window: Window, *, rolling_back: bool = False) -> None:
         """End the window if it is open, or cancel it if it has not started."""
         now_ms, windows = self._clock()
         due = [each for each in _scheduled(windows, window) if each.end_ms > now_ms]
@@ -374,7 +380,7 @@ class CutoverRunner:
                 return _with(now, msgspec.structs.replace(due[0], end_ms=now_ms))
             return _without(now, window)
 
-        self._update_windows(change)
+        self._update_windows(change, due[0] if rolling_back else None)
 
     def _read(self) -> tuple[Cutover | None, int]:
         """The stored cutover, if any, and its etcd revision."""
@@ -399,6 +405,11 @@ class CutoverRunner:
         if not outcome.succeeded:
             raise ClusterError("another operator changed the cutover: see `kessai cutover status`")
         return outcome.revision
+
+
+def _has_registry(control: Control) -> bool:
+    """Without one there is nobody to notify, and the schedule stays readable by older releases."""
+    return control.status().log_format >= 4 and read_head(control.read_rows).revision > 0
 
 
 def _nodes(replicas: Iterable[str]) -> list[str]:

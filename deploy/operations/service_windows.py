@@ -120,15 +120,17 @@ def _epoch_ms(moment: datetime) -> int:
 
 
 def order(
-    control: Control, change: Callable[[Windows, int], tuple[Window, ...]]
+    control: Control,
+    change: Callable[[Windows, int], tuple[Window, ...]],
+    rolled_back: Window | None = None,
 ) -> control_pb2.WindowsReply:
     """Replace the windows with `change(current windows, the leader's time in ms)`.
 
-    Raises `ClusterError` if the leader rejects the change.
+    `rolled_back` records a cutover's rollback. Raises `ClusterError` if the change is rejected.
     """
     reply = control.windows()
     now = decode_windows(reply.windows)
-    wanted = Windows(now.revision + 1, change(now, reply.now_ms))
+    wanted = Windows(now.revision + 1, change(now, reply.now_ms), rolled_back or msgspec.UNSET)
     reply = control.order_windows(encode_windows(wanted))
     if reply.refused:
         raise ClusterError(f"nothing is changed: {reply.refused}")
@@ -140,7 +142,7 @@ def local(at_ms: int, form: str = "%Y-%m-%d %H:%M JST") -> str:
     return datetime.fromtimestamp(at_ms / 1000, JST).strftime(form)
 
 
-_ACTS: Final = {
+ACT_NAMES: Final = {
     Act.PAY: ("payments", "決済"),
     Act.CLOSE: ("daily close", "日計"),
     Act.INTERIM: ("interim totals", "中間計"),
@@ -154,7 +156,7 @@ def notice(window: Window) -> str:
     for stop in window.stops:
         hours = f"{local(stop.start_ms)} – {local(window.end_ms)}"
         names = [WORDINGS[service] for service in stop.services]
-        acts = [_ACTS[act] for act in stop.acts]
+        acts = [ACT_NAMES[act] for act in stop.acts]
         whose_ja = "・".join(each.name_ja for each in names) or "全サービス"
         whose = ", ".join(each.name for each in names) or "all services"
         japanese.append(f"{hours}  {whose_ja}: {'・'.join(ja for _, ja in acts)}は停止します。")

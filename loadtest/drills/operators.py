@@ -213,11 +213,15 @@ class CutoverRehearsal:
         self._planned = False
         cluster.become(old_system_within(self._new, old))
 
+    def plan(self, window: Window) -> None:
+        """Plan the next attempt for `window`. Raises `ClusterError`."""
+        self._operator(_ONE).plan(self._new, window, way_back_ms=1, trial_ms=0)
+        self._planned = True
+
     def go(self, to: str) -> None:
         """Run all steps up to `to`, or roll back. Raises `ClusterError`."""
         if not self._planned:
-            self._operator(_ONE).plan(self._new, _window(), way_back_ms=1, trial_ms=0)
-            self._planned = True
+            self.plan(_window())
         if to == BACK:
             self._log.add(OperatorCommand("kessai cutover back"))
             began = time.monotonic()

@@ -72,10 +72,15 @@ async def wait_connected(channel: grpc.aio.Channel, address: str) -> None:
         raise BenchError(f"cannot connect to {address}") from None
 
 
-async def run_unary(channel: grpc.aio.Channel, in_flight: int, seconds: float) -> Sample:
+async def run_unary(
+    channel: grpc.aio.Channel,
+    in_flight: int,
+    seconds: float,
+    source: Iterator[pb.SettleRequest] | None = None,
+) -> Sample:
     """Counts shed requests as failed. Raises `BenchError` for any other error."""
     settle = SettlementStub(channel).Settle
-    source, sample = requests(), Sample()
+    source, sample = source or requests(), Sample()
     end = perf_counter() + seconds
 
     async def caller() -> None:

@@ -159,7 +159,7 @@ def read_terminals(read: ReadRows, head: Head) -> dict[str, str]:
 
 def update_command(part: Part) -> Command:
     """The control command that applies `part`. Its key makes a retry idempotent."""
-    text = msgspec.json.encode(part, order="deterministic").decode()
+    text = msgspec.json.encode(part).decode()
     return control_command(f"{_COMMAND_PREFIX}{part.upload}-{part.number}", text)
 
 

@@ -91,7 +91,7 @@ class Windows(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The cluster's schedule of service windows. Each change increments `revision`.
 
     `rolled_back` is set in the one revision that records a cutover's rollback. It is the window of
-    the next attempt, and needs log format 4.
+    the abandoned attempt, and needs log format 4.
     """
 
     revision: int = 0

@@ -139,7 +139,12 @@ class Desk(CutoverRunner):
     def _switch(self, to: str) -> str:
         return f"site {to} settles"
 
-    def _update_windows(self, change: Callable[[Windows, int], tuple[Window, ...]]) -> None:
+    def _update_windows(
+        self,
+        change: Callable[[Windows, int], tuple[Window, ...]],
+        rolled_back: Window | None = None,
+    ) -> None:
+        self.rolled_back = rolled_back
         self.ordered = [*change(self._clock()[1], self.now_ms)]
 
 
@@ -169,6 +174,7 @@ def test_back_ends_the_window_and_the_reserve_date_stands(night: Window) -> None
     paper = [standing(night, Step.VERIFY)]
     desk = Desk(paper, "mori", night.end_ms - 19 * MINUTE)
     assert desk.back() == "site a settles; rescheduled for 2017-06-26 00:00 JST"
+    assert desk.rolled_back == night
     assert [local(each.end_ms) for each in desk.ordered] == ["2017-06-12 04:11 JST"]
     assert local(paper[-1].window.start_ms) == "2017-06-26 00:00 JST"
     assert paper[-1].next is Step.COMPARE
