@@ -1,0 +1,155 @@
+import html
+import re
+import ssl
+from datetime import UTC, datetime
+
+import pytest
+from cryptography.hazmat.primitives.serialization import pkcs12
+
+from coordinator.identity import Role, read_identity
+from deploy.inputs.values import parse_datetime
+from deploy.sales import certificates, transactions
+from deploy.sales.source import rank_nodes
+from node.ledger.commands import CardWrite, Service, Type
+from node.ledger.windows import Act, Stop, Window
+from tests.deploy.sales.shop import open_shop
+from tests.deploy.small import status
+from tests.node.driver.test_windows import code, put
+
+
+def sums(page):
+    return [re.search(f'id="{name}">([^<]*)', page.text)[1] for name in ("net", "closed", "open")]
+
+
+def net(totals):
+    return sum(each.captured_minor - each.voided_minor - each.refunded_minor for each in totals)
+
+
+def test_totals_equal_the_terminals_closes_and_open_totals(shop):
+    e_money = {"service": Service.E_MONEY}
+    sale, mistake, hold = shop.pay(5000), shop.pay(700), shop.pay(900, Type.AUTHORISE)
+    shop.pay(700, Type.VOID, original_key=mistake.key)
+    shop.pay(333, card_token="tok-NOFUNDS51")
+    closed = shop.close()
+    shop.pay(1200, Type.REFUND, original_key=sale.key)
+    shop.pay(800, Type.CAPTURE, original_key=hold.key)
+    top_up = shop.pay(60, Type.TOP_UP, **e_money)
+    shop.pay(0, Type.ADVICE, original_key=top_up.key, card_write=CardWrite.NOT_WRITTEN, **e_money)
+    shop.pay(50, Type.REVERSAL, original_key="T0001.20261123.009999.0200")
+    still_open = shop.run(shop.engine.interim("T0001", 0))
+    shop.pay(77, business_date=20261122)
+    assert (net(closed.totals), net(still_open.totals)) == (5000, -400)
+    assert sums(shop.get("/")) == ["¥4,600", "¥5,000", "−¥400"]
+    assert "¥5,000" in shop.get("/").text.partition('id="closes"')[2]
+    assert [int(row["net"]) for row in shop.rows()] == [
+        5000,
+        700,
+        0,
+        -700,
+        0,
+        -1200,
+        800,
+        60,
+        -60,
+        0,
+    ]
+    assert re.findall(r">([^<]*)</td></tr>", shop.get("/week").text)[:3] == ["¥4,600", "¥77", "¥0"]
+    for query in ("find=¥5,000", f"find={sale.rrn.lower()}", "state=refunded&terminal=T0001"):
+        assert [row["key"] for row in shop.rows(query)] == [sale.key]
+    assert len(shop.rows("service=電子マネー")) == 2
+
+
+def test_points_are_not_added_to_yen(tmp_path):
+    with open_shop(tmp_path) as shop:
+        shop.pay(100)
+        shop.pay(30, Type.EARN, service=Service.POINT)
+        assert sums(page := shop.get("/"))[0] == "¥100"
+        assert "30 pt" in page.text
+
+
+def test_new_sales_do_not_shift_pages(shop, monkeypatch):
+    monkeypatch.setattr(transactions, "PAGE_SIZE", 3)
+    sold = [shop.pay(100, terminal_id=f"T{n % 2}").key for n in range(9)]
+    seen, links = [], [""]
+    while links:
+        page = shop.get("/" + html.unescape(links[0])).text
+        seen += re.findall('href="/transactions/([^"]*)', page)
+        links = re.findall('rel="next" href="([^"]*)', page)
+        shop.pay(100, terminal_id="T0")
+    assert seen == sold[::-1]
+
+
+def test_a_merchant_sees_only_its_own_data_on_a_terminal_that_changed_hands(shop):
+    mine = shop.pay(100)
+    shop.close()
+    theirs = shop.pay(4321, merchant_id="M2")
+    shop.close("M2")
+    assert [row["key"] for row in shop.rows()] == [mine.key]
+    assert [row["key"] for row in shop.rows(merchant="M2")] == [theirs.key]
+    assert "4,321" not in shop.get("/?merchant=M2").text
+    assert shop.get(f"/transactions/{mine.key}").status_code == 200
+    foreign, missing = (shop.get(f"/transactions/{key}") for key in (theirs.key, "nothing"))
+    assert (foreign.status_code, foreign.text) == (404, missing.text)
+
+
+def test_only_a_valid_merchant_certificate_signs_in(shop):
+    key = shop.pay(100).key
+    anonymous = ssl.create_default_context(cafile=f"{shop.topology.tls}/cluster-ca.pem")
+    gateway = shop.topology.credentials(Role.GATEWAY).to_connect()
+    assert shop.get("/").status_code == 200
+    shop.node_tls.revoke({"merchant/M0001": datetime.now(UTC)})
+    for path in ("/", "/week", "/sales.csv", f"/transactions/{key}"):
+        for context, why in ((anonymous, "no cert"), (gateway, "gateway/all"), (None, "revoked")):
+            page = shop.get(path, verify=context)
+            assert (page.status_code, why in page.text) == (403, True)
+    assert shop.get("/", "M2").status_code == 200
+
+
+def test_text_stays_text_and_errors_are_explained(tmp_path):
+    with open_shop(tmp_path) as shop:
+        sale = shop.pay(100, terminal_id="-A1", brand="-B2")
+        (row,) = shop.rows()
+        assert (row["terminal"], row["brand"], row["reference"]) == ("'-A1", "'-B2", f"'{sale.rrn}")
+        for name, expected in {"find": 200, "terminal": 200, "day": 400, "state": 400}.items():
+            page = shop.get(f'/?{name}="><script>')
+            assert (page.status_code, "<script>" in page.text) == (expected, False)
+        shop.run(shop.server.stop(0))
+        assert shop.get("/").status_code == 503
+
+
+def at(clock):
+    return round(parse_datetime(f"2017-06-12 {clock}").timestamp() * 1000)
+
+
+@pytest.mark.parametrize(
+    ("now_ms", "site", "payment"),
+    [
+        (at("00:00") - 1, 200, "00"),
+        (at("00:00"), 503, "00"),
+        (at("01:30") - 1, 503, "00"),
+        (at("01:30"), 503, "91"),
+        (at("04:30") - 1, 503, "91"),
+        (at("04:30"), 200, "00"),
+    ],
+)
+def test_the_second_night_stops_the_site_before_payments(tmp_path, now_ms, site, payment):
+    stops = (Stop(at("00:00"), (Act.WEB,)), Stop(at("01:30"), (Act.PAY,)))
+    with open_shop(tmp_path, now_ms=now_ms) as shop:
+        assert shop.run(put(shop.engine, Window("night", at("00:00"), at("04:30"), stops))) == ""
+        assert (shop.get("/").status_code, code(shop.pay(100))) == (site, payment)
+        shop.run(shop.server.stop(0))
+        assert ("2017-06-12 04:30" in shop.get("/sales.csv").text) == (site == 503)
+
+
+def test_in_sync_standbys_are_read_first_and_a_halted_replica_never():
+    statuses = {name: status(name) for name in ("a2", "b1", "b2")}
+    statuses |= {"a1": status("a1", "leader", standby_in_sync=("b2/d",)), "a3": None}
+    assert rank_nodes(statuses | {"b3": status("b3", "halted")}) == ["b2", "a2", "a1", "b1"]
+    assert rank_nodes({"b1": status("b1", applied_index=1), "b2": status("b2")}) == ["b2", "b1"]
+
+
+def test_the_browser_bundle_holds_the_merchants_certificate(tmp_path):
+    with open_shop(tmp_path) as shop:
+        bundle = certificates.browser_bundle(certificates.enrol(shop.topology, "M7"), "secret")
+    _, certificate, _ = pkcs12.load_key_and_certificates(bundle, b"secret")
+    assert read_identity(certificate).holder == "merchant/M7"
