@@ -7,6 +7,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -14,6 +15,7 @@ from coordinator.tls import Role
 from deploy.environment import child_environment
 from deploy.local.folder import Folder
 from deploy.local.open import Kind, opened
+from deploy.local.postgres.cluster import PatroniCluster
 from deploy.local.processes import ProcessCluster
 from deploy.state import STATE
 from deploy.topology import Topology
@@ -44,12 +46,20 @@ def cluster_target(
     name: str, topology: Topology, say: Callable[[str], None], payments: int = 0
 ) -> Target:
     """A new cluster at every start, with `payments` already in its ledger."""
+    options = {}
+    if payments and topology.postgres:
+        from loadtest.bench.database_ledger import fill_cluster  # psycopg is optional
+
+        options["initialise"] = partial(fill_cluster, payments=payments)
 
     @contextmanager
     def start() -> Iterator[Ready]:
-        with _folder() as root, opened(Kind.PROCESSES, topology, root, say=say) as cluster:
+        with (
+            _folder() as root,
+            opened(Kind.PROCESSES, topology, root, say=say, **options) as cluster,
+        ):
             cluster.start()
-            if payments:
+            if payments and not topology.postgres:
                 cluster.stop()
                 ledger.fill([root / "data" / node.name / DISK for node in topology.nodes], payments)
                 cluster.start()
@@ -125,7 +135,17 @@ def _ready(cluster: ProcessCluster) -> Server:
         cluster.served_after_s,
         cluster.topology.credentials(Role.GATEWAY),
         cluster,
+        _database_parts(cluster, leader.node) if isinstance(cluster, PatroniCluster) else {},
+        [pid for node in cluster.topology.nodes if (pid := cluster.pid(node.name))],
     )
+
+
+def _database_parts(cluster: PatroniCluster, primary: str) -> Mapping[str, Sequence[int]]:
+    found: dict[str, list[int]] = {"primary": [], "standbys": [], "Patroni": []}
+    for name, server in cluster.servers.items():
+        found["primary" if name == primary else "standbys"] += [p.pid for p in server.postmasters()]
+        found["Patroni"] += filter(None, [server.patroni.pid()])
+    return found
 
 
 def parts(cluster: ProcessCluster, leader: str) -> Mapping[str, Sequence[int]]:
@@ -139,6 +159,8 @@ def parts(cluster: ProcessCluster, leader: str) -> Mapping[str, Sequence[int]]:
 
 
 def _part(topology: Topology, name: str, leader: str) -> str:
+    if topology.postgres and name in topology.terminal_endpoints:
+        return "nodes"
     if name == leader:
         return "leader"
     if any(node.name == name for node in topology.nodes):
@@ -163,7 +185,7 @@ def named(topologies: Sequence[Topology]) -> dict[str, Topology]:
     """The topologies by their label in the output."""
     found: dict[str, Topology] = {}
     for topology in topologies:
-        name = f"{len(topology.nodes)} replicas"
+        name = f"{len(topology.nodes)} {'nodes on PostgreSQL' if topology.postgres else 'replicas'}"
         found[name if name not in found else f"{name} ({topology.cluster})"] = topology
     if len(found) < len(topologies):
         raise BenchError("two of the topologies cannot be told apart: give their clusters names")

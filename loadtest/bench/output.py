@@ -90,6 +90,9 @@ def _comparison(found: Comparison) -> Iterator[str]:
         }
         parts = ", ".join(f"{part} {us:.0f}" for part, us in used.items())
         yield f"  CPU time per request, {name}: {sum(used.values()):.0f} us ({parts})"
+    for name, rounds in found.rounds.items():
+        if peak_mib := max(each.node_memory_mib or 0.0 for each in rounds):
+            yield f"  peak memory of a node, {name}: {peak_mib:.0f} MiB"
 
 
 def _overload(name: str, rounds: Sequence[OverloadResult]) -> Iterator[str]:

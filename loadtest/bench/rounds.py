@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, AsyncExitStack, ExitStack
 from dataclasses import dataclass, field
 from enum import StrEnum
 from time import perf_counter
@@ -22,6 +22,7 @@ import uvloop
 
 from coordinator.tls import Credentials, dial
 from deploy.clusters.interface import Cluster
+from loadtest.bench.usage import Parts, cpu_time, peak_memory_mib
 from loadtest.evidence.metrics import Spread, quantile
 from loadtest.evidence.overload import OverloadResult
 from loadtest.stress.closed_loop import (
@@ -32,12 +33,15 @@ from loadtest.stress.closed_loop import (
     run_unary,
     wait_connected,
 )
+from loadtest.stress.cpu_limit import cpu_limit
 from loadtest.stress.open_loop import OpenLoopClient
 from loadtest.stress.overload import OverloadPlan, run_overload
 
 ECHO: Final = "echo"
 UNARY_ECHO: Final = "unary echo"
 """In a stream comparison: the echo under unary calls, with the same number in flight."""
+
+_LIMITER_START_S: Final = 0.5
 
 
 class Mode(StrEnum):
@@ -65,13 +69,21 @@ class Case:
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """A target that is ready to be measured. `processes` holds the pids of each of its parts."""
+    """A target that is ready to be measured. `processes` holds the pids of each of its parts.
+
+    `trees` holds the parts whose children count too. Each address in `also_send_to` receives the
+    same load as `address`, and `node_cpu` limits each of the `nodes` to that many cores.
+    """
 
     address: str
     processes: Mapping[str, Sequence[int]]
     served_after_s: float | None = None
     tls: Credentials | None = None
     cluster: Cluster | None = None
+    trees: Parts = field(default_factory=dict)
+    nodes: Sequence[int] = ()
+    also_send_to: Sequence[str] = ()
+    node_cpu: float | None = None
 
 
 Ready = Callable[[], Server]
@@ -95,6 +107,7 @@ class Measurement:
     p99_ms: float
     cpu_us: Mapping[str, float]
     failed: int = 0
+    node_memory_mib: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,7 +233,7 @@ class Benchmark:
             server = self._running[name]()
             if server.served_after_s is not None:
                 self._results.served_after_s.setdefault(name, []).append(server.served_after_s)
-            with _cpu_time(server.processes) as used_s:
+            with cpu_time(server.processes, server.trees) as used_s:
                 time.sleep(schedule.idle_s)
             cores = sum(used_s.values()) / schedule.idle_s
             self._results.idle_cores.setdefault(name, []).append(cores)
@@ -234,22 +247,31 @@ class Benchmark:
 
 
 async def measure(server: Server, case: Case, seconds: float) -> Measurement:
-    """One measurement on a new channel. Raises `BenchError`."""
-    async with dial(server.address, server.tls) as channel:
-        await wait_connected(channel, server.address)
-        with _cpu_time({**server.processes, "client": (psutil.Process().pid,)}) as used_s:
+    """One measurement on new channels. Raises `BenchError`."""
+    async with AsyncExitStack() as stack:
+        channels = []
+        for address in (server.address, *server.also_send_to):
+            channels.append(await stack.enter_async_context(dial(address, server.tls)))
+            await wait_connected(channels[-1], address)
+        if server.node_cpu:
+            stack.enter_context(cpu_limit(server.nodes, server.node_cpu))
+            await asyncio.sleep(_LIMITER_START_S)
+        processes = {**server.processes, "client": (psutil.Process().pid,)}
+        with cpu_time(processes, server.trees) as used_s:
             start_s = perf_counter()
-            sample = await _send(channel, case, seconds)
+            samples = await asyncio.gather(*(_send(each, case, seconds) for each in channels))
             elapsed_s = perf_counter() - start_s
-    approved = len(sample.latencies_ms)
+    latencies_ms = [latency for each in samples for latency in each.latencies_ms]
+    approved = len(latencies_ms)
     if not approved:
         raise BenchError(f"{server.address} approved no request in {seconds:g} s ({case})")
     return Measurement(
         rate=approved / elapsed_s,
-        p50_ms=quantile(sample.latencies_ms, 0.50),
-        p99_ms=quantile(sample.latencies_ms, 0.99),
+        p50_ms=quantile(latencies_ms, 0.50),
+        p99_ms=quantile(latencies_ms, 0.99),
         cpu_us={part: 1e6 * each / approved for part, each in used_s.items()},
-        failed=sample.failed,
+        failed=sum(each.failed for each in samples),
+        node_memory_mib=peak_memory_mib(server.nodes),
     )
 
 
@@ -263,20 +285,3 @@ async def _send(channel: grpc.aio.Channel, case: Case, seconds: float) -> Sample
         arrivals = await client.offer(case.arrival_rate, perf_counter(), seconds)
     latencies_ms = [each.latency_s * 1000.0 for each in arrivals if each.latency_s < math.inf]
     return Sample(latencies_ms, failed=len(arrivals) - len(latencies_ms))
-
-
-@contextmanager
-def _cpu_time(parts: Mapping[str, Sequence[int]]) -> Iterator[dict[str, float]]:
-    """After the block, the result holds the CPU seconds that each part used in it."""
-    before = {part: _cpu_s(pids) for part, pids in parts.items()}
-    used_s: dict[str, float] = {}
-    yield used_s
-    used_s.update({part: _cpu_s(pids) - before[part] for part, pids in parts.items()})
-
-
-def _cpu_s(pids: Iterable[int]) -> float:
-    try:
-        times = [psutil.Process(pid).cpu_times() for pid in pids]
-    except psutil.NoSuchProcess as error:
-        raise BenchError(f"process {error.pid} exited during the measurement") from error
-    return sum(each.user + each.system for each in times)

@@ -11,6 +11,7 @@ import click
 from click.core import ParameterSource
 from msgspec.structs import replace
 
+from deploy.cli import extras
 from deploy.cli.deprecated import removed_option
 from deploy.cli.json_output import json_option
 from deploy.cli.options import TopologyFile, cli_errors
@@ -19,6 +20,7 @@ from deploy.topology import PLAIN
 from loadtest.bench import clusters, output
 from loadtest.bench.plot import as_svg
 from loadtest.bench.rounds import Benchmark, Case, Mode, Schedule, Target
+from loadtest.bench.scale_out import scaled_targets
 from loadtest.cli.params import ChoiceWithRemoved, OutputFile
 from loadtest.stress.overload import OverloadPlan
 
@@ -31,6 +33,7 @@ _MODES_OF_OPTION: Final = {
     "plot": tuple(Mode),
     "overload_seconds": (_OVERLOAD,),
     "connections": (_OVERLOAD,),
+    "scale_out": tuple(Mode),
     "node_cpu": (_OVERLOAD,),
 }
 _CATCH_UP: Final = "to test catch-up under load, run `kessai drill run long-absence`"
@@ -77,6 +80,12 @@ _SECONDS: Final = Duration(min_open=True)
     help="Limit each node's CPU in the overload test, if the generator cannot outrun the nodes.",
 )
 @click.option(
+    "--scale-out",
+    type=Number(min=0.05),
+    metavar="CORES",
+    help="Limit each node to CORES, and load 1, 2, ... nodes of a PostgreSQL cluster at once.",
+)
+@click.option(
     "--topology",
     "-t",
     "topologies",
@@ -116,6 +125,7 @@ def bench(
     overload_seconds: float,
     connections: int,
     node_cpu: float | None,
+    scale_out: float | None,
     topologies: Sequence[str],
     baseline: Path | None,
     settled: int | None,
@@ -130,6 +140,8 @@ def bench(
     """
     modes = _MODES if "all" in modes else modes
     _refuse_unused_options(modes)
+    if scale_out and (baseline or _OVERLOAD in modes):
+        raise click.UsageError("--scale-out cannot be combined with --baseline or --mode overload")
     cases = [
         *(Case(Mode.UNARY, each) for each in in_flight),
         *(Case(Mode.STREAM, each, streams=min(streams, each)) for each in in_flight),
@@ -141,7 +153,7 @@ def bench(
     )
     with cli_errors():
         targets = [clusters.echo_target()] if cases else []
-        targets += _cluster_targets(topologies, baseline, settled, plain)
+        targets += _cluster_targets(topologies, baseline, settled, plain, scale_out)
         schedule = Schedule(rounds, seconds, warm_up, isolate)
         results = Benchmark(
             targets, cases, overload if _OVERLOAD in modes else None, schedule, _say
@@ -162,18 +174,25 @@ def _refuse_unused_options(modes: Sequence[str]) -> None:
 
 
 def _cluster_targets(
-    sources: Sequence[str], baseline: Path | None, settled: int | None, plain: bool
+    sources: Sequence[str],
+    baseline: Path | None,
+    settled: int | None,
+    plain: bool,
+    scale_out: float | None,
 ) -> Iterator[Target]:
     topologies = [TopologyFile().convert(each, None, None) for each in sources]
+    if any(each.postgres for each in topologies):
+        extras.require("postgres")
     if baseline:
         for name, source in zip(clusters.named(topologies), sources, strict=True):
             yield clusters.baseline_target(f"{name}, baseline", baseline, source)
     if plain:
         topologies += [replace(t, cluster=f"{t.cluster}-plain", tls=PLAIN) for t in topologies]
     for name, topology in clusters.named(topologies).items():
-        yield clusters.cluster_target(name, topology, _say)
-        if settled:
-            yield clusters.cluster_target(f"{name}, {settled:,} payments", topology, _say, settled)
+        for payments in (0, settled) if settled else (0,):
+            label = f"{name}, {payments:,} payments" if payments else name
+            target = clusters.cluster_target(label, topology, _say, payments)
+            yield from scaled_targets(target, topology, scale_out) if scale_out else [target]
 
 
 def _say(line: str) -> None:

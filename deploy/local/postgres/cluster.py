@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cached_property
 from importlib.util import find_spec
 from pathlib import Path
-from typing import ClassVar, Final
+from typing import Any, ClassVar, Final
 
 import msgspec
 
@@ -27,6 +27,7 @@ from deploy.local.postgres.server import PatroniServer
 from deploy.local.processes import ProcessCluster
 from deploy.local.program import ProgramFailed
 from deploy.operations.database_schema import initialise_schema
+from deploy.topology import Topology
 from deploy.topology.postgres import LOCAL_ROLE
 from kessai_wire.control_pb2 import MoveReply
 
@@ -44,6 +45,11 @@ class PostgresCluster(ProcessCluster):
 
     ABLE: ClassVar = frozenset({Ability.KILL, Ability.PAUSE})
 
+    def __init__(self, topology: Topology, root: Path, **options: Any) -> None:
+        """`initialise` prepares the database, and runs before the nodes start."""
+        options.setdefault("initialise", initialise_schema)
+        super().__init__(topology, root, **options)
+
     def _prepare(self, *, in_use: bool) -> None:
         if find_spec("psycopg") is None:
             raise ClusterError(
@@ -52,7 +58,7 @@ class PostgresCluster(ProcessCluster):
         super()._prepare(in_use=in_use)
 
     def _start_storage(self, wait_s: float) -> None:
-        initialise_schema(self.topology)
+        self._initialise(self.topology)
 
     def _await_serving(self, wait_s: float) -> None:
         def problems() -> set[str]:

@@ -1,0 +1,41 @@
+"""Targets that spread the load over one, two or more nodes with the same CPU limit each."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+
+from deploy.topology import Topology
+from loadtest.bench.rounds import Ready, Server, Target
+
+
+def scaled_targets(target: Target, topology: Topology, node_cpu: float) -> list[Target]:
+    """One target per number of nodes that can take payments. They share one cluster."""
+    running: list[Ready] = []
+
+    def limited(count: int) -> Server:
+        server = running[0]()
+        assert server.cluster is not None
+        addresses = server.cluster.topology.terminal_endpoints.values()
+        others = [each for each in addresses if each != server.address]
+        return replace(server, also_send_to=others[: count - 1], node_cpu=node_cpu)
+
+    @contextmanager
+    def start(count: int) -> Iterator[Ready]:
+        if running:
+            yield partial(limited, count)
+            return
+        with target.start() as ready:
+            running.append(ready)
+            try:
+                yield partial(limited, count)
+            finally:
+                running.clear()
+
+    writers = len(topology.nodes) if topology.postgres else 1
+    return [
+        Target(f"{target.name}, load on {count}", partial(start, count))
+        for count in range(1, writers + 1)
+    ]

@@ -1,0 +1,58 @@
+"""Reads the CPU time and memory of a benchmark's processes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import psutil
+
+from loadtest.stress.closed_loop import BenchError
+
+Parts = Mapping[str, Sequence[int]]
+"""Process ids, by the name under which their usage is reported."""
+
+
+@contextmanager
+def cpu_time(processes: Parts, trees: Parts) -> Iterator[dict[str, float]]:
+    """After the block, the result holds the CPU seconds that each part used in it.
+
+    A part in `trees` includes its children, whether they still run or have exited.
+    """
+    before = _cpu_s(processes, trees)
+    used_s: dict[str, float] = {}
+    yield used_s
+    used_s.update({part: now - before[part] for part, now in _cpu_s(processes, trees).items()})
+
+
+def peak_memory_mib(pids: Iterable[int]) -> float | None:
+    """The largest peak resident set size among the processes; None if there are none."""
+    status = "".join(Path(f"/proc/{pid}/status").read_text() for pid in pids)
+    return max((int(kib) / 1024 for kib in re.findall(r"VmHWM:\s*(\d+)", status)), default=None)
+
+
+def _cpu_s(processes: Parts, trees: Parts) -> dict[str, float]:
+    try:
+        return {
+            part: sum(read(psutil.Process(pid)) for pid in pids)
+            for parts, read in ((processes, _own_s), (trees, _tree_s))
+            for part, pids in parts.items()
+        }
+    except psutil.NoSuchProcess as error:
+        raise BenchError(f"process {error.pid} exited during the measurement") from error
+
+
+def _own_s(process: psutil.Process) -> float:
+    times = process.cpu_times()
+    return times.user + times.system
+
+
+def _tree_s(process: psutil.Process) -> float:
+    total = 0.0
+    for child in process.children():
+        with suppress(psutil.NoSuchProcess):
+            total += _own_s(child)
+    times = process.cpu_times()
+    return total + times.user + times.system + times.children_user + times.children_system
