@@ -142,7 +142,7 @@ def _run(store: ReviewStore, as_json: bool) -> bool:
     """Runs what is missing. Returns false if it was interrupted."""
     console, plan = plain_console(stderr=as_json), store.plan
     if jobs := list(plan.missing(store.runs)):
-        enter(Kind.NETNS, NETWORK, console.print)
+        enter(Kind.NETNS, NETWORK, console.print, [job.topology for job in jobs])
     with store.locked(), progress_display(console) as display:
         store.save()
         if store.runs:

@@ -1,0 +1,159 @@
+"""The command and its page."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from deploy.state import PROJECT
+from deploy.topology import FOLDER
+from loadtest.availability.measurements import load_measurements
+from loadtest.cli import review as command
+from loadtest.drills.verify import verify
+from loadtest.review.scenarios import LEADER, STEADY
+from loadtest.review.store import RESULTS, ReviewStore
+from loadtest.review.summary import summarise
+from tests.deploy.web.pages import browser, can_be_used_by_all
+from tests.loadtest.review.results import completed, plan_of, stored
+
+ODD_NAME = '東京 <i>"#1" 50%'
+
+
+def review(folder, *arguments):
+    return CliRunner().invoke(
+        command.review, ["--out", str(folder), *arguments], catch_exceptions=False
+    )
+
+
+@pytest.fixture
+def small(tmp_path):
+    plan = plan_of("one-site-3node", attribution=False)
+    return stored(tmp_path, plan, completed(plan))
+
+
+@pytest.fixture(scope="module")
+def page(tmp_path_factory):
+    """A review with repeats, attribution, a user's file name and a failed run."""
+    folder = tmp_path_factory.mktemp("review")
+    own = shutil.copy(FOLDER / "one-site-3node.toml", folder / f"{ODD_NAME}.toml")
+    plan = plan_of("legacy-2node", str(own), repeat=2)
+    runs = completed(plan)
+    failed = {"observations": {}, "problem": "<i>no etcd"}
+    stored(folder, plan, [replace(r, **failed) if "one-copy" in r.name else r for r in runs])
+    assert review(folder, "--no-run").exit_code == 2
+    return folder / "review.html"
+
+
+def test_every_figure_links_to_its_evidence_or_assumption(page):
+    html = page.read_text()
+    ids = re.findall(r' id="([^"]+)"', html)
+    assert len(ids) == len(set(ids))
+    assert set(re.findall(r'href="#([^"]*)"', html)) <= set(ids)
+    results = html[
+        html.index("<main>") : html.rindex("<", 0, html.index('id="availability-inputs"'))
+    ]
+    assert '<a href="#site.legacy-2node"><b>10.40 s' in results
+    unlinked = re.sub(r"(?s)<(a|th|h1|summary|style)\b.*?</\1>|<[^>]+>|&#\d+;", "", results)
+    assert not re.findall(r".{0,20}\d.{0,20}", unlinked)
+    evidence = re.search(r'(?s)<tbody id="site.legacy-2node">.*?</tbody>', html)[0]
+    assert evidence.count("10.40 s") >= evidence.count('href="reports/run.html"') == 2
+
+
+def test_the_page_is_self_contained_and_user_text_stays_text(page):
+    html = page.read_text()
+    assert not re.search(r"<i>|<link|\bsrc=|https?://", html)
+    assert "&lt;i&gt;no etcd" in html
+
+
+def test_losses_are_not_added_up(page):
+    assert re.search(r"lost in one failure.*?<b>(\d+)</b>", page.read_text(), re.DOTALL)[1] == "117"
+
+
+def test_a_complete_review_is_rendered_without_running_anything(small, monkeypatch):
+    monkeypatch.delattr(command, "enter")
+    (assumed := small.folder / "own.toml").write_text("[node]\nper_year = 17\n")
+    result = review(small.folder, "--json", "--assumptions", str(assumed))
+    assert result.exit_code == 0
+    inputs = json.loads(result.stdout)["availability"]["one-site-3node"]["inputs"]
+    assert (inputs["node.per_year"]["value"], inputs["failover.leader_s"]["value"]) == (17, 0.06)
+
+
+def test_a_violation_fails_the_review(small):
+    stored(small.folder, small.plan, [replace(r, violations=("divergence",)) for r in small.runs])
+    result = review(small.folder, "--no-run")
+    assert result.exit_code == 1
+    assert "A consistency check failed" in result.output
+
+
+def test_only_a_complete_review_is_published(small, monkeypatch):
+    docs = Path(shutil.copy(command.DOCS, small.folder))
+    monkeypatch.setattr(command, "DOCS", docs)
+    monkeypatch.setattr(command, "SHIPPED", shipped := small.folder / "shipped.json")
+    monkeypatch.setattr(command, "save_screenshot", lambda *_: None)
+    assert "not updated" in review(small.folder, "--no-run", "--write", "--repeat=2").output
+    assert not shipped.exists()
+    review(small.folder, "--no-run", "--write")
+    assert "| Leader fails | 0.10 s, 0 lost |" in docs.read_text()
+    assert [each.name for each in load_measurements(shipped)] == ["one-site-3node"]
+
+
+@pytest.mark.parametrize(
+    ("results", "arguments", "message"),
+    [
+        (None, ["--no-run"], "holds no results"),
+        (None, ["renewed-3nod"], "did you mean"),
+        (None, ["--nodes", "2,x"], "--nodes"),
+        (None, ["--assumptions", "absent.toml"], "absent.toml"),
+        ('{"format": 2}', [], "has format 2"),
+        ('{"format": 1, "pl', [], "cannot read"),
+    ],
+)
+def test_bad_input_is_refused_before_anything_is_written(tmp_path, results, arguments, message):
+    if results:
+        (tmp_path / RESULTS).write_text(results)
+    result = review(tmp_path, *arguments)
+    assert result.exit_code == 3
+    assert message in result.output
+    assert [each.read_text() for each in tmp_path.iterdir()] == ([results] if results else [])
+
+
+def test_results_of_format_1_can_be_read():
+    store = ReviewStore(Path(__file__).with_name("format1"))
+    assert summarise(store.plan, store.runs).systems["legacy-2node"].failures["site"].services == 1
+
+
+@pytest.mark.soak
+def test_the_page_is_accessible_and_its_links_work(page):
+    with browser() as chromium:
+        tab = chromium.new_page()
+        tab.goto(page.as_uri())
+        can_be_used_by_all(tab)
+        tab.locator("#failures td.chosen a").first.click()
+        assert "Leader fails" in tab.locator(":target").inner_text()
+        tab.click("[data-set-lang=ja]")
+        tab.emulate_media(color_scheme="dark")
+        can_be_used_by_all(tab)
+
+
+@pytest.mark.soak
+def test_missing_scenarios_run_on_a_real_cluster_with_the_round_trip(tmp_path):
+    plan = plan_of("renewed-3node", attribution=False, rtt_ms=60, rate=20)
+    runs = [replace(run, rate=20) for run in completed(plan)]
+    del runs[0].observations[STEADY.name], runs[0].observations[LEADER.name]
+    stored(tmp_path, plan, runs)
+    arguments = [sys.executable, PROJECT / "kessai.py", "review", "--json", "--out", tmp_path]
+    output = subprocess.run(arguments, stdout=subprocess.PIPE, check=True).stdout
+    system = json.loads(output)["review"]["systems"]["renewed-3node"]
+    assert system["p50_ms"]["median"] >= 60  # a commit waits for the standby
+    assert system["failures"]["leader"]["lost"]["greatest"] == 0
+    name = system["runs"][-1]["evidence"]
+    assert verify(tmp_path / "evidence" / name).holds
+    assert (tmp_path / "reports" / f"{name}.html").exists()

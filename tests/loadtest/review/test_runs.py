@@ -1,0 +1,130 @@
+"""From evidence to measurements, and how the runner handles failures."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import msgspec
+import pytest
+
+from loadtest.checkers import Verdict
+from loadtest.client.history import Result
+from loadtest.drills import record
+from loadtest.evidence.events import Injected, Observed, OperatorCommand, ServicesProbed
+from loadtest.reports.model import DowntimeEnd
+from loadtest.review import runner
+from loadtest.review.observations import observe, violations
+from loadtest.review.plan import ReviewError
+from loadtest.review.scenarios import LEADER, SITE, STEADY
+from loadtest.review.store import ReviewStore
+from tests.loadtest.review.results import IMPACT, plan_of, stored
+from tests.loadtest.told_drill import play
+
+PROBE = ServicesProbed(("CREDIT",), (), at_ms=11_000)
+FORCE = "kessai site switch --to b --allow-data-loss"
+
+
+@pytest.fixture(scope="module")
+def evidence(tmp_path_factory):
+    """The leader is killed at 8 s, payments resume at 9.2 s, and it is repaired at 12 s."""
+    return record.read(play(tmp_path_factory.mktemp("evidence") / "run"))
+
+
+def with_events(evidence, *events):
+    return replace(evidence, events=sorted([*evidence.events, *events], key=lambda e: e.at_ms))
+
+
+def with_finding(evidence, checker, verdict):
+    findings = [
+        replace(each, verdict=verdict, affected=5) if each.checker == checker else each
+        for each in evidence.verdict.findings
+    ]
+    return replace(evidence, verdict=replace(evidence.verdict, findings=findings))
+
+
+def test_scenarios_that_finished_are_kept_when_a_later_one_did_not(evidence):
+    unfinished = with_events(evidence, PROBE, Injected(1, "kill", ("site:a",), at_ms=16_000))
+    found = observe(unfinished, [STEADY, LEADER, SITE])
+    assert list(found) == ["steady", "leader"]
+    leader = found["leader"]
+    assert (leader.downtime_ms, leader.pause_ms, leader.lost, leader.services) == (1200, 1170, 0, 1)
+
+
+@pytest.mark.parametrize(
+    ("events", "ended_by"),
+    [
+        ([PROBE], DowntimeEnd.ITSELF),
+        ([PROBE, OperatorCommand(FORCE, at_ms=9000)], DowntimeEnd.OPERATORS),
+        ([ServicesProbed((), (), at_ms=9100)], DowntimeEnd.REPAIR),
+    ],
+)
+def test_what_ended_the_downtime(evidence, events, ended_by):
+    assert observe(with_events(evidence, *events), [LEADER])["leader"].ended_by is ended_by
+
+
+def test_nothing_is_measured_without_an_effective_fault_and_checked_ledgers(evidence):
+    good = with_events(evidence, PROBE)
+    assert not observe(with_events(good, Observed("kill", "a1", False, at_ms=11_500)), [LEADER])
+    assert not observe(with_finding(good, "lost_approval", Verdict.UNKNOWN), [LEADER])
+    assert not observe(replace(good, verdict=replace(good.verdict, figures=None)), [LEADER])
+
+
+def test_a_run_with_errors_only_is_an_outage(evidence):
+    refused = [
+        msgspec.structs.replace(each, result=Result.REFUSED) for each in evidence.history.heard
+    ]
+    failing = replace(
+        with_events(evidence, PROBE), history=replace(evidence.history, heard=refused)
+    )
+    (only,) = observe(failing, [STEADY, LEADER]).values()
+    assert only.ended_by is DowntimeEnd.REPAIR
+
+
+def test_a_loss_is_a_violation_unless_a_forced_failover_explains_it(evidence):
+    lossy = with_finding(with_events(evidence, PROBE), "lost_approval", Verdict.FAIL)
+    assert (violations(lossy), observe(lossy, [LEADER])["leader"].lost) == (("lost_approval",), 5)
+    later = with_events(
+        lossy, Injected(1, "kill", ("site:a",), at_ms=16_000), OperatorCommand(FORCE, at_ms=17_000)
+    )
+    assert (violations(later), observe(later, [LEADER, SITE])["leader"].lost) == ((), 0)
+    assert violations(with_finding(later, "double_effect", Verdict.FAIL)) == ("double_effect",)
+
+
+@pytest.fixture
+def store(tmp_path, monkeypatch):
+    monkeypatch.setattr(runner, "observe", lambda _, batch: {each.name: IMPACT for each in batch})
+    return stored(tmp_path, plan_of(attribution=False), [])
+
+
+def test_a_scenario_that_always_crashes_does_not_lose_the_others(store, evidence):
+    def execute(job):
+        if SITE in job.batch:
+            raise RuntimeError("no etcd")
+        return evidence
+
+    said = []
+    runner.run_missing(store, execute, "a laptop", said.append)
+    assert {job.batch for job in store.plan.missing(ReviewStore(store.folder).runs)} == {(SITE,)}
+    assert said[0].startswith("[1/4] legacy-2node, run 1; about")
+    assert said.count("  incomplete: RuntimeError: no etcd") == 4
+
+
+def test_an_interrupted_review_resumes(store, evidence):
+    started = []
+
+    def execute(job):
+        started.append(job)
+        if len(started) == 3:
+            raise KeyboardInterrupt
+        return evidence
+
+    with pytest.raises(KeyboardInterrupt):
+        runner.run_missing(store, execute, "a laptop", print)
+    runner.run_missing(ReviewStore(store.folder), execute, "a laptop", print)
+    planned = list(store.plan.missing([]))
+    assert started == planned[:3] + planned[2:]
+
+
+def test_two_reviews_cannot_share_a_directory(store):
+    with store.locked(), pytest.raises(ReviewError, match="another review"), store.locked():
+        pass
