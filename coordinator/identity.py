@@ -21,6 +21,7 @@ class Role(StrEnum):
     ETCD = "etcd"
     OPERATOR = "operator"
     WATCHER = "watcher"  # monitoring: reads status and metrics
+    BACKUP = "backup"  # reads status, the log and snapshots
     GATEWAY = "gateway"  # pays for many terminals: a merchant's concentrator, a load generator
     TERMINAL = "terminal"  # named MERCHANT/TERMINAL
     SALES = "sales"  # the sales site: reads every merchant's transactions

@@ -27,6 +27,7 @@ from coordinator.settings import path_addresses
 from coordinator.tls import CertificateError, Credentials
 from node.api import http, sales
 from node.api.access import Access
+from node.api.backup import BackupHandler
 from node.api.errors import REASONS
 from node.api.forwarding import Relay
 from node.api.server import ListenError
@@ -81,6 +82,7 @@ class Node:
             recovered.end.index,
             "ready",
             newest_format(),
+            restored=recovered.restored,
         )
 
     async def run(self) -> int:
@@ -157,6 +159,8 @@ class Node:
         try:
             access_checks = self._access_checks(session)
             handlers = [sales.handler(SalesReader(self._store).open_day, READ_ERRORS, self._tls)]
+            bytes_s = settings.limits.snapshot_bytes_s
+            handlers.append(BackupHandler(self._store, engine.status, self._tls, bytes_s).handler())
             servers = make_servers(
                 settings, engine, metrics, self._relay, self._tls, access_checks, handlers
             )

@@ -1,0 +1,99 @@
+"""`Control.Backup`: streams committed log entries, or a snapshot, to the backup service."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+import grpc
+import msgspec
+
+from coordinator.clocks import wall_ms
+from coordinator.tls import Credentials
+from kessai_wire import control_pb2 as pb
+from node.api.control import SERVICE, Context
+from node.api.errors import UNREADABLE, refuse
+from node.api.server import deserializer
+from node.storage import SnapshotFailed, Store, StoreClosed, StoreFailed
+
+LOG_BYTES: Final = 2 * 1024 * 1024
+"""Maximum payload bytes per call; the service calls again for more."""
+
+_CHUNK_BYTES: Final = 1024 * 1024
+_IDLE_TIMEOUT_S: Final = 300.0
+"""A snapshot's disk space is released if its client reads nothing for this long."""
+
+
+class BackupHandler:
+    """Serves backups from a node's store. Snapshots are sent at up to `bytes_s`."""
+
+    def __init__(
+        self,
+        store: Store,
+        status: Callable[[], pb.NodeStatus],
+        tls: Credentials | None,
+        bytes_s: int,
+    ) -> None:
+        self._store = store
+        self._status = status
+        self._tls = tls
+        self._bytes_s = bytes_s
+        self._one_snapshot = asyncio.Lock()
+
+    def handler(self) -> grpc.GenericRpcHandler:
+        """The handler to register with the control port's server."""
+        method = grpc.unary_stream_rpc_method_handler(
+            self._call, deserializer(pb.BackupRequest), pb.BackupChunk.SerializeToString
+        )
+        return grpc.method_handlers_generic_handler(SERVICE, {"Backup": method})
+
+    async def _call(self, request: pb.BackupRequest | None, context: Context) -> None:
+        if request is None:
+            await refuse(context, UNREADABLE)
+        try:
+            await (self._send_snapshot if request.snapshot else self._send_log)(request, context)
+        except TimeoutError:
+            await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "the client stopped reading")
+        except (SnapshotFailed, StoreClosed, StoreFailed, OSError) as problem:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, str(problem))
+
+    async def _send_log(self, request: pb.BackupRequest, context: Context) -> None:
+        after = request.after_index if request.after_hash else None
+        committed, entries = await asyncio.to_thread(self._store.read_committed, after, LOG_BYTES)
+        if after is not None and after > committed:
+            await context.abort(
+                grpc.StatusCode.UNAVAILABLE, f"the log ends at {committed}, before entry {after}"
+            )
+        if not entries:
+            await context.abort(grpc.StatusCode.OUT_OF_RANGE, f"entry {after} was pruned")
+        if after is not None and entries[0].hash != request.after_hash:
+            await context.abort(grpc.StatusCode.OUT_OF_RANGE, f"entry {after} has another hash")
+        chunk = self._header(committed)
+        chunk.data = msgspec.msgpack.encode(entries)
+        chunk.revocations = msgspec.json.encode(
+            dict(self._tls.revoked) if self._tls else {}, order="sorted"
+        )
+        await context.write(chunk)
+
+    async def _send_snapshot(self, request: pb.BackupRequest, context: Context) -> None:
+        clock = asyncio.get_running_loop().time
+        async with self._one_snapshot:
+            made, file = await asyncio.wrap_future(self._store.open_snapshot())
+            try:
+                header = self._header(made.index)
+                header.snapshot_bytes = made.size
+                await context.write(header)
+                due = clock()
+                while data := await asyncio.to_thread(file.read, _CHUNK_BYTES):
+                    async with asyncio.timeout(_IDLE_TIMEOUT_S):
+                        await context.write(pb.BackupChunk(data=data))
+                    due = max(clock(), due + len(data) / self._bytes_s)
+                    await asyncio.sleep(due - clock())
+            finally:
+                await asyncio.to_thread(file.close)  # frees gigabytes, which takes time
+
+    def _header(self, index: int) -> pb.BackupChunk:
+        status = self._status()
+        status.wall_ms = wall_ms()
+        return pb.BackupChunk(status=status, index=index)
