@@ -47,6 +47,16 @@ def read_revocations(path: Path) -> dict[str, datetime]:
         ) from problem
 
 
+def save_revocations(path: Path, revoked: RevocationList) -> None:
+    """Replaces the list at `path` atomically. Raises `OSError`."""
+    part = path.with_suffix(".part")
+    with part.open("wb") as file:
+        file.write(msgspec.json.encode(revoked))
+        file.flush()
+        os.fsync(file.fileno())
+    part.replace(path)
+
+
 class Revocations:
     """A node's durable copy of the certificate revocation list in etcd.
 
@@ -74,7 +84,7 @@ class Revocations:
         if changed:
             self._on_change(self._all)
             with suppress(OSError):  # a full disk must not stop the node; etcd has the list too
-                self._save()
+                save_revocations(self._path, self._all)
 
     def _merge(self, key: str, cutoff: datetime) -> bool:
         before, last_valid = self._all.get(key), f"{key}#last-valid"
@@ -89,14 +99,6 @@ class Revocations:
                 self._all[last_valid] = before
         self._all[key] = cutoff
         return True
-
-    def _save(self) -> None:
-        part = self._path.with_suffix(".part")
-        with part.open("wb") as file:
-            file.write(msgspec.json.encode(self._all))
-            file.flush()
-            os.fsync(file.fileno())
-        part.replace(self._path)
 
 
 def parse_time(value: bytes) -> datetime:

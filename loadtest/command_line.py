@@ -103,6 +103,12 @@ SECTIONS: Final = {
             "ノードのデータを再初期化します。",
         ),
         Entry(
+            "backup",
+            "deploy.cli.backup",
+            "Back up the ledger, and restore it.",
+            "台帳をバックアップ・復元します。",
+        ),
+        Entry(
             "window",
             "deploy.cli.windows",
             "Schedule and end service windows.",
@@ -263,6 +269,12 @@ SECTIONS: Final = {
             "loadtest.cli.bench_audit",
             "Measure audit time by ledger size.",
             "監査の所要時間を測定します。",
+        ),
+        Entry(
+            "bench-backup",
+            "loadtest.cli.bench_backup",
+            "Measure backup and restore by ledger size.",
+            "バックアップと復元の性能を測定します。",
         ),
     ),
     ("Develop Kessai", "開発"): (

@@ -31,10 +31,15 @@ def _with_libraries(program):
 
 def grpcurl():
     """The path of grpcurl: the installed one, or conda-forge's. Debian 12 has no package."""
-    prefix = TOOLS / "grpcurl"
-    program = Path(shutil.which("grpcurl") or prefix / "bin/grpcurl")
+    return from_conda_forge("grpcurl", "grpcurl")
+
+
+def from_conda_forge(package, name):
+    """The path of the program `name`, installed from `package` unless it is on PATH."""
+    prefix = TOOLS / package
+    program = Path(shutil.which(name) or prefix / "bin" / name)
     if not program.exists():
-        assert shutil.which("micromamba"), "this test needs grpcurl or micromamba on PATH"
-        command = ["micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge", "grpcurl"]
+        assert shutil.which("micromamba"), f"this test needs {name} or micromamba on PATH"
+        command = ["micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge", package]
         subprocess.run(command, check=True, timeout=600)
     return program

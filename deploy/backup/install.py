@@ -1,0 +1,153 @@
+"""Puts a restored ledger on every node of a cluster, and starts it."""
+
+from __future__ import annotations
+
+import itertools
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, Protocol
+
+from coordinator.bootstrap import existing
+from coordinator.keyvalue import KeyValueStore, Put
+from coordinator.records import Keys
+from coordinator.revocations import REVOKED_FILE, RevocationList, parse_time, save_revocations
+from deploy.backup import BackupError
+from deploy.clusters.cluster_status import with_etcd
+from deploy.hosts.cluster import SshCluster
+from deploy.local import etcd, started
+from deploy.local.folder import Folder
+from deploy.local.processes import ProcessCluster
+from deploy.topology import Topology
+from node.storage import StoreRefused
+from node.storage.restore import check_unused, install_disk
+
+_ADVICE: Final = "after `kessai down`, --replace archives the data and restores in its place"
+
+
+class Destination(Protocol):
+    """Where a ledger is restored. Methods raise `ClusterError`, `StoreRefused` or `OSError`."""
+
+    def check(self) -> None:
+        """Refuses a destination that is in use, before anything is downloaded."""
+
+    def install(self, image: Path, revoked: RevocationList) -> None:
+        """Gives every node a copy of a forked `LedgerImage`."""
+
+
+class Directories:
+    """A data directory per node under `root`, for the operator to copy to the nodes."""
+
+    def __init__(self, topology: Topology, root: Path, say: Callable[[str], None]) -> None:
+        self._folders = [root / node.name for node in topology.nodes]
+        self._say = say
+
+    def check(self) -> None:
+        for folder in self._folders:
+            check_unused(folder)
+
+    def install(self, image: Path, revoked: RevocationList) -> None:
+        for folder in self._folders:
+            self._say(f"writing {folder}")
+            _write_node(image, revoked, folder)
+
+
+class LocalNodes:
+    """The cluster of `kessai up`. With `replace`, its data is archived instead of refused."""
+
+    def __init__(self, cluster: ProcessCluster, replace: bool, say: Callable[[str], None]) -> None:
+        self._cluster = cluster
+        self._replace = replace
+        self._say = say
+        self._data = cluster.root / "data"
+        self._directories = Directories(cluster.topology, self._data, say)
+
+    def check(self) -> None:
+        topology = self._cluster.topology
+        _require_stopped(self._cluster)
+        Folder(self._cluster.root).check_certificates(topology)
+        if self._replace:
+            return
+        try:
+            self._directories.check()
+        except StoreRefused as problem:
+            raise BackupError(f"{problem.file} holds data: {_ADVICE}") from problem
+        for member in topology.etcd:
+            if etcd.has_data(self._data / member.name):
+                raise BackupError(f"etcd member {member.name} holds data: {_ADVICE}")
+
+    def install(self, image: Path, revoked: RevocationList) -> None:
+        with Folder(self._cluster.root).lock("restore"):
+            self.check()
+            if self._replace and self._data.exists():
+                names = (self._data.with_name(f"data-aside-{n}") for n in itertools.count(1))
+                archive = self._data.rename(next(each for each in names if not each.exists()))
+                self._say(f"archived the previous data in {archive}")
+            self._directories.install(image, revoked)
+        self._cluster.start()
+        started.mark_up(self._cluster.root)
+        publish_revocations(self._cluster.topology, revoked)
+
+
+class HostNodes:
+    """A cluster on the topology's hosts. For `replace`, see `LocalNodes`."""
+
+    def __init__(self, cluster: SshCluster, replace: bool, say: Callable[[str], None]) -> None:
+        self._cluster = cluster
+        self._replace = replace
+        self._say = say
+
+    def check(self) -> None:
+        self._cluster.topology.credentials()  # fails without the operator's certificate
+        _require_stopped(self._cluster)
+        if (used := self._with_data()) and not self._replace:
+            raise BackupError(f"there is data on {', '.join(used)}: {_ADVICE}")
+
+    def install(self, image: Path, revoked: RevocationList) -> None:
+        cluster = self._cluster
+        self.check()
+        for name in self._with_data():
+            self._say(f"archiving the data of {name}")
+            cluster.replace_disk(name)
+        for node in cluster.topology.nodes:
+            self._say(f"copying the ledger to {node.name}")
+            with tempfile.TemporaryDirectory(dir=image.parent) as folder:
+                _write_node(image, revoked, Path(folder))
+                cluster.put_data(node.name, Path(folder))
+        cluster.start()
+        publish_revocations(cluster.topology, revoked)
+
+    def _with_data(self) -> list[str]:
+        topology = self._cluster.topology
+        names = [each.name for each in topology.nodes] + [each.name for each in topology.etcd]
+        return [name for name in names if not self._cluster.has_empty_disk(name)]
+
+
+def _require_stopped(cluster: ProcessCluster | SshCluster) -> None:
+    topology, name = cluster.topology, cluster.topology.cluster
+    if cluster.running():
+        raise BackupError(f"{name} is running: {_ADVICE}")
+    if not topology.etcd and with_etcd(topology, lambda registry: existing(registry, name)):
+        raise BackupError(f"the external etcd knows {name}: delete the keys in {Keys(name).prefix}")
+
+
+def publish_revocations(topology: Topology, revoked: RevocationList) -> None:
+    """Merges the list into etcd's, from which nodes that join later get it."""
+    prefix = Keys(topology.cluster).revoked
+
+    async def merge(registry: KeyValueStore) -> None:
+        known = {each.key: parse_time(each.value) for each in (await registry.list(prefix)).pairs}
+        for name, cutoff in revoked.items():
+            key = prefix + name
+            if not name.endswith("#last-valid") and (key not in known or known[key] < cutoff):
+                await registry.transact((), [Put(key, cutoff.isoformat().encode())])
+
+    with_etcd(topology, merge)
+
+
+def _write_node(image: Path, revoked: RevocationList, folder: Path) -> None:
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    # First, so that the node refuses revoked terminals before etcd has the list.
+    save_revocations(folder / REVOKED_FILE, revoked)
+    with image.open("rb") as content:
+        install_disk(content, folder)

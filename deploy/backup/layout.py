@@ -1,0 +1,143 @@
+"""The object names and JSON records of the backup format (docs/backup.md). No I/O."""
+
+from __future__ import annotations
+
+import re
+import zlib
+from typing import Final, NamedTuple, TypeVar
+
+import msgspec
+
+FORMAT: Final = 1
+"""Raise it with every incompatible change, and add a fixture to tests/deploy/backup/fixtures."""
+
+LABEL: Final = "kessai-backup.json"
+TIMELINES: Final = "timelines"
+RESTORES: Final = "restores"
+
+T = TypeVar("T")
+
+
+class Label(msgspec.Struct, frozen=True):
+    """Identifies a target as the backup of one cluster."""
+
+    format: int
+    cluster: str = ""
+
+
+class Timeline(NamedTuple):
+    """An unbroken history: the log after `start_index`, and snapshots along it.
+
+    `discarded` counts the replicas that forced failovers have given up. While it and `cluster_id`
+    stay the same, all nodes agree on every committed entry. `keys` identifies the recipients.
+    """
+
+    number: int
+    start_index: int
+    cluster_id: str
+    discarded: int
+    keys: str
+
+    @classmethod
+    def parse(cls, name: str) -> Timeline | None:
+        found = re.fullmatch(r"(\d{6})-(\d{12})-([\w-]+)-(\d{1,9})-([\da-f]{8})", name, re.ASCII)
+        if found is None:
+            return None
+        return cls(int(found[1]), int(found[2]), found[3], int(found[4]), found[5])
+
+    @property
+    def path(self) -> str:
+        position = f"{self.number:06d}-{self.start_index:012d}"
+        return f"{TIMELINES}/{position}-{self.cluster_id}-{self.discarded}-{self.keys}"
+
+    @property
+    def head(self) -> str:
+        return f"{self.path}/head.json"
+
+
+class Head(msgspec.Struct, frozen=True):
+    """The end of a timeline, written after the objects that it covers.
+
+    The log is complete up to the time `at_ms`. `revocations` names the newest revocation list.
+    """
+
+    index: int
+    hash: bytes
+    at_ms: int
+    recipients: tuple[str, ...]
+    revocations: str
+
+
+class Segment(NamedTuple):
+    """Log entries `first` to `last`. Segments of concurrent services may overlap."""
+
+    timeline: Timeline
+    first: int
+    last: int
+
+    @classmethod
+    def parse(cls, timeline: Timeline, name: str) -> Segment | None:
+        found = re.fullmatch(r"(\d{12})-(\d{12})\.gz\.age", name, re.ASCII)
+        return cls(timeline, int(found[1]), int(found[2])) if found else None
+
+    @property
+    def path(self) -> str:
+        return f"{self.timeline.path}/log/{self.first:012d}-{self.last:012d}.gz.age"
+
+
+class Snapshot(NamedTuple):
+    """The ledger at `last_index`, taken at `at_ms`. `upload` tells concurrent uploads apart."""
+
+    timeline: Timeline
+    last_index: int
+    at_ms: int
+    upload: str
+
+    @classmethod
+    def parse(cls, timeline: Timeline, name: str) -> Snapshot | None:
+        found = re.fullmatch(r"(\d{12})-(\d{13})-([\da-f]{8})", name, re.ASCII)
+        return cls(timeline, int(found[1]), int(found[2]), found[3]) if found else None
+
+    @property
+    def path(self) -> str:
+        name = f"{self.last_index:012d}-{self.at_ms:013d}-{self.upload}"
+        return f"{self.timeline.path}/snapshots/{name}"
+
+    @property
+    def incomplete(self) -> str:
+        """Exists during an upload or a deletion, when missing parts are not damage."""
+        return f"{self.path}/incomplete"
+
+    @property
+    def manifest(self) -> str:
+        return f"{self.path}/manifest.json"
+
+    def part(self, number: int) -> str:
+        return f"{self.path}/{number:06d}.gz.age"
+
+
+class Manifest(msgspec.Struct, frozen=True):
+    """A snapshot's size before and after compression, and the SHA-256 of each stored part."""
+
+    size_bytes: int
+    stored_bytes: int
+    parts: tuple[str, ...]
+
+
+class _Envelope(msgspec.Struct, frozen=True):
+    crc32: int
+    record: msgspec.Raw
+
+
+def encode_record(record: Head | Manifest) -> bytes:
+    """JSON with a checksum. Records are not encrypted, because the service has to read them."""
+    content = msgspec.json.encode(record)
+    return msgspec.json.encode(_Envelope(zlib.crc32(content), msgspec.Raw(content)))
+
+
+def decode_record(content: bytes, kind: type[T]) -> T:
+    """The inverse of `encode_record`. Raises `ValueError`."""
+    envelope = msgspec.json.decode(content, type=_Envelope)
+    if zlib.crc32(envelope.record) != envelope.crc32:
+        raise ValueError("checksum mismatch")
+    return msgspec.json.decode(envelope.record, type=kind)

@@ -1,0 +1,170 @@
+"""Reads and writes the objects of `layout` in a target."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import datetime
+
+import msgspec
+
+from deploy.backup import BackupError, ObjectDamaged, layout
+from deploy.backup.keys import Decryptor, Encryptor
+from deploy.backup.layout import Head, Label, Manifest, Segment, Snapshot, Timeline
+from deploy.backup.target import Target
+from node.replication.log import Entry
+from node.storage.errors import StoreDamaged
+from node.storage.log_table import follow
+
+
+class Repository:
+    """One cluster's backups. Listings are oldest first.
+
+    Methods raise `ObjectDamaged` for a missing or corrupt object, and `BackupError` if the target
+    is unavailable.
+    """
+
+    def __init__(self, target: Target) -> None:
+        self.target = target
+        self.url = target.url
+
+    def create(self, cluster: str) -> None:
+        """Labels the target, unless it has a label."""
+        if self.target.get(layout.LABEL) is None:
+            self.target.put(layout.LABEL, msgspec.json.encode(Label(layout.FORMAT, cluster)))
+
+    def label(self) -> Label:
+        """Checks that the target is a backup in a format that this release reads."""
+        with self._reading(layout.LABEL) as content:
+            label = msgspec.json.decode(content, type=Label)
+        if label.format != layout.FORMAT:
+            raise BackupError(
+                f"{self.url}/{layout.LABEL}: backup format {label.format}, but this release reads "
+                f"format {layout.FORMAT}"
+            )
+        return label
+
+    def missing(self, name: str) -> ObjectDamaged:
+        """The error for an object that should exist."""
+        return ObjectDamaged(f"{self.url}/{name} is missing")
+
+    def timelines(self) -> list[Timeline]:
+        return sorted(filter(None, map(Timeline.parse, self.target.children(layout.TIMELINES))))
+
+    def head(self, timeline: Timeline) -> Head:
+        with self._reading(timeline.head) as content:
+            return layout.decode_record(content, Head)
+
+    def put_head(self, timeline: Timeline, head: Head) -> None:
+        self.target.put(timeline.head, layout.encode_record(head))
+
+    def segments(self, timeline: Timeline) -> list[Segment]:
+        names = self.target.children(f"{timeline.path}/log")
+        return [each for name in names if (each := Segment.parse(timeline, name))]
+
+    def put_segment(self, timeline: Timeline, entries: Sequence[Entry], keys: Encryptor) -> None:
+        """`entries` start with the one before the segment, which anchors the hash chain."""
+        segment = Segment(timeline, entries[1].index, entries[-1].index)
+        self.target.put(segment.path, keys.encrypt(msgspec.msgpack.encode(entries)))
+
+    def read_segment(self, segment: Segment, keys: Decryptor) -> list[Entry]:
+        """The entries as given to `put_segment`, with their hash chain verified."""
+        with self._reading(segment.path) as content:
+            entries = decode_entries(keys.decrypt(content))
+            if (entries[0].index + 1, entries[-1].index) != (segment.first, segment.last):
+                raise ValueError(f"it holds entries {entries[0].index + 1} to {entries[-1].index}")
+            return entries
+
+    def snapshots(self, timeline: Timeline, *, incomplete: bool = False) -> list[Snapshot]:
+        """The finished snapshots, or else those that are being uploaded or deleted."""
+        found = []
+        for name in self.target.children(f"{timeline.path}/snapshots"):
+            snapshot = Snapshot.parse(timeline, name)
+            if snapshot is None:
+                continue
+            # A directory can exist before its first object, and after its last.
+            has_objects = self.target.children(snapshot.path)
+            if incomplete == (not has_objects or self.target.get(snapshot.incomplete) is not None):
+                found.append(snapshot)
+        return found
+
+    def manifest(self, snapshot: Snapshot) -> Manifest:
+        with self._reading(snapshot.manifest) as content:
+            return layout.decode_record(content, Manifest)
+
+    def put_snapshot(self, snapshot: Snapshot, parts: Iterable[bytes], keys: Encryptor) -> None:
+        """Uploads one part at a time. After a failure, it tries to delete them again."""
+        size, stored, digests = 0, 0, list[str]()
+        try:
+            self.target.put(snapshot.incomplete, b"")
+            for part in parts:
+                content = keys.encrypt(part)
+                self.target.put(snapshot.part(len(digests)), content)
+                digests.append(hashlib.sha256(content).hexdigest())
+                size, stored = size + len(part), stored + len(content)
+            manifest = Manifest(size, stored, tuple(digests))
+            self.target.put(snapshot.manifest, layout.encode_record(manifest))
+            self.target.delete([snapshot.incomplete])
+        except BaseException:
+            with suppress(BackupError):
+                self.delete_snapshot(snapshot)
+            raise
+
+    def read_part(self, snapshot: Snapshot, number: int, digest: str, keys: Decryptor) -> bytes:
+        with self._reading(snapshot.part(number)) as content:
+            if hashlib.sha256(content).hexdigest() != digest:
+                raise ValueError("its SHA-256 differs from the manifest's")
+            return keys.decrypt(content)
+
+    def delete_snapshot(self, snapshot: Snapshot) -> None:
+        with suppress(BackupError):  # a full target must not prevent a deletion
+            self.target.put(snapshot.incomplete, b"")
+        names = [f"{snapshot.path}/{name}" for name in self.target.children(snapshot.path)]
+        self.target.delete([name for name in names if name != snapshot.incomplete])
+        self.target.delete_folder(snapshot.path)
+
+    def revocation_lists(self, timeline: Timeline) -> list[str]:
+        """The object names of every version of the revocation list."""
+        folder = f"{timeline.path}/revocations"
+        return [f"{folder}/{each}" for each in self.target.children(folder) if each.endswith("age")]
+
+    def put_revocations(self, timeline: Timeline, content: bytes, keys: Encryptor) -> str:
+        """Stores the list unless this version exists, and returns its object name."""
+        name = f"{timeline.path}/revocations/{hashlib.sha256(content).hexdigest()[:16]}.gz.age"
+        if self.target.get(name) is None:
+            self.target.put(name, keys.encrypt(content))
+        return name
+
+    def read_revocations(self, name: str, keys: Decryptor) -> dict[str, datetime]:
+        with self._reading(name) as content:
+            return msgspec.json.decode(keys.decrypt(content), type=dict[str, datetime])
+
+    def restores(self) -> dict[str, int]:
+        """The first index of each cluster that was restored from here, by cluster id."""
+        names = self.target.children(layout.RESTORES)
+        found = (re.fullmatch(r"(\d{12})-(\w+)", name, re.ASCII) for name in names)
+        return {each[2]: int(each[1]) for each in found if each}
+
+    def record_restore(self, cluster_id: str, index: int) -> None:
+        self.target.put(f"{layout.RESTORES}/{index:012d}-{cluster_id}", b"")
+
+    @contextmanager
+    def _reading(self, name: str) -> Iterator[bytes]:
+        content = self.target.get(name)
+        if content is None:
+            raise self.missing(name)
+        try:
+            yield content
+        except ValueError as problem:
+            raise ObjectDamaged(f"{self.url}/{name} is corrupt: {problem}") from problem
+
+
+def decode_entries(content: bytes) -> list[Entry]:
+    """Decodes at least one entry, and verifies the hash chain. Raises `ValueError`."""
+    base, *rest = msgspec.msgpack.decode(content, type=list[Entry])
+    try:
+        return [base, *follow(rest, base)]
+    except StoreDamaged as problem:
+        raise ValueError(str(problem)) from problem

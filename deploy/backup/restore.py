@@ -1,0 +1,248 @@
+"""Rebuilds the ledger and the revocation list from a backup."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from datetime import datetime
+from itertools import takewhile
+from pathlib import Path
+from typing import NamedTuple
+
+from coordinator.revocations import UNREADABLE, RevocationList
+from deploy.backup import BackupError, ObjectDamaged
+from deploy.backup.keys import Decryptor
+from deploy.backup.layout import Head, Segment, Snapshot, Timeline
+from deploy.backup.repository import Repository
+from deploy.operations.service_windows import local
+from node.ledger.tables import Table
+from node.replication.log import Entry
+from node.storage import StoreFull, StoreRefused
+from node.storage.log_table import newest_stamp
+from node.storage.restore import LedgerImage
+
+
+def format_time(at_ms: int) -> str:
+    """A time in the form that `--until` accepts."""
+    return local(at_ms, f"%Y-%m-%d %H:%M:%S.{at_ms % 1000:03d} JST")
+
+
+class Restored(NamedTuple):
+    """The first state of the new cluster `cluster_id`: the old one's ledger at `index`."""
+
+    image: Path
+    revoked: RevocationList
+    cluster_id: str
+    index: int
+    last_entry_ms: int
+    records: int
+
+
+def from_snapshot_file(file: Path, folder: Path) -> Restored:
+    """Restores an unencrypted snapshot in `folder`. Raises `StoreRefused`, `OSError`."""
+    try:
+        with closing(LedgerImage(shutil.copyfile(file, folder / "ledger.db"))) as image:
+            return _fork(image, 0, {})
+    except StoreFull:
+        raise
+    except StoreRefused as problem:
+        raise StoreRefused(file, problem.problem) from problem
+
+
+def _fork(image: LedgerImage, highest_index: int, revoked: RevocationList) -> Restored:
+    old = image.meta
+    image.fork(highest_index)
+    records = tally.rows if (tally := old.tallies.get(Table.RECORD)) else 0
+    return Restored(
+        image.file, revoked, image.meta.cluster_id, old.applied_index, old.prune_stamp_ms, records
+    )
+
+
+class BackupReader:
+    """Reads a backup with its private keys. Methods raise `BackupError`.
+
+    `on_damage` is called where data may be lost. It raises to stop; if it returns, the reader goes
+    on without the object. `say` receives progress.
+    """
+
+    def __init__(
+        self,
+        repository: Repository,
+        keys: Decryptor,
+        on_damage: Callable[[ObjectDamaged], None],
+        say: Callable[[str], None],
+    ) -> None:
+        repository.label()
+        self.repository = repository
+        self._keys = keys
+        self._on_damage = on_damage
+        self._say = say
+
+    def restore(
+        self, number: int | None, until_ms: int | None, folder: Path, *, record: bool
+    ) -> Restored:
+        """Creates a new cluster's ledger in `folder`. `record` reserves its reference numbers."""
+        snapshots = self.choose(number, until_ms)
+        revoked = self.revocations_since(snapshots[0].timeline)
+        with self.rebuild(snapshots, until_ms, folder) as image:
+            restored = _fork(image, self._highest_index(), revoked)
+        try:
+            if record:
+                self.repository.record_restore(restored.cluster_id, image.meta.applied_index)
+        except BackupError as problem:
+            raise BackupError(f"{problem}; --read-only restores without this record") from problem
+        return restored
+
+    def choose(self, number: int | None, until_ms: int | None) -> list[Snapshot]:
+        """The snapshots up to `until_ms` in the newest timeline that has any, newest first."""
+        timelines = self.repository.timelines()
+        for timeline in reversed(timelines):
+            if number not in (None, timeline.number):
+                continue
+            snapshots = self.repository.snapshots(timeline)
+            if found := [each for each in snapshots if until_ms is None or each.at_ms <= until_ms]:
+                return found[::-1]
+            if not snapshots:
+                self._say(f"Warning: timeline {timeline.number} has no complete snapshot")
+        where = "" if number is None else f" in timeline {number}"
+        when = "" if until_ms is None else f" from before {format_time(until_ms)}"
+        raise BackupError(
+            f"{self.repository.url} has no complete snapshot{where}{when}: see `kessai backup list`"
+        )
+
+    def head(self, timeline: Timeline) -> Head | None:
+        """The head, unless it is damaged. Raises `BackupError` if the keys are the wrong ones."""
+        with self.reporting():
+            head = self.repository.head(timeline)
+            if not set(head.recipients).intersection(self._keys.recipients):
+                raise BackupError(
+                    f"wrong key: timeline {timeline.number} of {self.repository.url} is encrypted "
+                    f"for {', '.join(head.recipients)}, but --identity has the private key of "
+                    f"{', '.join(self._keys.recipients)}"
+                )
+            return head
+        return None
+
+    @contextmanager
+    def rebuild(
+        self, snapshots: list[Snapshot], until_ms: int | None, folder: Path
+    ) -> Iterator[LedgerImage]:
+        """The ledger as of `until_ms`, in `folder`, from the first intact of `snapshots`."""
+        timeline = snapshots[0].timeline
+        head = self.head(timeline)
+        if head is not None and until_ms is not None and until_ms > head.at_ms:
+            self._say(f"Warning: timeline {timeline.number} ends at {format_time(head.at_ms)}")
+        with closing(self._first_intact(snapshots, until_ms, folder / "ledger.db")) as image:
+            self._say(f"replaying the log after entry {image.meta.applied_index}")
+            entries = self._entries(timeline, image.meta.base, head.index if head else 0)
+            if until_ms is not None:
+                entries = takewhile(lambda entry: newest_stamp([entry], 0) <= until_ms, entries)
+            image.replay(entries)
+            yield image
+
+    def revocations(self, timelines: list[Timeline]) -> dict[str, datetime]:
+        """The union of all lists in these timelines: a revocation is never undone."""
+        merged: dict[str, datetime] = {}
+        for timeline in timelines:
+            names = set(self.repository.revocation_lists(timeline))
+            if self.repository.snapshots(timeline) and (head := self.head(timeline)):
+                names.add(head.revocations)
+            newest = self._newest_list(timeline)
+            for name in sorted(names):
+                with self.reporting():
+                    for key, cutoff in self.repository.read_revocations(name, self._keys).items():
+                        # An unreadable time blocks a name only until it is corrected.
+                        if cutoff != UNREADABLE or (timeline, name) == (timelines[-1], newest):
+                            merged[key] = max(cutoff, merged.get(key, cutoff))
+        return merged
+
+    def revocations_since(self, timeline: Timeline) -> dict[str, datetime]:
+        """Includes later timelines: going back in time must not readmit a stolen terminal."""
+        return self.revocations([each for each in self.repository.timelines() if each >= timeline])
+
+    def _highest_index(self) -> int:
+        """The highest index that the backup has seen or a restore has used."""
+        repository = self.repository
+        found = [0, *repository.restores().values()]
+        for timeline in repository.timelines():
+            found.append(timeline.start_index)
+            found += (each.last for each in repository.segments(timeline))
+            found += (each.last_index for each in repository.snapshots(timeline))
+        return max(found)
+
+    @contextmanager
+    def reporting(self) -> Iterator[None]:
+        """Passes damage to `on_damage`, and then skips the rest of the block."""
+        try:
+            yield
+        except ObjectDamaged as problem:
+            self._on_damage(problem)
+
+    def _newest_list(self, timeline: Timeline) -> str:
+        with suppress(ObjectDamaged):
+            return self.repository.head(timeline).revocations
+        return ""
+
+    def _first_intact(
+        self, snapshots: list[Snapshot], until_ms: int | None, file: Path
+    ) -> LedgerImage:
+        for snapshot in snapshots[:-1]:
+            try:
+                return self._download(snapshot, until_ms, file)
+            except ObjectDamaged as problem:
+                self._say(f"Warning: {problem}; using an older snapshot")
+        return self._download(snapshots[-1], until_ms, file)
+
+    def _download(self, snapshot: Snapshot, until_ms: int | None, file: Path) -> LedgerImage:
+        manifest, url = self.repository.manifest(snapshot), f"{self.repository.url}/{snapshot.path}"
+        self._say(f"reading {url} ({manifest.size_bytes:,} bytes)")
+        try:
+            with file.open("wb") as output:
+                for number, digest in enumerate(manifest.parts):
+                    output.write(self.repository.read_part(snapshot, number, digest, self._keys))
+            image = LedgerImage(file)
+        except OSError as problem:
+            raise BackupError(f"cannot write {file}: {problem.strerror}") from problem
+        except StoreFull:
+            raise
+        except StoreRefused as problem:
+            raise ObjectDamaged(f"{url} is corrupt: {problem.problem}") from problem
+        if until_ms is not None and image.meta.prune_stamp_ms > until_ms:
+            image.close()
+            raise ObjectDamaged(f"{url} holds payments after --until: its node's clock was behind")
+        return image
+
+    def _entries(self, timeline: Timeline, last: Entry, end: int) -> Iterator[Entry]:
+        """The entries after `last`, up to the first gap. There is one if they stop before `end`."""
+        damage = None
+        for segment in self.repository.segments(timeline):
+            if segment.first > last.index + 1:
+                end = segment.first - 1
+                break
+            if segment.last <= last.index:
+                continue
+            end = max(end, segment.last)
+            try:
+                entries = self.continuation(segment, last)
+            except ObjectDamaged as problem:
+                damage = problem  # a second service's segments may cover the same entries
+                continue
+            yield from entries
+            last, damage = entries[-1], None
+        if last.index < end:
+            gap = Segment(timeline, last.index + 1, end)
+            self._on_damage(damage or self.repository.missing(gap.path))
+
+    def continuation(self, segment: Segment, last: Entry | None) -> list[Entry]:
+        """The segment's entries after `last`; all of them if it does not include `last`."""
+        entries = self.repository.read_segment(segment, self._keys)
+        if last is None or not entries[0].index <= last.index <= segment.last:
+            return entries[1:]
+        overlap, *rest = entries[last.index - entries[0].index :]
+        if overlap.hash != last.hash:
+            raise ObjectDamaged(
+                f"{self.repository.url}/{segment.path} is corrupt: it does not continue the hash "
+                f"chain at entry {last.index}"
+            )
+        return rest

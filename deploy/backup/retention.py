@@ -1,0 +1,47 @@
+"""Deletes what no restore within the retention period needs."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from deploy.backup.layout import Snapshot
+from deploy.backup.repository import Repository
+
+ABANDONED_MS: Final = 24 * 3600 * 1000
+"""The age at which an incomplete snapshot is assumed to have no uploader any more."""
+
+
+def prune(repository: Repository, now_ms: int, keep_ms: int) -> list[Snapshot]:
+    """Keeps the newest snapshot older than `keep_ms`, and all that follows it.
+
+    Returns the snapshots that it deleted. Snapshots go before their log, so an interruption leaves
+    no gap. Raises `BackupError`.
+    """
+    timelines = repository.timelines()
+    for timeline in timelines:
+        for snapshot in repository.snapshots(timeline, incomplete=True):
+            if snapshot.at_ms < now_ms - ABANDONED_MS:
+                repository.delete_snapshot(snapshot)
+    snapshots = [each for timeline in timelines for each in repository.snapshots(timeline)]
+    oldest_kept = max((each for each in snapshots if each.at_ms <= now_ms - keep_ms), default=None)
+    if oldest_kept is None:
+        return []
+    expired = [each for each in snapshots if each < oldest_kept]
+    if expired and not _has_all_parts(repository, oldest_kept):
+        return []
+    for snapshot in expired:
+        repository.delete_snapshot(snapshot)
+    for timeline in timelines:
+        if timeline < oldest_kept.timeline:
+            repository.target.delete_folder(timeline.path)
+    # An upload in progress needs the log after its own index.
+    uploads = repository.snapshots(oldest_kept.timeline, incomplete=True)
+    index = min(each.last_index for each in (oldest_kept, *uploads))
+    segments = repository.segments(oldest_kept.timeline)
+    repository.target.delete([each.path for each in segments if each.last <= index])
+    return expired
+
+
+def _has_all_parts(repository: Repository, snapshot: Snapshot) -> bool:
+    stored = {f"{snapshot.path}/{name}" for name in repository.target.children(snapshot.path)}
+    return stored.issuperset(map(snapshot.part, range(len(repository.manifest(snapshot).parts))))

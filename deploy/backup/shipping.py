@@ -1,0 +1,96 @@
+"""Uploads a cluster's new log entries, and decides when a new timeline starts.
+
+All state is in the target and is read again for each upload. A restarted or second service thus
+continues where the last upload ended, without a lock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from deploy.backup import BackupError, ObjectDamaged
+from deploy.backup.keys import Encryptor
+from deploy.backup.layout import Head, Timeline
+from deploy.backup.repository import Repository
+from deploy.backup.source import ClusterSource, LogBatch, LogGap
+from node.storage.log_table import newest_stamp
+
+Log = Callable[[str, str], None]
+"""Logs an event's kind and description."""
+
+
+class LogShipper:
+    """Extends the newest timeline of `cluster`."""
+
+    def __init__(self, cluster: str, repository: Repository, keys: Encryptor, log: Log) -> None:
+        self._cluster = cluster
+        self._repository = repository
+        self._keys = keys
+        self._log = log
+        self._has_uploaded = False
+        self.owns_target = False
+        """Whether the last `ship` found this cluster's backup there. If not, nothing may expire."""
+
+    def ship(self, source: ClusterSource) -> tuple[Timeline, Head]:
+        """Uploads everything that is committed now. Raises `BackupError`."""
+        repository, self.owns_target = self._repository, False
+        if not self._has_uploaded:  # if the label disappears later, the target was unmounted
+            repository.create(self._cluster)
+        if (owner := repository.label().cluster) != self._cluster:
+            raise BackupError(f"{repository.url} holds backups of {owner}, not {self._cluster}")
+        newest = max(repository.timelines(), default=None)
+        source.discover()
+        reason = self._reason_to_fork(newest, source) if newest else "first backup"
+        self.owns_target = True
+        if newest and not reason:
+            try:
+                return newest, self._extend(newest, repository.head(newest), source)
+            except (LogGap, ObjectDamaged) as problem:
+                reason = str(problem)
+        batch, number = source.read_log(None), newest.number + 1 if newest else 1
+        timeline = Timeline(number, batch.committed, *source.lineage, self._keys.fingerprint)
+        head = self._upload(timeline, batch, source, 0)
+        self._log("timeline", f"timeline {number} starts at entry {head.index}: {reason}")
+        return timeline, head
+
+    def _reason_to_fork(self, newest: Timeline, source: ClusterSource) -> str:
+        url, (cluster_id, discarded) = self._repository.url, source.lineage
+        if cluster_id != newest.cluster_id:
+            # Otherwise a cluster that was wiped and started empty would supersede its own backup.
+            if self._repository.restores().get(cluster_id, 0) <= newest.start_index:
+                raise BackupError(
+                    f"{url} holds backups of cluster id {newest.cluster_id}, and {cluster_id} was "
+                    "not restored from them: restore the cluster, or use another target"
+                )
+            return "the cluster was restored"
+        if discarded < newest.discarded and source.leader is None:
+            raise BackupError("only nodes that a forced failover has discarded are reachable")
+        if self._keys.fingerprint != newest.keys:
+            if self._has_uploaded:
+                raise BackupError(f"a service with other recipients has taken over {url}")
+            return "the recipients changed"
+        return "forced failover" if discarded != newest.discarded else ""
+
+    def _extend(self, timeline: Timeline, head: Head, source: ClusterSource) -> Head:
+        batch = source.read_log(head)
+        goal = batch.committed
+        while True:
+            head = self._upload(timeline, batch, source, head.at_ms)
+            if head.index >= min(goal, batch.committed):
+                return head
+            batch = source.read_log(head)
+
+    def _upload(
+        self, timeline: Timeline, batch: LogBatch, source: ClusterSource, at_ms: int
+    ) -> Head:
+        repository, keys, last = self._repository, self._keys, batch.entries[-1]
+        if len(batch.entries) > 1:
+            repository.put_segment(timeline, batch.entries, keys)
+        revocations = repository.put_revocations(timeline, batch.revocations, keys)
+        at_ms = newest_stamp(reversed(batch.entries), at_ms)
+        if source.leader is not None and last.index >= source.leader.commit_index:
+            at_ms = max(at_ms, source.leader.wall_ms)  # an idle ledger's backup stays current
+        head = Head(last.index, last.hash, at_ms, keys.recipients, revocations)
+        repository.put_head(timeline, head)
+        self._has_uploaded = True
+        return head

@@ -1,0 +1,86 @@
+"""Proves that a backup can be restored: reads every object, then restores and audits the ledger."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from deploy.backup import ObjectDamaged
+from deploy.backup.keys import Decryptor
+from deploy.backup.layout import Segment, Snapshot
+from deploy.backup.repository import Repository
+from deploy.backup.restore import BackupReader
+
+
+class Verification(msgspec.Struct):
+    """What was read, the ledger that resulted, and the time up to which it is complete."""
+
+    snapshots: int = 0
+    segments: int = 0
+    revocations: int = 0
+    index: int = 0
+    records: int = 0
+    until_ms: int = 0
+    problems: list[str] = []
+
+
+class Verifier:
+    """One run of `kessai backup verify`. It does not write to the target."""
+
+    def __init__(self, repository: Repository, keys: Decryptor, say: Callable[[str], None]) -> None:
+        self._repository = repository
+        self._keys = keys
+        self._say = say
+        self._reader = BackupReader(repository, keys, self._add_problem, say)
+        self._result = Verification()
+
+    def run(self, number: int | None, folder: Path) -> Verification:
+        """Verifies one timeline or all. Raises `BackupError` if there is nothing to restore."""
+        reader, result = self._reader, self._result
+        newest = reader.choose(number, None)[0]
+        timelines = [each for each in self._repository.timelines() if number in (None, each.number)]
+        for timeline in timelines:
+            if snapshots := self._repository.snapshots(timeline):
+                self._say(f"reading every object of timeline {timeline.number}")
+                head = reader.head(timeline)
+                result.until_ms = max(head.at_ms if head else 0, snapshots[-1].at_ms)
+                self._check_log(snapshots[0], head.index if head else 0)
+                for snapshot in snapshots:
+                    self._check_snapshot(snapshot)
+        result.revocations = len(reader.revocations(timelines))
+        with reader.reporting(), reader.rebuild([newest], None, folder) as image:
+            self._say("auditing the ledger")
+            report = image.audit()
+            result.index, result.records = report.index, report.records
+            if report.problem:
+                result.problems.append(f"the audit failed: {report.problem}")
+        return result
+
+    def _check_snapshot(self, snapshot: Snapshot) -> None:
+        self._result.snapshots += 1
+        with self._reader.reporting():
+            for number, digest in enumerate(self._repository.manifest(snapshot).parts):
+                with self._reader.reporting():
+                    self._repository.read_part(snapshot, number, digest, self._keys)
+
+    def _check_log(self, oldest: Snapshot, end: int) -> None:
+        timeline, covered, last = oldest.timeline, oldest.last_index, None
+        for segment in self._repository.segments(timeline):
+            self._result.segments += 1
+            self._check_gap(Segment(timeline, covered + 1, segment.first - 1))
+            with self._reader.reporting():
+                entries = self._reader.continuation(segment, last)
+                if segment.last > covered:
+                    last = entries[-1]
+            covered = max(covered, segment.last)
+        self._check_gap(Segment(timeline, covered + 1, end))
+
+    def _check_gap(self, gap: Segment) -> None:
+        if gap.first <= gap.last:
+            self._add_problem(self._repository.missing(gap.path))
+
+    def _add_problem(self, problem: ObjectDamaged) -> None:
+        if str(problem) not in self._result.problems:
+            self._result.problems.append(str(problem))

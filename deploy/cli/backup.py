@@ -1,0 +1,204 @@
+"""`kessai backup`: keys, the backup service, listing and verification."""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import click
+import msgspec
+
+from coordinator.clocks import wall_ms
+from coordinator.journal import Journal
+from coordinator.tls import CERTIFICATE, Role
+from deploy.backup import keys
+from deploy.backup.listing import TimelineSummary, summarise
+from deploy.backup.restore import format_time
+from deploy.backup.service import BackupService, Schedule
+from deploy.backup.verify import Verifier
+from deploy.cli import backup_options as options
+from deploy.cli import extras, params
+from deploy.cli.backup_restore import restore
+from deploy.cli.json_output import json_option, print_result, progress_printer
+from deploy.cli.options import cli_errors, topology_or_default
+from deploy.inputs.values import InputError, clean, parse_duration
+from deploy.topology import Endpoint, Topology
+
+
+def parse_retention(text: str) -> float:
+    """Seconds. A unit is required: `--keep 30` must not delete all but 30 seconds of history."""
+    if clean(text).lower() == "forever":
+        return math.inf
+    seconds = parse_duration(text)
+    if seconds <= 0 or seconds == parse_duration(text, "min"):
+        raise InputError("expected a positive duration with a unit, such as 30d, or forever")
+    return seconds
+
+
+@click.group(commands=[restore], context_settings={"show_default": True})
+def backup() -> None:
+    """Back up a cluster continuously, and restore it.
+
+    TARGET is a directory or s3://BUCKET/PREFIX. S3 takes AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
+    AWS_REGION and AWS_ENDPOINT_URL from the environment.
+    """
+
+
+@backup.command()
+@click.argument("file", type=click.Path(path_type=Path))
+@json_option
+def keygen(file: Path, as_json: bool) -> None:
+    """Write a private key to FILE and print its public key."""
+    extras.require("backup")
+    with cli_errors():
+        recipient = keys.generate(file)
+    print_result(as_json, {"identity": str(file), "recipient": recipient}, recipient)
+    click.echo(f"Keep {file} off the cluster's hosts. No restore is possible without it.", err=True)
+
+
+@backup.command()
+@topology_or_default
+@click.option("--to", required=True, type=params.TEXT, metavar="TARGET", help="Where to back up.")
+@click.option(
+    "--recipient",
+    "-r",
+    "recipients",
+    required=True,
+    multiple=True,
+    type=options.RECIPIENT,
+    help="The age public key to encrypt to. With several, any one of them can restore.",
+)
+@click.option(
+    "--interval",
+    type=params.Duration(min=0.1, max=3600),
+    default="10s",
+    help="Time between log uploads: the recovery point objective.",
+)
+@click.option(
+    "--snapshot-every", type=params.Duration(min=1), default="24h", help="Time between snapshots."
+)
+@click.option(
+    "--keep",
+    type=params.Parsed("duration", parse_retention),
+    default="7d",
+    help="How far back a restore can go, or forever. Older objects are deleted.",
+)
+@click.option("--once", is_flag=True, help="Upload one snapshot and the log, then exit.")
+@click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics over HTTP.")
+@options.credentials_option
+@json_option
+def run(
+    topology: Topology,
+    to: str,
+    recipients: tuple[str, ...],
+    interval: float,
+    snapshot_every: float,
+    keep: float,
+    once: bool,
+    metrics: str | None,
+    instance_credentials: bool,
+    as_json: bool,
+) -> None:
+    """Upload snapshots and the log until stopped.
+
+    Failures are logged to standard error and retried.
+    """
+    with cli_errors():
+        repository = options.open_repository(to, instance_credentials)
+        log = _print_event if once else Journal("backup", topology.cluster).say
+        schedule, encryptor = Schedule(interval, snapshot_every, keep), keys.Encryptor(recipients)
+        service = BackupService(
+            topology.cluster, _endpoints(topology), repository, encryptor, schedule, log
+        )
+        if metrics is not None:
+            service.metrics.serve(metrics)
+        if once:
+            index = service.run_once().index
+            text = f"backed up {topology.cluster} to {repository.url}, up to entry {index}"
+            print_result(as_json, {"target": repository.url, "index": index}, text)
+            return
+        with suppress(PermissionError):  # a sandbox may forbid it
+            os.nice(10)  # a node on the same host has priority
+        with suppress(KeyboardInterrupt):
+            log("started", f"backing up to {repository.url}")
+            service.run(threading.Event())
+    log("stopped", "")
+    print_result(as_json, {"target": repository.url})
+
+
+def _print_event(kind: str, detail: str) -> None:
+    click.echo(f"{kind}: {detail}", err=True)
+
+
+def _endpoints(topology: Topology) -> dict[str, Endpoint]:
+    """With the backup certificate, unless there is only the operator's."""
+    roles = (Role.BACKUP, Role.OPERATOR)
+    present = (each for each in roles if Path(topology.certificate(each), CERTIFICATE).exists())
+    tls = topology.credentials(next(present, Role.BACKUP))
+    return {node.name: Endpoint(node.peers, tls) for node in topology.nodes}
+
+
+@backup.command("list")
+@options.target_argument
+@options.credentials_option
+@json_option
+def list_backups(target: str, instance_credentials: bool, as_json: bool) -> None:
+    """Show the times that can be restored. Needs no key."""
+    with cli_errors():
+        repository = options.open_repository(target, instance_credentials)
+        cluster = repository.label().cluster
+        timelines = [summarise(repository, each) for each in repository.timelines()]
+    print_result(
+        as_json,
+        {"target": repository.url, "cluster": cluster, "timelines": timelines},
+        f"{repository.url}: {'backups' if timelines else 'no backups yet'} of {cluster}",
+        *(line for each in timelines for line in _describe(each)),
+    )
+
+
+def _describe(timeline: TimelineSummary) -> Iterator[str]:
+    span = timeline.problem or "no complete snapshot"
+    if timeline.from_ms is not None and timeline.until_ms is not None:
+        span = f"{format_time(timeline.from_ms)} to {format_time(timeline.until_ms)}"
+    yield f"timeline {timeline.timeline}: {span}; log segments: {timeline.segments:,}"
+    for each in timeline.snapshots:
+        size = f"{each.stored_bytes:,} bytes stored"
+        yield f"  snapshot {format_time(each.at_ms)}  entry {each.index}  {size}"
+
+
+@backup.command()
+@options.target_argument
+@options.identity_option
+@options.timeline_option
+@click.option("--max-age", type=params.Duration(), help="Also fail if the backup is this old.")
+@options.scratch_option
+@options.credentials_option
+@json_option
+def verify(
+    target: str,
+    identities: tuple[Path, ...],
+    timeline: int | None,
+    max_age: float | None,
+    scratch: Path | None,
+    instance_credentials: bool,
+    as_json: bool,
+) -> None:
+    """Read every object, then rebuild and audit the ledger."""
+    started_ms = wall_ms()
+    with options.scratch_folder(scratch) as folder:
+        repository = options.open_repository(target, instance_credentials)
+        decryptor = options.read_identities(identities)
+        found = Verifier(repository, decryptor, progress_printer(as_json)).run(timeline, folder)
+    until = format_time(found.until_ms)
+    if max_age is not None and found.until_ms < started_ms - max_age * 1000:
+        found.problems.append(f"the backup ends at {until}, more than {max_age:g} s ago")
+    lines = [f"FAILED: {problem}" for problem in found.problems] or [
+        f"OK: restores {found.records:,} records up to {until} (snapshots: {found.snapshots}, "
+        f"log segments: {found.segments:,}, revocations: {found.revocations:,})"
+    ]
+    print_result(as_json, {"ok": not found.problems, **msgspec.structs.asdict(found)}, *lines)
+    raise SystemExit(1 if found.problems else 0)

@@ -1,0 +1,131 @@
+"""`kessai backup restore`."""
+
+from __future__ import annotations
+
+import os
+from datetime import datetime
+from functools import partial
+from pathlib import Path
+
+import click
+
+from deploy.backup import BackupError, ObjectDamaged, install
+from deploy.backup.restore import BackupReader, Restored, format_time, from_snapshot_file
+from deploy.cli import backup_options as options
+from deploy.cli import params
+from deploy.cli.actions import record_action
+from deploy.cli.json_output import json_option, print_result, progress_printer
+from deploy.cli.options import cluster_of, topology_or_default
+from deploy.hosts.cluster import SshCluster
+from deploy.topology import Topology
+
+
+@click.command()
+@options.target_argument
+@topology_or_default
+@options.identity_option
+@click.option("--until", type=params.DATETIME, help="Leave out payments after this time (JST).")
+@options.timeline_option
+@click.option("--replace", is_flag=True, help="Archive the stopped cluster's data first.")
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Only write a data directory per node here.",
+)
+@click.option("--revocations-only", is_flag=True, help="Only copy the revocations to etcd.")
+@click.option("--skip-damaged", is_flag=True, help="Accept the loss of damaged objects.")
+@click.option("--read-only", is_flag=True, help="Do not record the restore in TARGET.")
+@options.scratch_option
+@options.credentials_option
+@json_option
+def restore(
+    target: str,
+    topology: Topology,
+    identities: tuple[Path, ...],
+    until: datetime | None,
+    timeline: int | None,
+    replace: bool,
+    out: Path | None,
+    revocations_only: bool,
+    skip_damaged: bool,
+    read_only: bool,
+    scratch: Path | None,
+    instance_credentials: bool,
+    as_json: bool,
+) -> None:
+    """Start an empty cluster from a backup.
+
+    TARGET may also be a snapshot file from `kessai database dump`. Nodes that hold data are
+    refused. See docs/operations/backup.md.
+    """
+    is_file, say = os.path.isfile(target), progress_printer(as_json)
+    if is_file and (until or timeline or revocations_only):
+        raise click.UsageError(f"{target} is a snapshot file: it has no log and no revocations")
+    if sum((replace, out is not None, revocations_only)) > 1:
+        raise click.UsageError("--replace, --out and --revocations-only exclude each other")
+    with options.scratch_folder(scratch) as folder:
+        rebuild = partial(from_snapshot_file, Path(target))
+        if not is_file:
+            repository = options.open_repository(target, instance_credentials)
+            keys = options.read_identities(identities)
+            reader = BackupReader(repository, keys, _warn if skip_damaged else _refuse, say)
+            if revocations_only:
+                _restore_revocations(reader, topology, timeline, as_json)
+                return
+            until_ms = round(until.timestamp() * 1000) if until else None
+            rebuild = partial(reader.restore, timeline, until_ms, record=not read_only)
+        destination = _destination(topology, out, replace, as_json)
+        destination.check()
+        restored = rebuild(folder)
+        destination.install(restored.image, restored.revoked)
+    if out is None:
+        record_action(topology, "restored", f"up to entry {restored.index} of {target}")
+    _report(restored, topology, out, as_json)
+
+
+def _destination(
+    topology: Topology, out: Path | None, replace: bool, as_json: bool
+) -> install.Destination:
+    say = progress_printer(as_json)
+    if out is not None:
+        return install.Directories(topology, out, say)
+    cluster = cluster_of(topology, as_json)
+    if isinstance(cluster, SshCluster):
+        return install.HostNodes(cluster, replace, say)
+    return install.LocalNodes(cluster, replace, say)
+
+
+def _restore_revocations(
+    reader: BackupReader, topology: Topology, timeline: int | None, as_json: bool
+) -> None:
+    revoked = reader.revocations_since(reader.choose(timeline, None)[0].timeline)
+    install.publish_revocations(topology, revoked)
+    text = f"etcd has the backup's {len(revoked):,} revocations"
+    print_result(as_json, {"revocations": len(revoked)}, text)
+
+
+def _refuse(damage: ObjectDamaged) -> None:
+    raise BackupError(f"{damage}; nothing was restored. --skip-damaged accepts the loss")
+
+
+def _warn(damage: ObjectDamaged) -> None:
+    click.echo(f"Warning: {damage}; restoring without it", err=True)
+
+
+def _report(restored: Restored, topology: Topology, out: Path | None, as_json: bool) -> None:
+    result = {
+        "cluster": topology.cluster,
+        "cluster_id": restored.cluster_id,
+        "index": restored.index,
+        "last_entry_ms": restored.last_entry_ms,
+        "records": restored.records,
+        "revocations": len(restored.revoked),
+    }
+    until = f" up to {format_time(restored.last_entry_ms)}" if restored.last_entry_ms else ""
+    print_result(
+        as_json,
+        result,
+        f"Restored {restored.records:,} records{until} (entry {restored.index}), and "
+        f"{len(restored.revoked):,} revocations. Any later payment is lost.",
+        f"The data directories are in {out}." if out else f"{topology.cluster} is serving.",
+    )

@@ -1,0 +1,168 @@
+"""Measures the real `kessai backup` commands on a local cluster with a directory as the target."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import uvloop
+
+from coordinator.clocks import wall_ms
+from deploy.backup import keys
+from deploy.backup.listing import TimelineSummary, summarise
+from deploy.backup.repository import Repository
+from deploy.backup.target import DirectoryTarget
+from deploy.environment import child_environment
+from deploy.hosts.archive import topology_toml
+from deploy.local.processes import ProcessCluster
+from deploy.state import PROJECT
+from loadtest.bench.rounds import Case, Mode, Ready, measure
+from loadtest.stress.closed_loop import BenchError
+
+NO_BACKUP: Final = "no backup"
+_MODES: Final = {
+    NO_BACKUP: (),
+    "log uploads": ("--snapshot-every", "24h"),
+    "continuous snapshots": ("--snapshot-every", "1s", "--interval", "1s"),
+}
+_CASE: Final = Case(Mode.UNARY, 64)
+_CATCH_UP_TIMEOUT_S: Final = 900.0
+
+
+class Usage(msgspec.Struct):
+    """A command's duration and its peak resident memory."""
+
+    seconds: float
+    peak_mib: float
+
+
+class BackupResult(msgspec.Struct):
+    """The measurements for one ledger size. `throughput` has requests/s by mode and round."""
+
+    records: int
+    snapshot_bytes: int
+    stored_bytes: int
+    node_peak_mib: float
+    commands: dict[str, Usage]
+    throughput: dict[str, list[float]]
+
+
+class BackupBenchmark:
+    """Measurements on one running cluster, with files in `folder`. Methods raise `ClusterError`."""
+
+    def __init__(self, ready: Ready, folder: Path, say: Callable[[str], None]) -> None:
+        cluster = ready().cluster
+        assert isinstance(cluster, ProcessCluster), "see `cluster_target`"
+        self._cluster, self._ready, self._folder, self._say = cluster, ready, folder, say
+        self._key, self._topology = folder / "key.txt", folder / "topology.toml"
+        self._recipient = keys.generate(self._key)
+        self._topology.write_bytes(topology_toml(cluster.topology))
+
+    def run(self, records: int, rounds: int, seconds: float, *, verify: bool) -> BackupResult:
+        """Backs up, measures throughput, then wipes the cluster and restores the first backup."""
+        cluster, target = self._cluster, self._folder / "backup"
+        commands = {"backup": self._time(*self._service(target), "--once")[0]}
+        snapshot = _newest(target)[0].snapshots[0]
+        node_peak_mib = max(_peak_mib(cluster.pid(node.name)) for node in cluster.topology.nodes)
+        throughput = self._throughput(rounds, seconds) if rounds else {}
+        cluster.stop()
+        cluster.clear()
+        reading = (target, "--identity", self._key, "--scratch", self._folder)
+        if verify:
+            commands["verify"] = self._time("verify", *reading)[0]
+        where = ("--topology", self._topology, "--out", cluster.root / "data")
+        commands["restore"], output = self._time("restore", *reading, *where)
+        if (restored := json.loads(output)["records"]) != records:
+            raise BenchError(f"{restored:,} of {records:,} records were restored")
+        started = time.perf_counter()
+        cluster.start()
+        commands["restore"].seconds += time.perf_counter() - started
+        sizes = snapshot.size_bytes, snapshot.stored_bytes
+        return BackupResult(records, *sizes, node_peak_mib, commands, throughput)
+
+    def _throughput(self, rounds: int, seconds: float) -> dict[str, list[float]]:
+        rates: dict[str, list[float]] = {mode: [] for mode in _MODES}
+        order = list(_MODES)
+        uvloop.run(measure(self._ready(), _CASE, min(seconds, 3.0)))  # warm-up
+        for number in range(1, rounds + 1):
+            self._say(f"round {number} of {rounds}")
+            for mode in order:
+                with nullcontext() if mode == NO_BACKUP else self._backing_up(*_MODES[mode]):
+                    rates[mode].append(uvloop.run(measure(self._ready(), _CASE, seconds)).rate)
+            order.append(order.pop(0))
+        return rates
+
+    @contextmanager
+    def _backing_up(self, *options: str) -> Iterator[None]:
+        """A service that has caught up before the block, and has all its payments after it."""
+        target = self._folder / "running"
+
+        def catch_up() -> None:
+            now_ms = wall_ms()
+
+            def is_current() -> bool:
+                if service.poll() is not None:
+                    raise BenchError(f"the backup service exited: {self._errors()}")
+                return any((each.until_ms or 0) >= now_ms for each in _newest(target))
+
+            if not self._cluster.wait(is_current, _CATCH_UP_TIMEOUT_S, 0.2):
+                raise BenchError(f"the backup service did not catch up: {self._errors()}")
+
+        with self._process(*self._service(target), "--keep", "1m", *options) as service:
+            catch_up()
+            yield
+            catch_up()
+
+    def _service(self, target: Path) -> tuple[str | Path, ...]:
+        return "run", "--topology", self._topology, "--to", target, "--recipient", self._recipient
+
+    def _time(self, *arguments: str | Path) -> tuple[Usage, bytes]:
+        self._say(f"kessai backup {arguments[0]}")
+        started, peak_mib = time.perf_counter(), 0.0
+        with self._process(*arguments, "--json") as process:
+            while process.poll() is None:
+                peak_mib = max(peak_mib, _peak_mib(process.pid))
+                time.sleep(0.02)
+            output = process.communicate()[0]
+        if process.returncode:
+            raise BenchError(f"backup {arguments[0]} failed: {output.decode()}{self._errors()}")
+        return Usage(time.perf_counter() - started, peak_mib), output
+
+    @contextmanager
+    def _process(self, *arguments: str | Path) -> Iterator[subprocess.Popen[bytes]]:
+        command = [sys.executable, "-m", "kessai", "backup", *map(str, arguments)]
+        with (
+            (self._folder / "stderr").open("wb") as errors,
+            subprocess.Popen(
+                command, cwd=PROJECT, env=child_environment(), stdout=subprocess.PIPE, stderr=errors
+            ) as process,
+        ):
+            try:
+                yield process
+            finally:
+                process.terminate()
+                process.wait()
+
+    def _errors(self) -> str:
+        return (self._folder / "stderr").read_text()[-1000:]
+
+
+def _newest(target: Path) -> list[TimelineSummary]:
+    repository = Repository(DirectoryTarget(target))
+    return [summarise(repository, each) for each in repository.timelines()[-1:]]
+
+
+def _peak_mib(pid: int | None) -> float:
+    """The kernel's high-water mark. `ru_maxrss` would include the parent's memory at the fork."""
+    with suppress(OSError):
+        if found := re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text()):
+            return int(found[1]) / 1024
+    return 0.0

@@ -1,0 +1,20 @@
+from __future__ import annotations
+
+import os
+from contextlib import closing
+
+import pytest
+
+from tests.deploy.backup.replicas import Scene
+
+
+@pytest.fixture(autouse=True)
+def no_aws_settings(monkeypatch):
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        monkeypatch.delenv(name)
+
+
+@pytest.fixture
+def scene(tmp_path):
+    with closing(Scene(tmp_path)) as made:
+        yield made
