@@ -127,6 +127,12 @@ SECTIONS: Final = {
             "新システムへの切替・切戻しを行います。",
         ),
         Entry(
+            "database",
+            "deploy.cli.database",
+            "Move a ledger to or from PostgreSQL.",
+            "台帳を PostgreSQL との間で移行します。",
+        ),
+        Entry(
             "certificates",
             "deploy.cli.certificates",
             "Manage TLS certificates.",

@@ -68,6 +68,7 @@ class PostgresServer:
             dbname=database,
             user=user,
             passfile=str(self.passfile),
+            connect_timeout=int(_TIMEOUT_S),
         )
 
     def execute(self, query: Any, database: str = "postgres") -> list[tuple[Any, ...]]:

@@ -147,6 +147,13 @@ def set_state(dsn: str, state: LedgerState) -> None:
         connection.execute("UPDATE meta SET state = %s", (state,))
 
 
+def retire(dsn: str, cluster: str) -> None:
+    """Stop the payments of `cluster` on all nodes. Raises `DatabaseError`."""
+    with exclusive_transaction(dsn) as connection:
+        read_meta(connection).check_owner(cluster)
+        connection.execute("UPDATE meta SET state = 'retired' WHERE state = 'ready'")
+
+
 def raise_log_format(dsn: str, nodes: Sequence[str]) -> list[str]:
     """Enable this release's newest log format, or return the `nodes` that prevent it (E6)."""
     newest = newest_format()

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Generator, Iterator, Sequence
-from contextlib import contextmanager
-from itertools import count
+from contextlib import closing, contextmanager
+from itertools import count, islice
 from typing import Final
 
 import msgspec
@@ -13,14 +13,23 @@ from node.ledger.audit import digest
 from node.ledger.tables import Table
 from node.postgres.connection import Connection, connect
 from node.postgres.errors import DatabaseError
+from node.postgres.payments import is_payment, to_payment
 from node.postgres.schema import read_meta
 from node.replication.log import Entry
-from node.storage.audit import AuditReport, Progress, add_up
+from node.storage.audit import AuditReport, Progress, add_up, summarise
 from node.storage.export import lines
 from node.storage.schema import Meta
 from node.storage.snapshot import FrozenLedger
 
-_AUDIT_PASSES: Final = 4
+_AUDIT_PASSES: Final = 5
+_FETCH_ROWS: Final = 2000
+_EDITED_COLUMNS: Final = """
+SELECT derived.key, string_agg(field.key, ', ')
+FROM json_populate_recordset(NULL::payments, %s) derived,
+    LATERAL (SELECT p FROM payments p WHERE p.key = derived.key AND p <> derived LIMIT 1) stored,
+    jsonb_each(to_jsonb(stored.p)) field
+WHERE field.value <> to_jsonb(derived) -> field.key GROUP BY 1
+"""
 _ROWS: Final = """
 SELECT key, value FROM (
     SELECT key, value FROM ledger WHERE tab = %(table)s
@@ -49,7 +58,7 @@ class Snapshot:
     def put(self, table: Table, rows: Sequence[tuple[str, bytes]]) -> None:
         raise TypeError("a snapshot is read-only")
 
-    def scan(self, table: Table) -> Iterator[tuple[str, bytes]]:
+    def scan(self, table: Table) -> Generator[tuple[str, bytes]]:
         return self._stream(_ROWS + "ORDER BY key", table=table.value)
 
     def payments_of(self, merchant: str, day: int) -> Generator[tuple[str, bytes]]:
@@ -64,7 +73,7 @@ class Snapshot:
     def _stream(self, query: str, **arguments: str) -> Generator[tuple[str, bytes]]:
         with self._connection.cursor(f"scan_{next(self._cursors)}", binary=True) as cursor:
             cursor.execute(query, arguments)
-            while rows := cursor.fetchmany(2000):
+            while rows := cursor.fetchmany(_FETCH_ROWS):
                 yield from rows
 
     def size(self) -> int:
@@ -73,6 +82,19 @@ class Snapshot:
             "SELECT (SELECT count(*) FROM ledger) + (SELECT count(*) FROM payments)"
         )
         return int(rows)
+
+    def edited_payments(self, progress: Progress) -> list[str]:
+        """Describe the first rows of `payments` whose typed columns differ from their record."""
+        with closing(self.scan(Table.RECORD)) as records:
+            while rows := list(islice(records, _FETCH_ROWS)):
+                progress.advance(len(rows))
+                derived = [to_payment(*row) for row in rows if is_payment(Table.RECORD, row[0])]
+                text = msgspec.json.encode(derived).decode()
+                if found := self._connection.execute(_EDITED_COLUMNS, (text,)).fetchall():
+                    return [
+                        f"payments {key}: {names} edited outside Kessai" for key, names in found
+                    ]
+        return []
 
     def frozen(self, chain_hash: bytes) -> FrozenLedger:
         """The ledger as a replica would hold it after pruning its whole log."""
@@ -97,12 +119,13 @@ def open_snapshot(dsn: str) -> Iterator[Snapshot]:
 
 
 def audit(dsn: str, progress: Progress | None = None) -> AuditReport:
-    """Check all totals and balances against the records. The chain hash is the digest."""
+    """Check totals, balances and typed columns against the records."""
     progress = progress or Progress()
     with open_snapshot(dsn) as snapshot:
         progress.total = _AUDIT_PASSES * snapshot.size()
         report = add_up(snapshot.frozen(b""), progress)
-    return msgspec.structs.replace(report, chain_hash=report.ledger_digest)
+        problem = report.problem or summarise(snapshot.edited_payments(progress))
+    return msgspec.structs.replace(report, chain_hash=report.ledger_digest, problem=problem)
 
 
 def export(dsn: str, name: str) -> Generator[str]:

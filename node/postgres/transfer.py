@@ -11,20 +11,21 @@ from node.ledger.tables import LedgerStorage, Table
 from node.postgres.connection import Connection
 from node.postgres.errors import DatabaseError
 from node.postgres.payments import Payment, is_payment, to_payment
-from node.postgres.schema import exclusive_transaction, migrate
+from node.postgres.schema import exclusive_transaction, migrate, read_meta
 from node.postgres.snapshot import Snapshot
 from node.storage.snapshot import FrozenLedger
 
 _COPY_PAYMENTS: Final = f"COPY payments ({', '.join(Payment.__struct_fields__)}) FROM STDIN"
 
 
-def reserve(dsn: str, cluster: str) -> None:
+def reserve(dsn: str, cluster: str) -> str:
     """Create the schema if necessary, and keep nodes from using it until an import is finished.
 
-    Raises `DatabaseError` if it holds a ledger that has been in use.
+    Returns its cluster id. Raises `DatabaseError` if it holds a ledger that has been in use.
     """
     with exclusive_transaction(dsn) as connection:
         _reserve(connection, cluster)
+        return read_meta(connection).cluster_id
 
 
 def _reserve(connection: Connection, cluster: str) -> None:

@@ -1,0 +1,101 @@
+"""Moves a ledger between the engines, so that at most one of them can take payments."""
+
+from __future__ import annotations
+
+import secrets
+import tempfile
+from collections.abc import Mapping
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from coordinator.configuration import Configuration, ReplicaId
+from node.ledger.audit import digest
+from node.postgres import schema, transfer
+from node.postgres.connection import with_defaults
+from node.postgres.snapshot import open_snapshot
+from node.replication.log import Entry
+from node.storage import offline
+from node.storage.errors import StoreRefused, refusing
+from node.storage.recovery import DISK, Lock, sync_folder
+
+_IMPORTED: Final = "imported-"
+
+
+class Moved(msgspec.Struct, frozen=True):
+    """The ledger that was moved. `digest` is that of a full audit, in hexadecimal."""
+
+    index: int
+    digest: str
+
+
+def import_ledger(
+    folders: Mapping[str, Path], configuration: Configuration, dsn: str, cluster: str
+) -> Moved:
+    """Import from the stopped nodes' data directories, and set their disks aside.
+
+    Can be repeated after an interruption at any point. Raises `DatabaseError`, `StoreRefused`.
+    """
+    resuming = transfer.reserve(dsn, cluster) == configuration.cluster_id
+    with ExitStack() as locks:
+        for folder in filter(Path.exists, folders.values()):
+            locks.callback(Lock(folder).release)
+        # Every acknowledged entry is in the most recent log of the active site's in-sync set.
+        ends = dict(
+            _find_disk(folders[each.node], each, resuming) for each in configuration.active_set
+        )
+        newest = max(ends, key=lambda disk: (ends[disk].epoch, ends[disk].index))
+        with offline.ledger_at_end_of_log(newest) as ledger:
+            stamp_ms = ledger.meta.prune_stamp_ms
+            copied = transfer.load(dsn, cluster, ledger, configuration.log_format, stamp_ms)
+        for folder in folders.values():
+            _set_aside(folder)
+    schema.set_state(dsn, "ready")
+    return Moved(ledger.last.index, copied.hex())
+
+
+def _find_disk(folder: Path, replica: ReplicaId, resuming: bool) -> tuple[Path, Entry]:
+    """A disk that was set aside is stale, unless the import that did so never finished."""
+    for disk in (*folder.glob(DISK), *(folder.glob(f"{_IMPORTED}*") if resuming else ())):
+        recovered = offline.inspect_disk(disk)
+        if recovered.meta.disk_id == replica.disk:
+            return disk, recovered.end
+    raise StoreRefused(folder, f"the in-sync disk {replica} is missing, or was already imported")
+
+
+def _set_aside(folder: Path) -> None:
+    with refusing(folder, "cannot set the disk aside"):
+        if (folder / DISK).exists():
+            (folder / DISK).rename(folder / f"{_IMPORTED}{secrets.token_hex(4)}")
+            sync_folder(folder)
+
+
+def dump_ledger(dsn: str, cluster: str, file: Path, *, retire: bool = False) -> Moved:
+    """Write a new snapshot file. `retire` first stops all payments on the database for good.
+
+    Raises `DatabaseError`, `StoreRefused`.
+    """
+    with refusing(file, "cannot be written"):
+        if file.exists():
+            raise StoreRefused(file, "already exists")
+        with tempfile.TemporaryDirectory(prefix=".dump-", dir=file.parent) as scratch:
+            part = Path(scratch) / file.name
+            part.touch(0o600)
+            if retire:
+                schema.retire(dsn, cluster)
+            moved = _write(dsn, cluster, part)
+            part.rename(file)
+        sync_folder(file.parent)
+    return moved
+
+
+def _write(dsn: str, cluster: str, file: Path) -> Moved:
+    with open_snapshot(with_defaults(dsn)) as snapshot:  # of the primary: a standby may lag
+        snapshot.meta.check_owner(cluster)
+        if snapshot.meta.state != "retired":
+            snapshot.meta.check_ready()
+        ledger = snapshot.frozen(digest(snapshot))
+        offline.write_snapshot(ledger, file)
+    return Moved(ledger.last.index, ledger.last.hash.hex())

@@ -1,0 +1,131 @@
+"""Moving a ledger between the engines."""
+
+import pytest
+from google.protobuf.json_format import ParseDict
+
+from coordinator.configuration import Configuration, ReplicaId
+from kessai_wire import settlement_pb2 as pb
+from node.api import messages
+from node.ledger.audit import digest
+from node.ledger.commands import Service, Type, newest_format
+from node.postgres import move, snapshot
+from node.postgres.batch import Work
+from node.postgres.errors import DatabaseError
+from node.storage import StoreRefused, offline
+from node.storage.recovery import Lock
+from node.storage.restore import restore_disks
+from tests.deploy.local.test_migrations import SECOND, unpack
+from tests.node.driver.alone import leading
+from tests.node.ledger.desk import Desk, approved
+from tests.node.postgres.nodes import CLUSTER, serving, sql, writer
+
+
+def replicas(root):
+    """The data directories under `root`, and a configuration in which all are in sync."""
+    folders = {path.name: path for path in sorted(root.glob("a?"))}
+    metas = {name: offline.inspect_disk(path / "disk").meta for name, path in folders.items()}
+    members = frozenset(ReplicaId(name, meta.disk_id) for name, meta in metas.items())
+    return folders, Configuration(metas["a1"].cluster_id, "a", {"a": members}, log_format=3)
+
+
+@pytest.fixture
+def checks(tmp_path):
+    return unpack(SECOND, tmp_path)
+
+
+@pytest.fixture
+def old(tmp_path, checks):
+    return replicas(tmp_path / "data")
+
+
+def digest_of(folder):
+    with offline.ledger_at_end_of_log(folder / "disk") as ledger:
+        return digest(ledger.rows).hex()
+
+
+@pytest.mark.parametrize("step", ["transfer._copy", "move.sync_folder", "schema.set_state"])
+async def test_an_interrupted_import_serves_nothing_and_can_be_repeated(
+    empty_database, old, checks, monkeypatch, step
+):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    expected = digest_of(old[0]["a1"])
+    with monkeypatch.context() as patch:
+        patch.setattr(f"node.postgres.{step}", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            move.import_ledger(*old, empty_database, CLUSTER)
+    with pytest.raises(DatabaseError, match="unfinished"):
+        await writer(empty_database).commit(Work())
+    moved = move.import_ledger(*old, empty_database, CLUSTER)
+    assert moved.digest == snapshot.audit(empty_database).ledger_digest.hex() == expected
+    assert not any((folder / "disk").exists() for folder in old[0].values())
+
+    retries = [each for each in checks if each["rpc"] == "Settle" and "rrn" in each["reply"]]
+    assert retries
+    (newest_rrn,), *_ = sql(empty_database, "SELECT max(rrn) FROM kessai.payments")
+    async with serving(empty_database) as node:
+        for each in retries:
+            command = messages.settle_command(ParseDict(each["request"], pb.SettleRequest()))
+            receipt = await node.submit(command)
+            assert (receipt.rrn, receipt.replayed) == (each["reply"]["rrn"], True)
+        sale = (await node.inquire("T0001.20261225.000001.0200")).record
+        fields = {"of": sale.receipt.key, "merchant": sale.merchant, "token": ""}
+        refund = await node.submit(Desk().command(sale.service, Type.REFUND, **fields))
+        assert approved(refund).rrn > newest_rrn
+
+
+async def test_the_most_recent_log_is_imported(empty_database, tmp_path):
+    for name, sales in (("a1", 1), ("a2", 3), ("a3", 2)):
+        desk = Desk()
+        async with leading(tmp_path / name, eviction_ms=600_000) as engine:
+            for _ in range(sales):
+                await engine.submit(desk.command(Service.CREDIT, Type.SALE))
+    move.import_ledger(*replicas(tmp_path), empty_database, CLUSTER)
+    assert snapshot.audit(empty_database).records == 3
+
+
+def test_a_ledger_is_imported_only_once(database, old):
+    move.import_ledger(*old, database, CLUSTER)
+    with pytest.raises(DatabaseError, match="already holds a ledger"):
+        move.import_ledger(*old, database, CLUSTER)
+    sql(database, "DROP SCHEMA kessai CASCADE")
+    with pytest.raises(StoreRefused, match="already imported"):
+        move.import_ledger(*old, database, CLUSTER)
+
+
+def test_a_running_node_or_a_bad_copy_leaves_the_disks_in_place(database, old, monkeypatch):
+    running = Lock(old[0]["a2"])
+    with pytest.raises(StoreRefused, match="in use"):
+        move.import_ledger(*old, database, CLUSTER)
+    running.release()
+    monkeypatch.setattr("node.postgres.transfer._copy", lambda *_: None)
+    with pytest.raises(DatabaseError, match="digest differs"):
+        move.import_ledger(*old, database, CLUSTER)
+    assert all((folder / "disk").exists() for folder in old[0].values())
+
+
+async def test_the_log_format_rises_once_every_node_has_run(database, old):
+    move.import_ledger(*old, database, CLUSTER)
+    async with serving(database, "a1") as node:
+        early = await node.finish_upgrade()
+        assert (early.log_format, early.refused[:6]) == (3, "a2 has")
+        async with serving(database, "a2"):
+            assert (await node.finish_upgrade()).log_format == newest_format()
+
+
+async def test_a_dump_restores_as_the_same_embedded_ledger(database, old, tmp_path):
+    imported, file = move.import_ledger(*old, database, CLUSTER), tmp_path / "ledger.dump"
+    with pytest.raises(DatabaseError, match="belongs to"):
+        move.dump_ledger(database, "osaka", file, retire=True)
+    for unusable in (tmp_path / "answers.json", tmp_path / "missing" / "dump"):
+        with pytest.raises(StoreRefused):
+            move.dump_ledger(database, CLUSTER, unusable, retire=True)
+    node = writer(database)
+    await node.commit(Work())
+    assert move.dump_ledger(database, CLUSTER, file, retire=True) == imported
+    with pytest.raises(DatabaseError, match="retired"):
+        await node.commit(Work())
+    restore_disks(file, [tmp_path / "restored"])
+    assert digest_of(tmp_path / "restored") == imported.digest
+    assert not list(tmp_path.glob(".dump-*"))

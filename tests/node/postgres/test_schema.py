@@ -1,0 +1,100 @@
+"""Migrations, the `payments` table, and databases that a node must refuse."""
+
+from datetime import UTC, date, datetime
+from pathlib import Path
+
+import pytest
+
+from node.engine import AuditUnavailable
+from node.ledger.commands import Service, Type
+from node.postgres import schema, snapshot
+from node.postgres.batch import Work
+from node.postgres.errors import DatabaseError
+from tests.node.ledger.desk import Desk, approved
+from tests.node.postgres.nodes import CLUSTER, serving, sql, writer
+
+FIXTURES = Path(__file__).parent / "fixtures"
+SALE = Desk().command(Service.CREDIT, Type.SALE)
+LAYOUT = """
+SELECT concat_ws(' ', table_name, column_name, ordinal_position, data_type, collation_name)
+FROM information_schema.columns WHERE table_schema = 'kessai'
+UNION ALL SELECT indexdef FROM pg_indexes WHERE schemaname = 'kessai' ORDER BY 1
+"""
+
+
+@pytest.mark.parametrize("version", range(1, len(schema.MIGRATIONS) + 1))
+async def test_a_dump_of_every_schema_version_migrates_and_serves(database, version):
+    layout, dump = sql(database, LAYOUT), (FIXTURES / f"schema-{version}.sql").read_text()
+    sql(database, f"DROP SCHEMA kessai CASCADE; {dump}")
+    schema.initialise(database, CLUSTER)
+    assert sql(database, LAYOUT) == layout
+    report = snapshot.audit(database)
+    assert report.problem == ""
+    assert f"-- Ledger digest: {report.ledger_digest.hex()}" in dump
+    async with serving(database) as node:
+        assert (await node.submit(SALE)).replayed
+        refund = Desk().command(Service.CREDIT, Type.REFUND, 1, of=SALE.key, stan=99)
+        assert approved(await node.submit(refund)).index > report.index
+
+
+async def test_a_migration_is_atomic_and_runs_once(database, tmp_path, monkeypatch):
+    cluster_id, file = schema.initialise(database, CLUSTER), tmp_path / "next.sql"
+    monkeypatch.setattr(schema, "MIGRATIONS", [*schema.MIGRATIONS, file])
+    file.write_text("ALTER TABLE payments ADD note text; SELECT 1/0")
+    with pytest.raises(DatabaseError, match="division by zero"):
+        schema.initialise(database, CLUSTER)
+    with pytest.raises(DatabaseError, match="`kessai init` to migrate"):
+        await writer(database).commit(Work())
+    file.write_text("ALTER TABLE payments ADD note text")
+    assert {schema.initialise(database, CLUSTER) for _ in range(2)} == {cluster_id}
+    monkeypatch.undo()
+    with pytest.raises(DatabaseError, match="upgrade Kessai"):
+        schema.initialise(database, CLUSTER)
+
+
+@pytest.mark.parametrize(
+    ("change", "named"),
+    [
+        ("UPDATE kessai.meta SET schema_version = 99", "schema version 99"),
+        ("UPDATE kessai.meta SET log_format = 99", "log format 99"),
+        ("UPDATE kessai.meta SET cluster = 'osaka'", "belongs to cluster 'osaka'"),
+        ("DELETE FROM kessai.meta", "no schema version"),
+        ("UPDATE kessai.writer SET batch_index = 1000", "batch_index is behind"),
+        ("DROP SCHEMA kessai CASCADE", "does not exist|kessai init"),
+        ("INSERT INTO kessai.ledger VALUES ('total', 'T1', 'x')", "row is damaged"),
+    ],
+)
+async def test_an_unusable_database_is_named_before_and_after_reconnecting(database, change, named):
+    node = writer(database)
+    await node.commit(Work())
+    sql(database, change)
+    for _ in range(2):
+        with pytest.raises(DatabaseError, match=named):
+            await node.commit(Work([SALE]))
+
+
+async def test_payments_are_queryable_and_follow_their_records(database):
+    desk = Desk()
+    async with serving(database) as node:
+        sale = await node.submit(desk.command(Service.CREDIT, Type.SALE))
+        await node.submit(desk.command(Service.CREDIT, Type.REFUND, 300, of=sale.key))
+        await node.submit(desk.command(0, Type.CLOSE))
+    first, second, close = sql(database, "SELECT * FROM kessai.payments ORDER BY rrn")
+    assert first[:-1] == (
+        *(sale.key, "SHOP-1", "T1", date(2026, 11, 23), "CREDIT", None, "SALE", "REFUNDED", "00"),
+        *(1000, 1000, 300, None, sale.rrn, datetime.fromtimestamp(sale.settled_at_ms / 1000, UTC)),
+    )
+    assert second[6:13] == ("REFUND", "DONE", "00", 300, 0, 0, sale.key)
+    assert close[4:7] == (None, None, "CLOSE")
+
+
+async def test_an_audit_detects_edited_and_deleted_payments(database):
+    async with serving(database) as node:
+        await node.submit(SALE)
+        with pytest.raises(AuditUnavailable):
+            await node.audit(1)
+    assert snapshot.audit(database).problem == ""
+    sql(database, "UPDATE kessai.payments SET amount_minor = 1")
+    assert f"{SALE.key}: amount_minor" in snapshot.audit(database).problem
+    sql(database, "DELETE FROM kessai.payments")
+    assert "total T1" in snapshot.audit(database).problem
