@@ -38,6 +38,8 @@ class Keys:
         """The prefix of the certificate revocation list."""
         self.cutover = f"{self.prefix}cutover"
         """The state of a cutover."""
+        self.reconfiguration = f"{self.prefix}reconfiguration"
+        """Exists while a membership change is unfinished."""
         self.pause = f"{self.prefix}pause"
         """Exists while automatic site failover is paused."""
         self.events = f"{self.prefix}events/"

@@ -20,6 +20,7 @@ from pathlib import Path
 
 import uvloop
 
+from coordinator.external_etcd import EtcdCredentials
 from coordinator.journal import print_error
 from coordinator.settings import SettingsError
 from coordinator.tls import CertificateError, Credentials, checked_credentials
@@ -52,6 +53,8 @@ def main() -> int:
     try:
         settings = load(arguments.settings)
         tls = checked_credentials(settings.tls)
+        if settings.external_etcd:
+            EtcdCredentials(settings.external_etcd)  # validates the files
         if settings.postgres:
             if arguments.new_disk:
                 raise SettingsError("--new-disk does not apply: the ledger is in PostgreSQL")
@@ -64,7 +67,7 @@ def main() -> int:
         return 2
     _tune_interpreter()
     try:
-        exit_code = _run(settings, store, recovered, tls)
+        exit_code = uvloop.run(Node(settings, store, recovered, tls, arguments.settings).run())
     finally:
         store.close()
     if exit_code == DISK_FULL:
@@ -114,11 +117,6 @@ def _open(settings: Settings) -> tuple[Store, Recovered]:
                 print_error(f"waiting for disk space: {problem}")
             told = True
             time.sleep(DISK_FULL_RETRY_S)
-
-
-def _run(settings: Settings, store: Store, recovered: Recovered, tls: Credentials | None) -> int:
-    node = Node(settings, store, recovered, tls)
-    return uvloop.run(node.run())
 
 
 if __name__ == "__main__":

@@ -122,6 +122,11 @@ class CommandQueue(ABC):
             self._pump_soon()
         return future
 
+    @property
+    def queued(self) -> int:
+        """The number of commands that are not in a batch yet."""
+        return len(self._waiting)
+
     def is_backlogged(self) -> bool:
         """Should new commands wait outside, where they can still be shed cheaply?"""
         return bool(self._waiting) and self._loop.time() - self._waiting[0].submitted_at > BACKLOG_S

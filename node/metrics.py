@@ -7,9 +7,11 @@ All other values come from the node's status at scrape time.
 
 from __future__ import annotations
 
+import shutil
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from importlib import metadata
 from itertools import accumulate, product
 from typing import Final
 
@@ -65,10 +67,13 @@ class Metrics(Collector):
         *,
         etcd_reachable: Callable[[], bool] = lambda: False,
         reasons: Iterable[str] = (),
+        queued: Callable[[], int] = lambda: 0,
         engine_metrics: Callable[[], Iterable[Metric]] = tuple,
     ) -> None:
         self._engine_metrics = engine_metrics
         self._etcd_reachable = etcd_reachable
+        self._queued = queued
+        self._version = _version()
         self._status = status
         self._fsyncs = fsyncs
         self._settled: Counter[tuple[int, int]] = Counter(
@@ -116,6 +121,13 @@ class Metrics(Collector):
         status = self._status()
         yield from self._state(status)
         yield from _certificates(status)
+        yield GaugeMetricFamily(
+            "kessai_queue_length",
+            "Requests waiting for admission or for a batch",
+            value=self._queued(),
+        )
+        build = GaugeMetricFamily("kessai_build_info", "Always 1", labels=("version",))
+        yield _labelled(build, {self._version: 1})
         yield from self._engine_metrics()
         yield GaugeMetricFamily(
             "kessai_etcd_reachable",
@@ -203,6 +215,29 @@ class Metrics(Collector):
             ),
         ):
             yield _labelled(GaugeMetricFamily(name, text, labels=(label,)), values)
+
+
+class DiskMetrics(Collector):
+    """Collects the space of the file system that holds `folder`. A faulty disk can block it."""
+
+    def __init__(self, folder: str) -> None:
+        self._folder = folder
+
+    def collect(self) -> Iterable[Metric]:
+        """Nothing if the file system fails, so that the other metrics are still served."""
+        try:
+            usage = shutil.disk_usage(self._folder)
+        except OSError:
+            return
+        yield GaugeMetricFamily("kessai_disk_free_bytes", "Space available for data", usage.free)
+        yield GaugeMetricFamily("kessai_disk_size_bytes", "Size of the data volume", usage.total)
+
+
+def _version() -> str:
+    try:
+        return metadata.version("kessai")
+    except metadata.PackageNotFoundError:  # copied, not installed
+        return "unknown"
 
 
 def _certificates(status: NodeStatus) -> Iterable[Metric]:

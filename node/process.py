@@ -34,12 +34,13 @@ from node.api.server import ListenError
 from node.certificate_expiry import ExpiryMonitor
 from node.driver import Progress
 from node.ledger.commands import newest_format
-from node.metrics import Metrics
+from node.metrics import DiskMetrics, Metrics
+from node.peer_addresses import moved_peers
 from node.replication.interface import Event, PeerRefused
 from node.replication.messages import Offer
 from node.replication.replica import Halted
 from node.serving import ALIVE_S, make_servers, report_overload, touch_alive
-from node.settings import Settings
+from node.settings import Peer, Settings
 from node.storage import Recovered, Store, StoreRefused
 from node.storage.sales import READ_ERRORS, SalesReader
 from node.transport.handshake import Hello, SnapshotRequest, cannot_read
@@ -66,8 +67,15 @@ class Node:
     """A running node: owns its replica, store, servers, peer connections and etcd session."""
 
     def __init__(
-        self, settings: Settings, store: Store, recovered: Recovered, tls: Credentials | None
+        self,
+        settings: Settings,
+        store: Store,
+        recovered: Recovered,
+        tls: Credentials | None,
+        settings_file: Path | None = None,
     ) -> None:
+        self._settings_file = settings_file
+        self._nodes: list[Settings | Peer] = [settings, *settings.others]
         self._settings = settings
         self._tls = tls
         self._store = store
@@ -92,19 +100,7 @@ class Node:
         self._stopping = asyncio.Event()
         self._exit_code = 0
         readers = ThreadPoolExecutor(4, thread_name_prefix="reader")
-        self._peers = Peers(
-            {
-                peer.node: PeerLink(
-                    peer.node,
-                    path_addresses(peer.replication, peer.paths),
-                    self._hello,
-                    lambda node: self._driver.feed(PeerRefused(node)),
-                    lambda node, why: self._journal.say("rejected", f"by {node}: {why}"),
-                    tls=self._tls,
-                )
-                for peer in settings.others
-            }
-        )
+        self._peers = Peers({peer.node: self._link_to(peer) for peer in settings.others})
         replica = make_replica(
             settings,
             self._recovered,
@@ -132,6 +128,7 @@ class Node:
             lambda: (self._store.fsyncs, self._store.fsync_seconds),
             etcd_reachable=lambda: self._session.etcd_reachable,
             reasons=REASONS,
+            queued=lambda: len(engine.admission) + engine.batcher.queued,
         )
         engine.batcher.on_batch = metrics.batch
         engine.on_serving = metrics.takeover
@@ -142,7 +139,9 @@ class Node:
 
         for signum in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(signum, self._stopping.set)
-        registry = EtcdClient(settings.etcd, settings.timings.etcd_deadline_ms, self._tls)
+        registry = EtcdClient(
+            settings.etcd, settings.timings.etcd_deadline_ms, self._tls, settings.external_etcd
+        )
         registry.on_full = lambda reason: self._journal.say("etcd-full", reason)
         self._session = session = Session(
             registry,
@@ -162,11 +161,19 @@ class Node:
             bytes_s = settings.limits.snapshot_bytes_s
             handlers.append(BackupHandler(self._store, engine.status, self._tls, bytes_s).handler())
             servers = make_servers(
-                settings, engine, metrics, self._relay, self._tls, access_checks, handlers
+                settings,
+                engine,
+                metrics,
+                self._relay,
+                self._tls,
+                access_checks,
+                handlers,
+                nodes=self._nodes,
             )
             for server in servers:
                 await server.start()
-            http.serve(metrics, engine.status, settings.bound(settings.metrics)[0], self._tls)
+            disk = DiskMetrics(settings.folder)
+            http.serve(metrics, engine.status, settings.bound(settings.metrics)[0], self._tls, disk)
             self._store.start(self._driver)
             session.on_clock = engine.batcher.stamps.told
             self._driver.session = session
@@ -180,9 +187,11 @@ class Node:
                 self._journal.say("recovered", note)
             telling = asyncio.create_task(self._publish_liveness(session))
             reporting = asyncio.create_task(report_overload(engine.admission, self._record))
+            following = asyncio.create_task(self._follow_moved_peers())
             try:
                 await self._wait_for_stop(session)
             finally:
+                following.cancel()
                 reporting.cancel()
                 telling.cancel()
             await hand_over(self._driver)
@@ -208,6 +217,25 @@ class Node:
         revocations = Revocations(Keys(self._settings.cluster).revoked, path, self._tls.revoke)
         session.on_news = revocations.deliver
         return Access(self._tls, self._settings.gateways), Access(self._tls)
+
+    def _link_to(self, peer: Peer) -> PeerLink:
+        return PeerLink(
+            peer.node,
+            path_addresses(peer.replication, peer.paths),
+            self._hello,
+            lambda node: self._driver.feed(PeerRefused(node)),
+            lambda node, why: self._journal.say("rejected", f"by {node}: {why}"),
+            tls=self._tls,
+        )
+
+    async def _follow_moved_peers(self) -> None:
+        if self._settings_file is None:
+            return
+        async for peer in moved_peers(self._settings_file, self._settings.others):
+            self._nodes[:] = [peer if each.node == peer.node else each for each in self._nodes]
+            self._engine.set_endpoint(peer.node, peer.terminals)
+            await self._peers.replace(self._link_to(peer))
+            self._journal.say("peer-moved", f"{peer.node} is now at {peer.replication}")
 
     def _make_listener(self) -> Listener:
         sites = {peer.node: peer.site for peer in self._settings.others}

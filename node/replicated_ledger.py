@@ -133,6 +133,10 @@ class ReplicatedLedger:
     def _replica(self) -> Replica:
         return self.driver.replica
 
+    def set_endpoint(self, node: str, address: str) -> None:
+        """Record the new payment address of a peer."""
+        self._terminals = {**self._terminals, node: address}
+
     def leader_endpoint(self) -> str:
         """The payment address of the current or incoming leader, or "" if unknown."""
         return self._terminals.get(self._replica.leader or self._heir, "")

@@ -20,7 +20,7 @@ from node.api.settlement import SettlementService
 from node.api.shedding import COOLDOWN_S, AdmissionQueue
 from node.engine import Engine
 from node.metrics import Metrics
-from node.settings import Settings
+from node.settings import Peer, Settings
 
 ALIVE_S = 1.0
 """How often the liveness file `alive` is touched. Its age shows only that the event loop runs, so a
@@ -42,15 +42,16 @@ def make_servers(
     tls: Credentials | None = None,
     access_checks: Sequence[Access | None] = (None, None),
     control_handlers: Sequence[grpc.GenericRpcHandler] = (),
+    nodes: Sequence[Settings | Peer] = (),
 ) -> tuple[grpc.aio.Server, ...]:
     """Bind the payment and operator gRPC servers to all addresses, without starting them.
 
-    Raises `ListenError` for an address in use.
+    `nodes` is the list for `ListNodes`, if it can change. Raises `ListenError` for a busy address.
     """
     terminals = build_server(
         [
             SettlementService(
-                engine, metrics, relay=relay, nodes=[settings, *settings.others]
+                engine, metrics, relay=relay, nodes=nodes or [settings, *settings.others]
             ).handler()
         ],
         services=[messages.SERVICE],

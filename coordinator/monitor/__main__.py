@@ -16,6 +16,7 @@ import uvloop
 from coordinator.clocks import stamp, wall_ms
 from coordinator.etcd import EtcdClient
 from coordinator.event_log import EventRecorder
+from coordinator.external_etcd import EtcdCredentials
 from coordinator.journal import Journal, print_error
 from coordinator.keyvalue import UnsupportedVersion
 from coordinator.monitor.monitor import Monitor
@@ -33,6 +34,8 @@ def main() -> int:
     try:
         settings = load(parser.parse_args().settings)
         tls = checked_credentials(settings.tls)
+        if settings.external_etcd:
+            EtcdCredentials(settings.external_etcd)  # validates the files
     except (CertificateError, SettingsError) as problem:
         print_error(f"refused to start: {problem}")
         return 2
@@ -44,7 +47,7 @@ async def _run(settings: CoordinatorSettings, tls: Credentials | None) -> int:
     for signum in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(signum, stopping.set)
     journal = Journal("coordinator", settings.name)
-    registry = EtcdClient(settings.etcd, settings.etcd_deadline_ms, tls)
+    registry = EtcdClient(settings.etcd, settings.etcd_deadline_ms, tls, settings.external_etcd)
     try:
         await registry.check_versions()
     except UnsupportedVersion as problem:

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus
+from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms import faults, tolerates_node_loss
 
 
@@ -26,9 +27,17 @@ def restart_order(status: ClusterStatus, names: Iterable[str]) -> list[str]:
         has_spare = len(leader.in_sync) > 1 and tolerates_node_loss(leader)
     if not has_spare:
         raise ClusterError("stopping one node would stop payments; use `kessai restart NODE`")
+    return by_restart_order(status, names, leader)
+
+
+def by_restart_order(
+    status: ClusterStatus, names: Iterable[str], leader: NodeStatus | None
+) -> list[str]:
+    """The order of `restart_order`, without its checks."""
+    active = leader.site if leader else ""
 
     def rank(name: str) -> tuple[bool, bool, bool]:
         node = status.statuses.get(name)
-        return node is None, node is leader, node is not None and node.site == leader.site
+        return node is None, node is leader, node is not None and node.site == active
 
     return sorted(dict.fromkeys(names), key=rank)

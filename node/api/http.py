@@ -42,12 +42,16 @@ _SCRAPE_FORMATS: Final = ("application/openmetrics-text", "version=0.0.4")
 class _Application(Collector):
     """The WSGI application. It runs in request threads and reads node state on the event loop."""
 
-    def __init__(self, metrics: Collector, status: Callable[[], NodeStatus]) -> None:
+    def __init__(
+        self, metrics: Collector, status: Callable[[], NodeStatus], blocking: Collector | None
+    ) -> None:
         self._metrics = metrics
         self._status = status
         self._loop = asyncio.get_running_loop()
         registry = CollectorRegistry()
         registry.register(self)
+        if blocking is not None:
+            registry.register(blocking)
         ProcessCollector(registry=registry)
         self._scrape: Callable[..., Iterable[bytes]] = make_wsgi_app(registry)
 
@@ -123,9 +127,13 @@ def serve(
     status: Callable[[], NodeStatus],
     address: str,
     tls: Credentials | None = None,
+    blocking: Collector | None = None,
 ) -> WSGIServer:
-    """Serve on `host:port` (port 0: any) in daemon threads. Raises `OSError`."""
+    """Serve on `host:port` (port 0: any) in daemon threads. Raises `OSError`.
+
+    `metrics` is collected on the event loop, and `blocking` in the request's thread.
+    """
     server = _Server(address, tls)
-    server.set_app(_Application(metrics, status))
+    server.set_app(_Application(metrics, status, blocking))
     Thread(target=server.serve_forever, name="http", daemon=True).start()
     return server

@@ -79,6 +79,7 @@ class PostgresNode:
             lambda: (0, 0.0),
             etcd_reachable=lambda: self._etcd_reachable,
             reasons=REASONS,
+            queued=lambda: len(engine.admission) + engine.committer.queued,
             engine_metrics=engine.metrics.collect,
         )
         engine.committer.on_batch = metrics.batch

@@ -328,6 +328,12 @@ class Peers:
         for link in self._links.values():
             link.start()
 
+    async def replace(self, link: PeerLink) -> None:
+        """Start `link` and close the previous link to the same peer."""
+        previous, self._links[link.node] = self._links[link.node], link
+        link.start()
+        await previous.stop()
+
     async def stop(self) -> None:
         """Close all."""
         await asyncio.gather(*(link.stop() for link in self._links.values()))
