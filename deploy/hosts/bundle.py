@@ -5,6 +5,7 @@ kessai.deb                  the same for every host; has no secrets
 hosts/NAME.tar              a host's settings and private keys
 inventory.json, *.yml       for Ansible
 topology.toml               for the health checks of upgrade.yml
+monitoring/                 for Prometheus, Alertmanager and Grafana
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from coordinator.settings import SettingsError, dump, read
 from deploy.clusters import ClusterError
 from deploy.hosts import package
 from deploy.hosts.archive import host_archive, topology_toml
+from deploy.monitoring import config as monitoring
 from deploy.state import PROJECT
 from deploy.tls.certificates import add_new_servers
 from deploy.tls.checks import require_usable
@@ -94,6 +96,7 @@ def write_bundle(
             (folder / name).write_bytes(content)
     except OSError as problem:
         raise ClusterError(f"cannot write the bundle {folder}: {problem}") from problem
+    monitoring.write(topology, folder / "monitoring")
     return bundle
 
 

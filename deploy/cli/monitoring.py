@@ -1,0 +1,80 @@
+"""`kessai exporter` and `kessai monitoring`."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import click
+
+from coordinator.addresses import split_address
+from deploy.cli.json_output import json_option, print_result
+from deploy.cli.options import cli_errors, topology_or_default
+from deploy.cli.params import Parsed
+from deploy.inputs import files, schema
+from deploy.monitoring import config
+from deploy.monitoring.exporter import DEFAULT_ADDRESS, serve
+from deploy.topology import Topology
+from deploy.topology.values import Address
+
+
+def _parse_address(text: str) -> str:
+    with files.naming("address"):
+        address = schema.convert(text, Address)
+        if not split_address(address)[1]:
+            raise ValueError("expected a port from 1 to 65535")
+    return address
+
+
+_ADDRESS: Final = Parsed("host:port", _parse_address)
+
+
+@click.command()
+@topology_or_default
+@click.option(
+    "--listen", type=_ADDRESS, default=DEFAULT_ADDRESS, show_default=True, help="Address to bind."
+)
+@json_option
+def exporter(topology: Topology, listen: str, as_json: bool) -> None:
+    """Serve the alarms of `kessai status` as Prometheus metrics, until interrupted.
+
+    It needs only the watcher certificate, and keeps running while the cluster is down.
+    """
+    with cli_errors(), suppress(KeyboardInterrupt), serve(topology, listen):
+        url = f"http://{listen}/metrics"
+        print_result(as_json, {"url": url}, f"serving the alarms of {topology.cluster} at {url}")
+        threading.Event().wait()
+
+
+@click.command()
+@topology_or_default
+@click.option(
+    "--out",
+    type=click.Path(path_type=Path, file_okay=False),
+    default="monitoring",
+    show_default=True,
+    help="Output folder. Files generated earlier are replaced.",
+)
+@click.option(
+    "--exporter", "exporters", type=_ADDRESS, multiple=True, help="An exporter's address."
+)
+@click.option(
+    "--backup", "backups", type=_ADDRESS, multiple=True, help="A backup's metrics address."
+)
+@json_option
+def monitoring(
+    topology: Topology,
+    out: Path,
+    exporters: tuple[str, ...],
+    backups: tuple[str, ...],
+    as_json: bool,
+) -> None:
+    """Write the Prometheus configuration and rules, an Alertmanager example and a dashboard.
+
+    Exporters and backups in [[hosts.services]] are found without the options.
+    """
+    with cli_errors():
+        written = [str(path) for path in config.write(topology, out, exporters, backups)]
+    print_result(as_json, {"files": written}, *written)

@@ -1,0 +1,1 @@
+"""The alarm exporter, and files for Prometheus, Alertmanager and Grafana (docs/monitoring.md)."""

@@ -1,0 +1,80 @@
+"""Publishes the alarms of `kessai status` as Prometheus metrics."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from prometheus_client import CollectorRegistry, start_http_server
+from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from coordinator.addresses import split_address
+from coordinator.tls import Role
+from deploy.clusters import ClusterError
+from deploy.clusters.cluster_status import ClusterStatus, fetch_status
+from deploy.operations.alarms import alarms
+from deploy.topology import Topology
+
+DEFAULT_ADDRESS: Final = "127.0.0.1:7300"
+
+CACHE_S: Final = 1.0
+"""How long a status is reused. It bounds the load that scrapes can put on the cluster."""
+
+_STATUS_TIMEOUT_S: Final = 3.0
+
+
+class AlarmCollector(Collector):
+    """Queries the cluster during a scrape. If `fetch` raises, the scrape fails."""
+
+    def __init__(
+        self, fetch: Callable[[], ClusterStatus], clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._fetch = fetch
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._metrics: list[Metric] = []
+        self._expires_at = clock()
+
+    def collect(self) -> list[Metric]:
+        with self._lock:
+            if self._clock() >= self._expires_at:
+                self._metrics = list(_metrics(self._fetch()))
+                self._expires_at = self._clock() + CACHE_S
+            return self._metrics
+
+
+def _metrics(status: ClusterStatus) -> Iterator[Metric]:
+    # Alarms that differ only in their text are one series.
+    raised = {(a.kind, a.about, a.type.severity, a.type.runbook) for a in alarms(status)}
+    each = GaugeMetricFamily(
+        "kessai_alarm", "1 for each active alarm", labels=("kind", "about", "severity", "runbook")
+    )
+    for labels in sorted(raised):
+        each.add_metric(labels, 1)
+    yield each
+    yield GaugeMetricFamily("kessai_alarms", "The number of active alarms", len(raised))
+
+
+@contextmanager
+def serve(topology: Topology, address: str) -> Iterator[None]:
+    """Serve HTTP in the background. Raises `ClusterError` or `CertificateError`."""
+    if tls := topology.credentials(Role.WATCHER):
+        tls.check()
+    collector = AlarmCollector(lambda: fetch_status(topology, _STATUS_TIMEOUT_S, Role.WATCHER))
+    collector.collect()  # report unusable credentials now, not in every scrape
+    registry = CollectorRegistry()
+    registry.register(collector)
+    host, port = split_address(address)
+    try:
+        server, _ = start_http_server(port, host, registry)
+    except OSError as problem:
+        raise ClusterError(f"cannot listen on {address}: {problem.strerror}") from problem
+    with server:
+        try:
+            yield
+        finally:
+            server.shutdown()

@@ -1,0 +1,251 @@
+# Run with `promtool test rules rules.test.yml`.
+# In each test, the alert must fire for the cluster "firing" and for none of the "quiet" ones.
+rule_files: [rules.yml]
+evaluation_interval: 5s
+group_eval_order: [kessai-outage, kessai-slo, kessai-cluster, kessai-backup, kessai-monitoring]
+tests:
+  - name: KessaiDown
+    interval: 5s
+    input_series:
+      - {series: 'up{cluster="firing", job="kessai-node"}', values: 1x5 0x9}
+      - {series: 'up{cluster="quiet", job="kessai-node"}', values: 1x15}
+      - {series: 'kessai_serving{cluster="firing"}', values: 1x5 stale}
+      - {series: 'kessai_serving{cluster="quiet", node="a1"}', values: 1x15}
+      - {series: 'kessai_serving{cluster="quiet", node="a2"}', values: 0x15}
+      - {series: 'kessai_serving{cluster="quiet-failover"}', values: 1x10 0 0}
+      - {series: 'kessai_serving{cluster="quiet-postgres", node="a1"}', values: 1x15}
+      - {series: 'kessai_serving{cluster="quiet-postgres", node="a2"}', values: 1x15}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiDown", alertstate="firing"})
+        eval_time: 1m
+        exp_samples: &firing [{labels: '{cluster="firing"}', value: 1}]
+
+  - name: KessaiDown
+    interval: 1m
+    input_series:
+      - {series: 'up{cluster="firing", job="kessai-node"}', values: 1x2}
+      - {series: 'up{cluster="quiet", job="kessai-node"}', values: 1x2}
+      - {series: 'kessai_serving{cluster="firing"}', values: 0x2}
+      - {series: 'kessai_serving{cluster="quiet"}', values: 1x2}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiDown", alertstate="firing"})
+        eval_time: 1m
+        exp_samples: *firing
+
+  - name: KessaiErrorBudgetFastBurn
+    interval: 5s
+    input_series:
+      - {series: 'kessai_serving{cluster="firing"}', values: 0x5 1x9}
+      - {series: 'kessai_serving{cluster="quiet"}', values: 0x4 1x9}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiErrorBudgetFastBurn", alertstate="firing"})
+        eval_time: 1m
+        exp_samples: *firing
+
+  - name: KessaiErrorBudgetSlowBurn
+    interval: 1m
+    input_series:
+      - {series: 'kessai_serving{cluster="firing"}', values: 0 0 0 1 1}
+      - {series: 'kessai_serving{cluster="quiet"}', values: 0 0 1 1 1}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiErrorBudgetSlowBurn", alertstate="firing"})
+        eval_time: 4m
+        exp_samples: *firing
+
+  - name: KessaiAlarm
+    interval: 1m
+    input_series:
+      - {series: 'kessai_alarm{cluster="firing", kind="etcd-full", severity="critical", runbook="etcd-full"}', values: 1x2}
+      - {series: 'kessai_alarm{cluster="quiet", kind="etcd-full", severity="critical", runbook="etcd-full"}', values: _ _ 1}
+      - {series: 'kessai_alarm{cluster="quiet-outage", kind="unavailable"}', values: 1x2}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiAlarm", alertstate="firing"})
+        eval_time: 2m
+        exp_samples: *firing
+    external_labels: {kessai_docs: "https://docs.example"}
+    alert_rule_test:
+      - alertname: KessaiAlarm
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {cluster: firing, kind: etcd-full, severity: critical, runbook: etcd-full}
+            exp_annotations:
+              summary: "firing: etcd-full "
+              runbook_url: https://docs.example/operations/etcd-full.md
+
+  - name: KessaiErrorRateHigh
+    interval: 1m
+    input_series:
+      - {series: 'kessai_settlements_total{cluster="firing"}', values: 0x8}
+      - {series: 'kessai_settlements_total{cluster="quiet"}', values: 0+100x8}
+      - {series: 'kessai_refused_total{cluster="firing", reason="no_quorum"}', values: 0+9x8}
+      - {series: 'kessai_refused_total{cluster="quiet", reason="no_quorum"}', values: 0+4x8}
+      - {series: 'kessai_refused_total{cluster="quiet", reason="not_leader"}', values: 0+99x8}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiErrorRateHigh", alertstate="firing"})
+        eval_time: 8m
+        exp_samples: *firing
+
+  - name: KessaiLatencyHigh
+    interval: 1m
+    input_series:
+      - {series: 'kessai_settlement_seconds_bucket{cluster="firing", le="0.5"}', values: 0+900x12}
+      - {series: 'kessai_settlement_seconds_bucket{cluster="quiet", le="0.5"}', values: 0+999x12}
+      - {series: 'kessai_settlement_seconds_bucket{cluster="firing", le="1.0"}', values: 0+1000x12}
+      - {series: 'kessai_settlement_seconds_bucket{cluster="quiet", le="1.0"}', values: 0+1000x12}
+      - {series: 'kessai_settlement_seconds_bucket{cluster="firing", le="+Inf"}', values: 0+1000x12}
+      - {series: 'kessai_settlement_seconds_bucket{cluster="quiet", le="+Inf"}', values: 0+1000x12}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiLatencyHigh", alertstate="firing"})
+        eval_time: 12m
+        exp_samples: *firing
+
+  - name: KessaiDiskSpaceLow
+    interval: 1m
+    input_series:
+      - {series: 'kessai_disk_free_bytes{cluster="firing"}', values: 14x5}
+      - {series: 'kessai_disk_free_bytes{cluster="quiet"}', values: 16x5}
+      - {series: 'kessai_disk_size_bytes{cluster="firing"}', values: 100x5}
+      - {series: 'kessai_disk_size_bytes{cluster="quiet"}', values: 100x5}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiDiskSpaceLow", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: *firing
+
+  - name: KessaiDiskAlmostFull
+    interval: 1m
+    input_series:
+      - {series: 'kessai_disk_free_bytes{cluster="firing"}', values: 4x1}
+      - {series: 'kessai_disk_free_bytes{cluster="quiet"}', values: 6x1}
+      - {series: 'kessai_disk_size_bytes{cluster="firing"}', values: 100x1}
+      - {series: 'kessai_disk_size_bytes{cluster="quiet"}', values: 100x1}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiDiskAlmostFull", alertstate="firing"})
+        eval_time: 1m
+        exp_samples: *firing
+
+  - name: KessaiNodeRestarting
+    interval: 1m
+    input_series:
+      - {series: 'process_start_time_seconds{cluster="firing", job="kessai-node"}', values: 1 2 3 4 5}
+      - {series: 'process_start_time_seconds{cluster="quiet", job="kessai-node"}', values: 1 2 3 3 3}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiNodeRestarting", alertstate="firing"})
+        eval_time: 4m
+        exp_samples: *firing
+
+  - name: KessaiNodeWithoutEtcd
+    interval: 1m
+    input_series:
+      - {series: 'kessai_etcd_reachable{cluster="firing"}', values: 0 0 0}
+      - {series: 'kessai_etcd_reachable{cluster="quiet"}', values: 0 1 0}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiNodeWithoutEtcd", alertstate="firing"})
+        eval_time: 2m
+        exp_samples: *firing
+
+  - name: KessaiEtcdSpaceLow
+    interval: 1m
+    input_series:
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{cluster="firing", job="kessai-etcd"}', values: 81x5}
+      - {series: 'etcd_mvcc_db_total_size_in_bytes{cluster="quiet", job="kessai-etcd"}', values: 79x5}
+      - {series: 'etcd_server_quota_backend_bytes{cluster="firing", job="kessai-etcd"}', values: 100x5}
+      - {series: 'etcd_server_quota_backend_bytes{cluster="quiet", job="kessai-etcd"}', values: 100x5}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiEtcdSpaceLow", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: *firing
+
+  - name: KessaiCertificateExpiresSoon
+    interval: 1m
+    input_series:
+      - {series: 'kessai_certificate_expiry_timestamp_seconds{cluster="firing"}', values: 250000x1}
+      - {series: 'kessai_certificate_expiry_timestamp_seconds{cluster="quiet"}', values: 270000x1}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiCertificateExpiresSoon", alertstate="firing"})
+        eval_time: 1m
+        exp_samples: *firing
+
+  - name: KessaiVersionsDiffer
+    interval: 1m
+    input_series:
+      - {series: 'kessai_build_info{cluster="firing", version="1"}', values: 1x60}
+      - {series: 'kessai_build_info{cluster="quiet", version="1"}', values: 1x20 stale}
+      - {series: 'kessai_build_info{cluster="firing", version="2"}', values: 1x60}
+      - {series: 'kessai_build_info{cluster="quiet", version="2"}', values: 1x60}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiVersionsDiffer", alertstate="firing"})
+        eval_time: 1h
+        exp_samples: *firing
+
+  - name: KessaiBackupStale
+    interval: 1m
+    input_series:
+      - {series: 'up{cluster="firing", job="kessai-backup"}', values: 1x7}
+      - {series: 'up{cluster="quiet", job="kessai-backup"}', values: 1x7}
+      - {series: 'kessai_backup_last_upload_timestamp_seconds{cluster="firing"}', values: 0x7}
+      - {series: 'kessai_backup_last_upload_timestamp_seconds{cluster="quiet"}', values: 0+60x7}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiBackupStale", alertstate="firing"})
+        eval_time: 7m
+        exp_samples: *firing
+
+  - name: KessaiBackupStale
+    interval: 1m
+    input_series:
+      - {series: 'up{cluster="firing", job="kessai-backup"}', values: 0x5}
+      - {series: 'up{cluster="quiet", job="kessai-node"}', values: 1x5}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiBackupStale", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: *firing
+
+  - name: KessaiBackupSnapshotOld
+    interval: 1m
+    input_series:
+      - {series: 'kessai_backup_last_snapshot_timestamp_seconds{cluster="firing"}', values: -91000x60}
+      - {series: 'kessai_backup_last_snapshot_timestamp_seconds{cluster="quiet"}', values: -86400x60}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiBackupSnapshotOld", alertstate="firing"})
+        eval_time: 1h
+        exp_samples: *firing
+
+  - name: KessaiBackupErrors
+    interval: 1m
+    input_series:
+      - {series: 'kessai_backup_errors_total{cluster="firing"}', values: 0+2x3}
+      - {series: 'kessai_backup_errors_total{cluster="quiet"}', values: 0 1 1 1}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiBackupErrors", alertstate="firing"})
+        eval_time: 3m
+        exp_samples: *firing
+
+  - name: KessaiTargetDown
+    interval: 1m
+    input_series:
+      - {series: 'up{cluster="firing", job="kessai-node"}', values: 0 0 0}
+      - {series: 'up{cluster="quiet", job="kessai-node"}', values: 1 1 0}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiTargetDown", alertstate="firing"})
+        eval_time: 2m
+        exp_samples: *firing
+
+  - name: KessaiExporterDown
+    interval: 1m
+    input_series:
+      - {series: 'up{cluster="firing", job="kessai-node"}', values: 1x3}
+      - {series: 'up{cluster="quiet", job="kessai-node"}', values: 1x3}
+      - {series: 'kessai_alarms{cluster="quiet"}', values: 0x3}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiExporterDown", alertstate="firing"})
+        eval_time: 3m
+        exp_samples: *firing
+
+  - name: KessaiNotMonitored
+    interval: 1m
+    input_series:
+      - {series: 'up{cluster="quiet", job="kessai-node"}', values: _ _ _ 1 1}
+    promql_expr_test:
+      - expr: &alert group(ALERTS{alertname="KessaiNotMonitored", alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{labels: "{}", value: 1}]
+      - {expr: *alert, eval_time: 4m, exp_samples: []}

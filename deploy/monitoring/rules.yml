@@ -1,0 +1,173 @@
+# Prometheus rules for both storage engines. docs/monitoring.md explains them.
+# Set the external label `kessai_docs` to the URL of the docs folder to make runbook links absolute.
+groups:
+  - name: kessai-outage
+    interval: 5s # the downtime ratios below count each sample as 5 s
+    rules:
+      # 1 while no node serves. Dead nodes export nothing, so `up` supplies the cluster's name.
+      - record: cluster:kessai_down:bool
+        expr: 1 - max by (cluster) (kessai_serving) or group by (cluster) (up{job=~".*kessai-node"})
+      - alert: KessaiDown
+        expr: cluster:kessai_down:bool == 1
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: 'No node of {{ $labels.cluster }} accepts payments'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/monitoring.md#payments-are-down'
+
+  # Multiwindow burn rates for 99.95% availability over 30 days: an error budget of 0.0005.
+  - name: kessai-slo
+    rules:
+      # Not avg_over_time, which overstates downtime until the window is full of samples.
+      - record: cluster:kessai_downtime:ratio_5m
+        expr: sum_over_time(cluster:kessai_down:bool[5m]) * 5 / 300
+      - record: cluster:kessai_downtime:ratio_30m
+        expr: sum_over_time(cluster:kessai_down:bool[30m]) * 5 / 1800
+      - record: cluster:kessai_downtime:ratio_1h
+        expr: sum_over_time(cluster:kessai_down:bool[1h]) * 5 / 3600
+      - record: cluster:kessai_downtime:ratio_6h
+        expr: sum_over_time(cluster:kessai_down:bool[6h]) * 5 / 21600
+      - record: cluster:kessai_downtime:ratio_3d
+        expr: sum_over_time(cluster:kessai_down:bool[3d]) * 5 / 259200
+      - alert: KessaiErrorBudgetFastBurn
+        expr: >-
+          (cluster:kessai_downtime:ratio_1h > 14.4 * 0.0005 and cluster:kessai_downtime:ratio_5m > 14.4 * 0.0005)
+          or (cluster:kessai_downtime:ratio_6h > 6 * 0.0005 and cluster:kessai_downtime:ratio_30m > 6 * 0.0005)
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.cluster }} used 2% of its error budget in an hour, or 5% in six'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/monitoring.md#the-error-budget-is-burning'
+      - alert: KessaiErrorBudgetSlowBurn
+        expr: cluster:kessai_downtime:ratio_3d > 0.0005 and cluster:kessai_downtime:ratio_6h > 0.0005
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }} used 10% of its error budget in three days'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/monitoring.md#the-error-budget-is-burning'
+
+  - name: kessai-cluster
+    rules:
+      # The alarms of `kessai status`, each with its own severity. KessaiDown covers outages.
+      - alert: KessaiAlarm
+        expr: max by (cluster, kind, about, severity, runbook) (kessai_alarm{kind!~"(database-)?unavailable"})
+        for: 1m
+        annotations:
+          summary: '{{ $labels.cluster }}: {{ $labels.kind }} {{ $labels.about }}'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/{{ $labels.runbook }}.md'
+      # Without redirects and the clients' own mistakes.
+      - record: cluster:kessai_errors:rate5m
+        expr: >-
+          sum by (cluster) (rate(kessai_refused_total{
+          reason=~"no_quorum|not_proposed|outcome_unknown|storage_down|unforeseen"}[5m]))
+      # `for` exceeds the window, so that the retries of one failover do not page.
+      - alert: KessaiErrorRateHigh
+        expr: cluster:kessai_errors:rate5m > 0.05 * sum by (cluster) (rate(kessai_settlements_total[5m]))
+        for: 6m
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.cluster }} returns over 5 server errors per 100 replies'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/monitoring.md#the-error-budget-is-burning'
+      - alert: KessaiLatencyHigh
+        expr: histogram_quantile(0.99, sum by (cluster, le) (rate(kessai_settlement_seconds_bucket[5m]))) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The p99 latency of {{ $labels.cluster }} is above 500 ms'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/overload.md'
+      - alert: KessaiDiskSpaceLow
+        expr: kessai_disk_free_bytes / kessai_disk_size_bytes < 0.15
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.node }} has under 15% free disk space'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/disk-sizing.md'
+      - alert: KessaiDiskAlmostFull
+        expr: kessai_disk_free_bytes / kessai_disk_size_bytes < 0.05
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.node }} has under 5% free disk space'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/disk-full.md'
+      - alert: KessaiNodeRestarting
+        expr: changes(process_start_time_seconds{job=~".*kessai-node"}[15m]) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.node }} restarted more than 3 times in 15 minutes'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/node-lost.md'
+      - alert: KessaiNodeWithoutEtcd
+        expr: kessai_etcd_reachable == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.node }} cannot reach etcd'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/etcd-away.md'
+      - alert: KessaiEtcdSpaceLow
+        expr: etcd_mvcc_db_total_size_in_bytes{job=~".*kessai-etcd"} / etcd_server_quota_backend_bytes > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.node }} uses over 80% of its quota'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/etcd-full.md'
+      # KessaiAlarm warns from 14 days.
+      - alert: KessaiCertificateExpiresSoon
+        expr: kessai_certificate_expiry_timestamp_seconds - time() < 3 * 86400
+        labels: {severity: critical}
+        annotations:
+          summary: 'The {{ $labels.certificate }} certificate of {{ $labels.node }} expires within 3 days'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/certificates.md'
+      - alert: KessaiVersionsDiffer
+        expr: count by (cluster) (group by (cluster, version) (kessai_build_info)) > 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: 'The nodes of {{ $labels.cluster }} have run different versions for an hour'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/rolling-restart.md'
+
+  - name: kessai-backup
+    rules:
+      # Also fires when the service is down and exports no timestamp.
+      - alert: KessaiBackupStale
+        expr: >-
+          group by (cluster) (up{job=~".*kessai-backup"})
+          unless on (cluster) time() - kessai_backup_last_upload_timestamp_seconds < 60
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The backup of {{ $labels.cluster }} is over 5 minutes behind'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/backup.md#alerts'
+      - alert: KessaiBackupSnapshotOld
+        expr: time() - kessai_backup_last_snapshot_timestamp_seconds > 25 * 3600
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: 'The newest backup snapshot of {{ $labels.cluster }} is over 26 hours old'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/backup.md#alerts'
+      - alert: KessaiBackupErrors
+        expr: increase(kessai_backup_errors_total[15m]) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: 'The backup of {{ $labels.cluster }} fails repeatedly'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/backup.md#alerts'
+
+  - name: kessai-monitoring
+    rules:
+      - alert: KessaiTargetDown
+        expr: up{job=~".*kessai-(node|etcd)"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Prometheus cannot scrape {{ $labels.node }}'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/monitoring.md#a-target-is-not-scraped'
+      - alert: KessaiExporterDown
+        expr: group by (cluster) (cluster:kessai_down:bool) unless on (cluster) kessai_alarms
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The alarms of {{ $labels.cluster }} are not monitored'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/monitoring.md#a-target-is-not-scraped'
+      - alert: KessaiNotMonitored
+        expr: absent(cluster:kessai_down:bool)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: 'Prometheus has no Kessai node among its targets'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/monitoring.md#a-target-is-not-scraped'
