@@ -53,6 +53,18 @@ SECTIONS: Final = {
             "運用画面を起動します。",
         ),
         Entry(
+            "exporter",
+            "deploy.cli.monitoring",
+            "Serve alarms as Prometheus metrics.",
+            "警報を Prometheus に公開します。",
+        ),
+        Entry(
+            "monitoring",
+            "deploy.cli.monitoring",
+            "Write Prometheus rules and a dashboard.",
+            "監視設定を出力します。",
+        ),
+        Entry(
             "audit",
             "deploy.cli.audit",
             "Check that all replicas agree.",
@@ -95,6 +107,12 @@ SECTIONS: Final = {
             "deploy.cli.processes",
             "Restart processes, or do a rolling restart.",
             "プロセスを順に再起動します。",
+        ),
+        Entry(
+            "reconfigure",
+            "deploy.cli.reconfigure",
+            "Add, remove or move nodes without an outage.",
+            "無停止でノードを追加・削除・交換します。",
         ),
         Entry(
             "new-disk",

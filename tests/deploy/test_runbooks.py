@@ -365,3 +365,12 @@ def test_cutover_and_rollback(book, checkout):
         assert checkout.cluster("legacy").view().active_site == "a"
     finally:
         checkout.shell("./kessai down")
+
+
+@covers("reconfigure", 1)
+def test_moving_a_node(book, tmp_path):
+    with closing(Checkout(tmp_path)) as own:  # the shared cluster must keep its topology
+        own.shell("./kessai up && ./kessai status --wait 5m")
+        assert "move a3 to" in Runbook("reconfigure", (), own).run(1)
+        assert own.cluster().topology.terminal_endpoints["a3"].endswith(":7109")
+    book.pending.clear()

@@ -1,0 +1,117 @@
+"""`kessai reconfigure`: changes the membership of a running cluster."""
+
+from __future__ import annotations
+
+import click
+from msgspec.structs import replace
+
+from deploy.cli import options, params
+from deploy.cli.actions import confirm, dry_run_option, operator, record_action, yes_option
+from deploy.cli.json_output import json_option, print_result, progress_printer
+from deploy.cli.options import TopologyFile, cli_errors, cluster_of, topology_option
+from deploy.clusters import ClusterError
+from deploy.clusters.cluster_status import fetch_status
+from deploy.hosts.cluster import SshCluster
+from deploy.local import started
+from deploy.local.folder import Folder
+from deploy.local.ports import check_free
+from deploy.operations.reconfiguration.plan import Difference, Plan
+from deploy.operations.reconfiguration.runner import Reconfiguration, make_plan
+from deploy.operations.reconfiguration.steps import StepRunner
+from deploy.topology import Topology, with_certificates
+
+
+@click.command()
+@topology_option
+@click.option("--to", required=True, type=TopologyFile(), help="The topology after the change.")
+@click.option(
+    "--timeout",
+    "timeout_s",
+    type=params.Duration(),
+    default="30m",
+    show_default=True,
+    help="Limit of each wait, such as a new node's catch-up.",
+)
+@click.option("--allow-downtime", is_flag=True, help="Restart nodes even if none can be spared.")
+@click.option("--instead", is_flag=True, help="Take over or replace an unfinished change.")
+@dry_run_option
+@yes_option
+@json_option
+def reconfigure(
+    topology: Topology,
+    to: Topology,
+    timeout_s: float,
+    allow_downtime: bool,
+    instead: bool,
+    dry_run: bool,
+    yes: bool,
+    as_json: bool,
+) -> None:
+    """Add, remove or move nodes, etcd members and coordinators without an outage.
+
+    Edit a copy of the topology file and pass it as --to. After an interruption, the same command
+    resumes. Runbook: docs/operations/reconfigure.md.
+    """
+    new = with_certificates(to, options.CLUSTERS / to.cluster)
+    with cli_errors():
+        record = Reconfiguration(topology)
+        plan = _plan(record, topology, new, instead=instead, allow_downtime=allow_downtime)
+    changes = Difference(plan.old, new).summary()
+    steps = [{"action": s.action, "name": s.name or None} for s in plan.steps[plan.done :]]
+    result = {"dry_run": dry_run, "changes": changes, "steps": steps, "skipped": plan.done}
+    numbered = [f"{number:3}. {step}" for number, step in enumerate(plan.steps, 1)]
+    preview = [*changes, *numbered[plan.done :]] or ["nothing to change"]
+    if dry_run or not steps:
+        print_result(as_json, result, *preview)
+        return
+    confirm(preview, skip=yes or as_json)
+    record_action(plan.current, "reconfigure-requested", "; ".join(changes))
+    if not new.hosts:
+        (options.CLUSTERS / new.cluster / started.CUT_OVER).touch()
+    try:
+        with cli_errors():
+            runner = StepRunner(cluster_of(plan.current, as_json), timeout_s, allow_downtime)
+            record.run(plan, runner.run, progress_printer(as_json))
+    except (click.ClickException, KeyboardInterrupt):
+        click.echo("The change is unfinished: the same command resumes it.", err=True)
+        raise
+    record_action(new, "reconfigured", "; ".join(changes))
+    print_result(as_json, result, f"{new.cluster} was reconfigured: use the new file from now on")
+
+
+def _plan(
+    record: Reconfiguration, old: Topology, new: Topology, *, instead: bool, allow_downtime: bool
+) -> Plan:
+    """The unfinished plan if it leads to `new`; otherwise a new one that has passed all checks."""
+    if unfinished := record.unfinished:
+        if not instead and (unfinished.by, unfinished.new) != (operator(), new):
+            changes = "; ".join(Difference(unfinished.old, unfinished.new).summary())
+            raise ClusterError(
+                f"{unfinished.by} has an unfinished change ({changes}); if that command has "
+                "exited, pass --instead to continue towards your --to"
+            )
+        if unfinished.new == new:
+            return replace(unfinished, by=operator())
+        old = unfinished.current
+    status = fetch_status(old, timeout_s=5.0)
+    plan = make_plan(status, new, operator(), allow_downtime=allow_downtime, abandoned=unfinished)
+    if plan.steps:
+        record.check(plan)
+        _check_destination(old, new)
+    return plan
+
+
+def _check_destination(old: Topology, new: Topology) -> None:
+    """Finds an unreachable host or an unusable local address before anything is stopped."""
+    cluster = cluster_of(new)
+    if isinstance(cluster, SshCluster):
+        cluster.connect()
+        return
+    Folder(cluster.root).topology()  # raises unless `kessai up` started the cluster
+    ours = _labels(old)
+    check_free((label, address) for address, label in _labels(new).items() if address not in ours)
+
+
+def _labels(topology: Topology) -> dict[str, str]:
+    groups = (topology.nodes, topology.etcd)
+    return {at: label for group in groups for each in group for label, at in each.addresses()}

@@ -1,0 +1,1 @@
+"""Adds, removes and moves the processes of a running cluster (docs/operations/reconfigure.md)."""

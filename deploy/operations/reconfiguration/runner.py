@@ -1,0 +1,135 @@
+"""Plans a membership change, and runs it with its progress recorded in etcd."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from coordinator.keyvalue import Delete, Get, KeyValue, Put, Unchanged
+from coordinator.records import Keys
+from deploy.clusters import ClusterError, etcd_client, etcd_health
+from deploy.clusters.cluster_status import ClusterStatus, with_etcd
+from deploy.operations.cutover import Cutover
+from deploy.operations.reconfiguration import safety
+from deploy.operations.reconfiguration.plan import Action, Difference, Plan, Step, make_steps
+from deploy.operations.rolling_restart import by_restart_order
+from deploy.tls.certificates import has_ca_key
+from deploy.tls.checks import require_usable
+from deploy.topology import Topology
+
+
+def make_plan(
+    status: ClusterStatus,
+    new: Topology,
+    by: str,
+    *,
+    allow_downtime: bool = False,
+    abandoned: Plan | None = None,
+) -> Plan:
+    """Plan the change from `status` to `new`. Raises `ClusterError` if it is unsafe.
+
+    `abandoned` is an unfinished plan that the new one supersedes.
+    """
+    old, ready = status.topology, safety.ready(status)
+    ready |= {service.name for host in old.hosts for service in host.services}
+    earlier = abandoned.steps if abandoned else ()
+    change = Difference(old, new, {step.name for step in earlier} - ready)
+    _refuse(safety.unsupported(change))
+    if abandoned is None:
+        _refuse(f"--topology is not the running one: {why}" for why in safety.mismatches(status))
+        if old == new:
+            return Plan(old, new, (), by)
+    _refuse(map(etcd_health.describe_alarm, status.etcd_alarms.values()))
+    _refuse(
+        f"{name} is not healthy: repair it first, or replace it in the same change"
+        for name in change.kept
+        if name not in ready
+    )
+    nodes = old.terminal_endpoints
+    restart_all = any(step.action is Action.RESTART and step.name in nodes for step in earlier)
+    order = by_restart_order(status, nodes, status.leader)
+    steps = (*make_steps(change, ready, order, restart_all=restart_all),)
+    _refuse(safety.hazards(steps, status, allow_downtime=allow_downtime))
+    return Plan(old, new, steps, by)
+
+
+def _refuse(reasons: Iterable[str]) -> None:
+    for reason in reasons:
+        raise ClusterError(f"refused: {reason}")
+
+
+class Reconfiguration:
+    """The record of a cluster's unfinished change. Methods also raise `EtcdRequestError`.
+
+    Every write is a compare-and-swap, so of two concurrent commands one stops after its step.
+    """
+
+    def __init__(self, topology: Topology) -> None:
+        """Reads the record. Raises `ClusterError` if it is unreadable."""
+        self._keys = Keys(topology.cluster)
+        self._topology = topology
+        found = self._get(self._keys.reconfiguration)
+        self._revision = found.mod_revision if found else 0
+        try:
+            self.unfinished = msgspec.json.decode(found.value, type=Plan) if found else None
+        except msgspec.MsgspecError as problem:
+            raise ClusterError(f"cannot read {self._keys.reconfiguration}: {problem}") from problem
+        if self.unfinished:
+            self.unfinished = _with_local_paths(self.unfinished, topology)
+
+    def check(self, plan: Plan) -> None:
+        """The checks of a new plan that need I/O. Raises `ClusterError` or `CertificateError`."""
+        if found := self._get(self._keys.cutover):
+            cutover = msgspec.json.decode(found.value, type=Cutover)
+            if cutover.next and (cutover.taken or cutover.begun):
+                _refuse(["a cutover is in progress: see `kessai cutover status`"])
+        if self.unfinished is None:
+            etcd = etcd_client.admin(plan.old)
+            _refuse(
+                f"--topology is not the running one: etcd has no member at {each.peers}"
+                for each in plan.old.etcd
+                if etcd.member(each.peers) is None
+            )
+        if plan.new.secured and not has_ca_key(Path(plan.new.tls)):
+            require_usable(Path(plan.new.tls), plan.new)
+
+    def run(self, plan: Plan, run_step: Callable[[Step], None], say: Callable[[str], None]) -> None:
+        """Run the remaining steps, then delete the record."""
+        for number, step in enumerate(plan.steps[plan.done :], plan.done + 1):
+            self._write(Put(self._keys.reconfiguration, msgspec.json.encode(plan)))
+            say(f"[{number}/{len(plan.steps)}] {step}")
+            run_step(step)
+            plan = replace(plan, done=number)
+        self._write(Delete(self._keys.reconfiguration))
+
+    def _get(self, key: str) -> KeyValue | None:
+        return with_etcd(self._patient, lambda etcd: etcd.transact((), [Get(key)])).found.get(key)
+
+    def _write(self, write: Put | Delete) -> None:
+        guard = Unchanged(write.key, self._revision)
+        outcome = with_etcd(self._patient, lambda etcd: etcd.transact([guard], [write]))
+        if not outcome.succeeded:
+            raise ClusterError("another command has taken over the change")
+        self._revision = outcome.revision
+
+    @property
+    def _patient(self) -> Topology:
+        """The nodes' etcd deadline is tuned for failover; a progress record can wait longer."""
+        timings = self._topology.timings
+        deadline_ms = max(timings.etcd_deadline_ms, 10_000)
+        return replace(self._topology, timings=replace(timings, etcd_deadline_ms=deadline_ms))
+
+
+def _with_local_paths(plan: Plan, own: Topology) -> Plan:
+    """Whoever resumes a plan may keep certificates and SSH settings in other places."""
+
+    def local(topology: Topology) -> Topology:
+        return replace(
+            topology, tls=own.tls, ssh_config=own.ssh_config, external_etcd=own.external_etcd
+        )
+
+    steps = (replace(s, topology=local(s.topology)) if s.topology else s for s in plan.steps)
+    return replace(plan, old=local(plan.old), new=local(plan.new), steps=tuple(steps))

@@ -1,0 +1,132 @@
+"""Runs single steps of a plan against any kind of cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from coordinator.etcd_admin import EtcdAdmin
+from coordinator.keyvalue import Unavailable
+from deploy.clusters import ClusterError
+from deploy.clusters.interface import Cluster
+from deploy.operations import etcd_auth
+from deploy.operations.alarms import fresh
+from deploy.operations.reconfiguration import safety
+from deploy.operations.reconfiguration.plan import Action, Step
+from deploy.tls import certificates
+from deploy.tls.checks import check_all
+from deploy.topology import Topology
+
+_POLL_INTERVAL_S: Final = 0.3
+_EXIT_CHECK_INTERVAL_S: Final = 5.0
+
+
+@dataclass
+class StepRunner:
+    """`timeout_s` bounds each wait, of which a new node's catch-up is the longest."""
+
+    cluster: Cluster
+    timeout_s: float
+    allow_downtime: bool = False
+
+    def run(self, step: Step) -> None:
+        """Raises `ClusterError`, `CertificateError` or `EtcdRequestError`."""
+        if step.action in (Action.STOP, Action.LEAVE, Action.RESTART):
+            self._await(lambda: self._hazard(step))
+            self._stop(step.name)
+        match step.action:
+            case Action.CONFIGURE:
+                assert step.topology is not None
+                self._configure(step.topology)
+            case Action.STOP:
+                self._await(lambda: self._still_counted(step.name))
+            case Action.LEAVE:
+                self._change_members(step.name, EtcdAdmin.remove_member)
+            case Action.JOIN:
+                self._join(step.name)
+            case Action.START | Action.RESTART:
+                self._start(step.name)
+
+    def _hazard(self, step: Step) -> str:
+        """Checked again before each stop, because something may have failed since planning."""
+        status = self.cluster.view()
+        if status.statuses.get(step.name) and not status.serving:
+            return "no node is serving"
+        return next(safety.hazards([step], status, allow_downtime=self.allow_downtime), "")
+
+    def _stop(self, name: str) -> None:
+        if name in self.cluster.running():  # its host may be gone
+            self.cluster.stop([name])
+
+    def _still_counted(self, name: str) -> str:
+        topology = self.cluster.topology
+        if name not in topology.terminal_endpoints or topology.postgres:
+            return ""
+        leader = self.cluster.view().leader
+        if leader is None or any(each.startswith(f"{name}/") for each in leader.counted):
+            return f"{name} has not left the in-sync set"
+        return ""
+
+    def _configure(self, new: Topology) -> None:
+        before, folder = set(certificates.holders(self.cluster.topology)), Path(new.tls)
+        if new.secured and certificates.has_ca_key(folder):
+            changed = set(certificates.holders(new)) - before
+            for finding in check_all(folder, new):
+                if finding.holder in changed and not finding.ok:
+                    certificates.issue(folder, new.cluster, *finding.holder)
+        self.cluster.become(new)
+        etcd_auth.add_users(new)
+        for holder in before:
+            if holder.role in certificates.SERVER_ROLES and holder.name not in new.programs:
+                etcd_auth.remove_user(new, holder)
+
+    def _join(self, name: str) -> None:
+        def add(etcd: EtcdAdmin, peers: str) -> None:
+            if etcd.member(peers) is None:  # so any data belongs to a removed member
+                self._stop(name)
+                self.cluster.replace_disk(name)
+                etcd.add_member(peers)
+
+        self._change_members(name, add)
+        self._start(name)
+
+    def _change_members(self, name: str, change: Callable[[EtcdAdmin, str], None]) -> None:
+        topology = self.cluster.topology
+        peers = next(each.peers for each in topology.etcd if each.name == name)
+        others = [each.client for each in topology.etcd if each.name != name]
+
+        def attempt() -> str:
+            try:
+                change(EtcdAdmin(others, topology.credentials()), peers)
+            except Unavailable as problem:  # also for 5 s after the previous change
+                return str(problem)
+            return ""
+
+        self._await(attempt)
+
+    def _start(self, name: str) -> None:
+        cluster = self.cluster
+        # A coordinator's last report outlives it, and says nothing about the new process.
+        earlier = [report for report in fresh(cluster.view()) if report.source == name]
+        cluster.start([name], wait_s=self.timeout_s)
+
+        def obstacle() -> str:
+            status = cluster.view()
+            stale = any(report in earlier for report in fresh(status))
+            return "" if name in safety.ready(status) and not stale else f"{name} is not ready"
+
+        if name in cluster.topology.programs:  # a service reports no health
+            self._await(obstacle, needed=name)
+
+    def _await(self, obstacle: Callable[[], str], needed: str = "") -> None:
+        """Wait until `obstacle` returns nothing. Fails early if the process `needed` exits."""
+        cluster = self.cluster
+        deadline_ms = cluster.now_ms() + self.timeout_s * 1000
+        round_s = min(self.timeout_s, _EXIT_CHECK_INTERVAL_S)
+        while not cluster.wait(lambda: not obstacle(), round_s, _POLL_INTERVAL_S):
+            if needed and needed not in cluster.running():
+                raise ClusterError(f"{needed} exited: see `kessai logs {needed}`")
+            if cluster.now_ms() >= deadline_ms and (why := obstacle()):
+                raise ClusterError(f"timed out after {self.timeout_s:g} s: {why}")

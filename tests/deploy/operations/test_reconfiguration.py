@@ -1,0 +1,155 @@
+"""The order of a membership change, its refusals, and its record in etcd."""
+
+import secrets
+from pathlib import Path
+from unittest.mock import Mock
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from deploy.clusters import ClusterError
+from deploy.clusters.cluster_status import ClusterStatus
+from deploy.clusters.node_client import PeerStatus
+from deploy.operations.reconfiguration.plan import Action, Plan, Step
+from deploy.operations.reconfiguration.runner import Reconfiguration, make_plan
+from deploy.operations.reconfiguration.steps import StepRunner
+from deploy.topology import EtcdMember, Host, Node, Site, Topology
+from node.settings import Postgres
+from tests.deploy import small
+
+
+def topology(nodes="a1 a2 a3", members="e1 e2 e3", **more):
+    """A `'` after a name puts the process at another address."""
+
+    def addresses(word, *bases):
+        return [f"127.0.0.{len(word)}:{base + int(word[1])}" for base in bases]
+
+    site = Site("a", tuple(Node(n[:2], *addresses(n, 7100, 7200, 7300)) for n in nodes.split()))
+    etcd = tuple(EtcdMember(m[:2], "a", *addresses(m, 7400, 7500)) for m in members.split())
+    return replace(Topology("c", "a", 2, (site,), etcd), **more)
+
+
+def status(of=None, down=""):
+    of = of or topology()
+    up = [node.name for node in of.nodes if node.name not in down]
+    shared = {
+        "in_sync": tuple(f"{name}/d{name}" for name in up),
+        "peers": tuple(PeerStatus(node.name, "", True, 0, 0) for node in of.nodes[1:]),
+    } | ({"serving": True} if of.postgres else {})
+    nodes = {n: small.status(n, "leader" if n == "a1" else "follower", **shared) for n in up}
+    etcd = {member.name: member.name not in down for member in of.etcd}
+    return ClusterStatus(of, dict.fromkeys(of.terminal_endpoints) | nodes, etcd=etcd)
+
+
+def text(plan):
+    return ", ".join(f"{step.action} {step.name}".strip() for step in plan.steps)
+
+
+ROLL = "restart a2, restart a3, restart a1"
+
+
+@pytest.mark.parametrize(
+    ("new", "down", "steps"),
+    [
+        (topology(), "", ""),
+        (topology("a1 a2 a3'"), "a3", "stop a3, configure, start a3"),
+        (topology("a1 a2 a3 a4"), "", f"configure, {ROLL}, start a4"),
+        (
+            topology("a1 a2 a4"),
+            "",
+            f"configure, {ROLL}, start a4, stop a3, configure, restart a4, restart a2, restart a1",
+        ),
+        (
+            topology("a1 a2 a3'", "e1 e2 e3'"),
+            "a3 e3",
+            "leave e3, stop a3, configure, join e3, start a3, restart a2, restart a1",
+        ),
+        (topology(members="e1 e2 e3 e4 e5"), "", f"configure, join e4, configure, join e5, {ROLL}"),
+    ],
+)
+def test_the_steps_keep_a_quorum_and_end_at_the_new_topology(new, down, steps):
+    plan = make_plan(status(down=down), new, "me")
+    assert text(plan) == steps
+    assert replace(plan, done=len(plan.steps)).current == new
+
+
+@pytest.mark.parametrize(
+    ("new", "down", "why"),
+    [
+        (topology("a1 a2' a3'"), "", "one node per site"),
+        (topology("a1 a2 a3'"), "a2", "a2 is not healthy"),
+        (topology("a1 a2 a3'"), "a1 a2 a3", "a1 is not healthy"),
+        (topology("a1 a2 a4"), "a3", "restarting a2 .* keeps its node's name"),
+        (topology("a1"), "", "stopping a3 would leave fewer copies"),
+        (topology(members="e1 e4 e5"), "", "etcd would lose its quorum"),
+        (topology(members="e1 e2 e4"), "e1", "e1 is not healthy"),
+        (topology("a1 a2 b3"), "", "run together.*already used"),
+        (topology("a1 a2 e3", "e1 e2 a3"), "", "kind or site"),
+        (topology(copies_min=1), "", "`copies_min` differs"),
+        (topology(cluster="other"), "", "`cluster` differs"),
+    ],
+)
+def test_an_unsafe_change_is_refused(new, down, why):
+    with pytest.raises(ClusterError, match=why):
+        make_plan(status(down=down), new, "me")
+
+
+def test_allowing_downtime_permits_restarts_but_no_lasting_outage():
+    assert make_plan(status(down="a3"), topology("a1 a2 a4"), "me", allow_downtime=True).steps
+    with pytest.raises(ClusterError, match="copies_min"):
+        make_plan(status(), topology("a1"), "me", allow_downtime=True)
+
+
+def test_an_outdated_topology_file_is_detected():
+    outdated = ClusterStatus(topology(), status(topology("a1 a2 a3 a4")).statuses)
+    with pytest.raises(ClusterError, match="not the running one: the leader also knows a4"):
+        make_plan(outdated, topology("a1 a2 a3'"), "me")
+
+
+def test_postgres_needs_only_one_serving_node():
+    old, new = (topology(n, postgres=Postgres("host=127.0.0.1")) for n in ("a1 a2", "a1 a2'"))
+    assert text(make_plan(status(old), new, "me")) == "stop a2, configure, start a2, restart a1"
+
+
+def test_a_successor_and_its_predecessor_both_have_their_hosts():
+    def hosted(last):
+        hosts = (Host("h", "", ("a1", "a2", "e1", "e2", "e3")), Host(f"h{last}", "", (last,)))
+        return topology(f"a1 a2 {last}", hosts=hosts, tls="/tls")
+
+    both = make_plan(status(hosted("a3")), hosted("a4"), "me").steps[0].topology
+    assert [both.host_of(name).name for name in ("a3", "a4")] == ["ha3", "ha4"]
+
+
+@pytest.mark.parametrize("done", [1, 2])
+def test_an_abandoned_move_is_undone(done):
+    abandoned = replace(make_plan(status(), topology("a1 a2 a3'"), "me"), done=done)
+    back = make_plan(status(abandoned.current, "a3"), topology(), "me", abandoned=abandoned)
+    assert text(back) == "stop a3, configure, start a3"
+
+
+@pytest.mark.parametrize("down", ["a3", "a1"])
+def test_a_failure_since_planning_prevents_the_next_stop(down):
+    cluster = Mock(view=lambda: status(down=down), now_ms=lambda: 0, wait=lambda look, *_: look())
+    with pytest.raises(ClusterError, match=r"copies_min|no node is serving"):
+        StepRunner(cluster, 0).run(Step(Action.RESTART, "a2"))
+    cluster.stop.assert_not_called()
+
+
+def test_a_change_resumes_at_the_interrupted_step_and_fences_its_first_command(etcd):
+    own = topology(cluster=f"c{secrets.token_hex(4)}", etcd=etcd.members)
+    plan, first, ran = make_plan(status(), topology("a1 a2 a3'"), "me"), Reconfiguration(own), []
+    with pytest.raises(KeyboardInterrupt):
+        first.run(plan, Mock(side_effect=[None, KeyboardInterrupt]), print)
+    second = Reconfiguration(own)
+    second.run(second.unfinished, ran.append, print)
+    with pytest.raises(ClusterError, match="taken over"):
+        first.run(plan, ran.append, print)
+    assert ran == list(plan.steps[1:])
+    assert Reconfiguration(own).unfinished is None
+
+
+def test_a_record_of_format_1_is_read():
+    stored = Path(__file__).with_name("reconfiguration-1.json").read_bytes()
+    plan = msgspec.json.decode(stored, type=Plan)
+    assert (text(plan), plan.current) == ("stop a3, configure, start a3", topology("a1 a2 a3'"))
