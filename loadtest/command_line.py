@@ -219,6 +219,24 @@ SECTIONS: Final = {
     ),
     ("Merchants", "加盟店"): (
         Entry(
+            "merchants",
+            "deploy.cli.merchants",
+            "Register terminals, contracts and contacts.",
+            "加盟店の端末・契約・連絡先を登録します。",
+        ),
+        Entry(
+            "notices",
+            "deploy.cli.notices",
+            "Notify merchants of service windows.",
+            "利用制限を加盟店へ同報します。",
+        ),
+        Entry(
+            "status-page",
+            "deploy.cli.notices",
+            "Serve the public status page.",
+            "稼働状況ページを公開します。",
+        ),
+        Entry(
             "sales",
             "deploy.cli.sales",
             "Serve the merchants' sales site.",
@@ -293,6 +311,12 @@ SECTIONS: Final = {
             "loadtest.cli.bench_audit",
             "Measure audit time by ledger size.",
             "監査の所要時間を測定します。",
+        ),
+        Entry(
+            "bench-merchants",
+            "loadtest.cli.bench_merchants",
+            "Measure a registry import under load.",
+            "負荷中の加盟店登録の影響を測定します。",
         ),
         Entry(
             "bench-backup",

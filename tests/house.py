@@ -23,6 +23,7 @@ MAX_LINES: Final = 500
 IMPORTERS: Final[dict[str, tuple[str, ...]]] = {
     "aetcd": ("coordinator.etcd", "coordinator.etcd_admin"),
     "apsw": (
+        "deploy.merchants.notices.outbox",
         "loadtest.load.replay",
         "node.storage",
     ),

@@ -25,6 +25,10 @@ WITHOUT_JSON = {
     "etcdctl",
     "etcdutl",
     "logs",
+    "merchants export",
+    "notices serve",
+    "sales serve",
+    "status-page",
     "patronictl",
 }
 

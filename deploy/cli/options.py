@@ -22,6 +22,7 @@ from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import poll_nodes
 from deploy.clusters.node_client import Control, leader_of
 from deploy.hosts.cluster import SshCluster
+from deploy.inputs.values import InputError
 from deploy.local import started
 from deploy.local.folder import Folder
 from deploy.local.postgres.cluster import PatroniCluster, PostgresCluster
@@ -126,6 +127,7 @@ def cli_errors() -> Iterator[None]:
         CertificateError,
         ClusterError,
         InitialiseError,
+        InputError,
         EtcdRequestError,
         SwitchRefused,
     ) as problem:

@@ -17,6 +17,8 @@ from deploy.inputs.csv_table import CsvTable
 from deploy.inputs.files import read_toml
 from deploy.inputs.values import InputError
 from deploy.local.open import choose
+from deploy.merchants import registry_file
+from deploy.merchants.notices import settings as notice_settings
 from deploy.operations import service_windows
 from loadtest.availability import assumptions
 from loadtest.drills import drill
@@ -31,8 +33,14 @@ _IDENTIFYING_KEYS: Final = {
     "topology": {"cluster", "sites"},
     "assumptions": set(assumptions.TABLES),
     "mix": {"payment"},
+    "merchants": {"merchant"},
+    "notices": {"smtp", "webhooks"},
 }
-_IDENTIFYING_COLUMNS: Final = {"replay": AMOUNT, "rate-table": RATE}
+_IDENTIFYING_COLUMNS: Final = {
+    "replay": AMOUNT,
+    "rate-table": RATE,
+    "merchants": registry_file.CONTRACTS,
+}
 
 
 @click.command()
@@ -89,6 +97,10 @@ def _check(file: Path, kind: str) -> None:
         compile_replay(file, None)
     elif kind == "rate-table":
         read_rate_table(file)
+    elif kind == "merchants":
+        registry_file.read(file, lambda text: click.echo(f"Warning: {text}", err=True))
+    elif kind == "notices":
+        notice_settings.load(file)
     elif kind == "windows":
         service_windows.read(file, revision=1)
     else:

@@ -33,6 +33,7 @@ from loadtest.drills.load_control import DEFAULT_MIN_RATE, HEADROOM
 from loadtest.drills.old_drill_files import migrate
 from loadtest.drills.operators import BACK
 from loadtest.drills.overload import Overload  # noqa: F401 (registers the step)
+from loadtest.drills.renewal.step import Renewal
 from loadtest.drills.steps import (
     Await,
     AwaitInSync,
@@ -298,6 +299,8 @@ def _check_values(drill: Drill) -> None:
             match step:
                 case Await(mode=mode) if mode:
                     _check_choice("mode", mode, _MODES)
+                case Renewal():
+                    step.read_files()
                 case Cutover(to=to):
                     _check_choice("to", to, [*map(str, CUTOVER_STEPS), BACK])
                     if not drill.begins_as:

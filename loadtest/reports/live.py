@@ -59,6 +59,7 @@ _STEPS: Final[dict[str, Pair]] = {
     "services": ("All seven services", "全 7 サービス"),
     "heal": ("Repair", "復旧"),
     "whole": ("All in sync", "全ノード同期"),
+    "renewal": ("Service windows and notices", "利用制限と同報"),
     "cutover": ("Cutover", "切替"),
 }
 

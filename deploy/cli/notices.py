@@ -1,0 +1,175 @@
+"""`kessai notices` and `kessai status-page`: telling merchants about service windows."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import click
+
+from coordinator.clocks import wall_ms
+from deploy.cli import extras, params
+from deploy.cli.console import current_topology
+from deploy.cli.json_output import json_option, print_result
+from deploy.cli.options import CLUSTERS, cli_errors, topology_or_default
+from deploy.clusters import ClusterError
+from deploy.merchants.fields import parse_merchant_id
+from deploy.merchants.leader import LeaderConnection
+from deploy.merchants.notices import settings
+from deploy.merchants.notices.outbox import Broadcast, State, open_outbox
+from deploy.merchants.notices.signing import merchant_secret
+from deploy.merchants.status.app import serving
+from deploy.merchants.status.monitor import Monitor
+from deploy.operations.service_windows import local
+from deploy.topology import Topology
+
+_TIME: Final = "%Y-%m-%d %H:%M:%S JST"
+_BEHIND_MS: Final = 60_000
+_FILE: Final = click.Path(path_type=Path, exists=True, dir_okay=False)
+_MERCHANT: Final = params.Parsed("id", parse_merchant_id)
+_state_option: Final = click.option(
+    "--state",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="The data directory. Default: one in the cluster's directory.",
+)
+_window_option: Final = click.option(
+    "--window", type=params.IDENTIFIER, default="", metavar="ID", help="Only this window's notices."
+)
+
+
+@click.group()
+def notices() -> None:
+    """Notify merchants of service windows by mail, fax and webhook."""
+
+
+@notices.command()
+@topology_or_default
+@click.argument("file", type=_FILE)
+@_state_option
+def serve(topology: Topology, file: Path, state: Path | None) -> None:
+    """Send notices with the settings in FILE, until Ctrl-C.
+
+    Events that occurred while it was not running are sent when it starts.
+    """
+    extras.require("merchants")
+    from deploy.merchants.notices import sender
+    from deploy.merchants.notices.channels import Channels
+
+    with cli_errors(), suppress(KeyboardInterrupt):
+        loaded = settings.load(file)
+        channels = Channels(
+            loaded,
+            smtp_password=settings.smtp_password() if loaded.smtp and loaded.smtp.username else "",
+            webhook_key=settings.webhook_key() if loaded.webhooks else b"",
+        )
+        leader = LeaderConnection(lambda: current_topology(topology).control_endpoints)
+        folder = _outbox_folder(topology, state)
+        with closing(leader), open_outbox(folder, sender_of=topology.cluster) as outbox:
+            asyncio.run(sender.run(leader, outbox, channels, _log))
+
+
+@notices.command("list")
+@topology_or_default
+@_state_option
+@_window_option
+@click.option("--all", "delivered", is_flag=True, help="Also list the contacts that were reached.")
+@click.option(
+    "--check", is_flag=True, help="Exit with 1 if anyone was not reached or the sender is behind."
+)
+@json_option
+def list_(
+    topology: Topology, state: Path | None, window: str, delivered: bool, check: bool, as_json: bool
+) -> None:
+    """List the notices, and who was not reached."""
+    with cli_errors(), open_outbox(_outbox_folder(topology, state)) as outbox:
+        through_ms = outbox.cursor().through_ms
+        found = outbox.broadcasts(window, delivered=delivered)
+        if window and not found:
+            raise ClusterError(f"there are no notices for window {window!r}")
+    unreached = sum(each.counts[State.PENDING] + each.counts[State.FAILED] for each in found)
+    behind = wall_ms() - through_ms > _BEHIND_MS
+    print_result(
+        as_json,
+        {"through_ms": through_ms, "behind": behind, "unreached": unreached, "notices": found},
+        *([line for each in found for line in _lines(each)] or ["no notices"]),
+    )
+    if behind:
+        when = f"the cluster since {local(through_ms)}" if through_ms else "a registry yet"
+        click.echo(f"Warning: notices may be missing: the sender has not read {when}", err=True)
+    sys.exit(1 if check and (unreached or behind) else 0)
+
+
+@notices.command()
+@topology_or_default
+@_state_option
+@_window_option
+@click.option("--merchant", type=_MERCHANT, help="Only this merchant's notices.")
+@json_option
+def retry(
+    topology: Topology, state: Path | None, window: str, merchant: str | None, as_json: bool
+) -> None:
+    """Have the sender retry failed and pending notices now."""
+    with cli_errors(), open_outbox(_outbox_folder(topology, state)) as outbox:
+        count = outbox.retry(wall_ms(), window, merchant or "")
+    print_result(as_json, {"queued": count}, f"queued again: {count:,}")
+
+
+@notices.command()
+@click.argument("merchant", type=_MERCHANT)
+@json_option
+def secret(merchant: str, as_json: bool) -> None:
+    """Print the secret with which MERCHANT verifies webhooks."""
+    with cli_errors():
+        derived = merchant_secret(settings.webhook_key(), merchant)
+    print_result(as_json, {"merchant": merchant, "secret": derived}, derived)
+
+
+@click.command("status-page")
+@topology_or_default
+@click.option(
+    "--listen",
+    type=params.IDENTIFIER,
+    metavar="HOST:PORT",
+    default="127.0.0.1:8080",
+    show_default=True,
+    help="The address for browsers.",
+)
+@click.option("--certificate", type=_FILE, help="Serve HTTPS, with this PEM key and chain.")
+@_state_option
+def status_page(
+    topology: Topology, listen: str, certificate: Path | None, state: Path | None
+) -> None:
+    """Serve the public status page until Ctrl-C. It stays up while the cluster is down."""
+    folder = state or CLUSTERS / topology.cluster / "status-page"
+    monitor = Monitor(partial(current_topology, topology), folder, _log)
+    with cli_errors(), serving(monitor, listen, certificate) as url, suppress(KeyboardInterrupt):
+        click.echo(f"Status page: {url} (Ctrl-C stops it)")
+        threading.Event().wait()
+
+
+def _outbox_folder(topology: Topology, state: Path | None) -> Path:
+    return state or CLUSTERS / topology.cluster / "notices"
+
+
+def _log(line: str) -> None:
+    click.echo(f"{local(wall_ms(), _TIME)}  {line}", err=True)
+
+
+def _lines(broadcast: Broadcast) -> Iterator[str]:
+    reached = f"{broadcast.counts[State.DELIVERED]:,} of {sum(broadcast.counts.values()):,} reached"
+    yield f"{local(broadcast.at_ms, _TIME)}  {broadcast.window} {broadcast.kind}: {reached}"
+    for each in broadcast.messages:
+        line = f"  {each.state:9} {each.merchant} {each.channel} {each.address}"
+        if each.error:
+            line += f"; attempt {each.attempts}: {each.error}"
+        if each.due_ms:
+            line += f"; next at {local(each.due_ms, _TIME)}"
+        elif each.due_ms is None and each.state == State.PENDING:
+            line += "; waits for an earlier notice"
+        yield line

@@ -1,0 +1,139 @@
+"""Parsers for the values in a merchant file. Each raises `InputError`."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from typing import Final, Literal
+from urllib.parse import urlsplit
+
+from deploy.inputs.values import InputError, clean, parse_choice, parse_enum, parse_service, quote
+from node.ledger.registry import Channel, Contract
+
+_MAX_NAME_CHARS: Final = 100
+_MAX_EMAIL_CHARS: Final = 254
+_MAX_URL_CHARS: Final = 500
+_ATOM: Final = r"[A-Za-z0-9#$&'*+/=^_`{}~-]+"
+_EMAIL: Final = re.compile(rf"{_ATOM}(?:\.{_ATOM})*@[A-Za-z0-9-]+(?:\.[A-Za-z0-9-]+)+")
+_LOOPBACK: Final = frozenset({"127.0.0.1", "::1", "localhost"})
+_LANGUAGES: Final[Mapping[str, Literal["", "ja", "en"]]] = {
+    "ja": "ja",
+    "en": "en",
+    "both": "",
+    "japanese": "ja",
+    "english": "en",
+    "日本語": "ja",
+    "英語": "en",
+}
+_CONTRACT_ALIASES: Final = {
+    "クレジット": Contract.CREDIT,
+    "交通系": Contract.TRANSIT_IC,
+    "交通系IC": Contract.TRANSIT_IC,
+}
+
+
+def parse_merchant_id(text: str) -> str:
+    """Parse a merchant id as the settlement API accepts it."""
+    return _parse_id(text, 15)
+
+
+def parse_terminal_id(text: str) -> str:
+    """Parse a terminal id as the settlement API accepts it."""
+    return _parse_id(text, 13)
+
+
+def _parse_id(text: str, max_chars: int) -> str:
+    name = clean(text)
+    if len(name) <= max_chars and re.fullmatch(r"[A-Za-z0-9-]+", name):
+        return name
+    rounded = re.fullmatch(r"[\d.,]+E\+\d+", name, re.IGNORECASE)
+    hint = "; a spreadsheet has rounded it: format the column as text" if rounded else ""
+    raise InputError(
+        f"expected 1 to {max_chars} ASCII letters, digits and hyphens, not {quote(text)}{hint}"
+    )
+
+
+def parse_name(text: str) -> str:
+    """Parse a display name. Line breaks become spaces, and other control characters are refused."""
+    name = " ".join(text.replace("\t", " ").splitlines()).strip()
+    if len(name) > _MAX_NAME_CHARS or any(unicodedata.category(each) == "Cc" for each in name):
+        raise InputError(f"expected up to {_MAX_NAME_CHARS} printable characters: {quote(text)}")
+    return name
+
+
+def parse_language(text: str) -> Literal["", "ja", "en"]:
+    """Parse the language of a merchant's notices; "" means both."""
+    return _LANGUAGES[parse_choice(clean(text) or "both", _LANGUAGES)]
+
+
+@lru_cache(maxsize=1024)
+def parse_contracts(text: str) -> tuple[Contract, ...]:
+    """Parse a list of contracts: `credit e-money`, `credit, transit IC` or `銀聯・交通系IC`."""
+    found = set()
+    for item in split_list(re.sub("[/／・]", ",", text), spaces=False):
+        try:
+            found.add(_parse_contract(item))
+        except InputError:
+            found.update(map(_parse_contract, item.split()))
+    return tuple(sorted(found))
+
+
+def _parse_contract(text: str) -> Contract:
+    name = unicodedata.normalize("NFKC", text)
+    with suppress(InputError):
+        return _CONTRACT_ALIASES.get(name.upper()) or Contract(parse_service(name))
+    return parse_enum(name, Contract)
+
+
+def split_list(text: str, *, spaces: bool = True) -> list[str]:
+    """The items of a cell, separated by commas, semicolons, line breaks or `spaces`."""
+    items = re.split(r"[,;|、\s]" if spaces else r"[,;|、\n]", clean(text))
+    return [each.strip() for each in items if each.strip()]
+
+
+def parse_email(text: str) -> str:
+    """Parse a bare mail address, which is then safe in headers and SMTP commands."""
+    address = clean(text)
+    if len(address) > _MAX_EMAIL_CHARS or not _EMAIL.fullmatch(address):
+        raise InputError(f"expected a mail address, such as a@shop.example, not {quote(text)}")
+    mailbox, _, domain = address.partition("@")
+    return f"{mailbox}@{domain.lower()}"
+
+
+def parse_fax(text: str) -> str:
+    """Parse a fax number into digits. One that lost its leading zero would reach someone else."""
+    number = re.sub(r"[-ー(). ]", "", re.sub(r"^(\+[\d -]+)\(0\)", r"\1", clean(text)))
+    if not re.fullmatch(r"[0+][0-9]{8,15}", number):
+        raise InputError(f"expected a number that starts with 0 or +, not {quote(text)}")
+    return number
+
+
+def parse_webhook(text: str) -> str:
+    """Parse an HTTPS URL without credentials. HTTP is accepted on loopback only."""
+    url = clean(text)
+    with suppress(ValueError):
+        parts = urlsplit(url)
+        secure = parts.scheme == "https" or (parts.scheme == "http" and parts.hostname in _LOOPBACK)
+        plain = len(url) <= _MAX_URL_CHARS and re.fullmatch(r"[!-~]+", url)
+        if secure and plain and parts.hostname and parts.port != 0 and "@" not in parts.netloc:
+            return url
+    raise InputError(f"expected an ASCII https:// URL without a user name, not {quote(text)}")
+
+
+def parse_addresses(channel: Channel, text: str) -> list[str]:
+    """Parse a list of addresses. A URL may hold commas, and a fax number spaces."""
+    if channel is Channel.WEBHOOK:
+        items = re.split(r"[,;]?\s+|[,;](?=https?://)", clean(text))
+    else:
+        items = split_list(text, spaces=channel is Channel.EMAIL)
+    return [_ADDRESS_PARSERS[channel](each) for each in items if each]
+
+
+_ADDRESS_PARSERS: Final[Mapping[Channel, Callable[[str], str]]] = {
+    Channel.EMAIL: parse_email,
+    Channel.FAX: parse_fax,
+    Channel.WEBHOOK: parse_webhook,
+}

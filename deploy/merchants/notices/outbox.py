@@ -1,0 +1,251 @@
+"""The durable outbox: a SQLite file with the events, their messages and the history cursor.
+
+Messages and cursor are written in one transaction. A power loss can undo the latest transactions;
+the sender then derives or delivers the same messages again, under the same ids.
+"""
+
+from __future__ import annotations
+
+import enum
+import fcntl
+import json
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+import apsw
+import msgspec
+
+from deploy.clusters import ClusterError
+from deploy.merchants.notices.events import Cursor, Event
+from deploy.merchants.notices.message import Message, message_id
+from node.ledger.registry import Channel, Contact, Merchant
+
+FORMAT: Final = 1
+FILE: Final = "outbox.db"
+
+# Only a contact's oldest pending message has a `due_ms`, so that each is notified in order.
+_SCHEMA: Final = f"""
+CREATE TABLE meta (cluster TEXT NOT NULL, cursor BLOB NOT NULL) STRICT;
+CREATE TABLE events (
+    number INTEGER PRIMARY KEY, key TEXT NOT NULL UNIQUE, event BLOB NOT NULL
+) STRICT;
+CREATE TABLE messages (
+    id TEXT PRIMARY KEY, event INTEGER NOT NULL REFERENCES events,
+    merchant TEXT NOT NULL, name TEXT NOT NULL, language TEXT NOT NULL,
+    channel TEXT NOT NULL, address TEXT NOT NULL, destination TEXT NOT NULL,
+    queued_ms INTEGER NOT NULL, state TEXT NOT NULL DEFAULT 'pending', due_ms INTEGER,
+    attempts INTEGER NOT NULL DEFAULT 0, attempted_ms INTEGER, error TEXT NOT NULL DEFAULT ''
+) STRICT;
+CREATE INDEX by_event ON messages (event, state);
+CREATE INDEX due ON messages (channel, attempts > 0, due_ms) WHERE due_ms IS NOT NULL;
+CREATE INDEX pending ON messages (merchant, address, event) WHERE state = 'pending';
+PRAGMA user_version = {FORMAT};
+"""
+_INSERT: Final = """INSERT INTO messages
+(id, event, merchant, name, language, channel, address, destination, queued_ms)
+VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)"""
+_RELEASE: Final = """UPDATE messages AS m INDEXED BY pending SET due_ms = 0
+WHERE state = 'pending' AND due_ms IS NULL AND NOT EXISTS (
+    SELECT 1 FROM messages INDEXED BY pending
+    WHERE state = 'pending' AND merchant = m.merchant AND address = m.address AND event < m.event
+)"""
+_NEXT: Final = """SELECT id, events.event, merchant, name, language, address, attempts, queued_ms
+FROM messages JOIN events ON number = messages.event
+WHERE channel = ? AND (attempts > 0) = ? AND due_ms <= ?
+AND id NOT IN (SELECT value FROM json_each(?))
+AND destination NOT IN (SELECT value FROM json_each(?)) ORDER BY due_ms LIMIT 1"""
+_DELIVERIES: Final = """SELECT id, merchant, name, channel, address, state, attempts, attempted_ms,
+due_ms, error FROM messages WHERE event = ? AND (? OR state != 'delivered')
+ORDER BY merchant, channel, address"""
+
+
+class State(enum.StrEnum):
+    """A message's state. DROPPED: its contact left the registry before it was reached."""
+
+    PENDING = "pending"
+    DELIVERED = "delivered"
+    FAILED = "failed"
+    DROPPED = "dropped"
+
+
+class Delivery(msgspec.Struct, frozen=True):
+    """The progress of one message. A pending one without `due_ms` waits for an earlier notice."""
+
+    id: str
+    merchant: str
+    name: str
+    channel: str
+    address: str
+    state: str
+    attempts: int
+    attempted_ms: int | None
+    due_ms: int | None
+    error: str
+
+
+class Broadcast(msgspec.Struct, frozen=True):
+    """The progress of one event's messages."""
+
+    window: str
+    kind: str
+    at_ms: int
+    counts: dict[str, int]
+    messages: list[Delivery]
+
+
+def destination(contact: Contact) -> str:
+    """What fails as a unit: a webhook's server, or one mail address or fax number."""
+    is_url = contact.channel is Channel.WEBHOOK
+    return urlsplit(contact.address).netloc if is_url else contact.address
+
+
+class Outbox:
+    """Queues messages and records delivery attempts. Use `open_outbox`, from one thread."""
+
+    def __init__(self, connection: apsw.Connection) -> None:
+        self._connection = connection
+        self.cluster: str = self._run("SELECT cluster FROM meta")[0][0]
+
+    def cursor(self) -> Cursor:
+        """How far the window history has been queued."""
+        return msgspec.json.decode(self._run("SELECT cursor FROM meta")[0][0], type=Cursor)
+
+    def enqueue(
+        self,
+        cursor: Cursor,
+        events: Sequence[Event],
+        merchants: Mapping[str, Merchant],
+        now_ms: int,
+    ) -> None:
+        """Atomically queue a message per event and contact, and store the cursor."""
+        insert = "INSERT OR IGNORE INTO events (key, event) VALUES (?, ?) RETURNING number"
+        with self._connection:
+            self._run("UPDATE meta SET cursor = ?", msgspec.json.encode(cursor))
+            for event in events:
+                for (number,) in self._run(insert, event.key, msgspec.json.encode(event)):
+                    self._add_messages(number, event, merchants, now_ms)
+            if events:
+                self._run(_RELEASE)
+
+    def _add_messages(
+        self, number: int, event: Event, merchants: Mapping[str, Merchant], now_ms: int
+    ) -> None:
+        for name, merchant in merchants.items():
+            for contact in merchant.contacts:
+                key = message_id(self.cluster, event, name, contact)
+                who = (name, merchant.name, merchant.language)
+                where = (contact.channel, contact.address, destination(contact))
+                self._run(_INSERT, key, number, *who, *where, now_ms)
+
+    def drop_unregistered(self, merchants: Mapping[str, Merchant]) -> None:
+        """Stop trying to reach contacts that are no longer in the registry."""
+        known = {(name, each.address) for name, m in merchants.items() for each in m.contacts}
+        select = "SELECT id, merchant, address FROM messages WHERE state IN ('pending', 'failed')"
+        gone = [(key,) for key, name, address in self._run(select) if (name, address) not in known]
+        update = "UPDATE messages SET state = 'dropped', due_ms = NULL WHERE id = ?"
+        with self._connection:
+            self._connection.executemany(update, gone)
+
+    def next_due(
+        self,
+        channel: Channel,
+        now_ms: int,
+        *,
+        retry: bool,
+        in_flight: Collection[str] = (),
+        busy: Collection[str] = (),
+    ) -> Message | None:
+        """A first attempt or `retry` that is due, not in flight and not for a busy destination."""
+        rows = self._run(
+            _NEXT, channel, retry, now_ms, json.dumps([*in_flight]), json.dumps([*busy])
+        )
+        if not rows:
+            return None
+        key, encoded, merchant, name, language, address, attempts, queued_ms = rows[0]
+        event, contact = msgspec.json.decode(encoded, type=Event), Contact(channel, address)
+        return Message(key, event, merchant, name, language, contact, attempts, queued_ms)
+
+    def record(
+        self,
+        message: Message,
+        state: State,
+        now_ms: int,
+        error: str = "",
+        due_ms: int | None = None,
+    ) -> None:
+        """Record an attempt. A message that stays pending needs `due_ms`."""
+        update = """UPDATE messages SET state = ?, attempts = attempts + 1, attempted_ms = ?,
+        error = ?, due_ms = ? WHERE id = ? AND state = 'pending'"""
+        with self._connection:
+            self._run(update, state, now_ms, error, due_ms, message.id)
+            release = f"{_RELEASE} AND merchant = ? AND address = ?"
+            self._run(release, message.merchant, message.contact.address)
+
+    def retry(self, now_ms: int, window: str = "", merchant: str = "") -> int:
+        """Make failed and pending messages due now, and count them. Empty filters match all."""
+        update = """UPDATE messages SET state = 'pending', due_ms = NULL, queued_ms = ?
+        WHERE state IN ('pending', 'failed') AND ? IN ('', merchant) AND event IN (
+            SELECT number FROM events WHERE ? IN ('', CAST(event AS TEXT) ->> '$.window.id')
+        ) RETURNING id"""
+        with self._connection:
+            count = len(self._run(update, now_ms, merchant, window))
+            self._run(_RELEASE)
+        return count
+
+    def broadcasts(self, window: str = "", *, delivered: bool = False) -> list[Broadcast]:
+        """The events, oldest first, with the messages not delivered, or with `delivered` all."""
+        count = "SELECT state, count(*) FROM messages WHERE event = ? GROUP BY state"
+        found = []
+        with self._connection:
+            for number, encoded in self._run("SELECT number, event FROM events ORDER BY number"):
+                event = msgspec.json.decode(encoded, type=Event)
+                if window in ("", event.window.id):
+                    counts = dict.fromkeys(map(str, State), 0) | dict(self._run(count, number))
+                    rows = [Delivery(*row) for row in self._run(_DELIVERIES, number, delivered)]
+                    found.append(Broadcast(event.window.id, event.kind, event.at_ms, counts, rows))
+        return found
+
+    def _run(self, statement: str, *bindings: str | int | bytes | None) -> list[Any]:
+        return self._connection.execute(statement, bindings).fetchall()
+
+
+@contextmanager
+def open_outbox(folder: Path, *, sender_of: str = "") -> Iterator[Outbox]:
+    """Open an outbox; as a cluster's only sender, create it if needed. Raises `ClusterError`."""
+    file = folder / FILE
+    try:
+        with ExitStack() as stack:
+            if sender_of:
+                folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+                lock = stack.enter_context((folder / "sender.lock").open("w"))
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                file.touch(mode=0o600)
+            elif not file.exists():
+                raise ClusterError(f"{folder} has no outbox: `kessai notices serve` creates it")
+            connection = stack.enter_context(closing(apsw.Connection(str(file))))
+            connection.set_busy_timeout(60_000)
+            if sender_of and not connection.pragma("user_version"):
+                _create(connection, sender_of)
+            if (version := connection.pragma("user_version")) != FORMAT:
+                raise ClusterError(f"{file} has format {version}; this release reads {FORMAT}")
+            connection.pragma("synchronous", "normal")
+            outbox = Outbox(connection)
+            if sender_of not in ("", outbox.cluster):
+                raise ClusterError(f"{file} belongs to cluster {outbox.cluster}, not {sender_of}")
+            yield outbox
+    except BlockingIOError as problem:
+        raise ClusterError(f"another sender is using {folder}") from problem
+    except (OSError, apsw.Error) as problem:
+        raise ClusterError(f"{file}: {problem}") from problem
+
+
+def _create(connection: apsw.Connection, cluster: str) -> None:
+    connection.pragma("journal_mode", "wal")
+    with connection:
+        connection.execute(_SCHEMA)
+        connection.execute(
+            "INSERT INTO meta VALUES (?, ?)", (cluster, msgspec.json.encode(Cursor()))
+        )

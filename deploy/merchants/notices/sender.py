@@ -1,0 +1,116 @@
+"""The sender: fills the outbox from the cluster, and delivers what is due."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from coordinator.clocks import wall_ms
+from deploy.clusters import ClusterError
+from deploy.merchants.leader import LeaderConnection
+from deploy.merchants.notices.channels import Channels, DeliveryError
+from deploy.merchants.notices.feed import Feed
+from deploy.merchants.notices.message import Message
+from deploy.merchants.notices.outbox import Outbox, State, destination
+from node.ledger.registry import Channel
+
+POLL_INTERVAL_S: Final = 1.0
+_IDLE_S: Final = 0.2
+
+Log = Callable[[str], None]
+
+
+async def run(leader: LeaderConnection, outbox: Outbox, channels: Channels, log: Log) -> None:
+    """Run until cancelled or the outbox fails. Deliveries continue while the cluster is down."""
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(_follow(leader, outbox, log))
+            await Dispatcher(outbox, channels, log).run(tasks)
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from errors
+
+
+async def _follow(leader: LeaderConnection, outbox: Outbox, log: Log) -> None:
+    feed, reported = Feed(), ""
+    merchants = feed.merchants
+    while True:
+        poll = partial(feed.poll, outbox.cursor())
+        try:
+            cursor, events = await asyncio.to_thread(leader.call, poll, 0)
+        except ClusterError as problem:
+            state = f"cannot read the cluster, and will catch up later: {problem}"
+        else:
+            if merchants is not feed.merchants:
+                merchants = feed.merchants
+                outbox.drop_unregistered(merchants)
+            outbox.enqueue(cursor, events, merchants, wall_ms())
+            state = f"following the cluster: {len(merchants):,} merchants"
+            for event in events:
+                log(f"{event.window.id} {event.kind}: queued")
+        if state != reported:
+            log(reported := state)
+        await asyncio.sleep(POLL_INTERVAL_S)
+
+
+class Dispatcher:
+    """Delivers due messages concurrently, so that a dead recipient delays no other.
+
+    Each channel has one pool of connections for first attempts and another for retries, and one
+    destination can take at most a quarter of a pool.
+    """
+
+    def __init__(self, outbox: Outbox, channels: Channels, log: Log) -> None:
+        self._outbox = outbox
+        self._channels = channels
+        self._log = log
+        self._finished = asyncio.Event()
+
+    async def run(self, tasks: asyncio.TaskGroup) -> None:
+        """Run until cancelled, with the attempts in `tasks`."""
+        pools: dict[tuple[Channel, bool], dict[str, str]] = {
+            each: {} for each in itertools.product(Channel, (False, True))
+        }
+        while True:
+            self._finished.clear()
+            for (channel, retry), pool in pools.items():
+                while message := self._next(channel, retry, pool):
+                    pool[message.id] = destination(message.contact)
+                    tasks.create_task(self._attempt(message, pool))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_IDLE_S):
+                    await self._finished.wait()
+
+    def _next(self, channel: Channel, retry: bool, pool: dict[str, str]) -> Message | None:
+        limit = self._channels.connections(channel)
+        if len(pool) >= limit:
+            return None
+        busy = [each for each, count in Counter(pool.values()).items() if count >= limit // 4]
+        return self._outbox.next_due(channel, wall_ms(), retry=retry, in_flight=pool, busy=busy)
+
+    async def _attempt(self, message: Message, pool: dict[str, str]) -> None:
+        try:
+            await self._channels.send(message)
+        except DeliveryError as error:
+            self._record_failure(message, error)
+        else:
+            self._outbox.record(message, State.DELIVERED, wall_ms())
+        del pool[message.id]
+        self._finished.set()
+
+    def _record_failure(self, message: Message, error: DeliveryError) -> None:
+        retry, now_ms = self._channels.settings.retry, wall_ms()
+        what = f"{message.merchant} {message.contact.channel} {message.id}: {error}"
+        if error.permanent or now_ms - message.queued_ms >= retry.give_up_s * 1000:
+            self._outbox.record(message, State.FAILED, now_ms, str(error))
+            self._log(f"{what}; giving up")
+            return
+        delay_ms = round(1000 * retry.delay_s(message.attempts + 1) * random.uniform(0.8, 1.0))
+        self._outbox.record(message, State.PENDING, now_ms, str(error), now_ms + delay_ms)
+        if not message.attempts:
+            self._log(f"{what}; retrying")

@@ -1,0 +1,21 @@
+"""Webhook signatures in the Standard Webhooks format, with a secret per merchant."""
+
+from __future__ import annotations
+
+import hmac
+from base64 import b64decode, b64encode
+from typing import Final
+
+_PREFIX: Final = "whsec_"
+
+
+def merchant_secret(key: bytes, merchant: str) -> str:
+    """Derive a merchant's secret, so that none is stored in the ledger or its backups."""
+    return _PREFIX + b64encode(hmac.digest(key, f"webhook {merchant}".encode(), "sha256")).decode()
+
+
+def signature(secret: str, message_id: str, timestamp: str, body: bytes) -> str:
+    """The value of the `webhook-signature` header."""
+    signed = f"{message_id}.{timestamp}.".encode() + body
+    digest = hmac.digest(b64decode(secret.removeprefix(_PREFIX)), signed, "sha256")
+    return f"v1,{b64encode(digest).decode()}"

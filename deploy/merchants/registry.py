@@ -1,0 +1,160 @@
+"""Reads a cluster's merchant registry, compares two registries and uploads the difference."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, Literal, TypeVar
+
+import msgspec
+
+from deploy.clusters import ClusterError
+from deploy.clusters.node_client import Control
+from deploy.merchants.leader import LeaderConnection
+from node.ledger import registry
+from node.ledger.registry import Head, Merchant, Part, ReadRows
+
+T = TypeVar("T")
+
+_PART_BYTES: Final = 64 * 1024
+_ENVELOPE_BYTES: Final = 256
+_PAUSE_FACTOR: Final = 15
+"""Payments wait while a part commits, so an upload pauses this many times as long after each."""
+_MAX_PAUSE_S: Final = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class Registry:
+    """Merchants by id, and the merchant id of each terminal."""
+
+    merchants: dict[str, Merchant] = field(default_factory=dict)
+    terminals: dict[str, str] = field(default_factory=dict)
+
+    def terminals_by_merchant(self) -> dict[str, list[str]]:
+        """Each merchant's terminals, with both in order of id."""
+        found: dict[str, list[str]] = {merchant: [] for merchant in sorted(self.merchants)}
+        for terminal, merchant in sorted(self.terminals.items()):
+            found.setdefault(merchant, []).append(terminal)
+        return found
+
+
+class Change(msgspec.Struct, frozen=True):
+    """One line of a preview."""
+
+    action: Literal["remove", "change", "add"]
+    kind: Literal["merchant", "terminal"]
+    id: str
+    detail: str
+
+
+def download(read: ReadRows, *, terminals: bool = True) -> tuple[Head, Registry]:
+    """Read one consistent revision, starting over if an update commits meanwhile."""
+    while True:
+        head = registry.read_head(read)
+        merchants = registry.read_merchants(read, head)
+        found = Registry(merchants, registry.read_terminals(read, head) if terminals else {})
+        if registry.read_head(read) == head:
+            return head, found
+
+
+def compare(old: Registry, new: Registry) -> list[Change]:
+    """What applying `new` changes. Removals come first, as a short preview must show them."""
+    changes = [
+        *_compare("merchant", old.merchants, new.merchants, _describe_merchant),
+        *_compare("terminal", old.terminals, new.terminals, lambda owner: {"merchant": owner}),
+    ]
+    return sorted(changes, key=lambda each: ("remove", "change", "add").index(each.action))
+
+
+def _compare(
+    kind: Literal["merchant", "terminal"],
+    old: Mapping[str, T],
+    new: Mapping[str, T],
+    describe: Callable[[T], dict[str, str]],
+) -> Iterator[Change]:
+    for name in sorted(_changed(old, new)):
+        if name in old and name in new:
+            before, after = describe(old[name]), describe(new[name])
+            keys = _changed(before, after)
+            details = [f"{k} {before[k] or 'none'} -> {after[k] or 'none'}" for k in sorted(keys)]
+            yield Change("change", kind, name, "; ".join(details))
+        else:
+            values = describe(new[name] if name in new else old[name])
+            detail = "; ".join(f"{key} {value}" for key, value in values.items() if value)
+            yield Change("add" if name in new else "remove", kind, name, detail)
+
+
+def _changed(old: Mapping[str, T], new: Mapping[str, T]) -> list[str]:
+    return [name for name in old.keys() | new.keys() if old.get(name) != new.get(name)]
+
+
+def _describe_merchant(merchant: Merchant) -> dict[str, str]:
+    return {
+        "name": merchant.name,
+        "contracts": " ".join(each.name for each in merchant.contracts),
+        "contacts": " ".join(each.address for each in merchant.contacts),
+        "language": merchant.language,
+    }
+
+
+def split(old: Registry, new: Registry, base: int, message_bytes: int = _PART_BYTES) -> list[bytes]:
+    """The encoded parts that turn `old`, at revision `base`, into `new`. Raises `ClusterError`."""
+    shards: dict[int, dict[str, Any]] = {
+        **_changed_shards(old.merchants, new.merchants, registry.merchant_shard),
+        **_changed_shards(old.terminals, new.terminals, registry.terminal_shard),
+    }
+    groups: list[list[int]] = []
+    free = 0
+    for shard, entries in shards.items():
+        size = len(msgspec.json.encode({shard: entries}))
+        if size + _ENVELOPE_BYTES > message_bytes:
+            largest = max(entries, key=lambda name: len(msgspec.json.encode(entries[name])))
+            raise ClusterError(
+                f"nothing is changed: storing {largest} needs `limits.message_bytes` of at least "
+                f"{size + _ENVELOPE_BYTES} in the topology"
+            )
+        if size > free:
+            groups.append([])
+            free = min(message_bytes, _PART_BYTES) - _ENVELOPE_BYTES
+        groups[-1].append(shard)
+        free -= size
+    upload_id, parts = secrets.token_hex(8), []
+    for number, group in enumerate(groups):
+        merchants = {each: shards[each] for each in group if each in registry.MERCHANT_SHARDS}
+        terminals = {each: shards[each] for each in group if each in registry.TERMINAL_SHARDS}
+        part = Part(upload_id, base, number, group is groups[-1], merchants, terminals)
+        parts.append(msgspec.json.encode(part))
+    return parts
+
+
+def _changed_shards(
+    old: Mapping[str, T], new: Mapping[str, T], shard_of: Callable[[str], int]
+) -> dict[int, dict[str, T]]:
+    contents: dict[int, dict[str, T]] = defaultdict(dict)
+    for name, value in new.items():
+        contents[shard_of(name)][name] = value
+    return {shard: contents[shard] for shard in sorted(set(map(shard_of, _changed(old, new))))}
+
+
+def upload(
+    leader: LeaderConnection,
+    parts: Sequence[bytes],
+    progress: Callable[[int], None] = lambda sent: None,
+) -> None:
+    """Send the parts in order, across failovers. The last one commits. Raises `ClusterError`."""
+    for sent, part in enumerate(parts, 1):
+        last, started = sent == len(parts), time.monotonic()
+        try:
+            refused = leader.call(partial(Control.update_registry, part=part))
+        except ClusterError as problem:
+            state = "the update may have been committed" if last else "nothing is changed"
+            raise ClusterError(f"{problem}; {state}: run the command again") from problem
+        if refused:
+            raise ClusterError(f"nothing is changed: {refused}")
+        progress(sent)
+        if not last:
+            time.sleep(min(_PAUSE_FACTOR * (time.monotonic() - started), _MAX_PAUSE_S))

@@ -1,0 +1,83 @@
+"""Polls the cluster for the status page, and keeps the last result on disk."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, Literal
+
+import msgspec
+
+from coordinator.clocks import wall_ms
+from coordinator.tls import CertificateError, Role
+from deploy.clusters import ClusterError
+from deploy.merchants.leader import LeaderConnection, NoLeaderError
+from deploy.topology import Endpoint, Topology
+from node.ledger.windows import Windows, decode_windows
+
+FILE: Final = "status.json"
+
+
+class Snapshot(msgspec.Struct, frozen=True):
+    """The schedule and the offered services (empty: all) when a leader last served, at `at_ms`.
+
+    `outage_ms` is the last time since then at which nodes responded but none served.
+    """
+
+    format: Literal[1] = 1
+    at_ms: int = 0
+    schedule: Windows = Windows()
+    services: tuple[str, ...] = ()
+    outage_ms: int = 0
+
+
+class Monitor:
+    """Updates `snapshot` with a watcher's certificate, which can change nothing."""
+
+    def __init__(
+        self, topology: Callable[[], Topology], folder: Path, log: Callable[[str], None]
+    ) -> None:
+        self._topology = topology
+        self._file = folder / FILE
+        self._log = log
+        self._problem = ""
+        self._leader = LeaderConnection(self._endpoints)
+        self.snapshot = Snapshot()
+        with suppress(OSError, ValueError, msgspec.MsgspecError):  # it is only a cache
+            self.snapshot = msgspec.json.decode(self._file.read_bytes(), type=Snapshot)
+
+    def poll(self) -> None:
+        """Read the cluster once. A failure is logged, and the snapshot ages."""
+        problem = ""
+        try:
+            self.snapshot = self._read()
+            self._save()
+        except (CertificateError, ClusterError, OSError) as error:
+            problem = str(error)
+            if isinstance(error, NoLeaderError) and error.reachable:
+                self.snapshot = msgspec.structs.replace(self.snapshot, outage_ms=wall_ms())
+        if problem != self._problem:
+            self._problem = problem
+            self._log(problem or "up to date again")
+
+    def close(self) -> None:
+        """Close the connection to the cluster."""
+        self._leader.close()
+
+    def _read(self) -> Snapshot:
+        control, status = self._leader.connect()
+        schedule = decode_windows(control.windows().windows)
+        offered = {site.name: site.services for site in self._topology().sites}
+        return Snapshot(at_ms=wall_ms(), schedule=schedule, services=offered.get(status.site, ()))
+
+    def _save(self) -> None:
+        self._file.parent.mkdir(parents=True, exist_ok=True)
+        draft = self._file.with_suffix(".new")
+        draft.write_bytes(msgspec.json.encode(self.snapshot))
+        draft.replace(self._file)
+
+    def _endpoints(self) -> dict[str, Endpoint]:
+        topology = self._topology()
+        tls = topology.credentials(Role.WATCHER)
+        return {node.name: Endpoint(node.peers, tls) for node in topology.nodes}

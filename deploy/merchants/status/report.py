@@ -1,0 +1,106 @@
+"""Computes what the status page shows from a snapshot and the time. No I/O."""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass
+from typing import Final
+
+from deploy.merchants.status.monitor import Snapshot
+from deploy.merchants.wording import RETRY_LATER, Text, fallback, public_fields
+from deploy.operations.service_windows import ACT_NAMES
+from node.ledger.commands import Service
+from node.ledger.services import WORDINGS
+from node.ledger.windows import Act, Window
+
+STALE_MS: Final = 10_000
+"""Terminals retry for this long, so a shorter gap is not reported."""
+
+_RECENT_MS: Final = 7 * 24 * 3600 * 1000
+
+
+class State(enum.StrEnum):
+    """The state of a service, from best to worst."""
+
+    AVAILABLE = "available"
+    MAINTENANCE = "maintenance"
+    UNKNOWN = "unknown"
+    UNAVAILABLE = "unavailable"
+
+
+@dataclass(frozen=True, slots=True)
+class Component:
+    """A payment service, or another operation that a window can stop."""
+
+    id: str
+    name: Text
+    state: State
+    resumes_ms: int | None
+    instead: Text
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """The page's contents at `now_ms`. `as_of_ms` is 0 if the cluster was never reached."""
+
+    now_ms: int
+    as_of_ms: int
+    stale: bool
+    components: list[Component]
+    windows: list[Window]
+
+    @property
+    def state(self) -> State:
+        """The worst state of any component."""
+        return max((each.state for each in self.components), key=list(State).index)
+
+    @property
+    def age_s(self) -> int:
+        """How old the information is."""
+        return max(0, self.now_ms - self.as_of_ms) // 1000
+
+    def as_json(self) -> dict[str, object]:
+        """The document at /status.json."""
+        return {
+            "state": self.state,
+            "as_of_ms": self.as_of_ms or None,
+            "age_s": self.age_s if self.as_of_ms else None,
+            "stale": self.stale,
+            "services": {
+                each.id: {
+                    "state": each.state,
+                    "resumes_ms": each.resumes_ms,
+                    "instead": each.instead._asdict(),
+                }
+                for each in self.components
+            },
+            "windows": list(map(public_fields, self.windows)),
+        }
+
+
+def build_report(snapshot: Snapshot, now_ms: int) -> Report:
+    """Scheduled stops are shown even when the snapshot is stale, but nothing is then available."""
+    stale = abs(now_ms - snapshot.at_ms) > STALE_MS
+    usual = State.AVAILABLE
+    if stale:
+        usual = State.UNAVAILABLE if now_ms - snapshot.outage_ms <= STALE_MS else State.UNKNOWN
+
+    def component(key: str, name: Text, instead: Text, act: Act, *services: Service) -> Component:
+        if found := snapshot.schedule.find(act, services, "", now_ms):
+            return Component(key, name, State.MAINTENANCE, found[1], instead)
+        state = usual
+        if services and snapshot.services and key not in snapshot.services and not stale:
+            state = State.UNAVAILABLE
+        elif act is Act.WEB and stale:
+            state = State.UNKNOWN  # the sales site can outlive the cluster
+        return Component(key, name, state, None, instead)
+
+    components = [
+        component(each.name, Text(words.name, words.name_ja), fallback(each), Act.PAY, each)
+        for each, words in WORDINGS.items()
+    ]
+    for act in (Act.CLOSE, Act.INTERIM, Act.WEB):
+        components.append(component(act.name, Text(*ACT_NAMES[act]), RETRY_LATER, act))
+    windows = [each for each in snapshot.schedule.windows if each.end_ms > now_ms - _RECENT_MS]
+    windows.sort(key=lambda each: (each.end_ms <= now_ms, each.start_ms))
+    return Report(now_ms, snapshot.at_ms, stale, components, windows)

@@ -1,0 +1,83 @@
+"""What notices and the status page tell merchants about a window, in English and Japanese."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+from typing import Final, NamedTuple
+
+from deploy.operations.service_windows import ACT_NAMES, local
+from node.ledger.commands import Service
+from node.ledger.services import WORDINGS
+from node.ledger.windows import Act, Stop, Window
+
+
+class Text(NamedTuple):
+    """The same text in both languages."""
+
+    en: str
+    ja: str
+
+
+RETRY_LATER: Final = Text("try again when service resumes", "再開後にもう一度操作してください")
+_CLOSE_OF_ALL: Final = Text(
+    "A close of all services is unavailable only if you have a contract for one of these services; "
+    "transit IC alone is not affected.",
+    "一括日計は、対象サービス（交通系ICを除く）をご契約の加盟店様のみご利用いただけません。",
+)
+
+
+def hours(start_ms: int, end_ms: int) -> str:
+    """A period in Japan time, without repeating its date."""
+    day = local(start_ms, "%Y-%m-%d ")
+    return f"{day}{local(start_ms, '%H:%M')} – {local(end_ms).removeprefix(day)}"
+
+
+def stopped(stop: Stop) -> Text:
+    """The operations and services that a stop blocks."""
+    acts = ", ".join(ACT_NAMES[act][0] for act in stop.acts).capitalize()
+    acts_ja = "・".join(ACT_NAMES[act][1] for act in stop.acts)
+    if set(stop.acts) == {Act.WEB}:
+        return Text(acts, acts_ja)
+    names = _names(stop.services) if stop.services else Text("all services", "全サービス")
+    return Text(f"{acts} ({names.en})", f"{acts_ja}（{names.ja}）")
+
+
+def instructions(stop: Stop) -> list[Text]:
+    """What merchants should do during a stop, with one line for services that share a fallback."""
+    by_fallback: dict[Text, list[Service]] = defaultdict(list)
+    for service in (stop.services or Service) if Act.PAY in stop.acts else ():
+        by_fallback[fallback(service)].append(service)
+    lines = [
+        Text(f"For {_names(services).en}: {text.en}.", f"{_names(services).ja}：{text.ja}。")
+        for text, services in by_fallback.items()
+    ]
+    return [*lines, _CLOSE_OF_ALL] if Act.CLOSE in stop.acts and stop.services else lines
+
+
+def fallback(service: Service) -> Text:
+    """What a merchant does while a service takes no payments."""
+    return Text(WORDINGS[service].fallback, WORDINGS[service].fallback_ja)
+
+
+def _names(services: Collection[Service]) -> Text:
+    words = [WORDINGS[each] for each in services]
+    return Text(", ".join(each.name for each in words), "・".join(each.name_ja for each in words))
+
+
+def public_fields(window: Window) -> dict[str, object]:
+    """A window for JSON that merchants read. Exempt terminal prefixes are not disclosed."""
+    return {
+        "id": window.id,
+        "start_ms": window.start_ms,
+        "end_ms": window.end_ms,
+        "reserve_ms": window.reserve_ms or None,
+        "stops": [
+            {
+                "start_ms": stop.start_ms,
+                "acts": stop.acts,
+                "services": [each.name for each in stop.services],
+            }
+            for stop in window.stops
+        ],
+    }

@@ -1,0 +1,87 @@
+"""Checks terminals, the status page and the sales site as a merchant would."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import httpx
+from msgspec.structs import replace
+
+from deploy.clusters.directory import directory
+from deploy.clusters.interface import Cluster
+from loadtest.client import history_file
+from loadtest.client.batch import send_batch
+from loadtest.client.history import Result
+from loadtest.client.request import Call, Request
+from loadtest.drills.renewal.expectations import is_stopped
+from loadtest.drills.survey import one_of_each
+from node.ledger.commands import Service
+from node.ledger.registry import Contract, Merchant
+from node.ledger.windows import Act, Stop
+
+TIMEOUT_S: Final = 20.0
+_STOPPED: Final = "is stopped until"
+_NO_CONTRACT: Final = "has no contract"
+
+
+@dataclass
+class TerminalProbe:
+    """Sends each merchant's payments and closes. `approved` has a payment's key by merchant."""
+
+    cluster: Cluster
+    merchants: Mapping[str, Merchant]
+    terminals: Mapping[str, Sequence[str]]
+    business_date: int
+    folder: Path
+    approved: dict[str, str] = field(default_factory=dict)
+    _numbers: Iterator[int] = field(default_factory=lambda: itertools.count(1))
+
+    def check(self, stops: Sequence[Stop]) -> Iterator[str]:
+        """Describe each response that differs from what the contracts and `stops` require."""
+        expected = dict(each for name in self.merchants for each in self._requests(name, stops))
+        history = self.folder / f"probes-{next(self._numbers)}.ndjson"
+        send_batch(directory(self.cluster.topology), list(expected), history, TIMEOUT_S)
+        results = {each.key: each for each in history_file.read([history]).heard}
+        for request, refusal in expected.items():
+            got = results[request.key]
+            wanted = Result.REFUSED if refusal else Result.OK
+            if got.result is not wanted or refusal not in got.detail:
+                what = Service(request.service).name if request.service else "close"
+                yield f"{request.merchant} {what}: expected {wanted}, got {got.result} {got.detail}"
+            elif request.service and not refusal:
+                self.approved.setdefault(request.merchant, request.key)
+
+    def _requests(self, name: str, stops: Sequence[Stop]) -> Iterator[tuple[Request, str]]:
+        """Each request, with the text of its expected refusal or "" for an approval."""
+        contracts = self.merchants[name].contracts
+        usable = {Contract.E_MONEY if each is Contract.TRANSIT_IC else each for each in contracts}
+        terminal = next(iter(self.terminals[name]), f"PROBE-{next(self._numbers)}")
+        for each in one_of_each(0, self.business_date):
+            stan, refusal = next(self._numbers), "" if each.service in usable else _NO_CONTRACT
+            token = f"tok-renewal-{stan}"
+            payment = replace(each, merchant=name, terminal=terminal, stan=stan, card_token=token)
+            yield payment, _STOPPED if is_stopped(stops, Act.PAY, [each.service]) else refusal
+        close = Request(name, terminal, self.business_date, next(self._numbers), Call.CLOSE)
+        yield close, _STOPPED if is_stopped(stops, Act.CLOSE, contracts) else ""
+
+
+def check_status_page(page: httpx.Client, stops: Sequence[Stop]) -> Iterator[str]:
+    """Describe each service whose published state is wrong."""
+    page.get("/").raise_for_status()
+    shown = page.get("/status.json").raise_for_status().json()["services"]
+    stopped = {each.name: is_stopped(stops, Act.PAY, [each]) for each in Service}
+    stopped |= {act: is_stopped(stops, act, list(Service)) for act in Act if act is not Act.PAY}
+    for name, is_down in stopped.items():
+        if (state := shown[name]["state"]) != ("maintenance" if is_down else "available"):
+            yield f"the status page shows {name} as {state}"
+
+
+def check_sales_site(site: httpx.Client, key: str, stops: Sequence[Stop]) -> Iterator[str]:
+    """The site must show the payment `key`, unless it is stopped."""
+    expected = 503 if is_stopped(stops, Act.WEB, ()) else 200
+    if (status := site.get(f"/transactions/{key}").status_code) != expected:
+        yield f"the sales site returned {status} instead of {expected}"

@@ -1,0 +1,56 @@
+"""The `renewal` drill step."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+
+from deploy.clusters import ClusterError
+from deploy.inputs.values import InputError
+from deploy.local.processes import ProcessCluster
+from deploy.merchants import EXAMPLE, registry_file
+from deploy.merchants.registry import Registry
+from deploy.operations import service_windows
+from loadtest.drills.steps import Step, StepContext
+from loadtest.drills.watch import DrillFailed
+from node.ledger.windows import Window
+
+
+class Renewal(Step, frozen=True, tag="renewal"):
+    """Register `merchants`, run each of the `windows` now, and check what merchants observe.
+
+    The default files are the shipped example. A window's stops begin `phase_s` apart. With
+    `begins_as`, the last window holds a cutover and its rollback. Notices go to a local receiver.
+    """
+
+    merchants: str = ""
+    windows: str = ""
+    phase_s: Annotated[float, msgspec.Meta(ge=2, le=600)] = 10.0
+
+    def read_files(self) -> tuple[Registry, list[Window]]:
+        """The registry, and the windows in order. Raises `InputError`."""
+        registry = registry_file.read(Path(self.merchants or EXAMPLE / "merchants.csv"))
+        try:
+            schedule = service_windows.read(Path(self.windows or EXAMPLE / "windows.toml"), 1)
+        except ClusterError as problem:
+            raise InputError(str(problem)) from problem
+        if not schedule.windows or not any(each.contacts for each in registry.merchants.values()):
+            raise InputError("a rehearsal needs a window, and a merchant with a contact")
+        return registry, sorted(schedule.windows, key=lambda each: each.start_ms)
+
+    def __call__(self, context: StepContext) -> None:
+        if not isinstance(context.cluster, ProcessCluster):
+            raise DrillFailed("a renewal step stops services, so it needs a temporary cluster")
+        try:
+            from loadtest.drills.renewal.rehearsal import RenewalRehearsal
+        except ModuleNotFoundError as problem:
+            raise DrillFailed(f"a renewal step needs the `merchants` extra: {problem}") from problem
+        registry, windows = self.read_files()
+        with ExitStack() as stack:
+            rehearsal = RenewalRehearsal(context, registry, stack)
+            for window in windows:
+                cut_over = context.rehearsal is not None and window is windows[-1]
+                rehearsal.run_night(window, round(self.phase_s * 1000), cut_over=cut_over)
