@@ -61,24 +61,30 @@ def init(topology: Topology, auth: bool | None, as_json: bool) -> None:
 
     With PostgreSQL, create or migrate the database schema instead.
     """
-    if topology.postgres:
-        extras.require("postgres")
-        with cli_errors():
-            result = {"cluster_id": initialise_schema(topology)}
-        print_result(as_json, result, f"the database schema of {topology.cluster} is up to date")
-        return
     if auth and not etcd_auth.applies(topology):
-        raise click.UsageError("--etcd-auth needs TLS and the cluster's own [[etcd]] members")
+        raise click.UsageError(
+            "--etcd-auth needs TLS and the cluster's own [[etcd]] members, without Patroni"
+        )
     if topology.hosts:
         options.require_reachable(topology)
     with cli_errors():
-        configuration, is_new = first_configuration(topology)
+        result, text = _init_schema(topology) if topology.postgres else _init_etcd(topology)
         if auth or (auth is None and topology.hosts):
             etcd_auth.enable(topology)
+    print_result(as_json, result, text)
+
+
+def _init_schema(topology: Topology) -> tuple[dict[str, object], str]:
+    text = f"the database schema of {topology.cluster} is up to date"
+    return {"cluster_id": initialise_schema(topology)}, text
+
+
+def _init_etcd(topology: Topology) -> tuple[dict[str, object], str]:
+    configuration, is_new = first_configuration(topology)
     state = "was created" if is_new else "already exists and is unchanged"
     members = sorted(map(str, configuration.members))
     text = f"the configuration of {topology.cluster} {state}; in sync: {', '.join(members)}"
-    print_result(as_json, {"changed": is_new, "in_sync": members}, text)
+    return {"changed": is_new, "in_sync": members}, text
 
 
 @click.command()

@@ -18,6 +18,7 @@ from coordinator.settings import dump
 from coordinator.tls import CERTIFICATE, Role
 from deploy.clusters import ClusterError
 from deploy.hosts.agent.system import BIN, CONFIG, DATA, MANIFEST, Manifest
+from deploy.hosts.database_files import relocate_dsn
 from deploy.local import etcd
 from deploy.tls.certificates import SERVER_ROLES
 from deploy.topology import EtcdMember, Host, HostService, Node, Topology
@@ -85,6 +86,7 @@ def _program_files(topology: Topology, name: str) -> Files:
     installed = yield from _relocate(topology, name)
     match kind_of(topology, name):
         case "node":
+            installed = yield from relocate_dsn(installed, CONFIG / name)
             yield "settings.json", dump(installed.settings(name, DATA / name))
         case "coordinator":
             yield "settings.json", dump(installed.coordinator_settings(name))

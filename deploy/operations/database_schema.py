@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib.util import find_spec
+
 from deploy.clusters import ClusterError
 from deploy.topology import Topology
 from node.postgres.errors import DatabaseError
@@ -9,9 +13,23 @@ from node.postgres.errors import DatabaseError
 
 def initialise_schema(topology: Topology) -> str:
     """Returns the cluster id. Safe to repeat, also under load. Raises `ClusterError`."""
-    from node.postgres import schema  # psycopg is optional
+    with using_database():
+        from node.postgres import schema
 
-    try:
         return schema.initialise(topology.database_dsn, topology.cluster)
+
+
+def require_psycopg() -> None:
+    """Raises `ClusterError` unless the optional driver is installed."""
+    if find_spec("psycopg") is None:
+        raise ClusterError("[postgres] needs psycopg: run pip install '.[postgres]' in a checkout")
+
+
+@contextmanager
+def using_database() -> Iterator[None]:
+    """A block that may import `node.postgres`. Its failures become `ClusterError`."""
+    require_psycopg()
+    try:
+        yield
     except DatabaseError as problem:
         raise ClusterError(str(problem)) from problem

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 from typing import Final
 
 from deploy.clusters.interface import Cluster
-from deploy.clusters.node_client import NodeStatus, leader_of
+from deploy.clusters.node_client import WRITER, NodeStatus, leader_of
 from deploy.topology import Topology
 from loadtest.evidence.events import LAG_MAX, Admitted, EventLog
 
@@ -55,7 +56,18 @@ class ClusterObserver:
 
     def leader(self) -> NodeStatus | None:
         """The status of the node that leads and serves; the highest epoch, if several say so."""
-        return leader_of(self.statuses())
+        statuses = self.statuses()
+        leader = leader_of(statuses)
+        if leader is None or leader.role != WRITER:
+            return leader
+        # On the user's database there are no replicas to watch, so serving counts as in sync.
+        serving = [each for each in statuses.values() if each and each.serving]
+        return replace(
+            leader,
+            active_site=leader.site,
+            in_sync=tuple(each.replica for each in serving),
+            settled=sum(each.settled for each in serving),
+        )
 
     def epoch(self) -> int:
         """The highest epoch that any node has promised."""

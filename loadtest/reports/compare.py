@@ -113,6 +113,9 @@ def before_after(
     found = compare(reports, columns, lacking)
     before, after = ([line.cells[number] for line in found.lines] for number in (0, 1))
     notes = [word("same_timings" if _same_timings(reports) else "other_timings")]
+    if postgres := next((r.topology.postgres for r in reports if r.topology.postgres), None):
+        each = postgres.patroni
+        notes = [filled("patroni_timings", each.ttl_s, each.loop_wait_s, each.retry_timeout_s)]
     if decide_s is not None:
         notes.append(filled("people_decide", f"{decide_s:g}"))
     worse = tuple(filter(None, map(_worse, found.lines)))

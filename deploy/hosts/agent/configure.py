@@ -68,6 +68,9 @@ def write_file(path: Path, content: bytes) -> bool:
     part = path.with_name(f".{path.name}.part")
     part.touch(0o640 if path.is_relative_to(CONFIG) else 0o644)
     shutil.chown(part, group=USER)
+    if path.match("postgres/passfile"):  # libpq ignores one that its group can read
+        shutil.chown(part, user=USER)
+        part.chmod(0o600)
     part.write_bytes(content)
     run("sync", part)
     part.replace(path)

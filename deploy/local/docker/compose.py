@@ -56,6 +56,8 @@ def document(topology: Topology, root: Path, image: str) -> dict[str, Any]:
     """Prepares settings, certificates and data directories, and returns the Compose file."""
     if topology.external_etcd:
         raise ClusterError("a Compose cluster runs its own etcd: use [[etcd]], not [external_etcd]")
+    if topology.postgres:
+        raise ClusterError("Compose runs only the embedded engine: use `kessai up` with [postgres]")
     root = root.resolve()
     hosts = addresses(topology, subnet(topology.cluster))
     topology = readdressed(topology, {name: (address,) for name, address in hosts.items()})

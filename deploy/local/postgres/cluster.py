@@ -9,7 +9,6 @@ import subprocess
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cached_property
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
@@ -26,7 +25,7 @@ from deploy.local.postgres.roles import with_database_roles
 from deploy.local.postgres.server import PatroniServer
 from deploy.local.processes import ProcessCluster
 from deploy.local.program import ProgramFailed
-from deploy.operations.database_schema import initialise_schema
+from deploy.operations.database_schema import initialise_schema, require_psycopg
 from deploy.topology import Topology
 from deploy.topology.postgres import LOCAL_ROLE
 from kessai_wire.control_pb2 import MoveReply
@@ -51,10 +50,7 @@ class PostgresCluster(ProcessCluster):
         super().__init__(topology, root, **options)
 
     def _prepare(self, *, in_use: bool) -> None:
-        if find_spec("psycopg") is None:
-            raise ClusterError(
-                "[postgres] needs psycopg: run pip install '.[postgres]' in a checkout"
-            )
+        require_psycopg()
         super()._prepare(in_use=in_use)
 
     def _start_storage(self, wait_s: float) -> None:
@@ -147,7 +143,7 @@ class PatroniCluster(PostgresCluster):
 
     def _await_serving(self, wait_s: float) -> None:
         super()._await_serving(wait_s)
-        # The user may have lowered the count with patronictl, so only a new cluster must reach it.
+        # The user may have lowered the count with patronictl, so only a drill waits for it.
         count = patroni.synchronous_count(self.topology) if self._owned else 0
         self._await_servers(
             "the synchronous standbys",

@@ -1,0 +1,97 @@
+"""Status, alarms, the console and drill roles of a PostgreSQL cluster."""
+
+import json
+from dataclasses import replace
+
+import msgspec
+import pytest
+
+from deploy.cli import view
+from deploy.clusters.cluster_status import ClusterStatus
+from deploy.clusters.database import PatroniMember, WalSender
+from deploy.clusters.node_client import leader_of, node_status
+from deploy.local.postgres.roles import with_database_roles
+from deploy.operations.alarms import alarms
+from deploy.operations.rolling_restart import restart_order
+from deploy.topology import find
+from deploy.topology.postgres import Postgres
+from deploy.web.charts import TrafficHistory
+from deploy.web.console import page
+from deploy.web.observer import ConsoleSnapshot
+from kessai_wire.control_pb2 import NodeStatus
+
+TOPOLOGY = find("postgres-two-sites")
+NAMES = [node.name for node in TOPOLOGY.nodes]
+SENDERS = (*(WalSender(name, "streaming") for name in NAMES[2:5]), WalSender("b3", "catchup"))
+MEMBERS = dict.fromkeys(NAMES, PatroniMember("running", "replica", 2, "streaming")) | {
+    "a2": PatroniMember("running", "primary", 2, replication=SENDERS)
+}
+
+
+def cluster(**changes):
+    """A cluster whose primary is a2, with `changes` to the status of every node."""
+    fields = {"serving": True, "database_standbys": ["a1", "a3", "b1"], "settled": 1} | changes
+    fields |= {"role": "writer", "copies_min": 2, "database_primary": "127.0.0.1:7702"}
+    statuses = {n: node_status(NodeStatus(node=n, site=n[0], **fields)) for n in NAMES}
+    return ClusterStatus(TOPOLOGY, statuses, at_ms=1, patroni=MEMBERS)
+
+
+def with_a1(status):
+    return replace(cluster(), statuses=cluster().statuses | {"a1": status})
+
+
+UNSAFE = cluster(serving=False, reason="unsafe setting fsync = off")
+OWN_DATABASE = replace(
+    cluster(),
+    topology=msgspec.structs.replace(TOPOLOGY, postgres=Postgres("service=x")),
+    patroni={},
+)
+
+
+@pytest.mark.parametrize(
+    ("status", "codes", "level"),
+    [
+        (cluster(), [], "good"),
+        (OWN_DATABASE, [], "good"),
+        (UNSAFE, ["database-unavailable"], "bad"),
+        (with_a1(None), ["node-unreachable"], "amber"),
+        (with_a1(UNSAFE.statuses["a1"]), ["database-unreachable"], "amber"),
+        (cluster(database_standbys=["a1", "a3"]), ["database-degraded"], "amber"),
+        (replace(cluster(), patroni=MEMBERS | {"b3": None}), ["database-server-down"], "amber"),
+        (cluster(index_used=0.8), ["database-index-low"], "good"),
+        (replace(cluster(), etcd_problem="timeout"), ["etcd-unavailable"], "amber"),
+        (replace(OWN_DATABASE, etcd_problem="timeout"), ["revocation-unavailable"], "amber"),
+    ],
+)
+def test_each_condition_raises_its_alarm_and_colours_the_console(status, codes, level):
+    assert [each.kind for each in alarms(status)] == codes
+    assert page(ConsoleSnapshot(status), TrafficHistory())["answer"]["level"] == level
+
+
+def test_status_describes_the_database_instead_of_a_leader():
+    assert "5 of 6 nodes serve, PostgreSQL primary a2" in view.headline(with_a1(None))
+    document = json.loads(view.document(OWN_DATABASE))
+    assert (document["leader"], document["database"]["primary"]) == (None, "127.0.0.1:7702")
+    assert view.health(UNSAFE) == "down"
+    assert "fsync" in alarms(UNSAFE)[0].sentence
+
+
+def test_the_console_adds_up_the_batches_of_all_nodes():
+    history = TrafficHistory()
+    for _ in range(2):
+        history.add_entries([(9, 1500, 2)], "a1")
+        history.add_entries([(8, 1400, 3)], "a2")
+    assert history.rate(2000) == 5
+
+
+def test_a_rolling_restart_ends_with_the_primarys_host():
+    assert restart_order(cluster(), NAMES) == ["b1", "b2", "b3", "a1", "a3", "a2"]
+
+
+def test_drills_see_the_primary_with_the_newest_timeline_as_the_leader():
+    deposed = {"a1": PatroniMember("running", "primary", 1)}
+    leader = leader_of(with_database_roles(TOPOLOGY, cluster().statuses, MEMBERS | deposed))
+    assert (leader.node, leader.epoch, leader.settled) == ("a2", 2, 6)
+    assert leader.counted == ("a2/", "a3/", "b1/", "b2/")
+    assert leader_of(with_database_roles(TOPOLOGY, cluster().statuses, deposed)) is None
+    assert leader_of(with_database_roles(TOPOLOGY, UNSAFE.statuses, MEMBERS)) is None
