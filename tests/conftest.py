@@ -11,6 +11,7 @@ import pytest
 from hypothesis import settings
 
 from deploy.signals import interrupt_on_signals
+from node.postgres.locks import LEDGER_LOCK
 from node.postgres.schema import initialise
 from tests.etcd_cluster import EtcdCluster
 from tests.postgres_server import PostgresServer
@@ -52,7 +53,10 @@ def postgres(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PostgresServe
 @pytest.fixture
 def empty_database(postgres: PostgresServer) -> str:
     """The DSN of a database without Kessai's schema."""
-    postgres.execute("DROP SCHEMA IF EXISTS kessai CASCADE")
+    # The lock waits for a transaction that the previous test abandoned.
+    postgres.execute(
+        f"SELECT pg_advisory_lock({LEDGER_LOCK}); DROP SCHEMA IF EXISTS kessai CASCADE"
+    )
     return postgres.dsn()
 
 

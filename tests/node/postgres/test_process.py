@@ -1,0 +1,145 @@
+"""`python -m node` on PostgreSQL, and the commands that move a cluster between the engines."""
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import closing
+from http.client import HTTPConnection
+
+import grpc
+import pytest
+from msgspec.structs import replace
+
+from coordinator.identity import Role
+from coordinator.settings import dump
+from deploy.cli import options
+from deploy.local.program import Program
+from deploy.state import PROJECT
+from deploy.topology import find, load
+from kessai_wire.control_pb2 import HandoverRequest, StatusRequest
+from kessai_wire.control_pb2_grpc import ControlStub
+from kessai_wire.settlement_pb2_grpc import SettlementStub
+from node.postgres import schema
+from node.settings import Postgres
+from tests.compatibility.command_line import kessai
+from tests.deploy.local.test_migrations import SECOND, only, send, unpack
+from tests.node.api.front import sale
+from tests.node.postgres.nodes import DEFAULTS
+from tests.ports import free_addresses
+from tests.waiting import LIMIT_S, until
+
+
+def write_settings(folder, dsn):
+    addresses = dict(zip(("terminals", "peers", "metrics"), free_addresses(3), strict=True))
+    settings = replace(
+        find("one-site-3node").settings("a1", folder / "a1"),
+        postgres=Postgres(dsn, **DEFAULTS),
+        etcd=(),
+        tls="",
+        **addresses,
+    )
+    (folder / "a1.json").write_bytes(dump(settings))
+    return settings, str(folder / "a1.json")
+
+
+def test_a_node_waits_for_its_schema_then_serves(postgres, empty_database, tmp_path):
+    settings, file = write_settings(tmp_path, empty_database)
+    node = Program("a1", tmp_path)
+    node.start([sys.executable, "-m", "node", file], PROJECT, os.environ)
+
+    def logged(text):
+        assert node.running(), node.log_tail()
+        return text in node.log.read_text()
+
+    try:
+        until(lambda: logged("kessai init") and logged('"started"'))
+        with grpc.insecure_channel(settings.terminals) as channel:
+            with pytest.raises(grpc.RpcError, match="the database is unavailable"):
+                SettlementStub(channel).Settle(sale())
+            schema.initialise(empty_database, settings.cluster)
+            until(lambda: logged("connected to the primary"))
+            assert SettlementStub(channel).Settle(sale()).response_code == "00"
+        with grpc.insecure_channel(settings.peers) as channel:
+            status = ControlStub(channel).Status(StatusRequest())
+            with pytest.raises(grpc.RpcError, match=r"(?s)FAILED_PRECONDITION.*patronictl"):
+                ControlStub(channel).Handover(HandoverRequest())
+        assert (status.serving, status.database_primary) == (True, f"127.0.0.1:{postgres.port}")
+        with closing(HTTPConnection(settings.metrics)) as http:
+            http.request("GET", "/metrics")
+            metrics = http.getresponse().read().decode()
+        assert "kessai_serving 1.0" in metrics
+        assert "kessai_database_transaction_seconds_count" in metrics
+        node.terminate()
+        node.wait(LIMIT_S)
+    finally:
+        node.kill()
+    log = node.log.read_text()
+    assert '"stopped"' in log
+    assert "Traceback" not in log
+    assert postgres.password not in log
+
+
+def test_without_psycopg_everything_loads_and_only_this_engine_is_refused(tmp_path):
+    _, file = write_settings(tmp_path, "host=127.0.0.1")
+    code = (
+        "import sys; sys.modules['psycopg'] = None; import kessai, node.__main__;"
+        "list(kessai.main.commands.values()); sys.exit(node.__main__.main())"
+    )
+    command = [sys.executable, "-c", code, file]
+    done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True)
+    assert done.returncode == 2, done.stderr
+    assert "kessai[postgres]" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("command", "named"),
+    [
+        ("dump file -t one-site-3node", "no [postgres] table"),
+        ("import --from postgres-3node -t postgres-3node", "without a [postgres] table"),
+        ("import --from one-site-3node -t postgres-3node", "has no data"),
+    ],
+)
+def test_a_move_between_the_wrong_clusters_is_a_usage_error(command, named, tmp_path, monkeypatch):
+    monkeypatch.setattr(options, "CLUSTERS", tmp_path)
+    result = kessai("database", *command.split())
+    assert (result.exit_code, named in result.output) == (2, True)
+
+
+def run(*arguments):
+    result = kessai(*arguments, "--json")
+    assert result.exit_code == 0, result.output
+    return json.loads(result.stdout)
+
+
+@pytest.mark.soak
+def test_a_released_cluster_moves_to_postgres_and_back(empty_database, tmp_path, monkeypatch):
+    monkeypatch.setattr(options, "CLUSTERS", tmp_path)
+    checks = unpack(SECOND, tmp_path / "one-site", whole=True)
+    old, new = tmp_path / "one-site/topology.toml", tmp_path / "new.toml"
+    table = f'[postgres]\ndsn = "{empty_database}"\ndurability = "provider"\ntimeout_ms = 30000\n'
+    new.write_text(old.read_text() + table)
+    cluster = options.cluster_of(load(new))
+
+    def assert_every_answer(address):
+        tls = cluster.topology.credentials(Role.GATEWAY).channel()
+        with grpc.secure_channel(address, tls) as channel:
+            for check in checks:
+                answer = send(SettlementStub(channel), check)
+                assert only(answer, check["reply"]) == check["reply"], (check["what"], answer)
+
+    try:
+        run("up", "-t", old)
+        run("down", "-t", old)
+        imported = run("database", "import", "--from", old, "-t", new)
+        assert not cluster.running()
+        run("up", "-t", new)
+        assert_every_answer(cluster.topology.terminal_endpoints["a2"])
+        receipt = run("pay", "--terminal", "MOVED", "-t", new)
+        dumped = run("database", "dump", tmp_path / "ledger.dump", "--retire", "-t", new)
+        assert dumped["index"] > imported["index"]
+        run("down", "-t", new)
+        run("backup", "restore", tmp_path / "ledger.dump", "--replace", "-t", old)
+        assert receipt["rrn"] in str(run("inquire", receipt["idempotency_key"], "-t", old))
+    finally:
+        cluster.stop()

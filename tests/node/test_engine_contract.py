@@ -1,0 +1,146 @@
+"""What the API server may expect of any `Engine`. Every test runs against both."""
+
+import asyncio
+import json
+
+import pytest
+from msgspec.structs import replace
+
+from node.engine import Overloaded
+from node.ledger import registry, windows
+from node.ledger.admission import RefusalKind
+from node.ledger.commands import Service, ServiceTotal, State, Type, newest_format
+from node.ledger.tables import Table
+from node.postgres import snapshot
+from node.postgres.writer import Position, Writer
+from node.settings import Limits
+from tests.node.driver.alone import leading
+from tests.node.ledger.days import day
+from tests.node.ledger.desk import START_MS, Desk, approved, declined
+from tests.node.postgres.nodes import serving
+
+CREDIT = Service.CREDIT
+
+
+@pytest.fixture(params=["embedded", "postgres"])
+def start(request, tmp_path):
+    if request.param == "embedded":
+        return lambda: leading(tmp_path, eviction_ms=600_000)
+    dsn = request.getfixturevalue("database")
+    return lambda: serving(dsn)
+
+
+@pytest.fixture
+async def engine(start):
+    async with start() as started:
+        yield started
+
+
+@pytest.fixture
+def command():
+    return Desk().command
+
+
+async def test_a_retry_is_replayed_in_flight_and_after_a_restart(start, command):
+    sale = command(CREDIT, Type.SALE)
+    async with start() as engine:
+        first, second = await asyncio.gather(engine.submit(sale), engine.submit(sale))
+    async with start() as engine:
+        assert await engine.submit(sale) == second == replace(approved(first), replayed=True)
+        assert (await engine.submit(command(CREDIT, Type.SALE))).rrn > first.rrn
+        reused = await engine.submit(replace(sale, fingerprint=b"other"))
+        assert reused.kind == RefusalKind.KEY_REUSED
+
+
+async def test_follow_ups_and_inquiries_see_a_payment_in_flight(engine, command):
+    sale = command(CREDIT, Type.SALE)
+    void = command(CREDIT, Type.VOID, of=sale.key)
+    assert (await engine.submit(void)).kind == RefusalKind.ORIGINAL_NOT_FOUND
+    assert (await engine.inquire(void.key)).record is None
+    *_, voided, found = await asyncio.gather(
+        engine.submit(sale), engine.submit(void), engine.inquire(void.key)
+    )
+    assert found.record.receipt == approved(voided)
+    assert found.commit_index >= voided.index
+    assert (await engine.inquire(sale.key)).record.state == State.VOIDED
+
+
+async def test_an_early_reversal_blocks_its_original(engine, command):
+    sale = command(CREDIT, Type.SALE)
+    for key in (sale.key, "T1.99999999.000001.0200"):
+        approved(await engine.submit(command(CREDIT, Type.REVERSAL, of=key)))
+    declined(await engine.submit(sale), "21")
+
+
+async def test_a_close_takes_the_interim_totals(engine, command):
+    await asyncio.gather(*(engine.submit(command(CREDIT, Type.SALE)) for _ in range(300)))
+    interim = await engine.interim("T1", 0)
+    assert (interim.totals, interim.merchant) == ((ServiceTotal(CREDIT, 300, 300_000),), "SHOP-1")
+    assert sum((await engine.course(0)).settled) == engine.status().settled == 300
+    assert (await engine.submit(command(0, Type.CLOSE))).totals == interim.totals
+    assert (await engine.interim("T1", 0)).totals == ()
+
+
+async def test_a_full_queue_rejects_and_cancelled_commands_are_dropped(engine, command):
+    sale = command(CREDIT, Type.SALE)
+    for number in range(Limits().waiting_commands):
+        engine.submit(replace(sale, key=f"T1.20261124.{number:06d}.0200")).cancel()
+    with pytest.raises(Overloaded):
+        engine.submit(sale)
+    assert (await engine.inquire("T1.20261124.000000.0200")).record is None
+    approved(await engine.submit(sale))
+    assert engine.status().settled == 1
+
+
+async def test_a_window_stops_new_payments_but_not_replays_or_reversals(engine, command):
+    sale = command(CREDIT, Type.SALE)
+    await engine.submit(sale)
+    window = windows.Window("w", 1, 2**42, (windows.Stop(1, tuple(windows.Act)),))
+    text = windows.encode_windows(windows.Windows(1, (window,)))
+    assert not (await engine.order_windows(text)).refused
+    assert "concurrently" in (await engine.order_windows(text)).refused
+    assert (await engine.order_windows(b"{")).refused
+    assert (await engine.read_windows()).windows == text
+    assert engine.status().open_windows == ["w"]
+    for call in (engine.submit(command(CREDIT, Type.SALE)), engine.interim("T1", 0)):
+        assert (await call).kind == RefusalKind.SERVICE_RESTRICTED
+    assert (await engine.submit(sale)).replayed
+    approved(await engine.submit(command(CREDIT, Type.REVERSAL, of=sale.key)))
+
+
+async def test_a_registry_update_applies_to_the_next_payment(engine, command):
+    for base, (held, other) in enumerate([(CREDIT, Service.J_DEBIT), (Service.J_DEBIT, CREDIT)]):
+        merchant = registry.Merchant("O'Brien \\ 商店", (registry.Contract(held),))
+        shards = {registry.merchant_shard("SHOP-1"): {"SHOP-1": merchant}}
+        part = registry.Part(f"a{base}", base, 0, True, shards)
+        approved(await engine.submit(registry.update_command(part)))
+        assert (await engine.submit(command(other, Type.SALE))).kind == RefusalKind.NOT_CONTRACTED
+        approved(await engine.submit(command(held, Type.SALE)))
+    keys = [registry.HEAD_KEY, "\0", "'); --", "\\'商"]
+    assert list(await engine.read_rows(Table.REGISTRY, keys)) == [registry.HEAD_KEY]
+
+
+async def test_audit_and_export_cover_what_was_settled(engine, command):
+    receipt = await engine.submit(command(CREDIT, Type.SALE))
+    report = await engine.audit(0)
+    assert (report.problem, report.records, report.index) == ("", 1, receipt.index)
+    lines = [json.loads(line) async for chunk in engine.export(0) for line in chunk]
+    assert lines[0]["chain_hash"] == report.chain_hash.hex()
+    assert [line["rrn"] for line in lines if line["kind"] == "record"] == [receipt.rrn]
+    assert lines[-1] == {"kind": "end", "lines": len(lines) - 1}
+    assert engine.status().log_format == newest_format()
+
+
+async def test_the_same_batches_give_the_same_receipts_and_digest(tmp_path, database, monkeypatch):
+    now_ms, index, check = START_MS, 0, Writer._check_position
+    monkeypatch.setattr(Writer, "_check_position", lambda *a: replace(check(*a), index=index))
+    monkeypatch.setattr(Position, "stamp_ms", lambda *_: now_ms)
+    async with leading(tmp_path, eviction_ms=600_000) as embedded, serving(database) as postgres:
+        monkeypatch.setattr(embedded.batcher.stamps, "next", lambda: now_ms)
+        for stamp_ms, commands in day(2, 300):
+            now_ms, index = stamp_ms, embedded.status().last_index + 1
+            expected = await asyncio.gather(*map(embedded.submit, commands))
+            assert await asyncio.gather(*map(postgres.submit, commands)) == expected
+        report = await embedded.audit(0)
+    assert report.records > 100
+    assert snapshot.audit(database).ledger_digest == report.ledger_digest
