@@ -31,7 +31,7 @@ from deploy.topology import TopologyError
 from deploy.topology import find as find_topology
 from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.deprecated import planted_drills
-from loadtest.cli.drill_batch import run_batch
+from loadtest.cli.drill_batch import run_batch, runnable_drills
 from loadtest.cli.drill_options import PagePath, rate_option, repeat_option, seed_option
 from loadtest.cli.output import print_summary, show
 from loadtest.cli.params import OutputFile
@@ -348,7 +348,7 @@ def run(
       130  interrupted; faults are removed and the cluster is stopped
     """
     if run_all:
-        drills = (*(each.name for each in catalogue()), *drills)
+        drills = (*runnable_drills(topology), *drills)
     if not drills:
         raise click.UsageError("Missing argument 'NAME' (or --all).")
     if len(drills) > 1 or junit:

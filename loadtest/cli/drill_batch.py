@@ -10,18 +10,38 @@ import json
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
+
+import click
 
 from deploy.cli.json_output import print_result, progress_printer
 from deploy.cli.language import tr
 from deploy.state import PROJECT
+from deploy.topology import find as find_topology
+from loadtest.drills.drill import catalogue, unsupported_steps
 from loadtest.reports.junit import junit_xml
 
 COMMAND: Final = (sys.executable, str(PROJECT / "kessai.py"), "drill", "run", "--json")
 _EXIT_CODES: Final = {"fail": 1, "not-run": 3, "inconclusive": 2, "pass": 0}
 """By ruling, worst first."""
+
+
+def runnable_drills(topology: str) -> Iterator[str]:
+    """The names of the built-in drills, except those for another engine than `topology`'s."""
+    chosen = find_topology(topology) if topology else None
+    for drill in catalogue():
+        reason = ""
+        if chosen and chosen.postgres:
+            reason = next((why for _, why in unsupported_steps(drill, chosen)), "")
+        elif find_topology(drill.topology).postgres and (chosen or not find_spec("psycopg")):
+            reason = "it needs the PostgreSQL engine"
+        if reason:
+            click.echo(f"skipping {drill.name}: {reason}", err=True)
+        else:
+            yield drill.name
 
 
 def run_batch(

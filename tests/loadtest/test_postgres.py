@@ -13,6 +13,7 @@ from deploy.topology import find as find_topology
 from loadtest.before_after import ComparisonPlan
 from loadtest.bench import database_ledger, ledger
 from loadtest.checkers import Verdict, divergence
+from loadtest.cli.drill_batch import runnable_drills
 from loadtest.drills.drill import FOLDER, Load, find
 from loadtest.drills.runner import ProgressReporter, RunOptions, run_drill
 from loadtest.evidence.ledger import Audit, Evidence, InsufficientEvidence, Ledger, Meta
@@ -26,6 +27,12 @@ def test_a_comparison_skips_the_faults_that_postgres_clusters_lack():
     drills = tuple(map(find, ("leader-crash", "switch-down", "leader-disk-error", "clock-wrong")))
     plan = ComparisonPlan(drills, "postgres-two-sites", "renewed-3node")
     assert set(plan.lacking()) == {(each.name, plan.before) for each in drills[2:]}
+
+
+def test_running_all_drills_skips_those_of_the_other_engine():
+    names = {"leader-disk-error", "postgres-patroni-crash"}
+    assert names & set(runnable_drills("renewed-3node")) == {"leader-disk-error"}
+    assert names & set(runnable_drills("postgres-3node")) == {"postgres-patroni-crash"}
 
 
 def exported(source, *audits):
