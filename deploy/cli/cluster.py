@@ -105,8 +105,8 @@ def up(topology: Topology, as_json: bool) -> None:
     cut_over = (cluster.root / started.CUT_OVER).exists()
     if cut_over and cluster.topology != Folder(cluster.root).topology():
         raise click.ClickException(
-            f"a cutover has changed {topology.cluster} since: `kessai up -t {topology.cluster}` "
-            "starts it as it is now"
+            f"a cutover or reconfiguration has changed {topology.cluster}: "
+            f"`kessai up -t {topology.cluster}` starts it as it is now"
         )
     started.mark_dead_clusters_down(options.CLUSTERS, but=topology.cluster)
     others = [root.name for root in started.started(options.CLUSTERS) if root != cluster.root]

@@ -70,8 +70,9 @@ def reconfigure(
         (options.CLUSTERS / new.cluster / started.CUT_OVER).touch()
     try:
         with cli_errors():
-            runner = StepRunner(cluster_of(plan.current, as_json), timeout_s, allow_downtime)
-            record.run(plan, runner.run, progress_printer(as_json))
+            say = progress_printer(as_json)
+            runner = StepRunner(cluster_of(plan.current, as_json), timeout_s, allow_downtime, say)
+            record.run(plan, runner.run, say)
     except (click.ClickException, KeyboardInterrupt):
         click.echo("The change is unfinished: the same command resumes it.", err=True)
         raise

@@ -19,7 +19,7 @@ _UP: Final = "up"
 _DOWN: Final = "down"
 
 CUT_OVER: Final = "cut-over"
-"""A marker file: a cutover has replaced the cluster's original topology."""
+"""A marker file: a cutover or reconfiguration has replaced the cluster's original topology."""
 
 
 def mark_up(root: Path) -> None:

@@ -15,8 +15,15 @@ from coordinator.etcd import HEALTH_KEY
 from coordinator.etcd_admin import ROOT, Grant
 from coordinator.identity import MERCHANT_ROLES, CertificateError, Role, read_identity
 from coordinator.records import Keys
-from coordinator.revocations import REVOKED_FILE, is_revoked, read_revocations
+from coordinator.revocations import (
+    REVOKED_FILE,
+    RevocationList,
+    is_revoked,
+    parse_time,
+    read_revocations,
+)
 from coordinator.trust import read_certificates
+from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.etcd_client import admin
 from deploy.tls.certificates import Holder, inventory
 from deploy.topology import Topology
@@ -47,7 +54,7 @@ def enable(topology: Topology) -> None:
     """Create the missing roles and users, then turn authentication on. Safe under load."""
     if not applies(topology):
         return
-    etcd, wanted = admin(topology), users(topology)
+    etcd, wanted = admin(topology), users(topology, _revoked(topology))
     for role, grants in _grants(Keys(topology.cluster)).items():
         etcd.add_role(role, grants)
     for user, role in wanted.items():
@@ -70,19 +77,21 @@ def remove_user(topology: Topology, holder: Holder) -> bool:
     if not (is_enabled(topology) and file.exists()):
         return False
     user = _common_name(file)
-    if user in users(topology, without=holder):
+    if user in users(topology, _revoked(topology), without=holder):
         return False
     admin(topology).remove_user(user)
     return True
 
 
-def users(topology: Topology, without: Holder | None = None) -> dict[str, str]:
+def users(
+    topology: Topology, revoked: RevocationList, without: Holder | None = None
+) -> dict[str, str]:
     """The etcd role of each user, from the unrevoked certificates in the cluster's directory.
 
     The default operator is always included: without it, nobody could administer etcd.
     """
     folder = Path(topology.tls)
-    revoked, found = read_revocations(folder / REVOKED_FILE), {ROOT: ROOT}
+    found = {ROOT: ROOT}
     for holder in inventory(folder, topology):
         if holder.role in MERCHANT_ROLES or holder.role is Role.ETCD:
             continue
@@ -98,6 +107,14 @@ def users(topology: Topology, without: Holder | None = None) -> dict[str, str]:
                 "certificates of different roles need different common names"
             )
     return found
+
+
+def _revoked(topology: Topology) -> RevocationList:
+    """The directory has a copy only if Kessai is the CA, and a restored etcd may lack entries."""
+    prefix = Keys(topology.cluster).revoked
+    listing = with_etcd(topology, lambda etcd: etcd.list(prefix))
+    listed = {each.key.removeprefix(prefix): parse_time(each.value) for each in listing.pairs}
+    return read_revocations(Path(topology.tls) / REVOKED_FILE) | listed
 
 
 def _grants(keys: Keys) -> dict[str, list[Grant]]:

@@ -86,6 +86,8 @@ def inventory(folder: Path, topology: Topology) -> list[Holder]:
     """The required holders, and every client that has a certificate in `folder`."""
     found = [each for each in holders(topology) if each.required or each.file(folder).exists()]
     for role in sorted(set(Role) - SERVER_ROLES):
+        if (default := Holder(role, ALL)) not in found and default.file(folder).exists():
+            found.append(default)
         for path in sorted((folder / role).glob("*/*" if role is Role.TERMINAL else "*")):
             # Kubernetes mounts a secret's files through hidden directories.
             if not path.name.startswith(".") and (path / CERTIFICATE).exists():
@@ -133,6 +135,12 @@ def add_new_servers(folder: Path, topology: Topology) -> None:
     """Issue certificates to `new_servers`, changing no existing file. Raises `CertificateError`."""
     for holder in new_servers(folder, topology):
         _issue(folder, load_ca(folder / bundle_for(holder.role)), topology.cluster, holder)
+
+
+def reissue(folder: Path, cluster: str, holder: Holder) -> None:
+    """Issue or replace a server's certificate, for all its hosts. Raises `CertificateError`."""
+    _refuse_foreign(folder, holder)
+    _issue(folder, load_ca(folder / bundle_for(holder.role)), cluster, holder)
 
 
 def issue(folder: Path, cluster: str, role: Role, name: str, hosts: Iterable[str] = ()) -> Path:

@@ -127,9 +127,8 @@ def kind_of(part: str, topology: Topology) -> TargetKind | None:
 
 
 def _healthy(topology: Topology, active: str) -> RoleSnapshot:
-    return RoleSnapshot(
-        topology, topology.site(active).nodes[0].name, active, topology.etcd[0].name
-    )
+    etcd_leader = topology.etcd[0].name if topology.etcd else ""
+    return RoleSnapshot(topology, topology.site(active).nodes[0].name, active, etcd_leader)
 
 
 def within(name: str, topology: Topology) -> frozenset[str]:
@@ -163,7 +162,7 @@ def _find(part: str, now: RoleSnapshot) -> tuple[str, ...]:
             etcd.sort(key=lambda name: name == now.etcd_leader)
             return _one(part, etcd, replace(now, touched=frozenset()))
         case "all-etcd":
-            return tuple(etcd)
+            return tuple(etcd) or _one(part, etcd, now)  # an external etcd is never a target
         case "coordinator":
             return _one(part, [each.name for each in topology.coordinators], now)
         case "active-site":

@@ -61,6 +61,8 @@ class SimulatedCluster(Cluster):
     abilities = frozenset(Ability) - {Ability.LOSS}  # TCP retransmission is not simulated
 
     def __init__(self, topology: Topology, seed: int, *, terminals: int, rate: float) -> None:
+        if topology.external_etcd:
+            raise ClusterError("the simulator needs [[etcd]] members, not [external_etcd]")
         self.topology = topology
         self.world = world = World(seed, _setup(topology, terminals, rate))
         self._programs: dict[str, SimNode | SimCoordinator] = dict(world.nodes)

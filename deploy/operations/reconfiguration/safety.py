@@ -45,6 +45,14 @@ def unsupported(change: Difference) -> Iterator[str]:
         yield "the sites or their settings differ: only their nodes can change"
     if bool(old.hosts) != bool(new.hosts):
         yield "a cluster cannot move between this machine and [[hosts]]"
+    destinations = {host.name: host.ssh for host in old.hosts}
+    for host in new.hosts:
+        # If both led to one machine, retiring the old host would delete the new one's settings.
+        if destinations.get(host.name, host.ssh) != host.ssh:
+            yield (
+                f"`ssh` of {host.name} differs: give a new machine a new host name, or for the "
+                "same machine, correct both files"
+            )
     for name in (*change.kept, *change.moved):
         if _position(old, name) != _position(new, name):
             yield f"{name} would change its kind or site: give its successor a new name"

@@ -30,6 +30,7 @@ class StepRunner:
     cluster: Cluster
     timeout_s: float
     allow_downtime: bool = False
+    say: Callable[[str], None] = lambda line: None
 
     def run(self, step: Step) -> None:
         """Raises `ClusterError`, `CertificateError` or `EtcdRequestError`."""
@@ -75,7 +76,7 @@ class StepRunner:
             changed = set(certificates.holders(new)) - before
             for finding in check_all(folder, new):
                 if finding.holder in changed and not finding.ok:
-                    certificates.issue(folder, new.cluster, *finding.holder)
+                    certificates.reissue(folder, new.cluster, finding.holder)
         self.cluster.become(new)
         etcd_auth.add_users(new)
         for holder in before:
@@ -125,8 +126,14 @@ class StepRunner:
         cluster = self.cluster
         deadline_ms = cluster.now_ms() + self.timeout_s * 1000
         round_s = min(self.timeout_s, _EXIT_CHECK_INTERVAL_S)
+        reported = ""
         while not cluster.wait(lambda: not obstacle(), round_s, _POLL_INTERVAL_S):
             if needed and needed not in cluster.running():
                 raise ClusterError(f"{needed} exited: see `kessai logs {needed}`")
-            if cluster.now_ms() >= deadline_ms and (why := obstacle()):
+            if not (why := obstacle()):
+                return
+            if why != reported:
+                self.say(f"waiting: {why}")
+                reported = why
+            if cluster.now_ms() >= deadline_ms:
                 raise ClusterError(f"timed out after {self.timeout_s:g} s: {why}")

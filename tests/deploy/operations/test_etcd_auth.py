@@ -39,6 +39,7 @@ def topology(tmp_path_factory):
     timings = replace(made.timings, etcd_deadline_ms=DEADLINE_MS)
     made = replace(made, etcd=made.etcd[:1], tls=str(root / "tls"), timings=timings)
     certificates.create(root / "tls", made)
+    certificates.issue(root / "tls", "small", Role.BACKUP, "all")
     program = Program("e1", root)
     command = etcd.command(etcd.find(), made, made.etcd[0], root / "data")
     program.start([*command, "--bcrypt-cost=4"], root, child_environment())
@@ -77,6 +78,7 @@ ALL = {*FAILOVER, KEYS.node("a1"), KEYS.report("a"), KEYS.revoked + "x", KEYS.pa
     ("holder", "writable"),
     [
         ("watcher", set()),
+        ("backup", set()),
         ("a1", {*FAILOVER, KEYS.node("a1")}),
         ("ca", {*FAILOVER, KEYS.report("a")}),
         ("operator", ALL),
@@ -93,12 +95,14 @@ def test_health_and_leadership_can_still_be_queried(topology):
     assert etcd_health.leader(topology.etcd, topology.credentials(), 60) == "e1"
 
 
-def test_a_new_certificate_has_access_from_its_addition_until_its_removal(topology):
+def test_a_new_certificate_has_access_from_its_addition_until_its_revocation(topology):
     certificates.issue(Path(topology.tls), "small", Role.WATCHER, "noc")
     assert not allowed(topology, "watcher/noc", Get(KEYS.leader))
     etcd_auth.add_users(topology)
     assert allowed(topology, "watcher/noc", Get(KEYS.leader))
     assert etcd_auth.remove_user(topology, Holder(Role.WATCHER, "noc"))
+    assert allowed(topology, "operator", Put(KEYS.revoked + "watcher/noc", b"2999-01-01"))
+    etcd_auth.add_users(topology)
     assert not allowed(topology, "watcher/noc", Get(KEYS.leader))
 
 
@@ -112,7 +116,7 @@ def test_a_common_name_shared_by_two_roles_is_refused(tmp_path):
     certificates.create(tmp_path, made)
     (tmp_path / "watcher" / CERTIFICATE).write_bytes((tmp_path / "a1" / CERTIFICATE).read_bytes())
     with pytest.raises(CertificateError, match=r"watcher.*different common names"):
-        etcd_auth.users(made)
+        etcd_auth.users(made, {})
 
 
 def tenant(topology, prefix, **changes):

@@ -121,6 +121,12 @@ def test_a_successor_and_its_predecessor_both_have_their_hosts():
     assert [both.host_of(name).name for name in ("a3", "a4")] == ["ha3", "ha4"]
 
 
+def test_a_new_login_is_not_taken_for_a_new_machine():
+    old, new = (topology(hosts=(Host("h", ssh, ("a3",)),)) for ssh in ("me@h", "you@h"))
+    with pytest.raises(ClusterError, match="`ssh` of h differs"):
+        make_plan(status(old), new, "me")
+
+
 @pytest.mark.parametrize("done", [1, 2])
 def test_an_abandoned_move_is_undone(done):
     abandoned = replace(make_plan(status(), topology("a1 a2 a3'"), "me"), done=done)
