@@ -181,7 +181,7 @@ def _report(
 
 def _publish(lines: Sequence[str], html: Path, plan: Plan) -> None:
     """Updates this checkout's docs and the measurements that `kessai availability` uses."""
-    save_screenshot(html.resolve().as_uri(), DOCS.with_suffix(".png"), "1200,1440")
+    save_screenshot(html.resolve().as_uri(), DOCS.with_suffix(".png"), "1200,1680")
     picture = f"![The top of the review page]({DOCS.stem}.png)"
     TABLES.update(DOCS, ["", picture, "", *lines, "```sh", f"./{plan.command()}", "```", ""])
     shutil.copyfile(html.with_name(FILE_NAME), SHIPPED)

@@ -130,7 +130,9 @@ def _is_complete(events: Sequence[AnyEvent]) -> bool:
 
 def _impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms: float) -> Impact:
     fault, probe = _only(Injected, events)[-1], _only(ServicesProbed, events)[0]
-    payments = payments_of(evidence.history)
+    # A probe that an earlier outage left unanswered would turn idle time into downtime.
+    since_ms = events[0].at_ms - _ORDINARY_MS
+    payments = [each for each in payments_of(evidence.history) if each.due_ms >= since_ms]
     ordinary_ms, _ = longest_downtime(payments, fault.at_ms - _ORDINARY_MS, fault.at_ms)
     failover_ms, _ = longest_downtime(payments, fault.at_ms, probe.at_ms)
     downtime_ms, start_ms = longest_downtime(payments, fault.at_ms, end_ms)

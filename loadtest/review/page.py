@@ -10,6 +10,7 @@ import msgspec
 
 from loadtest.availability.assumptions import Assumptions
 from loadtest.availability.estimate import Estimate, estimate
+from loadtest.availability.labels import format_duration
 from loadtest.availability.measurements import FILE_NAME, save_measurements
 from loadtest.availability.page import html_section
 from loadtest.reports.page import both, environment
@@ -51,6 +52,7 @@ def _html(review: Review, estimates: Mapping[str, Estimate], assumptions: Assump
         words=words,
         t=lambda *arguments: both(words.text(*arguments)),
         anchor=anchor,
+        yearly={name: format_duration(each.downtime_s) for name, each in estimates.items()},
         reports=REPORTS,
         noise_ms=NOISE_MS,
     )

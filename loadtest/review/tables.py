@@ -23,6 +23,7 @@ _SUMMARY: Final = (
     "worst_rto",
     "worst_rpo",
     "yearly",
+    "copies",
     "servers",
     "p50_ms",
     "p99_ms",
@@ -101,6 +102,7 @@ def _plain(row: Row) -> list[str]:
 def _summary_cells(system: System, estimate: Estimate) -> Iterator[Cell]:
     yield from _worst_cases(system)
     yield _yearly(estimate)
+    yield Cell(same(str(system.topology.copies_min)), anchor(system.name, "topology"))
     yield Cell(same(str(system.servers)), anchor(system.name, "topology"))
     yield _cost(system, STEADY, system.p50_ms, " ms")
     yield _cost(system, STEADY, system.p99_ms, " ms")
@@ -116,12 +118,14 @@ def _worst_cases(system: System) -> list[Cell]:
         found, key=lambda n: (found[n].ended_by is DowntimeEnd.REPAIR, found[n].downtime_ms.median)
     )
     lost, lossiest = max((each.lost.greatest, name) for name, each in found.items())
+    lag_s = max(site.batch_every_ms for site in system.topology.sites) / 1000
     return [
         Cell(text("count_of", system.tolerated, len(found)), everything),
         replace(_failure(system, slowest), details=()),
         Cell(
             same(f"{lost:,.0f}"),
             anchor(system.name, lossiest) if lost else everything,
+            details=(text("assumed_lag", lag_s),) if lag_s else (),
             bad=lost > 0,
         ),
     ]

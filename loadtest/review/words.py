@@ -62,7 +62,7 @@ def consequences(outcome: Outcome) -> Iterator[BilingualText]:
 def describe(result: Observation | Outcome) -> BilingualText:
     """A result in one line."""
     if isinstance(result, SteadyState):
-        return same(f"p50 / p99 {result.latency}")
+        return same(f"p50 / p99: {result.latency}")
     if isinstance(result, Capacity):
         return text("requests_s", result.rate)
     outcome = result if isinstance(result, Outcome) else Outcome.of([result])

@@ -11,6 +11,7 @@ from loadtest.checkers import Verdict
 from loadtest.client.history import Result
 from loadtest.drills import record
 from loadtest.evidence.events import Injected, Observed, OperatorCommand, ServicesProbed
+from loadtest.evidence.metrics import is_new_payment
 from loadtest.reports.model import DowntimeEnd
 from loadtest.review import runner
 from loadtest.review.observations import observe, violations
@@ -67,6 +68,13 @@ def test_nothing_is_measured_without_an_effective_fault_and_checked_ledgers(evid
     assert not observe(with_events(good, Observed("kill", "a1", False, at_ms=11_500)), [LEADER])
     assert not observe(with_finding(good, "lost_approval", Verdict.UNKNOWN), [LEADER])
     assert not observe(replace(good, verdict=replace(good.verdict, figures=None)), [LEADER])
+
+
+def test_a_request_left_over_from_an_earlier_scenario_is_not_downtime(evidence):
+    history, good = evidence.history, with_events(evidence, PROBE)
+    early = msgspec.structs.replace(next(filter(is_new_payment, history.intents)), ask="unanswered")
+    stale = replace(good, history=replace(history, intents=[early, *history.intents]))
+    assert observe(stale, [LEADER]) == observe(good, [LEADER])
 
 
 def test_a_run_with_errors_only_is_an_outage(evidence):
