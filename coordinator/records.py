@@ -40,6 +40,8 @@ class Keys:
         """The state of a cutover."""
         self.reconfiguration = f"{self.prefix}reconfiguration"
         """Exists while a membership change is unfinished."""
+        self.drill = f"{self.prefix}drill"
+        """The lock of a running drill."""
         self.pause = f"{self.prefix}pause"
         """Exists while automatic site failover is paused."""
         self.events = f"{self.prefix}events/"

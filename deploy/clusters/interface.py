@@ -127,6 +127,9 @@ class Cluster(ABC):
 
     abilities: frozenset[Ability]
 
+    before_sleep: Callable[[], None] | None = None
+    """Called by `sleep`. It can raise to cancel any wait."""
+
     def __enter__(self) -> Self:
         return self
 
@@ -194,6 +197,8 @@ class Cluster(ABC):
 
     def sleep(self, seconds: float) -> None:
         """Sleeps on the cluster's clock."""
+        if self.before_sleep:
+            self.before_sleep()
         time.sleep(seconds)
 
     def wait(self, look: Callable[[], T], within_s: float, every_s: float) -> T:

@@ -30,11 +30,12 @@ from deploy.topology import Topology, rules
 
 
 class Kind(StrEnum):
-    """A cluster backend: processes on loopback, network namespaces, or Docker containers."""
+    """A cluster backend: processes on loopback, network namespaces, Docker, or installed hosts."""
 
     PROCESSES = "processes"
     NETNS = "netns"
     DOCKER = "docker"
+    SSH = "ssh"
 
 
 KINDS: Final[dict[Kind, type[ProcessCluster]]] = {
@@ -50,6 +51,8 @@ PATRONI_KINDS: Final[dict[Kind, type[ProcessCluster]]] = {
 
 def choose(who: str, needs: Collection[Ability], kind: Kind | None = None) -> Kind:
     """`kind`, or else the first backend that supports `needs`. Raises `NotAble`."""
+    if kind is Kind.SSH:
+        raise NotAble(f"{who}: only `kessai drill run --on ssh` selects installed hosts")
     for each in KINDS if kind is None else (kind,):
         if KINDS[each].ABLE.issuperset(needs):
             return each

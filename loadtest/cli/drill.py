@@ -19,20 +19,22 @@ from rich.text import Text
 
 from deploy.cli import params
 from deploy.cli.errors import Interrupted
-from deploy.cli.json_output import json_option, print_json
+from deploy.cli.json_output import json_option, print_json, progress_printer
 from deploy.cli.language import tr
 from deploy.cli.options import cli_errors
 from deploy.cli.terminal import plain_console
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK
+from deploy.inputs.values import InputError
 from deploy.local.open import Kind, choose, enter
 from deploy.state import STATE
 from deploy.topology import TopologyError
 from deploy.topology import find as find_topology
 from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.deprecated import planted_drills
-from loadtest.cli.drill_batch import run_batch, runnable_drills
-from loadtest.cli.drill_options import PagePath, rate_option, repeat_option, seed_option
+from loadtest.cli.drill_batch import run_batch
+from loadtest.cli.drill_hosts import HostDrills, HostOptions, host_options, stop
+from loadtest.cli.drill_options import PagePath, mix_option, rate_option, repeat_option, seed_option
 from loadtest.cli.output import print_summary, show
 from loadtest.cli.params import OutputFile
 from loadtest.drills import record, targets
@@ -41,6 +43,7 @@ from loadtest.drills.faults import FAULTS
 from loadtest.drills.runner import CurrentStep, DrillResult, ProgressReporter, RunOptions, run_drill
 from loadtest.drills.verdict import Ruling, worst
 from loadtest.load.generator import GeneratorFailed
+from loadtest.load.mix_file import read_mix
 from loadtest.load.plan import Progress
 from loadtest.reports import page
 from loadtest.reports.build import build
@@ -139,7 +142,14 @@ def _as_not_run() -> Iterator[None]:
     except click.ClickException as problem:
         at = problem.ctx if isinstance(problem, click.UsageError) else None
         raise NotRunError(problem.format_message(), at) from problem
-    except (ClusterError, DrillError, GeneratorFailed, OSError, TopologyError) as problem:
+    except (
+        ClusterError,
+        DrillError,
+        GeneratorFailed,
+        InputError,
+        OSError,
+        TopologyError,
+    ) as problem:
         raise NotRunError(str(problem)) from problem
 
 
@@ -182,8 +192,11 @@ def demo(rate: float | None, seed: int, as_json: bool) -> None:
     show_default=True,
     help="The HTML report.",
 )
+@mix_option
 @json_option
-def capacity(peak: float, topology: str, seed: int, out: Path, as_json: bool) -> None:
+def capacity(
+    peak: float, topology: str, seed: int, out: Path, mix: Path | None, as_json: bool
+) -> None:
     """Measure throughput when healthy, without a node and without a site.
 
     Runs the drill `capacity` on a temporary cluster and writes a report. Exit status as for
@@ -191,7 +204,7 @@ def capacity(peak: float, topology: str, seed: int, out: Path, as_json: bool) ->
     """
     console = plain_console(stderr=as_json)
     # Not an exact rate: a system that cannot carry the peak is measured, and fails.
-    planned = _at_rate(find("capacity", topology), peak)
+    planned = _with_load(find("capacity", topology), rate=peak, mix=mix and read_mix(mix))
     played = run_and_print(planned, console, rate=None, seed=seed)
     page.write(compare([build(record.read(played.folder), ())]), out)
     click.echo(f"Open the report: {out}", err=as_json)
@@ -203,6 +216,9 @@ def capacity(peak: float, topology: str, seed: int, out: Path, as_json: bool) ->
 @click.group()
 def drill() -> None:
     """Inject faults under load and check the result."""
+
+
+drill.add_command(stop)
 
 
 @drill.command("list")
@@ -314,12 +330,14 @@ def _key(field: msgspec.structs.FieldInfo) -> str:
 @repeat_option
 @rate_option
 @seed_option
-@click.option("--topology", default="", help="A topology file or name. Default: the drill's.")
+@mix_option
+@click.option("--topology", "-t", default="", help="A topology file or name. Default: the drill's.")
 @click.option(
     "--on",
     type=params.Choice([str(kind) for kind in Kind]),
-    help="Cluster backend. Default: the first that supports the drill's faults.",
+    help="Cluster backend. Default: the first local one that supports the drill's faults.",
 )
+@host_options
 @json_option
 @watch_option
 @planted_drills
@@ -330,14 +348,18 @@ def run(
     repeat: int,
     rate: float | None,
     seed: int,
+    mix: Path | None,
     topology: str,
     on: str | None,
+    on_hosts: HostOptions,
     as_json: bool,
     watch: bool,
 ) -> None:
-    """Run drills, each on its own temporary cluster.
+    """Run drills on temporary clusters, or on your hosts.
 
     NAME is a built-in drill or a .toml file. A failure does not stop the remaining drills.
+    With --on ssh, faults are injected into the running cluster of --topology, and the first run
+    that does not pass is the last.
 
     \b
     Exit status (of several drills: the first of 1, 3, 2, 0 that applies):
@@ -345,34 +367,54 @@ def run(
       1    failed: a threshold was missed or a checker found a violation
       2    inconclusive: --rate not reached, a fault had no effect, or no data
       3    not run: usage error, unknown drill, or unsupported on this machine
-      130  interrupted; faults are removed and the cluster is stopped
+      130  interrupted; faults are removed and a temporary cluster is stopped
     """
-    if run_all:
-        drills = (*runnable_drills(topology), *drills)
+    hosts = HostDrills(topology, on_hosts) if on == Kind.SSH else None
+    if not hosts:
+        on_hosts.refuse()
+    if run_all and hosts:
+        drills = (*hosts.built_in(progress_printer(as_json)), *drills)
+    elif run_all:
+        drills = (*(each.name for each in catalogue()), *drills)
     if not drills:
         raise click.UsageError("Missing argument 'NAME' (or --all).")
+    traffic = mix and read_mix(mix)
+    found = {each: _with_load(find(each, topology), mix=traffic) for each in drills}
+    if hosts:
+        hosts.approve(list(found.values()), rate, as_json=as_json)
     if len(drills) > 1 or junit:
-        names = {each: find(each, topology).name for each in drills}  # check all before running any
-        values = {"repeat": repeat, "rate": rate, "seed": seed, "topology": topology, "on": on}
+        names = {argument: each.name for argument, each in found.items()}
+        values = {
+            "repeat": repeat,
+            "rate": rate,
+            "seed": seed,
+            "topology": topology,
+            "on": on,
+            "mix": mix,
+            **(hosts.child_options if hosts else {}),
+        }
         options = [f"--{key}={value}" for key, value in values.items() if value is not None]
         if watch:
             start_live_page()
-        status = run_batch(names, options, junit, as_json=as_json)
+        status = run_batch(names, options, junit, as_json=as_json, fail_fast=bool(hosts))
         if watch:
             keep_open()
         sys.exit(status)
     console = plain_console(stderr=as_json)
-    wanted = find(drills[0], topology)
+    wanted = found[drills[0]]
     if on is not None:
         wanted = msgspec.structs.replace(wanted, on=Kind(on))
-    kind = choose(wanted.name, wanted.needs, wanted.on)
+    kind = Kind.SSH if hosts else choose(wanted.name, wanted.needs, wanted.on)
     if watch:
         start_live_page()
-    enter(kind, wanted.needs, console.print, [find_topology(wanted.topology)])
+    if not hosts:
+        enter(kind, wanted.needs, console.print, [find_topology(wanted.topology)])
     played: list[DrillResult] = []
     for number in range(repeat):
         console.print(f"{_title(wanted)}{_of(number, repeat)}")
-        played.append(run_and_print(wanted, console, rate=rate, seed=seed + number))
+        played.append(run_and_print(wanted, console, rate=rate, seed=seed + number, hosts=hosts))
+        if hosts and played[-1].verdict.ruling is not Ruling.PASS:
+            break
     if repeat > 1:
         print_summary(console, played)
     ruling = worst([each.verdict.ruling for each in played])
@@ -384,24 +426,34 @@ def run(
 
 
 def run_and_print(
-    drill: Drill, console: Console, *, rate: float | None, seed: int, root: Path = _ROOT
+    drill: Drill,
+    console: Console,
+    *,
+    rate: float | None,
+    seed: int,
+    root: Path = _ROOT,
+    hosts: HostDrills | None = None,
 ) -> DrillResult:
-    """Runs a drill on a temporary cluster under `root`, and prints its verdict."""
+    """Runs a drill on `hosts` or on a temporary cluster under `root`, and prints its verdict."""
     if rate is not None:
-        drill = _at_rate(drill, rate)
+        drill = _with_load(drill, rate=rate)
     wanted = RunOptions(
         seed, STATE / "evidence", shlex.join(["kessai", *sys.argv[1:]]), exact=rate is not None
     )
     with progress_display(console) as teller:
-        played = run_drill(
-            drill, drill.changed(find_topology(drill.topology)), root, wanted, teller
-        )
+        if hosts:
+            played = hosts.run(drill, wanted, teller)
+        else:
+            played = run_drill(
+                drill, drill.changed(find_topology(drill.topology)), root, wanted, teller
+            )
     show(console, played)
     return played
 
 
-def _at_rate(drill: Drill, rate: float) -> Drill:
-    return msgspec.structs.replace(drill, load=msgspec.structs.replace(drill.load, rate=rate))
+def _with_load(drill: Drill, **changes: object) -> Drill:
+    given = {name: value for name, value in changes.items() if value is not None}
+    return msgspec.structs.replace(drill, load=msgspec.structs.replace(drill.load, **given))
 
 
 def _of(number: int, repeat: int) -> str:

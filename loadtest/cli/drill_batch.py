@@ -45,7 +45,12 @@ def runnable_drills(topology: str) -> Iterator[str]:
 
 
 def run_batch(
-    drills: Mapping[str, str], options: Sequence[str], junit: Path | None, *, as_json: bool
+    drills: Mapping[str, str],
+    options: Sequence[str],
+    junit: Path | None,
+    *,
+    as_json: bool,
+    fail_fast: bool = False,
 ) -> int:
     """Runs `drills` (names, keyed by command-line argument) and returns the exit status.
 
@@ -62,6 +67,10 @@ def run_batch(
         save()
         say(f"\ndrill {index + 1} of {len(drills)}: {name}")
         results[index] = {"drill": name, **_run_child([*options, "--", argument])}
+        if fail_fast and results[index]["ruling"] != "pass":
+            for result in results[index + 1 :]:
+                result.update(_not_run(f"{name} did not pass"))
+            break
     save()
     rulings = [result["ruling"] for result in results]
     ruling = next(each for each in _EXIT_CODES if each in rulings)

@@ -30,13 +30,12 @@ from loadtest.cli.load_options import (
     Traffic,
     TrafficOptions,
     WorkerOptions,
-    refuse_options,
     threshold_options,
     traffic_options,
     worker_options,
 )
 from loadtest.cli.output import progress_line
-from loadtest.cli.params import OutputFile
+from loadtest.cli.params import OutputFile, refuse_options
 from loadtest.client.request import JST, date_of
 from loadtest.drills.runner import ProgressReporter
 from loadtest.evidence.bundle import EvidenceError

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import socket
-from collections.abc import Callable
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import click
 import msgspec
-from click.core import ParameterSource
 
 from deploy.cli.deprecated import alias_option
 from deploy.cli.params import INTEGER, Choice, Duration, Integer, Number
-from loadtest.cli.params import ChoiceWithRemoved
+from loadtest.cli.params import ChoiceWithRemoved, option_group, refuse_options
 from loadtest.gate import ramp
 from loadtest.gate.baseline import DEFAULT_REGRESSION_PERCENT, Workload
 from loadtest.load.mix import Mix
@@ -27,9 +24,6 @@ from loadtest.load.replay.compiler import Replay, compile_replay
 from loadtest.load.schedule import CATALOGUE, MAX_RATE, MAX_TERMINALS, Profile
 from loadtest.load.verdict import LoadThresholds
 
-_Callback = Callable[..., None]
-_Decorator = Callable[[_Callback], _Callback]
-
 _PROFILES: Final = {**CATALOGUE, ramp.RAMP.name: ramp.RAMP}
 _REMOVED_PROFILES: Final = {"n-minus-one": "run `kessai drill run load-at-n-minus-one`"}
 _RATE: Final = Number(min=0, min_open=True, max=MAX_RATE)
@@ -38,33 +32,6 @@ _COUNT: Final = Integer(min=0)
 _FILE: Final = click.Path(path_type=Path, dir_okay=False)
 _LOCUST_PORT: Final = 5557
 _REPLAY_TAIL_S: Final = 0.1  # the last row must be due before the load ends
-
-
-def refuse_options(names: set[str], reason: str) -> None:
-    """Raises a usage error if any of these parameters was given."""
-    context = click.get_current_context()
-    given = {n for n in names if context.get_parameter_source(n) is ParameterSource.COMMANDLINE}
-    if given:
-        options = [each for each in context.command.params if each.expose_value]
-        flags = ", ".join(each.opts[0] for each in options if each.name in given)
-        raise click.UsageError(f"{flags} {reason}")
-
-
-def _group(name: str, kind: type[Any], *options: _Decorator) -> _Decorator:
-    """Adds `options`, and passes their values as one dataclass in the parameter `name`."""
-
-    def decorate(callback: _Callback) -> _Callback:
-        @functools.wraps(callback)
-        def collect(**values: Any) -> None:
-            group = kind(**{each.name: values.pop(each.name) for each in fields(kind)})
-            callback(**values, **{name: group})
-
-        decorated: _Callback = collect
-        for option in reversed(options):
-            decorated = option(decorated)
-        return decorated
-
-    return decorate
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +122,7 @@ class TrafficOptions:
         return replace(profile, about=about, rate=peak, shape=(rate / peak, 1.0, rate / peak))
 
 
-traffic_options: Final = _group(
+traffic_options: Final = option_group(
     "sending",
     TrafficOptions,
     click.option(
@@ -190,7 +157,7 @@ traffic_options: Final = _group(
     ),
 )
 
-threshold_options: Final = _group(
+threshold_options: Final = option_group(
     "limits",
     LoadThresholds,
     click.option("--max-p50-ms", type=_MS, help="Threshold for the median latency of payments."),
@@ -246,7 +213,7 @@ class WorkerOptions:
             ) from problem
 
 
-worker_options: Final = _group(
+worker_options: Final = option_group(
     "distribution",
     WorkerOptions,
     click.option("--processes", type=Integer(0, 64), default=0, help="Locust workers to start."),

@@ -1,16 +1,49 @@
-"""Click parameter types shared by `load` and `bench`."""
+"""Click parameter types and option helpers shared by the test commands."""
 
 from __future__ import annotations
 
+import functools
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from deploy.cli.deprecated import RemovedError
 from deploy.cli.params import Choice
+
+_Callback = Callable[..., None]
+_Decorator = Callable[[_Callback], _Callback]
+
+
+def refuse_options(names: set[str], reason: str) -> None:
+    """Raises a usage error if any of these parameters was given."""
+    context = click.get_current_context()
+    given = {n for n in names if context.get_parameter_source(n) is ParameterSource.COMMANDLINE}
+    if given:
+        options = [each for each in context.command.params if each.expose_value]
+        flags = ", ".join(each.opts[0] for each in options if each.name in given)
+        raise click.UsageError(f"{flags} {reason}")
+
+
+def option_group(name: str, kind: type[Any], *options: _Decorator) -> _Decorator:
+    """Adds `options`, and passes their values as one dataclass in the parameter `name`."""
+
+    def decorate(callback: _Callback) -> _Callback:
+        @functools.wraps(callback)
+        def collect(**values: Any) -> None:
+            group = kind(**{each.name: values.pop(each.name) for each in fields(kind)})
+            callback(**values, **{name: group})
+
+        decorated: _Callback = collect
+        for option in reversed(options):
+            decorated = option(decorated)
+        return decorated
+
+    return decorate
 
 
 class OutputFile(click.ParamType[Path]):

@@ -52,6 +52,8 @@ from loadtest.drills.steps import (
 )
 from loadtest.drills.targets import missing
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT
+from loadtest.load.mix import Mix
+from loadtest.load.mix_file import read_mix
 from node.settings import Limits as NodeLimits
 from node.settings import Timings
 
@@ -78,13 +80,14 @@ class Load(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The `load` table of a drill file: total requests/s and number of terminals.
 
     Without `--rate`, the rate is reduced until the machine's measured capacity is `headroom` times
-    the rate, but never below `min_rate`.
+    the rate, but never below `min_rate`. `mix` is the content of the file that the table names.
     """
 
     rate: float = 300.0
     terminals: int = 100
     headroom: Annotated[float, msgspec.Meta(ge=HEADROOM, le=100)] = HEADROOM
     min_rate: Annotated[float, msgspec.Meta(gt=0)] = DEFAULT_MIN_RATE
+    mix: Mix | msgspec.UnsetType = msgspec.UNSET
 
 
 class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -199,6 +202,7 @@ def load(path: Path, topology: str = "") -> Drill:
     try:
         raw = files.read_toml(path)
         with files.naming(path):
+            _include_mix(raw.get("load"), path.parent)
             drill = from_plain(raw | {"name": path.stem})
             drill = msgspec.structs.replace(
                 drill,
@@ -213,6 +217,12 @@ def load(path: Path, topology: str = "") -> Drill:
     except InputError as problem:
         raise DrillError(str(problem)) from problem
     return drill
+
+
+def _include_mix(table: object, folder: Path) -> None:
+    if isinstance(table, dict) and "mix" in table:
+        name = schema.convert(table["mix"], str, "load.mix")
+        table["mix"] = msgspec.to_builtins(read_mix(files.resolve(name, folder)))
 
 
 def from_plain(raw: dict[str, Any]) -> Drill:

@@ -68,11 +68,18 @@ def recovery_path(topology: Topology, done: Sequence[Fault]) -> RecoveryPath:
 class ScriptedOperator:
     """Acts as the on-call operator: fails over manually and reinitialises discarded nodes.
 
-    Its notes and commands go to `log`, and lists of discarded transactions below `keep`.
+    Its notes and commands go to `log`, and lists of discarded transactions below `keep`. Without
+    `allow_data_loss`, it neither forces a failover nor reinitialises a node.
     """
 
     def __init__(
-        self, cluster: Cluster, observer: ClusterObserver, log: EventLog, keep: Path
+        self,
+        cluster: Cluster,
+        observer: ClusterObserver,
+        log: EventLog,
+        keep: Path,
+        *,
+        allow_data_loss: bool = True,
     ) -> None:
         self._cluster = cluster
         self._topology = cluster.topology
@@ -80,6 +87,7 @@ class ScriptedOperator:
         self._log = log
         self._note = partial(log.note, NOTE_PREFIX)
         self._keep = keep / "given-up"
+        self._allow_data_loss = allow_data_loss
 
     def act(self, within_s: float, done: Sequence[Fault]) -> None:
         """Take any action that the runbooks require after the faults in `done`.
@@ -95,7 +103,8 @@ class ScriptedOperator:
             elif postgres := self._topology.postgres:
                 # An earlier repair would end the outage before the leader key could expire.
                 self._makes_progress(began_ms + 2 * postgres.patroni.ttl_s * 1000)
-        self._give_new_disks()
+        if self._allow_data_loss:
+            self._give_new_disks()
 
     # An outage ----------------------------------------------------------------------------------
 
@@ -122,6 +131,9 @@ class ScriptedOperator:
         to = self._standby()
         try:
             loss = self.lacks_something(to)
+            if loss and not self._allow_data_loss:
+                self._note("a failover would lose data, so waiting for the repair")
+                return
             self._log.add(
                 OperatorCommand(f"kessai site switch --to {to}" + " --allow-data-loss" * loss),
             )

@@ -10,7 +10,7 @@ import platform
 import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -36,10 +36,10 @@ VERDICT: Final = "verdict.json"
 DRILL: Final = "drill.json"
 EVENTS: Final = "events.ndjson"
 TOPOLOGY: Final = "topology.json"
+CLOCK_OFFSETS: Final = "clock-offsets.json"
+"""For a drill on hosts: each process's wall clock minus the runner's, in milliseconds."""
 RUN_STATUS: Final = "playing.json"
 """A status file that the runner keeps locked while the drill runs."""
-
-_T = TypeVar("_T")
 
 
 class RunStatus(msgspec.Struct, frozen=True):
@@ -90,7 +90,7 @@ def read(folder: Path) -> DrillEvidence:
 
 def read_verdict(folder: Path) -> DrillVerdict:
     """The sealed verdict. Raises `EvidenceError`."""
-    sealed = _decoded(folder / VERDICT, DrillVerdict)
+    sealed = bundle.read_json(folder / VERDICT, DrillVerdict)
     return old_layout.rename_rows(sealed) if old_layout.is_first_release(folder) else sealed
 
 
@@ -107,7 +107,7 @@ def read_drill(folder: Path) -> Drill:
     """The drill definition. Raises `EvidenceError`."""
     path = folder / DRILL
     try:
-        return drills.from_plain(_decoded(path, dict[str, Any]))
+        return drills.from_plain(bundle.read_json(path, dict[str, Any]))
     except ValueError as problem:
         raise EvidenceError(f"{path}: {problem}") from problem
 
@@ -123,16 +123,11 @@ def read_events(folder: Path) -> tuple[AnyEvent, ...]:
         raise EvidenceError(f"{path}: {problem}") from problem
 
 
-def _decoded(path: Path, kind: type[_T]) -> _T:
-    try:
-        return msgspec.json.decode(path.read_bytes(), type=kind)
-    except (OSError, msgspec.MsgspecError) as problem:
-        raise EvidenceError(f"{path}: {problem}") from problem
-
-
 def _journal(folder: Path, offset_ms: float) -> tuple[Entry, ...]:
+    measured = folder / CLOCK_OFFSETS
+    skew_ms = bundle.read_json(measured, dict[str, float]) if measured.exists() else {}
     found = [
-        msgspec.structs.replace(entry, at_ms=entry.at_ms - offset_ms)
+        msgspec.structs.replace(entry, at_ms=entry.at_ms - skew_ms.get(entry.who, 0) - offset_ms)
         for path in sorted(folder.glob("log-*.txt"))
         for entry in events.journal(path.read_bytes())
     ]
@@ -141,14 +136,17 @@ def _journal(folder: Path, offset_ms: float) -> tuple[Entry, ...]:
     return tuple(sorted(found, key=lambda entry: entry.at_ms))
 
 
-def keep_logs(folder: Path, cluster: Cluster) -> None:
-    """Copy the node, database and coordinator logs into the evidence."""
-    topology = cluster.topology
+def logged_processes(topology: Topology) -> list[str]:
+    """The nodes, database servers and coordinators, whose logs are evidence."""
     names = [each.name for each in topology.nodes]
     names += [f"{each.name}.db" for each in topology.database_servers]
-    for name in [*names, *(each.name for each in topology.coordinators)]:
-        if written := cluster.read_log(name):
-            (folder / f"log-{name}.txt").write_bytes(written)
+    return [*names, *(each.name for each in topology.coordinators)]
+
+
+def keep_log(folder: Path, cluster: Cluster, name: str, from_byte: int = 0) -> None:
+    """Copy a process's log into the evidence."""
+    if written := cluster.read_log(name, from_byte):
+        (folder / f"log-{name}.txt").write_bytes(written)
 
 
 def judge(

@@ -6,7 +6,7 @@ import datetime
 import itertools
 import signal
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
@@ -21,7 +21,7 @@ from deploy.local.open import choose, opened
 from deploy.topology import Topology, find
 from loadtest.client.request import JST, date_of
 from loadtest.drills import record
-from loadtest.drills.collect import resolve, take_ledgers
+from loadtest.drills.collect import gather
 from loadtest.drills.drill import Drill
 from loadtest.drills.faults import Fault
 from loadtest.drills.load_control import LoadControl
@@ -92,14 +92,16 @@ def run_steps(
     context: StepContext,
     within_s: float,
     tell: Callable[[CurrentStep], None],
+    guard: Callable[[], AbstractContextManager[None]] = nullcontext,
 ) -> None:
     """Fit the load to the machine, run the steps under one overall timeout, and heal all faults.
 
     Results go to the event log, and `tell` is called before each step. A step that fails or cannot
-    run ends the drill early. Raises `GeneratorFailed` if the load generator exits.
+    run ends the drill early. Raises `GeneratorFailed` if the load generator exits. `guard` wraps
+    the steps but not the healing.
     """
     try:
-        _run_steps(steps, context, within_s, tell)
+        _run_steps(steps, context, within_s, tell, guard)
         context.nemesis.confirm_all()
     finally:
         tell(CurrentStep("heal", len(steps) + 1, len(steps)))
@@ -112,9 +114,10 @@ def _run_steps(
     context: StepContext,
     within_s: float,
     tell: Callable[[CurrentStep], None],
+    guard: Callable[[], AbstractContextManager[None]],
 ) -> None:
     try:
-        with time_limit(within_s):
+        with time_limit(within_s), guard():
             context.load.fit()
             _log_leader(context)
             for number, step in enumerate(steps, start=1):
@@ -178,6 +181,8 @@ class RunOptions:
 class DrillRunner:
     """Runs one drill on a cluster that has not been started yet."""
 
+    _allow_data_loss = True
+
     def __init__(
         self, drill: Drill, cluster: Cluster, run_options: RunOptions, reporter: ProgressReporter
     ) -> None:
@@ -200,6 +205,8 @@ class DrillRunner:
             min_rate=drill.load.min_rate,
         )
         self._nodes = directory(cluster.topology)
+        self._tag = ""  # only a ledger with earlier runs needs one
+        self._start_index: int | None = None
         self._rounds = itertools.count(1)
         self._rehearsal: CutoverRehearsal | None = None
         if drill.begins_as:
@@ -215,18 +222,28 @@ class DrillRunner:
         observer = ClusterObserver(cluster, self._log)
         nemesis = Nemesis(cluster, observer, self._log)
         try:
-            cluster.start()
+            self._set_up()
             self._under_load(cluster, observer, nemesis)
-            self._gather(cluster)
+            self._gather()
         except BaseException as problem:
             self._log.add(Stopped(f"{type(problem).__name__}: {problem}"))
             nemesis.heal_whatever_happened()  # in case a second Ctrl-C interrupted the healing
             raise
         finally:
-            cluster.stop(grace_s=3.0)
-            record.keep_logs(self.folder, cluster)
+            self._tear_down()
             self._marker.remove()
         return self._judge()
+
+    def _set_up(self) -> None:
+        self._cluster.start()
+
+    def _guarded(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def _tear_down(self) -> None:
+        self._cluster.stop(grace_s=3.0)
+        for name in record.logged_processes(self._cluster.topology):
+            record.keep_log(self.folder, self._cluster, name)
 
     # --- under load ------------------------------------------------------------------------------
 
@@ -239,7 +256,8 @@ class DrillRunner:
             rate=drill.load.rate,
             terminals=drill.load.terminals,
             seed=self._run_options.seed,
-            tag="DRILL",
+            tag=self._tag or "DRILL",
+            mix=drill.load.mix or None,
             business_date=self._load.business_date,
             duration_s=drill.longest_s + _TO_HEAL_S,
             tempo=((0.0, self._load.first / drill.load.rate),),
@@ -255,12 +273,14 @@ class DrillRunner:
                 observer=observer,
                 nemesis=nemesis,
                 load=self._load,
-                operators=ScriptedOperator(cluster, observer, log, self.folder),
+                operators=ScriptedOperator(
+                    cluster, observer, log, self.folder, allow_data_loss=self._allow_data_loss
+                ),
                 log=log,
                 survey=self._survey,
                 rehearsal=self._rehearsal,
             )
-            run_steps(drill.steps, context, drill.longest_s, self._doing)
+            run_steps(drill.steps, context, drill.longest_s, self._doing, self._guarded)
             log.note(ENDED)
             generator.stop()
             generator.wait()
@@ -272,7 +292,7 @@ class DrillRunner:
 
     def _survey(self, within_s: float) -> ServicesProbed:
         number = next(self._rounds)
-        requests = one_of_each(number, self._load.business_date)
+        requests = one_of_each(number, self._load.business_date, self._tag)
         history = self.folder / f"history-services-{number}.ndjson"
         return probe_services(requests, history, self._generator.ask, within_s)
 
@@ -290,14 +310,8 @@ class DrillRunner:
 
     # --- after the load --------------------------------------------------------------------------
 
-    def _gather(self, cluster: Cluster) -> None:
-        asked = resolve(self.folder, self._cluster.topology, self._run_options.seed)
-        if asked:
-            self._log.note("retried after the load", f"{asked} requests with an unknown outcome")
-        try:
-            take_ledgers(self.folder, cluster, self._log)
-        except DrillFailed as problem:
-            self._log.add(Stopped(f"no ledgers: {problem}"))
+    def _gather(self) -> None:
+        gather(self.folder, self._cluster, self._log, self._run_options.seed, self._start_index)
 
     def _judge(self) -> DrillResult:
         self._reporter.say("checking the evidence")

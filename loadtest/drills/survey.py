@@ -22,18 +22,18 @@ HISTORIES: Final = "history-services-*.ndjson"
 _TO_SELL_S: Final = 10.0
 
 
-def one_of_each(round_: int, business_date: int) -> tuple[Request, ...]:
-    """One approvable request per service, each from its own terminal."""
+def one_of_each(round_: int, business_date: int, tag: str = "") -> tuple[Request, ...]:
+    """One approvable request per service, each from its own terminal. `tag` separates runs."""
     return tuple(
         Request(
             "SHOP-SEVEN",
-            f"{VERIFY_TERMINALS}{round_:03d}{service}",
+            f"{VERIFY_TERMINALS}{tag[:5]}{round_:03d}{service}",
             business_date,
             stan=1,
             service=service,
             type=service.facts.probe[0],
             amount_minor=service.facts.probe[1],
-            card_token=f"tok-seven-{round_}-{service}",
+            card_token=f"tok-seven{tag}-{round_}-{service}",
             dcc=Dcc(13_340, "USD", "0.00667") if service is Service.DCC else None,
         )
         for service in OFFERED

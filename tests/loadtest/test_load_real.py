@@ -34,11 +34,16 @@ LIGHT = ("--rate", "20", "--terminals", "7")
 REPLAY = ("--replay", str(EXAMPLES / "sales.csv"), "--speed", "4")
 
 
+def without_nulls(table):
+    return {key: value for key, value in table.items() if value is not None}
+
+
 @contextmanager
 def started(folder, **options):
     with opened(Kind.PROCESSES, find("one-site-3node"), folder / "cluster", **options) as cluster:
         cluster.start()
-        (folder / "topology.toml").write_text(tomlkit.dumps(msgspec.to_builtins(cluster.topology)))
+        table = json.loads(msgspec.json.encode(cluster.topology), object_hook=without_nulls)
+        (folder / "topology.toml").write_text(tomlkit.dumps(table))
         yield cluster
 
 

@@ -1,0 +1,182 @@
+"""`kessai drill run --on ssh` and `kessai drill stop`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass, fields
+from typing import Final
+
+import click
+
+from deploy.cli.actions import is_interactive, operator, record_action
+from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
+from deploy.cli.options import cli_errors, cluster_of, topology_option
+from deploy.cli.params import Duration
+from deploy.clusters.interface import NotAble
+from deploy.hosts.agent.fault import MAX_FAULT_S
+from deploy.hosts.cluster import SshCluster
+from deploy.local.started import CLUSTERS
+from deploy.topology import Topology, with_certificates
+from deploy.topology import find as find_topology
+from loadtest.cli.params import option_group, refuse_options
+from loadtest.drills.attached import preflight
+from loadtest.drills.attached.guard import SafetyLimits
+from loadtest.drills.attached.lock import DrillLock
+from loadtest.drills.attached.runner import AttachedDrillRunner, stop_drill
+from loadtest.drills.drill import Drill, DrillError, catalogue, find
+from loadtest.drills.runner import DrillResult, ProgressReporter, RunOptions
+from loadtest.drills.steps import MeasureCapacity
+
+
+@dataclass(frozen=True, slots=True)
+class HostOptions:
+    """The options that apply only with `--on ssh`."""
+
+    dry_run: bool
+    confirm: str | None
+    abort_after: float
+    repair_after: float
+
+    def refuse(self) -> None:
+        """Raises a usage error if one was given."""
+        refuse_options({each.name for each in fields(self)}, "needs --on ssh")
+
+
+host_options: Final = option_group(
+    "on_hosts",
+    HostOptions,
+    click.option("--dry-run", is_flag=True, help="ssh: check the hosts and print the plan only."),
+    click.option(
+        "--confirm", metavar="CLUSTER", help="ssh: the cluster's name, to skip the prompt."
+    ),
+    click.option(
+        "--abort-after",
+        type=Duration(min=1),
+        default=SafetyLimits().abort_after_s,
+        show_default=True,
+        help="ssh: repair and fail when no request is served for this long.",
+    ),
+    click.option(
+        "--repair-after",
+        type=Duration(min=1, max=MAX_FAULT_S),
+        default=SafetyLimits().repair_after_s,
+        show_default=True,
+        help="ssh: hosts undo a fault after this long, even if this command dies.",
+    ),
+)
+
+
+class HostDrills:
+    """Runs drills on the installed cluster of the topology file `source`."""
+
+    def __init__(self, source: str, options: HostOptions) -> None:
+        if not source:
+            raise click.UsageError("--on ssh needs --topology, a file with [[hosts]]")
+        topology = find_topology(source)
+        self._source = source
+        self._topology = with_certificates(topology, CLUSTERS / topology.cluster)
+        self._options = options
+        self._limits = SafetyLimits(options.abort_after, options.repair_after)
+
+    @property
+    def child_options(self) -> dict[str, object]:
+        """What the processes of an approved batch need."""
+        return {
+            "confirm": self._topology.cluster,
+            "abort-after": self._limits.abort_after_s,
+            "repair-after": self._limits.repair_after_s,
+        }
+
+    def built_in(self, say: Callable[[str], None]) -> list[str]:
+        """The built-in drills that can run on this cluster."""
+        names = []
+        for each in catalogue():
+            try:
+                preflight.require_supported(find(each.name, self._source), self._topology)
+                names.append(each.name)
+            except (DrillError, NotAble) as problem:
+                say(f"left out: {problem}")
+        return names
+
+    def approve(self, drills: Sequence[Drill], rate: float | None, *, as_json: bool) -> None:
+        """Check everything, print the plan and get the confirmation. A dry run exits here."""
+        name, say = self._topology.cluster, progress_printer(as_json)
+        for drill in drills:
+            preflight.require_supported(drill, self._topology)
+        if self._options.confirm is not None:
+            self._confirm()
+        with _hosts_of(self._topology) as cluster:
+            cluster.require_drills_allowed()
+            DrillLock(self._topology).require_free()
+            preflight.require_ready(drills[0], cluster)
+            plans = {each.name: list(preflight.preview(each, cluster)) for each in drills}
+        for drill in drills:
+            say(f"{drill.name} on {name}, {_describe_load(drill, rate)}:")
+            say("\n".join(f"  {step}" for step in plans[drill.name]))
+        say(
+            f"The drill aborts after {self._limits.abort_after_s:g} s without service. Hosts undo "
+            f"a fault after {self._limits.repair_after_s:g} s. Test payments stay in the ledger."
+        )
+        if self._options.dry_run:
+            say("dry run: nothing changed")
+            if as_json:
+                print_json(
+                    {"changed": False, "cluster": name, "steps": plans, **asdict(self._limits)}
+                )
+            click.get_current_context().exit()
+        self._confirm()
+
+    def run(self, drill: Drill, options: RunOptions, reporter: ProgressReporter) -> DrillResult:
+        """Run one approved drill."""
+        os.environ.pop("KESSAI_TLS", None)  # load and probes both use the topology's certificate
+        record_action(self._topology, "drill-requested", drill.name)
+        with _hosts_of(self._topology) as hosts:
+            return AttachedDrillRunner(
+                drill, hosts, options, reporter, self._limits, operator()
+            ).run()
+
+    def _confirm(self) -> None:
+        name, answer = self._topology.cluster, self._options.confirm
+        if answer is None and is_interactive():
+            try:
+                answer = click.prompt(f"Type the cluster's name ({name}) to start", err=True)
+            except click.Abort:  # its exit status 1 would mean a failed drill
+                answer = None
+        if (answer or "").strip() != name:
+            raise click.ClickException(f"not confirmed: to inject faults, pass --confirm {name}")
+
+
+def _describe_load(drill: Drill, rate: float | None) -> str:
+    if any(isinstance(step, MeasureCapacity) for step in drill.steps):
+        return "raising the load until the cluster saturates"
+    if rate:
+        return f"at {rate:g} requests/s"
+    top = drill.load.rate * max(drill.greatest_load, drill.load.headroom)
+    return f"at up to {drill.load.rate:g} requests/s, after a calibration up to {top:g}"
+
+
+def _hosts_of(topology: Topology) -> SshCluster:
+    cluster = cluster_of(topology, as_json=True)
+    if not isinstance(cluster, SshCluster):
+        raise click.UsageError(f"{topology.cluster} has no [[hosts]]: see docs/install.md")
+    if not topology.etcd_endpoints:
+        raise click.UsageError(f"{topology.cluster} has no etcd to hold the drill lock")
+    return cluster
+
+
+@click.command()
+@topology_option
+@json_option
+def stop(topology: Topology, as_json: bool) -> None:
+    """Stop a drill on the cluster's hosts and repair its faults."""
+    with cli_errors(), _hosts_of(topology) as cluster:
+        owner, repaired = stop_drill(cluster)
+    if owner or repaired:
+        record_action(topology, "drill-stopped", owner or f"repaired {', '.join(repaired)}")
+    print_result(
+        as_json,
+        {"stopped": owner, "repaired": repaired},
+        f"stopped and unlocked: {owner}" if owner else "no drill held the lock",
+        *(f"{host}: repaired {', '.join(faults)}" for host, faults in repaired.items()),
+    )

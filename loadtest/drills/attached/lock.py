@@ -1,0 +1,95 @@
+"""The etcd lock that allows one drill per cluster. Deleting it stops that drill.
+
+The lease covers the whole drill and is never renewed: a drill may take etcd down, and the lock must
+outlast the faults of a drill that was killed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import datetime
+import math
+from contextlib import suppress
+from typing import Final
+
+from coordinator.keyvalue import (
+    Delete,
+    EtcdRequestError,
+    Get,
+    KeyValue,
+    KeyValueStore,
+    LeaseGone,
+    Put,
+    Unchanged,
+)
+from coordinator.records import Keys
+from deploy.clusters import ClusterError
+from deploy.clusters.cluster_status import with_etcd
+from deploy.inputs.values import JST
+from deploy.topology import Topology
+
+_POLL_TIMEOUT_S: Final = 1.0
+
+
+class DrillLock:
+    """Its value describes the owner. All methods except `is_lost` raise `EtcdRequestError`."""
+
+    def __init__(self, topology: Topology) -> None:
+        self._topology = topology
+        self._key = Keys(topology.cluster).drill
+        self._lease = 0
+
+    def require_free(self) -> None:
+        """Raises `ClusterError`, naming the owner, if the lock is held."""
+        self._refuse_if(with_etcd(self._topology, self._read))
+
+    def acquire(self, owner: str, ttl_s: float) -> None:
+        """Raises as `require_free`. Call `release` even after an error, which may be ambiguous."""
+        expires = datetime.datetime.now(JST) + datetime.timedelta(seconds=ttl_s)
+        value = f"{owner}, locked until about {expires:%Y-%m-%d %H:%M:%S} JST".encode()
+
+        async def put(etcd: KeyValueStore) -> KeyValue | None:
+            self._lease, _ = await etcd.grant(math.ceil(ttl_s))
+            outcome = await etcd.transact(
+                [Unchanged(self._key, 0)], [Put(self._key, value, self._lease)], [Get(self._key)]
+            )
+            return outcome.found.get(self._key)
+
+        self._refuse_if(with_etcd(self._topology, put))
+
+    def is_lost(self) -> bool:
+        """Whether the lock was broken or has expired. False while etcd is unavailable."""
+        try:
+            held = with_etcd(
+                self._topology, lambda etcd: asyncio.wait_for(self._read(etcd), _POLL_TIMEOUT_S)
+            )
+        except (EtcdRequestError, TimeoutError):
+            return False
+        return held is None or held.lease != self._lease
+
+    def release(self) -> None:
+        """Revoke our lease, which cannot affect another owner."""
+        if self._lease:
+            with suppress(LeaseGone):
+                with_etcd(self._topology, lambda etcd: etcd.revoke(self._lease))
+            self._lease = 0
+
+    def break_open(self) -> str | None:
+        """Delete the lock, and return its owner if it had one."""
+        operations = (Get(self._key), Delete(self._key))
+        found = with_etcd(self._topology, lambda etcd: etcd.transact((), operations)).found
+        return _owner(found[self._key]) if found else None
+
+    async def _read(self, etcd: KeyValueStore) -> KeyValue | None:
+        return (await etcd.transact((), [Get(self._key)])).found.get(self._key)
+
+    def _refuse_if(self, held: KeyValue | None) -> None:
+        if held:
+            raise ClusterError(
+                f"another drill is running on {self._topology.cluster}: {_owner(held)}; "
+                "`kessai drill stop` ends it"
+            )
+
+
+def _owner(held: KeyValue) -> str:
+    return held.value.decode(errors="replace")

@@ -1,0 +1,80 @@
+"""Checks that a drill may run on a user's cluster, and previews it. Nothing is changed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Final
+
+from deploy.clusters import ClusterError
+from deploy.clusters.interface import Ability, Cluster, NotAble
+from deploy.clusters.node_client import leader_of
+from deploy.operations.alarms import alarms
+from deploy.topology import Topology
+from loadtest.drills import targets
+from loadtest.drills.drill import Drill
+from loadtest.drills.faults import Fault
+from loadtest.drills.overload import Overload
+from loadtest.drills.renewal.step import Renewal
+from loadtest.drills.steps import Await, ExpectNoCommits, describe_step
+
+_SELF_REPAIRING: Final = frozenset({Ability.KILL, Ability.PAUSE, Ability.CUT, Ability.LOSS})
+_ALARMS_CLEAR_WITHIN_S: Final = 20.0  # those of the previous drill
+
+
+def require_supported(drill: Drill, topology: Topology) -> None:
+    """Raises `NotAble` for a drill that would do what the hosts cannot undo by themselves."""
+    needs = sorted(map(str, drill.needs - _SELF_REPAIRING))
+    if drill.begins_as or drill.changed(topology) != topology:
+        needs.append("other cluster settings")
+    if any(isinstance(step, Overload | Renewal) for step in drill.steps):
+        needs.append("a cluster of its own")
+    if needs:
+        raise NotAble(f"{drill.name} cannot run with --on ssh: it needs {', '.join(needs)}")
+
+
+def require_ready(drill: Drill, cluster: Cluster) -> None:
+    """Raises `ClusterError` if there is an alarm, or the drill assumes another active site."""
+    active: list[str] = []
+
+    def healthy() -> bool:
+        active[:] = [each.sentence for each in alarms(cluster.view())]
+        return not active
+
+    if not cluster.wait(healthy, _ALARMS_CLEAR_WITHIN_S, 1.0):
+        raise ClusterError(f"a drill needs a cluster without alarms: {'; '.join(active)}")
+    names_site = any(
+        isinstance(step, ExpectNoCommits) or (isinstance(step, Await) and step.active)
+        for step in drill.steps
+    )
+    home, leader = cluster.topology.active_site, leader_of(cluster.statuses())
+    if names_site and leader and leader.active_site != home:
+        raise ClusterError(
+            f"{drill.name} assumes that site {home} is active: run `kessai site switch --to {home}`"
+        )
+
+
+def preview(drill: Drill, cluster: Cluster) -> Iterator[str]:
+    """Each step. A fault lists the hosts that have its targets' roles now."""
+    topology, leader = cluster.topology, leader_of(cluster.statuses())
+    roles = targets.RoleSnapshot(
+        topology,
+        leader=leader.node if leader else "",
+        active=leader.active_site if leader else topology.active_site,
+        etcd_leader=cluster.etcd_leader(),
+        down=frozenset(),
+        touched=frozenset(),
+    )
+    for step in drill.steps:
+        hit: set[str] = set()
+        if isinstance(step, Fault):
+            with suppress(targets.NoTarget):  # the role arises during the drill
+                hit.update(
+                    *(targets.within(n, topology) for n in targets.find(step.targets, roles))
+                )
+        places = [
+            f"{', '.join(names)} on {host.name}"
+            for host in topology.hosts
+            if (names := sorted(hit.intersection(host.programs)))
+        ]
+        yield describe_step(step) + (f" (now {'; '.join(places)})" if places else "")

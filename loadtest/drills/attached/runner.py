@@ -1,0 +1,145 @@
+"""Runs or stops a drill on the user's hosts. The cluster is never started, stopped or cleared."""
+
+from __future__ import annotations
+
+import os
+from contextlib import AbstractContextManager, suppress
+from typing import Final
+
+import msgspec
+
+from coordinator.keyvalue import EtcdRequestError
+from coordinator.tls import CertificateError
+from deploy.clusters import ClusterError
+from deploy.hosts.cluster import SshCluster
+from loadtest.drills import collect, record
+from loadtest.drills.attached.guard import AbortGuard, SafetyLimits
+from loadtest.drills.attached.lock import DrillLock
+from loadtest.drills.attached.preflight import require_ready
+from loadtest.drills.drill import Drill
+from loadtest.drills.runner import (
+    CurrentStep,
+    DrillResult,
+    DrillRunner,
+    ProgressReporter,
+    RunOptions,
+)
+from loadtest.evidence.events import Stopped
+from loadtest.load.plan import Progress, new_tag
+
+_LEASE_MARGIN_S: Final = 120.0  # for the checks before the first step
+_ETCD_RETURNS_WITHIN_S: Final = 30.0
+
+
+class AttachedDrillRunner(DrillRunner):
+    """Holds the cluster's drill lock for `operator`, and uses terminals that no other run has."""
+
+    _allow_data_loss = False
+
+    def __init__(
+        self,
+        drill: Drill,
+        cluster: SshCluster,
+        run_options: RunOptions,
+        reporter: ProgressReporter,
+        limits: SafetyLimits,
+        operator: str,
+    ) -> None:
+        super().__init__(drill, cluster, run_options, reporter)
+        cluster.repair_after_s = limits.repair_after_s
+        self._hosts = cluster
+        self._tag = new_tag()
+        self._owner = f"{drill.name} by {operator} (pid {os.getpid()})"
+        self._lock = DrillLock(cluster.topology)
+        self._guard = AbortGuard(cluster, self._log, limits, self._lock.is_lost)
+        self._log_offsets: dict[str, int] = {}
+        self._unrepaired = False
+
+    def run(self) -> DrillResult:
+        """Raises `ClusterError` before any fault if the cluster is not ready for a drill."""
+        self._hosts.require_drills_allowed()
+        ttl_s = self._drill.longest_s + self._hosts.repair_after_s + _LEASE_MARGIN_S
+        try:
+            self._lock.acquire(self._owner, ttl_s)
+            require_ready(self._drill, self._hosts)
+            return super().run()
+        finally:
+            self._unlock()
+
+    def _set_up(self) -> None:
+        hosts = self._hosts
+        offsets_ms = msgspec.json.encode(hosts.clock_offsets_ms())
+        (self.folder / record.CLOCK_OFFSETS).write_bytes(offsets_ms)
+        for name in record.logged_processes(hosts.topology):
+            self._log_offsets[name] = len(hosts.read_log(name))
+        self._start_index = collect.attach(hosts)
+        self._unrepaired = True
+
+    def _guarded(self) -> AbstractContextManager[None]:
+        return self._guard.armed()
+
+    def _doing(self, doing: CurrentStep) -> None:
+        if doing.number <= doing.of:  # not before the final healing
+            self._guard.check(poll_lock=True)
+        super()._doing(doing)
+
+    def _progress(self, progress: Progress) -> None:
+        self._guard.observe(progress)
+        super()._progress(progress)
+
+    def _gather(self) -> None:
+        self._repair()  # now, because collecting a large ledger can outlast the lock
+        super()._gather()
+
+    def _tear_down(self) -> None:
+        self._repair()
+        for name, offset in self._log_offsets.items():
+            try:
+                record.keep_log(self.folder, self._hosts, name, offset)
+            except ClusterError as problem:
+                self._log.note(f"no log of {name}", str(problem))
+
+    def _repair(self) -> None:
+        """Confirm with every host that no fault is left."""
+        if self._unrepaired:
+            try:
+                self._hosts.repair()
+                self._unrepaired = False
+            except ClusterError as problem:
+                self._log.add(Stopped(f"a fault may last until --repair-after: {problem}"))
+
+    def _unlock(self) -> None:
+        def released() -> bool:
+            with suppress(EtcdRequestError):
+                self._lock.release()
+                return True
+            return False
+
+        if self._unrepaired or not self._hosts.wait(released, _ETCD_RETURNS_WITHIN_S, 1.0):
+            self._reporter.say("the drill lock stays until it expires, or `kessai drill stop`")
+
+
+def stop_drill(cluster: SshCluster) -> tuple[str | None, dict[str, list[str]]]:
+    """Break the lock and repair all hosts. Returns the lock's owner, and the faults by host.
+
+    The repair does not depend on etcd, which may be the drill's target. Raises `ClusterError`.
+    """
+    lock, owner, error = DrillLock(cluster.topology), None, ""
+
+    def unlocked() -> bool:
+        nonlocal owner, error
+        try:
+            owner, error = lock.break_open(), ""
+        except (CertificateError, EtcdRequestError) as problem:
+            error = f"the hosts are repaired, but a drill may still hold the lock: {problem}"
+        return not error
+
+    unlocked()
+    try:
+        repaired = cluster.repair()
+    finally:
+        if error:
+            cluster.wait(unlocked, _ETCD_RETURNS_WITHIN_S, 1.0)
+    if error:
+        raise ClusterError(error)
+    return owner, repaired
