@@ -19,8 +19,9 @@ from typing import Any, Final
 import grpc.aio
 from aetcd import rpc
 
+from coordinator.etcd_credentials import EtcdCredentials
 from coordinator.etcd_endpoints import STALE_LOGIN, MemberSelector, describe_error, failure
-from coordinator.external_etcd import EtcdCredentials, ExternalEtcd
+from coordinator.external_etcd import ExternalEtcd
 from coordinator.keyvalue import (
     Changed,
     Compacted,

@@ -1,18 +1,10 @@
-"""Settings and credentials for an etcd that Kessai does not operate (docs/etcd.md)."""
+"""Settings for an etcd that Kessai does not operate (docs/etcd.md)."""
 
 from __future__ import annotations
 
-import os
-import ssl
-from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
-import grpc
 import msgspec
-
-from coordinator.identity import CertificateError
-from coordinator.trust import read_certificates
 
 _FILE_KEYS: Final = ("ca_file", "cert_file", "key_file", "password_file")
 
@@ -31,63 +23,3 @@ class ExternalEtcd(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit
     def files(self) -> dict[str, str]:
         """The paths that are set, by key."""
         return {key: path for key in _FILE_KEYS if (path := getattr(self, key))}
-
-
-class EtcdCredentials:
-    """The contents of an `ExternalEtcd`'s files. Raises `CertificateError` if one is unusable.
-
-    Replaced files are reloaded. While they are unusable, as between the writes of a new certificate
-    and its key, the previous contents stay in use.
-    """
-
-    def __init__(self, settings: ExternalEtcd) -> None:
-        self.settings = settings
-        self._load()
-
-    @property
-    def version(self) -> object:
-        """Changes when the files do."""
-        with suppress(OSError):
-            return [os.stat(path).st_ctime_ns for path in self.settings.files().values()]
-        return None
-
-    def channel(self) -> grpc.ChannelCredentials:
-        """Credentials for a TLS channel."""
-        with suppress(CertificateError):
-            self._load()
-        return self._channel
-
-    def password(self) -> str:
-        """The user's password."""
-        with suppress(CertificateError):
-            self._load()
-        return self._password
-
-    def _load(self) -> None:
-        settings = self.settings
-        read = {key: _read(path) for key, path in settings.files().items()}
-        if settings.ca_file:
-            read_certificates(Path(settings.ca_file))
-        if settings.cert_file:
-            _check_key(settings.cert_file, settings.key_file or settings.cert_file)
-        certificate = read.get("cert_file")
-        key = read.get("key_file", certificate)
-        self._channel = grpc.ssl_channel_credentials(read.get("ca_file"), key, certificate)
-        self._password = read.get("password_file", b"").decode(errors="replace").rstrip("\r\n")
-
-
-def _read(path: str) -> bytes:
-    try:
-        return Path(path).read_bytes()
-    except OSError as problem:
-        raise CertificateError(f"{path}: {problem.strerror}") from problem
-
-
-def _check_key(cert_file: str, key_file: str) -> None:
-    """gRPC would report a wrong key only as a failed connection."""
-    try:
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(cert_file, key_file, password="")
-    except OSError as problem:
-        raise CertificateError(
-            f"{key_file}: expected the unencrypted private key of {cert_file}: {problem}"
-        ) from problem

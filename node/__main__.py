@@ -20,7 +20,7 @@ from pathlib import Path
 
 import uvloop
 
-from coordinator.external_etcd import EtcdCredentials
+from coordinator.etcd_credentials import EtcdCredentials
 from coordinator.journal import print_error
 from coordinator.settings import SettingsError
 from coordinator.tls import CertificateError, Credentials, checked_credentials

@@ -15,8 +15,8 @@ import uvloop
 
 from coordinator.clocks import stamp, wall_ms
 from coordinator.etcd import EtcdClient
+from coordinator.etcd_credentials import EtcdCredentials
 from coordinator.event_log import EventRecorder
-from coordinator.external_etcd import EtcdCredentials
 from coordinator.journal import Journal, print_error
 from coordinator.keyvalue import UnsupportedVersion
 from coordinator.monitor.monitor import Monitor
