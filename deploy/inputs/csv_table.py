@@ -24,6 +24,7 @@ _SEPARATORS: Final = ",\t;|"
 _WORKBOOK_SIGNATURES: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 _TOTAL_LABELS: Final = frozenset({"total", "subtotal", "grand total", "合計", "小計", "総計"})
 _TOTAL_VALUE: Final = re.compile(r"[-\d,. ¥￥\\円件]+")
+_GROUPED_NUMBER: Final = re.compile(r"(?:^|,)[-¥￥\\▲△]*[1-9]\d{0,2},\d{3}(?!\d)")
 _DECORATION: Final = re.compile(r"[(\[](?:円|¥|jpy|yen|税込|jst|必須|任意)[)\]]|[-_*#\s\ufeff]")
 
 
@@ -90,7 +91,7 @@ class CsvTable:
             for line, cells in _records(_lines(file), self._separator, self._title_lines):
                 if cells == self._header or _is_filler(cells):
                     continue
-                if len(cells) < least or any(cells[most:]):
+                if len(cells) < least or any(cells[most:]) or self._splits_number(cells):
                     hint = f"; put quotes around a value that contains {self._separator!r}"
                     raise InputError(
                         f"line {line}: expected {most} cells, not {len(cells)}"
@@ -98,6 +99,11 @@ class CsvTable:
                     )
                 named = {name: cells[at] for name, at in self.found.items() if at < len(cells)}
                 yield Row(self.path, line, named)
+
+    def _splits_number(self, cells: list[str]) -> bool:
+        """Whether an extra empty cell comes from an unquoted `1,080`, not a trailing separator."""
+        wider = len(cells) > len(self._header)
+        return wider and bool(_GROUPED_NUMBER.search(self._separator.join(cells)))
 
     def _find_header(self, head: list[str]) -> tuple[int, str, list[str]]:
         """The number of lines above the header, the separator and the headings."""
@@ -181,7 +187,7 @@ def _is_filler(cells: list[str]) -> bool:
     first, *rest = [each for each in cells if each] or [""]
     if first.lower() in _TOTAL_LABELS:
         return all(map(_TOTAL_VALUE.fullmatch, rest))
-    return not first or (first.startswith("#") and not rest)
+    return not first or (first.startswith(("#", "```")) and not rest)
 
 
 def _fold(heading: str) -> str:

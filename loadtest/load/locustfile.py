@@ -15,7 +15,6 @@ import itertools
 import logging
 import os
 import random
-import string
 import sys
 from collections.abc import Callable
 from functools import cache
@@ -35,6 +34,7 @@ from loadtest.client.history import ResultRecord
 from loadtest.client.request import JST, Request, Type, date_of
 from loadtest.client.services import Service, label
 from loadtest.load.locust_verdict import LocustVerdict
+from loadtest.load.plan import new_tag
 from loadtest.load.preflight import certificate_problem
 from loadtest.load.terminals import count, count_failure, open_lines, serve
 from loadtest.load.traffic import TrafficGenerator
@@ -60,11 +60,10 @@ class Terminal(User):
     def on_start(self) -> None:
         """Create a terminal with a new id."""
         number = next(_NUMBERS)
-        tag = "".join(random.choices(string.ascii_uppercase + string.digits, k=8))
         self.till = TrafficGenerator(
             seed=random.getrandbits(32),
             number=number % 10_000,
-            tag=tag,
+            tag=new_tag(),
             business_date=date_of(datetime.datetime.now(JST)),
             merchant=self.merchant,
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import unicodedata
 from collections.abc import Iterator
 from functools import lru_cache
 from pathlib import Path
@@ -87,6 +88,7 @@ class ReplayFile:
 @lru_cache(maxsize=256)
 def parse_type(text: str, service: Service, *, negative: bool = False) -> Type:
     """Parse one of a service's transaction types. Empty means a purchase, or its `negative`."""
+    text = unicodedata.normalize("NFKC", text)
     allowed = [each for each in Type if (service, each) in PAIRS]
     if not text:
         defaults = (Type.REFUND, Type.CANCEL) if negative else (Type.SALE, Type.REDEEM)
@@ -99,11 +101,13 @@ def parse_type(text: str, service: Service, *, negative: bool = False) -> Type:
 
 @lru_cache(maxsize=256)
 def _parse_service(text: str) -> Service:
+    text = unicodedata.normalize("NFKC", text)  # half-width katakana
     return Service.CREDIT if text == "クレジット" else Service[values.parse_service(text).name]
 
 
 def _parse_signed_amount(text: str) -> int:
-    """Excel also writes negative amounts as `-¥500`, `▲500` or `(500)`."""
+    """Excel also writes `500.00`, and negative amounts as `-¥500`, `▲500` or `(500)`."""
+    text = re.sub(r"\.00?(?=\)?$)", "", text)
     if negative := re.fullmatch(r"[-▲△](.+)|\((.+)\)", values.clean(text)):
         return -abs(values.parse_amount(negative[1] or negative[2]))
     return values.parse_amount(text)

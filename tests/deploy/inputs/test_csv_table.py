@@ -39,6 +39,7 @@ def test_cp932_is_detected_after_a_long_ascii_start(tmp_path):
         ("name,price\na,1", "columns: amount or 金額$"),
         ("name,amount,金額", "line 1: .* both name"),
         ("name,amount\na,1,080", "line 2: expected 2 cells, not 3"),
+        ("name,amount,memo\na,¥1,080,", "line 2: expected 3 cells, not 4"),
         ("name,amount\na", "line 2: expected 2 cells, not 1"),
         ('name,amount\n"a,1\nb,2', "line 2: .*quotes"),
         ("name,amount\n\na,x", "t.csv: line 3: amount: expected"),
