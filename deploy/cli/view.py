@@ -243,7 +243,7 @@ def reasons(cluster: ClusterStatus) -> Iterator[str]:
 def document(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> bytes:
     """The output of `kessai status --json`."""
     leader = cluster.leader
-    result = {
+    result: dict[str, object] = {
         "cluster": cluster.topology.cluster,
         "leader": leader.node if leader else None,
         "epoch": leader.epoch if leader else None,

@@ -15,7 +15,11 @@ from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.node_client import NodeStatus
-from deploy.operations.database_alarms import database_conditions, revocation_conditions
+from deploy.operations.database_alarms import (
+    database_conditions,
+    outage_conditions,
+    revocation_conditions,
+)
 from deploy.operations.service_windows import local
 from node.ledger.commands import Service
 
@@ -116,6 +120,7 @@ def alarms(cluster: ClusterStatus) -> list[Alarm]:
         return list(_postgres_alarms(cluster, database))
     return [
         *_availability(cluster),
+        *_identity(cluster),
         *_etcd_alarms(cluster),
         *_overload(cluster),
         *_services(cluster),
@@ -132,7 +137,8 @@ def alarms(cluster: ClusterStatus) -> list[Alarm]:
 
 
 def _postgres_alarms(cluster: ClusterStatus, database: DatabaseStatus) -> Iterator[Alarm]:
-    yield from _availability(cluster, "database-unavailable")
+    yield from starmap(Alarm, outage_conditions(cluster))
+    yield from _identity(cluster)
     if cluster.topology.patroni:  # its failover depends on this etcd
         yield from (*_etcd_alarms(cluster), *_etcd_members(cluster))
     else:
@@ -148,14 +154,18 @@ def fresh(cluster: ClusterStatus) -> list[ReportRecord]:
     return [report for report in reports if cluster.at_ms - report.at_ms <= QUIET_ALARM_MS]
 
 
-def _availability(cluster: ClusterStatus, code: str = "unavailable") -> Iterator[Alarm]:
+def _availability(cluster: ClusterStatus) -> Iterator[Alarm]:
     statuses = cluster.statuses
     if cluster.leader is None:
         reasons = sorted({each.reason for each in statuses.values() if each and each.reason})
         if not any(statuses.values()):
             reasons = ["no node is reachable; `kessai up` starts stopped nodes"]
         text = "; ".join(reasons) or "no leader is serving"
-        yield Alarm(code, f"payments unavailable: {text}")
+        yield Alarm("unavailable", f"payments unavailable: {text}")
+
+
+def _identity(cluster: ClusterStatus) -> Iterator[Alarm]:
+    statuses = cluster.statuses
     identities = {each.cluster_id for each in statuses.values() if each and each.cluster_id}
     if len(identities) > 1:
         text = ", ".join(sorted(identities))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from textwrap import shorten
 from typing import Final
 
 from deploy.clusters.cluster_status import ClusterStatus
@@ -11,7 +12,17 @@ from deploy.clusters.database import DatabaseStatus
 INDEX_ALARM: Final = 0.8
 """The used fraction of the batch index range."""
 
+_REASON_WIDTH: Final = 300  # libpq reports a failure for every host of the DSN
+
 Condition = tuple[str, str, str]
+
+
+def outage_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
+    """The nodes share one database, so one of their reasons stands for all."""
+    if not cluster.serving:
+        reasons = [each.reason for each in cluster.statuses.values() if each]
+        reason = min(reasons, key=len, default="no node is reachable; `kessai up` starts them")
+        yield "database-unavailable", f"payments unavailable: {shorten(reason, _REASON_WIDTH)}", ""
 
 
 def database_conditions(cluster: ClusterStatus, database: DatabaseStatus) -> Iterator[Condition]:
@@ -23,7 +34,8 @@ def database_conditions(cluster: ClusterStatus, database: DatabaseStatus) -> Ite
         if node is None:
             yield "node-unreachable", f"{name} is unreachable", name
         elif cluster.leader and not node.serving:
-            yield "database-unreachable", f"{name} is not serving: {node.reason}", name
+            reason = shorten(node.reason, _REASON_WIDTH)
+            yield "database-unreachable", f"{name} is not serving: {reason}", name
     for name, member in database.members.items():
         if not (member and member.healthy):
             yield "database-server-down", f"Patroni member {name}: {database.role_of(name)}", name

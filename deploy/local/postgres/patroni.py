@@ -89,7 +89,7 @@ def configuration(
             "connect_address": server.api,
             "authentication": {"username": API_USER, "password": password},
         },
-        "etcd3": {"hosts": topology.etcd_endpoints, "use_proxies": True, **etcd_tls},
+        "etcd3": {"hosts": topology.etcd_endpoints, **etcd_tls},
         "bootstrap": {
             "dcs": _dynamic_configuration(topology),
             "initdb": [{"encoding": "UTF8"}, "no-locale", "data-checksums"],

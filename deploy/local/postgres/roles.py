@@ -16,7 +16,8 @@ def with_database_roles(
     """Gives each node the role of the database server on its host.
 
     The leader is the primary's host, its epoch is the timeline, and it counts the payments of all
-    nodes. A host is in sync if its node serves and its server streams from the primary.
+    nodes. A host is in sync if its node serves and its server streams from the primary; in the
+    other site, only while that site has a synchronous standby.
     """
     found = {name: each and replace(each, role="follower") for name, each in statuses.items()}
     serving = {name: each for name, each in statuses.items() if each and each.serving}
@@ -27,6 +28,8 @@ def with_database_roles(
         return found
     primary = primaries[leader]
     in_sync = [each for name, each in serving.items() if name in {leader, *primary.streaming}]
+    if database.mode == "degraded":
+        in_sync = [each for each in in_sync if each.site == database.site]
     found[leader] = replace(
         serving[leader],
         role="leader",

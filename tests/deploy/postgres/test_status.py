@@ -93,5 +93,7 @@ def test_drills_see_the_primary_with_the_newest_timeline_as_the_leader():
     leader = leader_of(with_database_roles(TOPOLOGY, cluster().statuses, MEMBERS | deposed))
     assert (leader.node, leader.epoch, leader.settled) == ("a2", 2, 6)
     assert leader.counted == ("a2/", "a3/", "b1/", "b2/")
+    degraded = cluster(database_standbys=["a3"]).statuses
+    assert not leader_of(with_database_roles(TOPOLOGY, degraded, MEMBERS)).standby_in_sync
     assert leader_of(with_database_roles(TOPOLOGY, cluster().statuses, deposed)) is None
     assert leader_of(with_database_roles(TOPOLOGY, UNSAFE.statuses, MEMBERS)) is None
