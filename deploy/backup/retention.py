@@ -34,8 +34,10 @@ def prune(repository: Repository, now_ms: int, keep_ms: int) -> list[Snapshot]:
     for timeline in timelines:
         if timeline < oldest_kept.timeline:
             repository.target.delete_folder(timeline.path)
-    # An upload in progress needs the log after its own index.
-    uploads = repository.snapshots(oldest_kept.timeline, incomplete=True)
+    # An upload in progress needs the log after its own index. Some S3 servers also list the empty
+    # folders of deleted snapshots.
+    unfinished = repository.snapshots(oldest_kept.timeline, incomplete=True)
+    uploads = [each for each in unfinished if repository.target.children(each.path)]
     index = min(each.last_index for each in (oldest_kept, *uploads))
     segments = repository.segments(oldest_kept.timeline)
     repository.target.delete([each.path for each in segments if each.last <= index])

@@ -92,7 +92,8 @@ def create(topology: Topology, folder: Path | None, as_json: bool) -> None:
 def issue(topology: Topology, folder: Path | None, holder: Holder, as_json: bool) -> None:
     """Issue a client certificate and print its directory.
 
-    ROLE/NAME is terminal/MERCHANT/TERMINAL, gateway/NAME, operator/NAME or watcher/NAME.
+    ROLE/NAME is terminal/MERCHANT/TERMINAL, gateway/NAME, operator/NAME, watcher/NAME or
+    backup/NAME.
     """
     if holder.role in directory.SERVER_ROLES:
         raise click.UsageError(f"use `kessai certificates create` for the role {holder.role}")

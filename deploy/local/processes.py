@@ -18,7 +18,7 @@ from typing import IO, ClassVar, Final
 import msgspec
 
 from coordinator import log_rotation
-from coordinator.bootstrap import BootstrapPlan, initialise
+from coordinator.bootstrap import BootstrapPlan, existing, initialise
 from coordinator.configuration import Configuration
 from deploy.clusters import ClusterError, cluster_status
 from deploy.clusters.interface import Ability
@@ -70,8 +70,9 @@ def first_configuration(topology: Topology) -> tuple[Configuration, bool]:
     unavailable.
     """
     plan = plan_of(topology)
+    before = cluster_status.with_etcd(topology, lambda etcd: existing(etcd, topology.cluster))
     made = cluster_status.with_etcd(topology, lambda etcd: initialise(etcd, topology.cluster, plan))
-    return made, made.cluster_id == plan.cluster_id
+    return made, before is None
 
 
 class ProcessCluster(DeprecatedMethods, LiveCluster):

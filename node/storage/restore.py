@@ -9,8 +9,7 @@ from __future__ import annotations
 import os
 import secrets
 import shutil
-import tempfile
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import IO, Final
@@ -123,22 +122,6 @@ class LedgerImage:
         )
         self._connection.execute(*self.meta.update()).fetchall()
         self._connection.execute("COMMIT").fetchall()
-
-
-def restore_disks(snapshot_file: Path, folders: Sequence[Path]) -> schema.Meta:
-    """Creates a new cluster's disks in these data directories. Raises `StoreRefused`."""
-    for folder in folders:
-        check_unused(folder)
-    with refusing(snapshot_file, "cannot be restored"):
-        folders[0].mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(prefix="restore-", dir=folders[0]) as scratch:
-            copy = shutil.copyfile(snapshot_file, Path(scratch) / snapshot_file.name)
-            with closing(LedgerImage(copy)) as image:
-                image.fork()
-            for folder in folders:
-                with copy.open("rb") as content:
-                    install_disk(content, folder)
-    return image.meta
 
 
 def check_unused(folder: Path) -> None:

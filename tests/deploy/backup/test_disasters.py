@@ -16,7 +16,7 @@ import pytest
 
 from coordinator.clocks import wall_ms
 from kessai import Client, KessaiError
-from tests.deploy.runbooks import Checkout, Runbook, await_healthy, command_blocks
+from tests.deploy.runbooks import Checkout, Runbook, command_blocks
 from tests.deploy.small import leading
 from tests.ports import free_port
 from tests.waiting import LIMIT_S, until
@@ -116,7 +116,7 @@ def test_a_cluster_that_is_wiped_under_load_is_restored(checkout, book):
         book.run(1)
         with service(checkout) as await_current, service(checkout):
             checkout.shell("./kessai certificates revoke terminal/M1/STOLEN")
-            cluster.kill([await_healthy(cluster).leader.node])
+            cluster.kill([leading(cluster, lambda leader: len(leader.in_sync) == 3).node])
             await_more(receipts)
             protected = list(receipts)
             await_current()

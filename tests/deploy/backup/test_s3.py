@@ -26,7 +26,7 @@ URL = "s3://backups/prod"
 SETTINGS = {
     "AWS_ACCESS_KEY_ID": "test",
     "AWS_SECRET_ACCESS_KEY": "test-secret",
-    "AWS_ENDPOINT_URL": "http://127.0.0.1:8333",
+    "AWS_ENDPOINT_URL": "http://127.0.0.1:48331",
 }
 
 
@@ -50,7 +50,9 @@ def seaweedfs(weed, root):
     (root / "data").mkdir(exist_ok=True)
     options = (
         "server -dir=data -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false -s3 "
-        "-s3.config=s3.json -master.volumeSizeLimitMB=64 -volume.max=32 -volume.preStopSeconds=0"
+        "-s3.config=s3.json -master.volumeSizeLimitMB=64 -volume.max=32 -volume.preStopSeconds=0 "
+        # Not the default ports, which would name the Unix sockets of any other SeaweedFS here.
+        "-s3.port=48331 -filer.port=48332 -master.port=48333 -volume.port=48334"
     )
     with (
         (root / "weed.log").open("ab") as log,
@@ -64,12 +66,15 @@ def seaweedfs(weed, root):
             yield
         finally:
             server.terminate()
+            server.wait()
+            for left in Path("/tmp").glob("seaweedfs-*-[45]833[1-4].sock"):
+                left.unlink()
 
 
 def accepts_writes():
     time.sleep(0.5)
     with suppress(OSError):
-        bucket = urllib.request.Request("http://127.0.0.1:8888/buckets/backups/", method="POST")
+        bucket = urllib.request.Request("http://127.0.0.1:48332/buckets/backups/", method="POST")
         urllib.request.urlopen(bucket, timeout=LIMIT_S).close()
     with suppress(BackupError):
         open_target("s3://backups").put("probe", b"probe")

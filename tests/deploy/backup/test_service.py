@@ -218,6 +218,7 @@ def test_retention_keeps_what_its_period_needs(scene):
     repository.target.put(abandoned.incomplete, b"")
     assert retention.prune(repository, second.at_ms + 999, 1000) == []
     assert not (scene.folder / abandoned.path).exists()
+    (scene.folder / first._replace(upload="1" * 8).path).mkdir()
     assert retention.prune(repository, second.at_ms + 1000, 1000) == [first]
     assert [each.first for each in repository.segments(timeline)] == [3]
     assert scene.command("verify")[0] == 0

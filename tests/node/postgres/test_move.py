@@ -13,11 +13,11 @@ from node.postgres.batch import Work
 from node.postgres.errors import DatabaseError
 from node.storage import StoreRefused, offline
 from node.storage.recovery import Lock
-from node.storage.restore import restore_disks
 from tests.deploy.local.test_migrations import SECOND, unpack
 from tests.node.driver.alone import leading
 from tests.node.ledger.desk import Desk, approved
 from tests.node.postgres.nodes import CLUSTER, serving, sql, writer
+from tests.node.storage.restoring import restore_disks
 
 
 def replicas(root):
