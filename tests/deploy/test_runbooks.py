@@ -44,7 +44,7 @@ def test_every_command_block_has_a_test():
     blocks = {
         page.stem: set(range(1, len(command_blocks(page.read_text())) + 1))
         for page in PAGES.glob("*.md")
-        if page.stem != "certificates"  # run by the certificate tests
+        if page.stem not in ("backup", "certificates")  # run by their own tests
     }
     assert blocks == {page: set() for page in blocks} | COVERED
 
