@@ -319,6 +319,12 @@ SECTIONS: Final = {
             "負荷中の加盟店登録の影響を測定します。",
         ),
         Entry(
+            "bench-sales",
+            "loadtest.cli.bench_sales",
+            "Measure the sales site by ledger size.",
+            "売上照会サイトの性能を測定します。",
+        ),
+        Entry(
             "bench-backup",
             "loadtest.cli.bench_backup",
             "Measure backup and restore by ledger size.",

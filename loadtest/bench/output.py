@@ -120,3 +120,8 @@ def _table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         yield "  " + "  ".join(map(str.ljust, row, widths)).rstrip()
+
+
+def format_spread(values: Sequence[float], form: str) -> str:
+    """`median (min to max)`, each in the format `form`."""
+    return f"{median(values):{form}} ({min(values):{form}} to {max(values):{form}})"

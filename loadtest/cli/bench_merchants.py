@@ -15,6 +15,7 @@ from deploy.cli.options import TopologyFile, cli_errors
 from deploy.topology import Topology
 from loadtest.bench.clusters import cluster_target
 from loadtest.bench.merchants import ImportBenchmark, Phase
+from loadtest.bench.output import format_spread
 
 
 @click.command("bench-merchants", context_settings={"show_default": True})
@@ -65,12 +66,8 @@ def bench_merchants(
 def _line(name: str, phases: Sequence[Phase], ratios: Sequence[float]) -> str:
     failed, approved = sum(each.failed for each in phases), sum(each.approved for each in phases)
     return (
-        f"{name:11}{_spread([each.rate for each in phases], ',.0f')} requests/s  "
+        f"{name:11}{format_spread([each.rate for each in phases], ',.0f')} requests/s  "
         f"p99 {median(each.p99_ms for each in phases):.0f} ms  "
         f"failed {failed:,} of {failed + approved:,}"
-        + (f"  ratio {_spread(ratios, '.2f')}" if ratios else "")
+        + (f"  ratio {format_spread(ratios, '.2f')}" if ratios else "")
     )
-
-
-def _spread(values: Sequence[float], form: str) -> str:
-    return f"{median(values):{form}} ({min(values):{form}} to {max(values):{form}})"
