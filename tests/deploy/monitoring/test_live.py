@@ -1,0 +1,140 @@
+"""The shipped files with a real cluster, backup, Prometheus, Alertmanager and mail server."""
+
+import email
+import email.policy
+import json
+import math
+import queue
+import shutil
+import subprocess
+import time
+from contextlib import ExitStack, closing
+
+import httpx
+import pyrage
+import pytest
+from aiosmtpd.controller import Controller
+
+from deploy.environment import child_environment
+from deploy.state import PROJECT
+from tests.deploy.monitoring import tools
+from tests.deploy.runbooks import Checkout
+from tests.ports import free_addresses, free_port
+from tests.waiting import LIMIT_S, until
+
+pytestmark = pytest.mark.soak
+
+EMBEDDED_ONLY = ("kessai_peer_lag", "kessai_fsync", "kessai_disk", "kessai_backup")
+
+
+class Stack(ExitStack):
+    """The monitoring of the cluster that is up in `checkout`."""
+
+    def __init__(self, checkout):
+        super().__init__()
+        self.checkout = checkout
+        self.mail = queue.Queue()
+        self.prometheus, self.alertmanager, self.exporter, self.backup = free_addresses(4)
+
+    def spawn(self, *command):
+        process = subprocess.Popen(command, cwd=self.checkout.root, env=child_environment())
+        self.callback(process.wait)
+        self.callback(process.kill)
+        return process
+
+    def start(self, *options):
+        smtp = Controller(
+            self, "127.0.0.1", free_port(), server_hostname="localhost", ready_timeout=LIMIT_S
+        )
+        smtp.start()
+        self.callback(smtp.stop)
+        assert not self.spawn(
+            "./kessai", "monitoring", "--exporter", self.exporter, *options
+        ).wait()
+        folder = self.checkout.root / "monitoring"
+        for name, default, address in (
+            ("prometheus.yml", "127.0.0.1:9093", self.alertmanager),
+            ("alertmanager.example.yml", "127.0.0.1:25", f"127.0.0.1:{smtp.port}"),
+        ):
+            (folder / name).write_text((folder / name).read_text().replace(default, address))
+        self.spawn(
+            *tools.alertmanager(),
+            "--config.file=monitoring/alertmanager.example.yml",
+            f"--web.listen-address={self.alertmanager}",
+            *("--storage.path=alerts", "--cluster.listen-address=", "--log.level=warn"),
+        )
+        self.spawn(
+            tools.find("prometheus"),
+            "--config.file=monitoring/prometheus.yml",
+            f"--web.listen-address={self.prometheus}",
+            *("--storage.tsdb.path=tsdb", "--log.level=warn"),
+        )
+
+    async def handle_DATA(self, server, session, envelope):
+        self.mail.put(email.message_from_bytes(envelope.content, policy=email.policy.default))
+        return "250 OK"
+
+    def has_data(self, query):
+        url = f"http://{self.prometheus}/api/v1/query"
+        try:
+            response = httpx.get(url, params={"query": query}, trust_env=False, verify=False)
+        except httpx.TransportError:
+            return False
+        assert response.status_code in (200, 503), response.text
+        found = response.json()["data"]["result"] if response.is_success else ()
+        return any(math.isfinite(float(each["value"][1])) for each in found)
+
+    def await_data(self, query):
+        until(lambda: self.has_data(query) or time.sleep(1), query)
+
+
+def dashboard_queries(cluster):
+    dashboard = json.loads((PROJECT / "deploy/monitoring/dashboard.json").read_text())
+    return [
+        target["expr"].replace("$cluster", cluster).replace("$__rate_interval", "10m")
+        for panel in dashboard["panels"]
+        for target in panel.get("targets", ())
+    ]
+
+
+@pytest.mark.parametrize("name", ["one-site-3node", "postgres-3node"])
+def test_the_dashboard_has_data_and_an_outage_sends_an_email(tmp_path, name):
+    embedded = name == "one-site-3node"
+    with closing(Checkout(tmp_path)) as checkout, Stack(checkout) as stack:
+        stack.callback(checkout.shell, "./kessai down")
+        checkout.shell(f"./kessai up -t {name}")
+        (root,) = tmp_path.glob(".kessai/clusters/*")
+        if embedded:
+            checkout.shell("./kessai init --etcd-auth")
+            key = str(pyrage.x25519.Identity.generate().to_public())
+            options = ("--to", "backups", "--recipient", key, "--metrics", stack.backup)
+            stack.spawn("./kessai", "backup", "run", *options)
+        shutil.copytree(root / "certificates/watcher", tmp_path / "only/watcher")
+        text = (tmp_path / f"deploy/topologies/{name}.toml").read_text()
+        (tmp_path / "watcher.toml").write_text(f'tls = "./only"\n{text}')
+        exporter = stack.spawn(
+            "./kessai", "exporter", "-t", "watcher.toml", "--listen", stack.exporter
+        )
+        stack.start(*("--backup", stack.backup) * embedded)
+
+        stack.await_data(f"sum(kessai_serving) == {1 if embedded else 3}")
+        stack.await_data("kessai_alarms == 0 and on () count(kessai_serving) == 3")
+        stack.await_data("cluster:kessai_down:bool == 0")
+        checkout.shell("./kessai pay --service credit --amount 100")
+        stack.await_data("kessai_settlement_seconds_count > 0")
+        checkout.shell("./kessai stop a3")
+        stack.await_data('kessai_alarm{kind="node-unreachable", about="a3"}')
+        for query in dashboard_queries(root.name):
+            if embedded or not any(each in query for each in EMBEDDED_ONLY):
+                stack.await_data(query)
+
+        assert not stack.has_data('ALERTS{alertname="KessaiDown", alertstate="firing"}')
+        stopped = time.monotonic()
+        checkout.shell("./kessai stop a2 a1")
+        while "KessaiDown" not in (message := stack.mail.get(timeout=LIMIT_S))["Subject"]:
+            pass
+        print(f"the email arrived {time.monotonic() - stopped:.0f} s after the stop command")
+        assert message["To"] == "on-call@example.com"
+        assert "docs/monitoring.md#payments-are-down" in message.get_body().get_content()
+        exporter.terminate()
+        assert exporter.wait(LIMIT_S) == 0

@@ -1,0 +1,146 @@
+"""The exporter, the generated configuration, the rules and their documentation."""
+
+import re
+import socket
+import subprocess
+from unittest.mock import Mock
+
+import pytest
+import yaml
+from msgspec.structs import replace
+
+from deploy.backup.metrics import BackupMetrics
+from deploy.clusters import ClusterError
+from deploy.clusters.cluster_status import ClusterStatus
+from deploy.monitoring import config, exporter
+from deploy.state import PROJECT
+from deploy.tls import certificates
+from deploy.topology import Host, HostService, find
+from kessai_wire.control_pb2 import NodeStatus
+from node.api.errors import REASONS
+from node.metrics import DiskMetrics, Metrics
+from node.postgres.metrics import DatabaseMetrics
+from tests.compatibility.command_line import kessai
+from tests.deploy import small
+from tests.deploy.monitoring import tools
+from tests.test_docs import anchors
+
+ONE = find("one-site-3node")
+HEALTHY = {name: small.status(name) for name in ("a2", "a3")} | {"a1": small.status("a1", "leader")}
+RULES = (config.FILES / "rules.yml").read_text()
+CASES = config.FILES / "rules.test.yml"
+ALERTS = {
+    rule["alert"]: rule
+    for group in yaml.safe_load(RULES)["groups"]
+    for rule in group["rules"]
+    if "alert" in rule
+}
+
+
+def real_metrics():
+    """The type of every Kessai metric, by name."""
+    collectors = (
+        Metrics(NodeStatus, lambda: (0, 0.0)),
+        DiskMetrics("/"),
+        DatabaseMetrics(NodeStatus),
+        BackupMetrics().registry,
+        exporter.AlarmCollector(lambda: ClusterStatus(ONE, HEALTHY)),
+    )
+    return {
+        each.name + "_total" * (each.type == "counter"): each.type
+        for collector in collectors
+        for each in collector.collect()
+        if each.name.startswith("kessai_")
+    }
+
+
+def test_the_reference_lists_exactly_the_real_metrics():
+    page = (PROJECT / "docs/operations/metrics.md").read_text()
+    assert dict(re.findall(r"^\| `(kessai_\w+)\S*` \| (\w+) \|", page, re.M)) == real_metrics()
+
+
+def test_rules_and_dashboard_use_only_real_metrics_and_reasons():
+    text = RULES + (config.FILES / "dashboard.json").read_text()
+    used = set(re.findall(r"(?<![:.`])\b(kessai_\w+?)(?:_bucket|_sum|_count)?\b", text))
+    assert {"kessai_serving"} < used <= real_metrics().keys()
+    assert set(re.search(r'reason=~"(.+?)"', RULES)[1].upper().split("|")) < set(REASONS)
+
+
+def test_every_alert_has_a_firing_and_a_quiet_case():
+    tests = yaml.safe_load(CASES.read_text())["tests"]
+    assert {test["name"] for test in tests} == ALERTS.keys()
+    for test in tests:
+        assert 'cluster="quiet' in str(test["input_series"])
+        assert f'"{test["name"]}"' in test["promql_expr_test"][0]["expr"]
+        assert test["promql_expr_test"][0]["exp_samples"]
+
+
+@pytest.mark.soak
+def test_the_cases_pass():
+    subprocess.run([tools.find("promtool"), "test", "rules", CASES], check=True)
+
+
+@pytest.mark.parametrize("name", ALERTS)
+def test_every_alert_is_documented_and_links_to_a_runbook(name):
+    assert f"`{name}`" in (PROJECT / "docs/monitoring.md").read_text()
+    url = ALERTS[name]["annotations"]["runbook_url"].replace("{{ $labels.runbook }}", "node-lost")
+    path, _, anchor = url.partition("}}/")[2].partition("#")
+    assert anchor in {"", *anchors(PROJECT / "docs" / path)}
+
+
+def test_alarms_are_exported_and_a_failed_query_is_not_reported_as_healthy():
+    states = [ClusterStatus(ONE, HEALTHY | {"a3": None}), ClusterStatus(ONE, HEALTHY), OSError()]
+    clock = Mock(return_value=0.0)
+    collector = exporter.AlarmCollector(Mock(side_effect=states), clock)
+
+    def scrape():
+        return [(*s.labels.values(), s.value) for each in collector.collect() for s in each.samples]
+
+    assert scrape() == scrape() == [("node-unreachable", "a3", "warning", "node-lost", 1), (1,)]
+    clock.return_value += exporter.CACHE_S
+    assert scrape() == [(0,)]
+    clock.return_value += exporter.CACHE_S
+    with pytest.raises(OSError, match=r"^$"):
+        scrape()
+
+
+def test_a_busy_port_is_named(monkeypatch):
+    monkeypatch.setattr(exporter, "fetch_status", lambda *_: ClusterStatus(ONE, HEALTHY))
+    with socket.create_server(("127.0.0.1", 0)) as busy:
+        address = f"127.0.0.1:{busy.getsockname()[1]}"
+        with pytest.raises(ClusterError, match=address), exporter.serve(ONE, address):
+            pass
+
+
+@pytest.mark.parametrize("address", ["", "7300", "a b:1", "127.0.0.1:0", "127.0.0.1:70000"])
+def test_an_invalid_address_is_a_usage_error(address, tmp_path):
+    result = kessai("monitoring", "-t", "one-site-3node", "--out", tmp_path, "--backup", address)
+    assert result.exit_code == 2
+    assert "--backup" in result.output
+
+
+def test_a_failed_disk_only_omits_its_metrics(tmp_path):
+    assert list(DiskMetrics(str(tmp_path / "gone")).collect()) == []
+
+
+@pytest.mark.parametrize("secured", [False, True])
+def test_promtool_accepts_the_configuration_with_the_hosts_services(tmp_path, secured):
+    hosts = (
+        Host("h1", "", ("a1",), (HostService("x", ("exporter", "--listen=0.0.0.0:9")),)),
+        Host("h2", "me@h2", (), (HostService("b", ("backup", "run", "--metrics", "[::]:8")),)),
+    )
+    topology = replace(ONE, hosts=hosts, tls=str(tmp_path / 'a "b"') if secured else "off")
+    certificates.create(tmp_path / 'a "b"', topology)
+    config.write(ONE, tmp_path)
+    file = config.write(topology, tmp_path)[0]
+    subprocess.run([tools.find("promtool"), "check", "config", file], check=True)
+    jobs = yaml.safe_load(file.read_text())["scrape_configs"]
+    last = [job["static_configs"][-1]["targets"][0] for job in jobs]
+    assert last == ["127.0.0.1:7303", "127.0.0.1:7403", "127.0.0.1:9", "h2:8"]
+
+
+def test_the_users_own_configuration_is_not_overwritten(tmp_path):
+    (tmp_path / "prometheus.yml").write_text("global: {}")
+    with pytest.raises(ClusterError, match="not generated by Kessai"):
+        config.write(ONE, tmp_path)
+    assert (tmp_path / "prometheus.yml").read_text() == "global: {}"
