@@ -1,1 +1,1 @@
-"""Drills on a cluster that is already running (docs/operations/drills-on-hosts.md)."""
+"""Drills on a cluster that is already running (docs/drills-on-hosts.md)."""
