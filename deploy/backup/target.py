@@ -19,7 +19,13 @@ if TYPE_CHECKING:
     from obstore.store import S3Config
 
 _S3_URL: Final = re.compile(r"s3://([\w.-]+)((?:/[^/]+)*)/*", re.ASCII | re.IGNORECASE)
-_ENDPOINT: Final = re.compile(r"https?://([\w.-]+|\[[\da-f:]+\])(:\d{1,5})?(/[\w./-]*)?", re.ASCII)
+_ENDPOINTS: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+_URL: Final = r"https?://(?:[\w.-]+|\[[\da-f:]+\])(?::(?P<port>\d{1,5}))?(?:/[\w./-]*)?"
+_SETTINGS: Final = (
+    (_ENDPOINTS, _URL, "https://HOST[:PORT]"),
+    (("AWS_REGION", "AWS_DEFAULT_REGION"), r"[\w-]+", "a region, such as ap-northeast-1"),
+    (("AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN"), r"[ -~]*", "one line of ASCII"),
+)
 
 
 class Target(Protocol):
@@ -112,18 +118,14 @@ class S3Target:
 
         self.url = f"s3://{bucket}/{prefix}".rstrip("/")
         config = {} if instance_credentials else self._static_credentials()
-        endpoint = os.environ.get("AWS_ENDPOINT_URL_S3", os.environ.get("AWS_ENDPOINT_URL"))
-        if endpoint is not None and not _ENDPOINT.fullmatch(endpoint):
-            raise BackupError(f"AWS_ENDPOINT_URL: expected https://HOST[:PORT], not {endpoint!r}")
+        _check_settings()
+        is_http = any(os.environ.get(name, "").startswith("http:") for name in _ENDPOINTS)
         with self._errors("open", ""):
             self._store = S3Store(
                 bucket,
                 prefix=prefix or None,
                 config=config,
-                client_options={
-                    "allow_http": (endpoint or "").startswith("http:"),
-                    "timeout": "60s",
-                },
+                client_options={"allow_http": is_http, "timeout": "60s"},
                 retry_config={"max_retries": 3, "retry_timeout": timedelta(seconds=30)},
             )
 
@@ -174,3 +176,12 @@ class S3Target:
         except (BaseError, OSError, ValueError) as problem:
             reason = " ".join(str(problem).partition("Debug source:")[0].split())
             raise BackupError(f"cannot {verb} {self.url}/{name}: {reason}") from problem
+
+
+def _check_settings() -> None:
+    """obstore panics on a value that does not fit into a URL or a header."""
+    for names, pattern, expected in _SETTINGS:
+        for name in os.environ.keys() & names:
+            found = re.fullmatch(pattern, os.environ[name], re.ASCII)
+            if found is None or int(found.groupdict().get("port") or 0) > 65535:
+                raise BackupError(f"{name}: expected {expected}")

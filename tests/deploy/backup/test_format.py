@@ -134,6 +134,19 @@ def test_s3_without_keys_needs_the_opt_in(keys_set, monkeypatch):
     assert created == ["bucket"]
 
 
+@pytest.mark.parametrize(
+    "setting",
+    ["AWS_ENDPOINT_URL=http://127.0.0.1:99999", "AWS_REGION=a b", "AWS_SESSION_TOKEN=a\r"],
+)
+def test_a_malformed_s3_setting_is_named(setting, monkeypatch):
+    monkeypatch.setattr("obstore.store.S3Store", None)
+    for each in ("AWS_ACCESS_KEY_ID=a", "AWS_SECRET_ACCESS_KEY=b", setting):
+        name, value = each.split("=")
+        monkeypatch.setenv(name, value)
+    with pytest.raises(BackupError, match=f"{name}: expected"):
+        open_target("s3://bucket")
+
+
 @pytest.mark.parametrize("url", ["", "s3://", "s3:/bucket", "gs://bucket", " s3://bucket"])
 def test_a_mistyped_url_is_not_taken_for_a_directory(url):
     with pytest.raises(BackupError, match="expected a directory or s3://"):
