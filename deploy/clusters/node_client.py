@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Any, Final
 
 import grpc
 
+from coordinator.clocks import wall_ms
 from deploy.clusters import ClusterError
 from deploy.topology import Endpoint
 from kessai_wire import control_pb2, control_pb2_grpc
@@ -81,6 +82,7 @@ class NodeStatus:
     database_standbys: tuple[str, ...] = ()
     schema_version: int = 0
     index_used: float = 0.0
+    clock_skew_ms: int = 0  # not in the message: `StatusPoll` measures it
 
     @property
     def replica(self) -> str:
@@ -117,7 +119,8 @@ def node_status(reply: control_pb2.NodeStatus) -> NodeStatus:
 
 def _field_values(kind: type[Any], reply: Any) -> dict[str, Any]:
     """The message's values for the fields of dataclass `kind`; bytes as hex, lists as tuples."""
-    return {each.name: _plain(getattr(reply, each.name)) for each in fields(kind)}
+    names = (each.name for each in fields(kind) if each.name != "clock_skew_ms")
+    return {name: _plain(getattr(reply, name)) for name in names}
 
 
 def _plain(value: Any) -> Any:
@@ -301,12 +304,12 @@ class StatusPoll:
 
     def ask(self, timeout_s: float, names: Iterable[str] = ()) -> dict[str, NodeStatus | None]:
         """Queries the named nodes (default: all) concurrently; None for unreachable ones."""
-        calls = {}
+        calls, sent_ms = {}, wall_ms()
         for name in names or self._endpoints:
             if name not in self._open:
                 self._open[name] = Control(self._endpoints[name])
             calls[name] = self._open[name].begin_status(timeout_s)
-        return {name: self._result(name, call) for name, call in calls.items()}
+        return {name: self._result(name, call, sent_ms) for name, call in calls.items()}
 
     def wall_ms(self, name: str) -> int | None:
         """A node's wall clock, read over the connection that `ask` opened: a node whose clock is
@@ -318,14 +321,18 @@ class StatusPoll:
         except grpc.RpcError:
             return None
 
-    def _result(self, name: str, call: Any) -> NodeStatus | None:
+    def _result(self, name: str, call: Any, sent_ms: int) -> NodeStatus | None:
         try:
-            return node_status(call.result())
+            reply = call.result()
         except grpc.RpcError:
             if call.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                 # Reconnect, because TCP's retransmission backoff can outlast a partition.
                 self._open.pop(name).close()
             return None
+        # Only the part that latency cannot explain. Earlier releases send no time.
+        theirs_ms = reply.wall_ms or sent_ms
+        skew_ms = theirs_ms - min(max(theirs_ms, sent_ms), wall_ms())
+        return replace(node_status(reply), clock_skew_ms=skew_ms)
 
     def close(self) -> None:
         """Closes the connections. The next poll reopens them."""

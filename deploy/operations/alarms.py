@@ -26,6 +26,9 @@ from node.ledger.commands import Service
 LAG_ALARM: Final = 1000
 """Entries behind the leader."""
 
+SKEW_ALARM_MS: Final = 1000
+"""Well below `QUIET_ALARM_MS`, at which skew would make a coordinator look down."""
+
 QUIET_ALARM_MS: Final = 5000
 """A coordinator counts as down after this long without a report."""
 
@@ -60,6 +63,7 @@ ALARM_TYPES: Final = {
     "etcd-member-down": AlarmType("warning", "etcd-member-lost", "etcd {} 停止"),
     "coordinator-down": AlarmType("warning", "coordinator-lost", "監視役 {} が応答なし"),
     "certificate-expiring": AlarmType("warning", "certificates", "{} の証明書の期限が間近"),
+    "clock-skew": AlarmType("warning", "clock-wrong", "{} の時刻がずれています"),
     "failover-paused": AlarmType("warning", "pause-failover", "自動サイト切替を一時停止中（{}）"),
     "database-unavailable": AlarmType("critical", "database", "DB を利用できず決済停止"),
     "database-unreachable": AlarmType("warning", "database", "{} が DB を利用できません"),
@@ -73,6 +77,7 @@ ALARM_TYPES: Final = {
 _ADVISORY: Final = {
     "database-index-low",
     "certificate-expiring",
+    "clock-skew",
     "failover-paused",
     "no-redundancy",
     "services-limited",
@@ -131,6 +136,7 @@ def alarms(cluster: ClusterStatus) -> list[Alarm]:
         *_redundancy(cluster),
         *_etcd_members(cluster),
         *_coordinators(cluster),
+        *_clocks(cluster),
         *_certificates(cluster),
         *_pause(cluster),
     ]
@@ -145,6 +151,7 @@ def _postgres_alarms(cluster: ClusterStatus, database: DatabaseStatus) -> Iterat
         yield from starmap(Alarm, revocation_conditions(cluster))
     yield from _overload(cluster)
     yield from starmap(Alarm, database_conditions(cluster, database))
+    yield from _clocks(cluster)
     yield from _certificates(cluster)
 
 
@@ -343,6 +350,13 @@ def _coordinators(cluster: ClusterStatus) -> Iterator[Alarm]:
             silent_s = (cluster.at_ms - report.at_ms) / 1000
             text = f"{where} has not reported for {silent_s:.0f} s"
             yield Alarm("coordinator-down", text, coordinator.name)
+
+
+def _clocks(cluster: ClusterStatus) -> Iterator[Alarm]:
+    for name, status in cluster.statuses.items():
+        if status and abs(skew_ms := status.clock_skew_ms) > SKEW_ALARM_MS:
+            offset = f"{abs(skew_ms) / 1000:.1f} s {'ahead of' if skew_ms > 0 else 'behind'}"
+            yield Alarm("clock-skew", f"the clock of {name} is {offset} this machine's", name)
 
 
 def _certificates(cluster: ClusterStatus) -> Iterator[Alarm]:
