@@ -136,10 +136,17 @@ class SshCluster(LiveCluster):
         etcd_auth.add_users(topology)
         staying = {host.ssh for host in topology.hosts}
 
+        def identify(host: Host) -> bytes:
+            return self._ssh.run(host, ["cat", "/etc/machine-id", "/proc/sys/kernel/hostname"])
+
+        # A new SSH user or alias may lead to the same machine, which must not be retired.
+        machines = on_each(topology.hosts, identify).values()
+
         def retire(host: Host) -> None:
             empty = host_archive(topology, Host(host.name, host.ssh))
             try:
-                self._call(host, "admin", "configure", stdin=empty)
+                if identify(host) not in machines:
+                    self._call(host, "admin", "configure", stdin=empty)
             except HostUnreachable as problem:
                 self._say(f"warning: {problem}; purge its kessai package before reconnecting it")
 

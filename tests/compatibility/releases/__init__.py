@@ -3,6 +3,7 @@
 surface.txt      the output of tests/compatibility/surface.py
 json-keys.txt    the keys of each command's JSON output
 removed.txt      lines of those two files that no longer hold; docs/upgrading.md gives the reasons
+servers.tar.xz   the node, the coordinator, and the generators of their settings and certificates
 drills.tar.xz    the built-in drills
 evidence*.tar.xz the evidence of one drill each
 evidence*.json   the figures that the release itself reported for that evidence

@@ -1,0 +1,190 @@
+"""Topologies with hosts, and the files that a bundle derives from them."""
+
+import re
+import shlex
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from coordinator.settings import dump
+from deploy import topology
+from deploy.clusters import ClusterError
+from deploy.clusters.cluster_status import ClusterStatus
+from deploy.clusters.node_client import node_status
+from deploy.hosts import package
+from deploy.hosts.agent.configure import read_archive
+from deploy.hosts.agent.system import CONFIG, AgentError, Manifest
+from deploy.hosts.archive import topology_toml
+from deploy.hosts.bundle import host_archives, read_bundle, write_bundle
+from deploy.hosts.upgrade import check_log_format, host_order
+from deploy.inputs import schema
+from deploy.inputs.values import InputError
+from deploy.local.ports import without_hosts
+from deploy.local.tools import wheels
+from deploy.operations import cutover
+from deploy.tls import certificates
+from deploy.topology.values import Address
+from node.settings import Settings
+from tests.deploy import fakes
+from tests.deploy.hosts.lab import STAGING
+
+HERE = Path(__file__).parent
+SERVICE = '[[hosts.services]]\nname = "extra"\ncommand = ["events", "a b", "$HOME %i"]\n'
+
+
+@pytest.fixture
+def staging(tmp_path):
+    def load(old="", new="", more=""):
+        assert old in STAGING.read_text()
+        (tmp_path / "t.toml").write_text(STAGING.read_text().replace(old, new, 1) + more)
+        return topology.load(tmp_path / "t.toml")
+
+    return load
+
+
+def archives(loaded):
+    certificates.create(Path(loaded.tls), loaded)
+    return host_archives(loaded)
+
+
+def files_of(loaded, host):
+    files = read_archive(archives(loaded)[host])[1]
+    return {str(path.relative_to(CONFIG)): content for path, content in files.items()}
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        ('tls = "./certificates"', "", "expected a certificate folder"),
+        ('["a1"]', "[]", "a1 on exactly one host, not on none"),
+        ('["a1"]', '["a1", "b1"]', "b1 on exactly one host, not on tokyo-1, osaka-1"),
+        ('["a1"]', '["a9"]', "programs of tokyo-1: .* not 'a9'"),
+        ("admin@tokyo-1", "-p 2222 tokyo-1", "expected an SSH destination"),
+        ("admin@tokyo-1", "admin@tokyo-2", "admin@tokyo-2 is already used"),
+        ("tokyo-2:7101", "TOKYO-1.:7101", "tokyo-1:7101 is already used"),
+        ("tokyo-3:7401", "etcd-1:7101", "port 7101 of tokyo-3 is already used"),
+        ("tokyo-1:7101", "tokyo-1:0", "expected a port"),
+    ],
+)
+def test_a_mistake_in_the_hosts_is_named(staging, old, new, expected):
+    with pytest.raises(topology.TopologyError, match=expected):
+        staging(old, new)
+
+
+@settings(max_examples=100, derandomize=True, deadline=None, database=None)
+@given(st.text("aZ09.-_:[]％ １", max_size=8))
+def test_an_address_is_rejected_or_has_a_stable_spelling(host):
+    try:
+        address = schema.convert(f"{host}:7101", Address)
+    except InputError:
+        return
+    assert re.fullmatch(r"[a-z0-9.:\[\]-]+", address)
+    assert schema.convert(address, Address) == address
+
+
+def test_listen_changes_the_bound_address_only(staging, caplog):
+    own = staging('"a1",', '"a1", listen = "198.18.0.5",').settings("a1", Path("data"))
+    assert (own.terminals, own.bound(own.terminals)) == ("tokyo-1:7101", ("198.18.0.5:7101",))
+    assert "is advertised" not in caplog.text
+    staging("tokyo-1:7101", "0.0.0.0:7101")
+    assert "0.0.0.0:7101 is advertised" in caplog.text
+
+
+def test_unset_keys_are_hidden_from_earlier_releases():
+    local = topology.load(topology.DEFAULT)
+    written = dump(local) + dump(local.settings("a1", Path("data")))
+    assert not re.search(rb"listen|hosts|ssh_config|queue_delay_ms", written)
+
+
+def test_a_temporary_cluster_never_uses_the_real_addresses(staging):
+    local = without_hosts(staging())
+    topology.check(local, STAGING)
+    assert not re.search(rb"(tokyo|osaka|nagoya)-\d", dump(local))
+
+
+def test_a_host_receives_only_its_own_keys_and_paths(staging, tmp_path):
+    files = files_of(staging(), "tokyo-3")
+    assert [name for name, content in files.items() if b"PRIVATE KEY" in content] == [
+        f"{name}/certificates/{name}/certificate.pem" for name in ("a3", "e1")
+    ]
+    assert bytes(tmp_path) not in b"".join(files.values())
+    own = msgspec.json.decode(files["a3/settings.json"], type=Settings)
+    assert (own.folder, own.listen) == ("/var/lib/kessai/a3", "0.0.0.0")
+    assert b"ETCD_ADVERTISE_CLIENT_URLS=https://tokyo-3:7401\n" in files["e1/etcd.env"]
+
+
+def test_a_service_keeps_its_arguments_literally(staging, tmp_path):
+    loaded = staging(more=SERVICE)
+    command = files_of(loaded, "nagoya-1")["extra/.command"].decode()
+    assert shlex.split(command)[2:] == ["events", "a b", "$HOME %i"]
+    (tmp_path / "copy.toml").write_bytes(topology_toml(loaded))
+    assert topology.load(tmp_path / "copy.toml") == loaded
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ('files = ["absent"]', "nagoya-1 needs .*absent"),
+        ('files = ["t.toml", "t.toml"]', "two files named extra/t.toml"),
+        ('certificates = ["ca"]', "ca is not one of"),
+        ('certificates = ["watcher/other"]', "has no certificate"),
+    ],
+)
+def test_a_service_with_unusable_files_is_refused(staging, keys, expected):
+    with pytest.raises(ClusterError, match=expected):
+        archives(staging(more=SERVICE + keys))
+
+
+def test_a_truncated_archive_is_refused(staging):
+    archive = archives(staging())["tokyo-1"].rstrip(b"\0")
+    for length in range(0, len(archive), 128):
+        with pytest.raises(AgentError):
+            read_archive(archive[:length])
+
+
+def test_a_bundle_never_overwrites_another_directory(staging, tmp_path):
+    archives(staging())
+    with pytest.raises(ClusterError, match="is not a bundle"):
+        write_bundle(staging(), tmp_path, package.OWN_PYTHON, print)
+
+
+def test_manifest_format_1_opens_and_a_newer_one_is_refused():
+    stored = (HERE / "host-format-1.json").read_bytes()
+    assert Manifest.decode(stored).unit("e1") == "kessai-etcd@e1.service"
+    with pytest.raises(AgentError, match="format 2"):
+        Manifest.decode(stored.replace(b'"format": 1', b'"format": 2'))
+
+
+@pytest.mark.parametrize("python", wheels.PYTHON_VERSIONS)
+def test_the_package_pins_each_runtime_library_once(python):
+    names = package.library_names()
+    assert {"grpcio", "gevent", "numpy", "psycopg-binary", "pyrage", "httpx"} <= names
+    assert names.isdisjoint({"ansible-core", "mypy", "grpcio-tools"})
+    pinned = re.findall(r"^(\S+)==\S+ --hash", wheels.requirements(names, python), re.MULTILINE)
+    assert sorted(pinned) == sorted(names)
+
+
+def test_an_upgrade_needs_a_healthy_cluster_and_a_readable_log(staging):
+    bundle = read_bundle(HERE / "bundle-format-1", "staging")
+    nodes = {name: node_status(fakes.status(name, leads=name == "a1")) for name in fakes.NAMES}
+    disks = tuple(each.replica for each in nodes.values())
+    nodes["a1"] = replace(nodes["a1"], in_sync=disks[:3], standby_in_sync=disks[3:])
+    order = host_order(ClusterStatus(staging(), nodes))
+    assert " ".join(order) == "nagoya-1 osaka-1 osaka-2 osaka-3 tokyo-2 tokyo-3 tokyo-1"
+    for broken in ({}, dict.fromkeys(nodes), nodes | {"b1": None}):
+        with pytest.raises(ClusterError, match="needs a healthy cluster"):
+            host_order(ClusterStatus(staging(), broken))
+    newer = fakes.status("a1")
+    newer.log_format = 5
+    with pytest.raises(ClusterError, match="cannot roll back"):
+        check_log_format(ClusterStatus(staging(), {"a1": node_status(newer)}), bundle)
+
+
+def test_a_cutover_cannot_move_live_data_to_another_host(staging):
+    cutover.check(staging(), staging("admin@osaka-1", "admin@new"), "a")
+    with pytest.raises(ClusterError, match="a1 holds live data"):
+        cutover.check(staging(), staging("admin@tokyo-1", "admin@new"), "a")

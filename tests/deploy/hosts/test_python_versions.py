@@ -1,0 +1,57 @@
+"""A TLS cluster settles on each Python, with the package's libraries and old certificates."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from deploy.hosts import package
+from deploy.local.tools.tool import TOOLS
+from deploy.state import PROJECT
+from tests.deploy.hosts.lab import one_site
+from tests.deploy.hosts.old_release import generate_files
+from tests.ports import free_addresses
+
+SETTLE = """
+from pathlib import Path
+from deploy.local.processes import ProcessCluster
+from deploy.topology import find
+from tests.deploy.hosts.payer import pay_until_input_ends
+with ProcessCluster(find("topology.toml"), Path("cluster"), owned=True) as cluster:
+    cluster.start(wait_s=300)
+    pay_until_input_ends(cluster.topology)
+"""
+
+
+def interpreter(version):
+    """The running Python if it has this version, or else conda-forge's."""
+    if version == package.OWN_PYTHON:
+        return os.path.realpath(sys.executable)  # outside the virtual environment
+    prefix = TOOLS / f"python-{version}"
+    if not (prefix / "bin/python").exists():
+        assert shutil.which("micromamba"), "this test needs micromamba on PATH"
+        create = ["micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge"]
+        subprocess.run([*create, f"python={version}"], check=True, timeout=600)
+    return prefix / "bin/python"
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("certificates", ["a6be0eb", "current"])
+@pytest.mark.parametrize("version", ["3.11", "3.13"])
+def test_a_tls_cluster_settles(tmp_path, version, certificates):
+    text = re.sub(r"\[\[hosts\]\]\n(.+\n)+", "", one_site())
+    text = text.replace("metrics =", 'replication = "h1:7601"\nmetrics =')
+    text = re.sub(r"h\d:\d+", lambda _: free_addresses(1)[0], text)
+    (tmp_path / "topology.toml").write_text(text)
+    if certificates == "a6be0eb":
+        generate_files(tmp_path, text)
+    issued = {file: file.read_bytes() for file in tmp_path.glob("certificates/**/*.pem")}
+    path = f"{PROJECT}:{PROJECT / 'proto'}:{package.libraries(version, print)}"
+    variables = {"PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": "1"}
+    command = [interpreter(version), "-c", SETTLE]
+    done = subprocess.run(command, cwd=tmp_path, env=os.environ | variables, input=b"")
+    assert done.returncode == 0
+    assert {file: file.read_bytes() for file in issued} == issued
