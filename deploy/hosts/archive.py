@@ -28,9 +28,10 @@ Files = Iterator[tuple[str, bytes]]
 
 def kind_of(topology: Topology, name: str) -> str:
     """The unit template that runs a program or service."""
-    groups = {"node": topology.nodes, "etcd": topology.etcd, "coordinator": topology.coordinators}
-    kinds = (kind for kind, group in groups.items() if any(each.name == name for each in group))
-    return next(kinds, "service")
+    kinds = {each.name: "node" for each in topology.nodes}
+    kinds |= {each.name: "etcd" for each in topology.etcd}
+    kinds |= {each.name: "coordinator" for each in topology.coordinators}
+    return kinds.get(name, "service")
 
 
 def ports_of(server: Node | EtcdMember) -> list[int]:

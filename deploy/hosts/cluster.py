@@ -96,6 +96,7 @@ class SshCluster(LiveCluster):
             self._start(self._resolve(names), wait_s)
             return
         with self._reachable() as of_kind:
+            self._say(f"starting the stopped processes of {self.topology.cluster}")
             alarm = self._start_etcd(of_kind("etcd"), wait_s)
             if not alarm:
                 etcd_auth.add_users(self.topology)
@@ -263,7 +264,7 @@ class SshCluster(LiveCluster):
     def read_log(self, name: str, from_byte: int = 0) -> bytes:
         """Offsets count from the first journal line that this object fetched."""
         text, cursor = self._journals.get(name, (b"", ""))
-        more = self._call(self._host(name), self._observer, "journal", name, cursor)
+        more: dict[str, str] = self._call(self._host(name), self._observer, "journal", name, cursor)
         text += more["text"].encode()
         self._journals[name] = text, more["cursor"]
         return text[from_byte:]

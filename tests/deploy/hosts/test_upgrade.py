@@ -54,3 +54,13 @@ def test_a6be0eb_is_upgraded_rolled_back_and_upgraded_under_load(tmp_path):
         assert "cannot roll back" in too_late.stdout
         assert upgraded() == 3
         lab.kessai("audit", "--full")
+
+
+def test_only_force_replaces_the_package_of_an_unhealthy_cluster(tmp_path):
+    with Lab(tmp_path, ["h1"]) as lab:
+        lab.install(one_site(["h1"]), start=False)
+        lab.on("h1", "dpkg --remove kessai")
+        assert "needs a healthy cluster" in lab.playbook("upgrade.yml", check=False).stdout
+        lab.on("h1", "test ! -e /usr/bin/kessai")
+        lab.playbook("upgrade.yml", "--limit", "h1", "-e", "force=true")
+        lab.on("h1", "kessai --version")
