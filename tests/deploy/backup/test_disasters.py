@@ -159,7 +159,7 @@ def test_the_runbook_restores_the_history_after_a_forced_failover(checkout, book
         await_current()
         cluster.kill(["a1", "a2", "a3"])
         cluster.start(["b1", "b2", "b3"])
-        checkout.shell("./kessai site switch --to b --allow-data-loss --confirm b")
+        checkout.shell("./kessai site switch --to b --allow-data-loss --confirm b --confirm-off a")
         kept = client.sale(200, "tok-demo-0001")
         await_current()
     assert "timeline 2: 2" in book.run(2)
