@@ -15,9 +15,9 @@ _UNREACHABLE: Final = ("unreachable", "応答なし")
 _SERVING: Final = ("serving", "決済中")
 _NOT_SERVING: Final = ("not serving", "決済停止中")
 _SERVER_ROLES: Final = {
-    "primary": "プライマリ",
-    "sync standby": "同期スタンバイ",
-    "async standby": "非同期スタンバイ",
+    "primary": ("primary", "DB 主系"),
+    "sync standby": ("sync", "同期"),
+    "async standby": ("async", "非同期"),
 }
 
 
@@ -61,9 +61,9 @@ def _node(
     cluster: ClusterStatus, database: DatabaseStatus, name: str
 ) -> tuple[str, str, Pair, Pair]:
     status, role = cluster.statuses.get(name), database.role_of(name)
-    server = (f"DB {role}", f"DB {_SERVER_ROLES.get(role, '停止')}") if database.members else NONE
+    server = _SERVER_ROLES.get(role, ("DB fault", "DB 異常")) if database.members else NONE
     if status is None:
-        return name, "silent", _UNREACHABLE, server
+        return name, "silent", _UNREACHABLE, NONE
     if not status.serving:
-        return name, "lagging", _NOT_SERVING, server
+        return name, "lagging", ("waiting", "待機中"), server
     return name, "leader" if name == database.primary else "synced", _SERVING, server

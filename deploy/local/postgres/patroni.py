@@ -37,6 +37,8 @@ def find(say: Callable[[str], None] = lambda line: None, tools: Path = TOOLS) ->
     """The directory of Patroni's pinned packages, installed if needed. Raises `ToolMissing`."""
     version = hashlib.sha256(_LOCK_FILE.read_bytes()).hexdigest()[:12]
     folder = tools / f"patroni-{sys.implementation.cache_tag}-{version}"
+    if folder.exists():
+        return folder
     with install_lock(tools):
         if not folder.exists():
             say(f"installing Patroni into {folder}")
