@@ -25,7 +25,7 @@ from node.settings import Postgres
 from tests.compatibility.command_line import kessai
 from tests.deploy.local.test_migrations import SECOND, only, send, unpack
 from tests.node.api.front import sale
-from tests.node.postgres.nodes import DEFAULTS
+from tests.node.postgres.nodes import DEFAULTS, sql
 from tests.ports import free_addresses
 from tests.waiting import LIMIT_S, until
 
@@ -135,11 +135,13 @@ def test_a_released_cluster_moves_to_postgres_and_back(empty_database, tmp_path,
         assert not cluster.running()
         run("up", "-t", new)
         assert_every_answer(cluster.topology.terminal_endpoints["a2"])
-        receipt = run("pay", "--terminal", "MOVED", "-t", new)
+        run("pay", "--terminal", "MOVED", "-t", new)
+        query = "SELECT key, rrn FROM kessai.payments WHERE terminal = 'MOVED'"
+        ((key, rrn),) = sql(empty_database, query)
         dumped = run("database", "dump", tmp_path / "ledger.dump", "--retire", "-t", new)
         assert dumped["index"] > imported["index"]
         run("down", "-t", new)
         run("backup", "restore", tmp_path / "ledger.dump", "--replace", "-t", old)
-        assert receipt["rrn"] in str(run("inquire", receipt["idempotency_key"], "-t", old))
+        assert rrn in str(run("inquire", key, "-t", old))
     finally:
         cluster.stop()

@@ -1,10 +1,12 @@
 """Migrations, the `payments` table, and databases that a node must refuse."""
 
+import re
 from datetime import UTC, date, datetime
 from pathlib import Path
 
 import pytest
 
+from deploy.state import PROJECT
 from node.engine import AuditUnavailable
 from node.ledger.commands import Service, Type
 from node.postgres import schema, snapshot
@@ -86,6 +88,8 @@ async def test_payments_are_queryable_and_follow_their_records(database):
     )
     assert second[6:13] == ("REFUND", "DONE", "00", 300, 0, 0, sale.key)
     assert close[4:7] == (None, None, "CLOSE")
+    (example,) = re.findall(r"```sql\n(SELECT[^`]+)", (PROJECT / "docs/postgres.md").read_text())
+    assert sql(database, example) == [("CREDIT", 700)]
 
 
 async def test_an_audit_detects_edited_and_deleted_payments(database):
