@@ -139,7 +139,7 @@ def signature(value):
         return ""
     try:
         found = inspect.signature(value)
-    except ValueError:  # a built-in constructor
+    except (TypeError, ValueError):  # a cached property or a built-in constructor
         return ""
     plain = [
         each.replace(annotation=each.empty, default=each.empty if each.default is each.empty else 0)

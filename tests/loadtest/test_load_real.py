@@ -34,15 +34,15 @@ LIGHT = ("--rate", "20", "--terminals", "7")
 REPLAY = ("--replay", str(EXAMPLES / "sales.csv"), "--speed", "4")
 
 
-def without_nulls(table):
-    return {key: value for key, value in table.items() if value is not None}
+def without_unset(table):
+    return {key: value for key, value in table.items() if value not in (None, "", [])}
 
 
 @contextmanager
 def started(folder, **options):
     with opened(Kind.PROCESSES, find("one-site-3node"), folder / "cluster", **options) as cluster:
         cluster.start()
-        table = json.loads(msgspec.json.encode(cluster.topology), object_hook=without_nulls)
+        table = json.loads(msgspec.json.encode(cluster.topology), object_hook=without_unset)
         (folder / "topology.toml").write_text(tomlkit.dumps(table))
         yield cluster
 
