@@ -1,7 +1,9 @@
 """Ramps, baselines, replay totals and the evidence of a load test."""
 
 import json
+import tarfile
 from dataclasses import replace
+from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
@@ -106,6 +108,14 @@ def test_an_edited_verdict_is_detected_even_with_a_new_manifest(run, tmp_path):
     verdict.write_text(verdict.read_text().replace('"fail"', '"pass"'))
     bundle.seal(tmp_path, MANIFEST)
     assert not recheck(tmp_path).holds
+
+
+def test_stored_evidence_of_format_2_is_confirmed(tmp_path):
+    with tarfile.open(Path(__file__).with_name("load-evidence-2.tar.xz")) as archive:
+        for member in archive:
+            (tmp_path / member.name).write_bytes(archive.extractfile(member).read())
+    verified = recheck(tmp_path)
+    assert (verified.holds, verified.now, len(verified.findings)) == (True, Ruling.PASS, 6)
 
 
 def test_a_replay_writes_json_junit_and_evidence(shop):
