@@ -49,8 +49,9 @@ def install(pinned: str, python: str, target: Path, *options: str) -> None:
     """Unpacks the wheels of the `pinned` requirements into `target`. Raises `ClusterError`."""
     tags = ["2014", *(f"_2_{glibc}" for glibc in range(17, 35))]
     command = [
-        *(sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--require-hashes"),
+        *(sys.executable, "-m", "pip", "install", "-qq", "--no-deps", "--require-hashes"),
         *("--only-binary=:all:", "--python-version", python, *options),
+        "--ignore-requires-python",  # pip would compare it with its own version
         *(f"--platform=manylinux{tag}_{platform.machine()}" for tag in tags),
         *("--no-user", "--target", str(target), "-r", "/dev/stdin"),
     ]
