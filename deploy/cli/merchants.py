@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
@@ -51,8 +52,7 @@ def apply(topology: Topology, file: Path, dry_run: bool, yes: bool, as_json: boo
         _preview(changes, len(changes) if dry_run and not as_json else _PREVIEW_LINES)
         if applied := bool(changes) and not dry_run:
             confirm([], skip=yes or as_json)
-            errors = click.get_text_stream("stderr")
-            with click.progressbar(length=len(parts), label="uploading", file=errors) as bar:
+            with click.progressbar(length=len(parts), label="uploading", file=sys.stderr) as bar:
                 registry.upload(leader, parts, lambda sent: bar.update(1))
             record_action(topology, "merchants-changed", _summary(changes))
     revision = head.revision + applied

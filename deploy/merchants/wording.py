@@ -21,8 +21,8 @@ class Text(NamedTuple):
 
 RETRY_LATER: Final = Text("try again when service resumes", "再開後にもう一度操作してください")
 _CLOSE_OF_ALL: Final = Text(
-    "A close of all services is unavailable only if you have a contract for one of these services; "
-    "transit IC alone is not affected.",
+    "A close of all services is unavailable only if you have a contract for one of these services, "
+    "other than transit IC.",
     "一括日計は、対象サービス（交通系ICを除く）をご契約の加盟店様のみご利用いただけません。",
 )
 

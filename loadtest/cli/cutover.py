@@ -10,7 +10,9 @@ from functools import partial
 import click
 import msgspec
 
+from deploy.cli import extras, params
 from deploy.cli.cutover import REHEARSED, Rehearsed, cutover_group
+from deploy.cli.errors import CannotRunError
 from deploy.cli.json_output import json_option
 from deploy.cli.terminal import plain_console
 from deploy.clusters.directory import directory
@@ -22,8 +24,10 @@ from loadtest.cli.drill_options import rate_option, seed_option
 from loadtest.client.batch import send_batch
 from loadtest.client.request import JST, date_of
 from loadtest.drills import record
+from loadtest.drills.drill import Drill
 from loadtest.drills.drill import find as find_drill
 from loadtest.drills.operators import BACK
+from loadtest.drills.renewal.step import Renewal
 from loadtest.drills.survey import sell_and_reverse
 from loadtest.drills.verdict import Ruling
 from loadtest.evidence.events import CutoverStepDone
@@ -45,15 +49,36 @@ cutover = cutover_group(_test_payments)
 
 @cutover.command(cls=DrillCommand)
 @click.option("--to", default="renewed-3node", show_default=True, help="The new system's topology.")
+@click.option("--merchants", metavar="FILE", default="", help="Default: the example's merchants.")
+@click.option("--windows", metavar="FILE", default="", help="Default: the example's two nights.")
+@click.option(
+    "--phase",
+    type=params.Duration(min=2, max=600),
+    default=Renewal().phase_s,
+    show_default=True,
+    help="The time between the stops of a window.",
+)
 @rate_option
 @seed_option
 @json_option
-def rehearse(to: str, rate: float | None, seed: int, as_json: bool) -> None:
+def rehearse(
+    to: str,
+    merchants: str,
+    windows: str,
+    phase: float,
+    rate: float | None,
+    seed: int,
+    as_json: bool,
+) -> None:
     """Rehearse cutover and rollback on a temporary cluster.
+
+    The windows are run at once, the last with a cutover in it. Contracts, notices, the status page
+    and the sales site are checked. Notices go only to a local receiver.
 
     `kessai report latest` writes the report. Exit status as for `kessai drill run`.
     """
     drill, console = find_drill("cutover", to), plain_console(stderr=as_json)
+    drill = _with_renewal(drill, Renewal(merchants, windows, phase))
     played = run_and_print(drill, console, rate=rate, seed=seed)
     if played.verdict.ruling is Ruling.PASS:
         steps = [
@@ -65,3 +90,18 @@ def rehearse(to: str, rate: float | None, seed: int, as_json: bool) -> None:
     if as_json:
         click.echo(runs_as_json(drill, [played], played.verdict.ruling))
     sys.exit(EXIT[played.verdict.ruling])
+
+
+def _with_renewal(drill: Drill, renewal: Renewal) -> Drill:
+    """Insert the step after the first steady state, if its optional libraries are installed."""
+    try:
+        extras.require("merchants")
+    except CannotRunError as problem:
+        if renewal != Renewal():
+            raise
+        click.echo(f"Warning: to rehearse the merchants' side too, {problem.message}", err=True)
+        return drill
+    phases = sum(len(each.edges_ms()) for each in renewal.read_files()[1])
+    steady, *rest = drill.steps
+    longest_s = 2 * drill.longest_s + phases * renewal.phase_s
+    return msgspec.structs.replace(drill, steps=(steady, renewal, *rest), longest_s=longest_s)
