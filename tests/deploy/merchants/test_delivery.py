@@ -1,0 +1,195 @@
+"""The outbox and its delivery to a real SMTP server and HTTPS endpoint."""
+
+import asyncio
+import base64
+import hmac
+import json
+import lzma
+import sqlite3
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+
+import pytest
+from aiosmtpd.smtp import SMTP, AuthResult
+from msgspec.structs import replace
+
+from coordinator.clocks import wall_ms
+from deploy.clusters import ClusterError
+from deploy.merchants.notices.channels import Channels, DeliveryError
+from deploy.merchants.notices.events import Cursor, Event, Kind
+from deploy.merchants.notices.message import Message, message_id
+from deploy.merchants.notices.outbox import State, open_outbox
+from deploy.merchants.notices.sender import Dispatcher
+from deploy.merchants.notices.settings import Retry, Webhooks
+from deploy.merchants.notices.signing import signature
+from loadtest.drills.renewal.expectations import missing_notices
+from node.ledger.registry import Channel, Contact, Contract, Merchant
+from tests.compatibility.command_line import kessai
+from tests.deploy.merchants.samples import FIRST, SCHEDULE, TOWN, FaultyReceiver
+from tests.node.postgres.nodes import eventually
+
+KINDS = [Kind.STARTED, Kind.ENDED]
+EVENTS = [Event(Kind.STARTED, FIRST.start_ms, 1, FIRST), Event(Kind.ENDED, FIRST.end_ms, 1, FIRST)]
+MAIL = Message("id", EVENTS[0], "M", "", "", Contact(Channel.EMAIL, "a@shop.example"))
+
+
+def merchant(*addresses, name=""):
+    contacts = (Contact(Channel.EMAIL if "@" in a else Channel.WEBHOOK, a) for a in addresses)
+    return Merchant(name, (Contract.CREDIT,), tuple(contacts))
+
+
+def notices(folder, *arguments):
+    return kessai("notices", *arguments, "-t", "one-site-3node", "--state", folder)
+
+
+@asynccontextmanager
+async def dispatching(outbox, channels):
+    async def run():
+        async with asyncio.TaskGroup() as tasks:
+            await Dispatcher(outbox, channels, print).run(tasks)
+
+    async with asyncio.TaskGroup() as outer:
+        task = outer.create_task(run())
+        yield
+        task.cancel()
+
+
+async def test_everyone_else_is_reached_in_order_while_dead_recipients_hang(tmp_path):
+    name = "=?utf-8?q?=0ABcc:_x@y.example?= <b>"
+    flaky = ("flaky@shop.example", "https://flaky.example/")
+    alive = {"FLAKY": merchant(*flaky, name=name), **TOWN.merchants}
+    # More hanging webhooks than connections, and first in the queue.
+    hooks = [f"https://dead.example/{number}" for number in range(6)]
+    dead = {"DEAD": merchant("dead@shop.example", "gone@shop.example", *hooks)}
+    receiver = FaultyReceiver(tmp_path)
+    with receiver.listening(), open_outbox(tmp_path, sender_of="c") as outbox:
+        channels, retry = receiver.channels(), Retry(timeout_s=86_400, first_delay_s=0.01)
+        channels.settings = replace(
+            channels.settings, retry=retry, webhooks=Webhooks(connections=4)
+        )
+        outbox.enqueue(Cursor(SCHEDULE, wall_ms()), EVENTS, dead | alive, wall_ms())
+        final = {"delivered": 8, "failed": 1, "pending": 7, "dropped": 0}
+        async with dispatching(outbox, channels):
+            await eventually(lambda: all(each.counts == final for each in outbox.broadcasts()))
+    assert not list(missing_notices(receiver.received, alive, FIRST.id, KINDS))
+    for address in flaky:
+        first, duplicate, end = (each for each in receiver.received if each.address == address)
+        assert first == duplicate
+        assert first.id != end.id
+        assert name in first.text
+    listed = notices(tmp_path, "list", "--check")
+    assert listed.exit_code == 1
+    assert "gone@shop.example; attempt 1: SMTP 550 no such  user" in listed.stdout
+    assert "dead@shop.example; waits for an earlier notice" in listed.stdout
+    assert "MARKET" not in listed.stdout
+    # The rehearsal's check can fail.
+    assert len(list(missing_notices(receiver.received, dead, FIRST.id, KINDS))) == 8
+    assert len(list(missing_notices(receiver.received, alive, FIRST.id, KINDS[::-1]))) == 8
+    assert list(missing_notices([], {}, FIRST.id, KINDS))
+
+
+async def test_a_message_is_given_up_and_can_be_retried(tmp_path, receiver):
+    channels = receiver.channels()
+    working, channels.settings = channels.settings, replace(channels.settings, smtp=None)
+    with open_outbox(tmp_path, sender_of="c") as outbox:
+        outbox.enqueue(Cursor(SCHEDULE, 2**50), EVENTS, {"M": merchant("a@shop.example")}, now_ms=0)
+        async with dispatching(outbox, channels):
+            await eventually(lambda: outbox.broadcasts()[-1].counts["failed"])
+            channels.settings = working
+            assert notices(tmp_path, "retry", "--merchant", "X").stdout == "queued again: 0\n"
+            assert notices(tmp_path, "retry", "--window", FIRST.id).stdout == "queued again: 2\n"
+            await eventually(lambda: outbox.broadcasts()[-1].counts["delivered"])
+    assert notices(tmp_path, "list", "--check").exit_code == 0
+
+
+def test_backoff_survives_a_restart_and_ends_when_the_contact_is_removed(tmp_path):
+    assert [Retry().delay_s(each) for each in (1, 2, 3, 9999)] == [5, 10, 20, 600]
+    merchants = {"M": merchant("a@shop.example")}
+    with open_outbox(tmp_path, sender_of="c") as outbox:
+        outbox.enqueue(Cursor(), EVENTS, merchants, 0)
+        message = outbox.next_due(Channel.EMAIL, 0, retry=False)
+        outbox.record(message, State.PENDING, 1, "refused", due_ms=5000)
+    with open_outbox(tmp_path, sender_of="c") as outbox:
+        outbox.enqueue(Cursor(), EVENTS, merchants, 0)
+        assert outbox.next_due(Channel.EMAIL, 5000, retry=False) is None
+        assert outbox.next_due(Channel.EMAIL, 4999, retry=True) is None
+        assert outbox.next_due(Channel.EMAIL, 5000, retry=True).id == message.id
+        outbox.drop_unregistered({"M": merchant("b@shop.example")})
+        assert outbox.next_due(Channel.EMAIL, 5000, retry=True) is None
+
+
+def test_an_outbox_of_format_1_opens_and_its_ids_are_stable(tmp_path):
+    fixture = Path(__file__).with_name("outbox-format-1.db.xz")
+    (tmp_path / "outbox.db").write_bytes(lzma.decompress(fixture.read_bytes()))
+    with open_outbox(tmp_path, sender_of="c") as outbox:
+        assert outbox.cursor().schedule == SCHEDULE
+        message = outbox.next_due(Channel.WEBHOOK, 0, retry=False)
+        assert message.id == message_id("c", EVENTS[0], "HOTEL", message.contact)
+
+
+def test_a_missing_idle_busy_foreign_or_damaged_outbox_is_reported(tmp_path):
+    assert "has no outbox" in notices(tmp_path, "list").output
+    with open_outbox(tmp_path, sender_of="c"):
+        assert notices(tmp_path, "list", "--check").exit_code == 1
+        with pytest.raises(ClusterError, match="another sender"):
+            open_outbox(tmp_path, sender_of="c").__enter__()
+    with pytest.raises(ClusterError, match="belongs to cluster c"):
+        open_outbox(tmp_path, sender_of="other").__enter__()
+    with closing(sqlite3.connect(tmp_path / "outbox.db")) as connection:
+        connection.execute("PRAGMA user_version = 2")
+    assert "has format 2" in notices(tmp_path, "list").output
+    (tmp_path / "outbox.db").write_text("x" * 4096)
+    assert "not a database" in notices(tmp_path, "list").output
+
+
+async def test_nothing_is_sent_to_an_untrusted_server_or_accepted_with_a_wrong_key(receiver):
+    settings = receiver.channels().settings
+    settings = replace(settings, retry=Retry(timeout_s=300))
+    hook = Message("id", EVENTS[0], "M", "", "", Contact(Channel.WEBHOOK, receiver.url))
+    untrusting = Channels(replace(settings, ca_file=""))
+    for message in (MAIL, hook):
+        with pytest.raises(DeliveryError, match="CERTIFICATE_VERIFY_FAILED"):
+            await untrusting.send(message)
+    with pytest.raises(DeliveryError, match="HTTP 401"):
+        await Channels(settings, webhook_key=b"wrong").send(hook)
+    assert not receiver.received
+
+
+@pytest.mark.filterwarnings("ignore:Session.login_data")
+@pytest.mark.parametrize("tls", ["implicit", "starttls"])
+async def test_the_password_is_only_sent_over_tls(receiver, tls):
+    logins = []
+
+    def log_in(server, session, envelope, mechanism, data):
+        logins.append(tuple(data))
+        return AuthResult(success=True)
+
+    server = await asyncio.get_running_loop().create_server(
+        lambda: SMTP(receiver, hostname="localhost", authenticator=log_in, auth_require_tls=False),
+        "127.0.0.1",
+        0,
+        ssl=receiver.tls if tls == "implicit" else None,
+    )
+    settings = receiver.channels().settings
+    smtp = replace(settings.smtp, port=server.sockets[0].getsockname()[1], tls=tls, username="me")
+    channels = Channels(
+        replace(settings, smtp=smtp, retry=Retry(timeout_s=300)), smtp_password="pw"
+    )
+    with closing(server):
+        if tls == "implicit":
+            await channels.send(MAIL)
+            assert (logins, len(receiver.received)) == ([(b"me", b"pw")], 1)
+        else:
+            with pytest.raises(DeliveryError, match="STARTTLS"):
+                await channels.send(MAIL)
+            assert not logins
+
+
+def test_a_merchant_verifies_a_signature_with_its_own_secret(monkeypatch):
+    monkeypatch.setenv("KESSAI_WEBHOOK_KEY", "short")
+    assert "at least 32 characters" in kessai("notices", "secret", "A").output
+    monkeypatch.setenv("KESSAI_WEBHOOK_KEY", "k" * 32)
+    mine, other = (json.loads(kessai("notices", "secret", m, "--json").stdout) for m in "AB")
+    digest = hmac.digest(base64.b64decode(mine["secret"][6:]), b"id.17.{}", "sha256")
+    assert signature(mine["secret"], "id", "17", b"{}") == "v1," + base64.b64encode(digest).decode()
+    assert mine["secret"] != other["secret"]

@@ -1,0 +1,103 @@
+"""The commands, the feed and the status monitor against a node of each engine."""
+
+import asyncio
+import json
+from contextlib import closing
+from functools import partial
+
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from coordinator.clocks import wall_ms
+from deploy.cli.merchants import merchants
+from deploy.clusters import ClusterError
+from deploy.merchants import EXAMPLE, registry
+from deploy.merchants.notices.events import Cursor
+from deploy.merchants.notices.feed import Feed
+from deploy.merchants.registry import Registry
+from deploy.merchants.status.monitor import Monitor
+from deploy.operations import service_windows
+from loadtest.drills.renewal.expectations import compress
+from node.ledger.commands import Service, Type
+from node.ledger.windows import Windows
+from tests.deploy.merchants.samples import FIRST, HOUR_MS, SECOND, TOWN
+from tests.node.ledger.desk import Desk
+from tests.waiting import LIMIT_S, until
+
+
+@pytest.fixture(autouse=True)
+def no_pauses(monkeypatch):
+    monkeypatch.setattr(registry, "_MAX_PAUSE_S", 0)
+
+
+async def test_a_registry_is_previewed_applied_exported_and_enforced(centre, tmp_path, monkeypatch):
+    monkeypatch.setattr("deploy.local.started.default_topology", lambda _: centre.topology)
+    monkeypatch.setattr("deploy.cli.merchants.record_action", lambda *_: None)
+    monkeypatch.setattr("deploy.cli.merchants._READ_TIMEOUT_S", LIMIT_S)
+    desk = Desk()
+
+    async def run(*arguments):
+        result = await asyncio.to_thread(CliRunner().invoke, merchants, list(map(str, arguments)))
+        assert result.exit_code == 0, result.output
+        return result
+
+    async def pay():
+        sale = desk.command(Service.CREDIT, Type.SALE, merchant="HOTEL", terminal="KIOSK-01")
+        return (await centre.engine.submit(sale)).response_code
+
+    preview = await run("apply", EXAMPLE / "merchants.csv", "--dry-run")
+    assert "add 3 merchants, add 4 terminals" in preview.stderr
+    assert await pay() == "00"
+    applied = await run("apply", EXAMPLE / "merchants.csv")
+    assert applied.stdout == "revision 1: 3 merchants, 4 terminals\n"
+    assert await pay() == "58"
+    assert "fax      0300000002" in (await run("list", "KIOSK-01")).stdout
+
+    exported = (await run("export")).stdout.replace("KIOSK-01", "").replace("HOTEL-01", "KIOSK-01")
+    (tmp_path / "m.csv").write_text(exported)
+    changes = json.loads((await run("apply", tmp_path / "m.csv", "--json")).stdout)["changes"]
+    assert [list(each.values()) for each in changes] == [
+        ["remove", "terminal", "HOTEL-01", "merchant HOTEL"],
+        ["change", "terminal", "KIOSK-01", "merchant KIOSK -> HOTEL"],
+    ]
+    assert await pay() == "00"
+    with pytest.raises(ClusterError, match="changed concurrently"):
+        await asyncio.to_thread(registry.upload, centre.leader, registry.split(TOWN, Registry(), 1))
+
+
+async def test_a_sender_that_was_down_finds_every_event(centre, tmp_path):
+    async def order(*windows):
+        await centre.call(partial(service_windows.order, change=lambda *_: windows))
+
+    feed, planned = Feed(), compress(SECOND, wall_ms() + 24 * HOUR_MS, HOUR_MS)
+    await order(planned)
+    assert await centre.call(partial(feed.poll, Cursor())) == (Cursor(), [])
+    await asyncio.to_thread(
+        registry.upload, centre.leader, registry.split(Registry(), TOWN, 0, 500)
+    )
+    cursor, announced = await centre.call(partial(feed.poll, Cursor()))
+    assert [each.kind for each in announced] == ["announced"]
+    assert feed.merchants == TOWN.merchants
+
+    now = compress(FIRST, wall_ms() - 60_000, 1)
+    for end_ms in (now.end_ms, now.end_ms + 1, now.start_ms + 1):
+        await order(planned, replace(now, end_ms=end_ms))
+    await order(planned)
+    cursor, missed = await centre.call(partial(feed.poll, cursor))
+    assert [each.kind for each in missed] == ["started", "extended", "ended"]
+    assert (await centre.call(partial(feed.poll, cursor)))[1] == []
+    assert (await centre.call(partial(feed.poll, Cursor())))[1] == announced + missed
+
+    before_restore = replace(cursor, schedule=Windows(99, (planned, now)))
+    _, corrections = await centre.call(partial(feed.poll, before_restore))
+    assert [each.kind for each in corrections] == ["ended"]
+
+    with closing(Monitor(lambda: centre.topology, tmp_path, print)) as monitor:
+        await asyncio.to_thread(until, lambda: monitor.poll() or monitor.snapshot.at_ms)
+    assert Monitor(lambda: centre.topology, tmp_path, print).snapshot.schedule.windows == (planned,)
+
+
+def test_a_merchant_too_large_for_one_message_is_named():
+    with pytest.raises(ClusterError, match=r"storing [A-Z]+ needs `limits\.message_bytes`"):
+        registry.split(Registry(), TOWN, 0, message_bytes=300)

@@ -1,0 +1,117 @@
+"""Merchant files and the sender's settings."""
+
+import csv
+import json
+from contextlib import suppress
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from deploy.inputs.values import InputError
+from deploy.merchants import EXAMPLE, fields, registry_file
+from deploy.merchants.notices.settings import load
+from deploy.merchants.registry import Registry
+from node.ledger.registry import Channel, Contact, Contract, Merchant
+from tests.compatibility.command_line import kessai
+
+SEEDED = settings(derandomize=True, max_examples=40, database=None)
+HEADER = "merchant,terminal,contracts,email,fax,webhook\n"
+
+
+def test_excel_csv_and_toml_give_the_same_registry(tmp_path):
+    (tmp_path / "m.csv").write_text(
+        "加盟店一覧\n\n加盟店番号,加盟店名,端末識別番号,契約サービス,FAX番号,emial\n"
+        "００１,㈱見本,0001,クレジット・交通系ＩＣ,０３（００００）０００１,x\n001,,0002,,,\n",
+        encoding="cp932",
+    )
+    (tmp_path / "m.toml").write_text(
+        '[[merchant]]\nid = "001"\nname = "㈱見本"\nterminals = ["0001", "0002"]\n'
+        'contracts = ["transit IC", "credit"]\nfax = "03 0000 0001"'
+    )
+    contracts, fax = (Contract.CREDIT, Contract.TRANSIT_IC), Contact(Channel.FAX, "0300000001")
+    expected = Registry(
+        {"001": Merchant("㈱見本", contracts, (fax,))}, {"0001": "001", "0002": "001"}
+    )
+    warnings = []
+    assert registry_file.read(tmp_path / "m.csv", warnings.append) == expected
+    assert registry_file.read(tmp_path / "m.toml") == expected
+    assert "'emial' (did you mean 'email'?)" in warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("rows", "error"),
+    [
+        ("", "has no merchants"),
+        ("A,T1,credit\nB,T1,credit", "line 3: terminals: T1 is listed for both A and B"),
+        ("A,T1,credit\nA,T2,dcc", "line 3: contracts: 'dcc' conflicts with .* line 2"),
+        ("A,T1,", "A needs at least one"),
+        (",T1,credit", "line 2: merchant: expected"),
+        ("A,T1,credt", "did you mean 'credit'"),
+        ("A,1.23457E+12,credit", "format the column as text"),
+        ('A,"1,234,567",credit', "one id or several"),
+        ('A,T1,credit,"a@b.example\nBcc: c@d.example"', "email: expected a mail address"),
+        ("A,T1,credit,,300000001", "starts with 0"),
+        ("A,T1,credit,,,http://shop.example/", "https://"),
+        ("A,T1,credit,,,https://me:secret@shop.example/", "without a user name"),
+    ],
+)
+def test_a_mistake_is_reported_with_its_place(tmp_path, rows, error):
+    (tmp_path / "m.csv").write_text(HEADER + rows)
+    with pytest.raises(InputError, match=error):
+        registry_file.read(tmp_path / "m.csv")
+
+
+@SEEDED
+@given(st.text("=+-@'\",;＝ A1店<", max_size=8).map(str.strip))
+def test_an_export_reads_back_and_holds_no_formula(tmp_path_factory, name):
+    hooks = [Contact(Channel.WEBHOOK, f"https://{each}.example/?a=1,2") for each in "ab"]
+    merchant = Merchant(name, (Contract.DCC,), (Contact(Channel.FAX, "+81300000001"), *hooks))
+    wanted = Registry({"-A1": merchant}, {"-B2": "-A1"})
+    path = tmp_path_factory.getbasetemp() / "export.csv"
+    with path.open("w", newline="") as file:
+        registry_file.write_csv(wanted, file)
+    assert registry_file.read(path) == wanted
+    cells = [cell for row in csv.reader(path.read_text().splitlines()) for cell in row]
+    assert not [each for each in cells if each.startswith(tuple("=+-@＝"))]
+
+
+PIECES = ["a@b.example", "https://a.example", "0300000001", "credit", *"\r\n\0\x1b<>[:@,; 店"]
+
+
+@SEEDED
+@given(st.lists(st.sampled_from(PIECES), max_size=4).map("".join))
+def test_fields_are_rejected_or_safe_in_a_header(text):
+    for channel in Channel:
+        with suppress(InputError):
+            joined = "".join(fields.parse_addresses(channel, text))
+            assert all("!" <= each <= "~" for each in joined)
+    for parse in (fields.parse_name, fields.parse_merchant_id, fields.parse_contracts):
+        with suppress(InputError):
+            assert str(parse(text)).isprintable()
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "error"),
+    [
+        ("{number}", "number", "smtp.fax_gateway: expected"),
+        ("smtp.centre.example", "smtp.centre.example:587", "without a port"),
+        ("[smtp]", '[smtp]\ntls = "off"', "starttls"),
+        ("[smtp]", '[smtp]\npassword = "x"', "unknown key 'password'"),
+        ('"10m"', "0", "more than 0"),
+    ],
+)
+def test_invalid_settings_are_rejected(tmp_path, old, new, error):
+    (tmp_path / "n.toml").write_text((EXAMPLE / "notices.toml").read_text().replace(old, new))
+    with pytest.raises(InputError, match=error):
+        load(tmp_path / "n.toml")
+
+
+def test_validate_recognises_the_example():
+    result = kessai("validate", *sorted(EXAMPLE.iterdir()), "--json")
+    assert result.exit_code == 0
+    assert [each["kind"] for each in json.loads(result.stdout)] == [
+        "merchants",
+        "notices",
+        "windows",
+    ]

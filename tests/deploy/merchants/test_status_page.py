@@ -1,0 +1,101 @@
+"""The public status page, with its cluster down."""
+
+import httpx
+import pytest
+from playwright.sync_api import expect
+
+from deploy.merchants.status.app import serving
+from deploy.merchants.status.monitor import Monitor, Snapshot
+from deploy.merchants.status.report import build_report
+from loadtest.drills.renewal.probes import check_sales_site, check_status_page
+from node.ledger.commands import Service
+from node.ledger.windows import encode_windows
+from tests.deploy import small
+from tests.deploy.merchants.samples import FIRST, HOUR_MS, SCHEDULE, SECOND
+from tests.deploy.web.pages import LONG_MS, browser, can_be_used_by_all, says
+from tests.waiting import LIMIT_S
+
+EVERYTHING = {*Service.__members__, "CLOSE", "INTERIM", "WEB"}
+NIGHT_MS = FIRST.start_ms
+
+
+def having(state, snapshot, now_ms):
+    return {each.id for each in build_report(snapshot, now_ms).components if each.state == state}
+
+
+@pytest.fixture
+def monitor(tmp_path):
+    """Restarted from a cache of format 1, with no node running."""
+    cache = b'{"format":1,"at_ms":%d,"schedule":%b}' % (NIGHT_MS, encode_windows(SCHEDULE))
+    (tmp_path / "status.json").write_bytes(cache)
+    topology = small.topology()
+    return Monitor(lambda: topology, tmp_path, print)
+
+
+@pytest.mark.parametrize(
+    ("now_ms", "stopped"),
+    [
+        (NIGHT_MS - 1, set()),
+        (NIGHT_MS, {"E_MONEY", "CLOSE", "INTERIM"}),
+        (SECOND.start_ms, {"WEB"}),
+        (SECOND.start_ms + 3 * HOUR_MS // 2, EVERYTHING),
+        (SECOND.end_ms, set()),
+    ],
+)
+def test_states_follow_the_schedule_and_stale_data_is_never_available(now_ms, stopped):
+    for age_ms, others in ((0, "available"), (60_000, "unknown")):
+        snapshot = Snapshot(at_ms=now_ms - age_ms, schedule=SCHEDULE)
+        assert having("maintenance", snapshot, now_ms) == stopped
+        assert having(others, snapshot, now_ms) == EVERYTHING - stopped
+
+
+def test_outages_and_services_that_the_site_lacks_are_unavailable():
+    assert having("unknown", Snapshot(), NIGHT_MS) == EVERYTHING
+    assert having("unavailable", Snapshot(outage_ms=NIGHT_MS), NIGHT_MS) == EVERYTHING - {"WEB"}
+    limited = Snapshot(at_ms=NIGHT_MS, services=("CREDIT",))
+    assert having("available", limited, NIGHT_MS) == {"CREDIT", "CLOSE", "INTERIM", "WEB"}
+
+
+def test_the_page_is_served_with_its_age_while_the_cluster_is_down(monitor):
+    with (
+        serving(monitor, clock_ms=lambda: NIGHT_MS + 600_000) as url,
+        httpx.Client(base_url=url, trust_env=False, timeout=LIMIT_S) as client,
+    ):
+        page, document = client.get("/").text, client.get("/status.json")
+        assert "(10 min ago)" in page
+        assert "手書売上票" in page
+        assert (document.json()["stale"], document.json()["age_s"]) == (True, 600)
+        assert "PHONE" not in page + document.text
+        assert client.get("/runbooks/cutover").status_code == 404
+        # The rehearsal's checks can fail.
+        assert "the status page shows CREDIT as unknown" in check_status_page(client, FIRST.stops)
+        assert "404 instead of 503" in next(check_sales_site(client, "key", SECOND.stops))
+
+
+@pytest.mark.soak
+def test_every_state_is_accessible_and_an_open_page_keeps_up(monitor, tmp_path):
+    snapshots = {
+        "Maintenance is in progress": monitor.snapshot,
+        "All services are available": Snapshot(at_ms=NIGHT_MS),
+        "Service is disrupted": Snapshot(
+            at_ms=NIGHT_MS - HOUR_MS, schedule=SCHEDULE, outage_ms=NIGHT_MS
+        ),
+        "cannot be confirmed": Snapshot(),
+    }
+    with browser() as started:
+        page = started.new_page()
+        page.clock.install()
+        with serving(monitor, clock_ms=lambda: NIGHT_MS + 1000) as url:
+            for number, (headline, snapshot) in enumerate(snapshots.items()):
+                monitor.snapshot = snapshot
+                for language, theme, width in (("en", "light", 1280), ("ja", "dark", 390)):
+                    page.goto(f"{url}/?lang={language}&theme={theme}")
+                    says(page, "summary", headline)
+                    can_be_used_by_all(page)
+                    page.set_viewport_size({"width": width, "height": 800})
+                    page.screenshot(path=tmp_path / f"{number}-{language}.png", full_page=True)
+            monitor.snapshot = Snapshot(at_ms=NIGHT_MS)
+            page.clock.fast_forward(15_000)
+            says(page, "summary", "All services are available")
+        page.clock.fast_forward(15_000)
+        expect(page.locator("#offline")).to_be_visible(timeout=LONG_MS)
