@@ -1,6 +1,7 @@
 """Background load for a lab, which ends by comparing its receipts with the ledger."""
 
 import json
+import secrets
 import select
 import subprocess
 import sys
@@ -14,7 +15,7 @@ from deploy.topology import Topology, load
 from kessai import Client, RetryPolicy
 from tests.waiting import LIMIT_S, until
 
-TERMINAL = "TEST-PAYER"
+TERMINAL = f"TEST-{secrets.token_hex(4)}"  # each payer starts with an empty journal
 
 
 @contextmanager
