@@ -5,10 +5,10 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
 from datetime import datetime
 from itertools import takewhile
 from pathlib import Path
-from typing import NamedTuple
 
 from coordinator.revocations import UNREADABLE, RevocationList
 from deploy.backup import BackupError, ObjectDamaged
@@ -28,7 +28,8 @@ def format_time(at_ms: int) -> str:
     return local(at_ms, f"%Y-%m-%d %H:%M:%S.{at_ms % 1000:03d} JST")
 
 
-class Restored(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Restored:
     """The first state of the new cluster `cluster_id`: the old one's ledger at `index`."""
 
     image: Path

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from deploy.cli import params
 from deploy.cli.json_output import json_option, print_result, progress_printer
 from deploy.cli.options import TopologyFile, cli_errors, topology_option
 from deploy.clusters import ClusterError
@@ -28,7 +29,7 @@ _EXISTING_FOLDER = click.Path(path_type=Path, exists=True, file_okay=False)
 )
 @click.option(
     "--python",
-    type=click.Choice(PYTHON_VERSIONS),
+    type=params.Choice(PYTHON_VERSIONS),
     default=OWN_PYTHON,
     help="The hosts' Python version. Default: the one that runs this command.",
 )

@@ -60,7 +60,7 @@ def serve(topology: Topology, listen: str, certificate: Path | None) -> None:
 @topology_or_default
 @json_option
 def enrol(topology: Topology, merchant: str, as_json: bool) -> None:
-    """Issue the certificate with which MERCHANT signs in, as a password-protected file.
+    """Issue a merchant's sign-in certificate.
 
     Earlier certificates stay valid until they expire or are revoked.
     """

@@ -17,10 +17,10 @@ import uvloop
 
 from coordinator.tls import dial
 from deploy.environment import child_environment
+from deploy.hosts.archive import topology_toml
 from deploy.local.processes import ProcessCluster
 from deploy.sales.certificates import client_context
 from deploy.state import PROJECT
-from deploy.topology import dumps
 from kessai_wire.settlement_pb2_grpc import SettlementStub
 from loadtest.bench.rounds import Case, Mode, Ready, Server, measure
 from loadtest.stress.closed_loop import BUSINESS_DATE, DEADLINE_S, BenchError, requests
@@ -68,9 +68,10 @@ class SalesBenchmark:
 def open_benchmark(ready: Ready, sales: int) -> Iterator[SalesBenchmark]:
     """Settle the merchant's sales, and start the site."""
     server = ready()
-    assert isinstance(cluster := server.cluster, ProcessCluster), "see `cluster_target`"
+    cluster = server.cluster
+    assert isinstance(cluster, ProcessCluster), "see `cluster_target`"
     uvloop.run(_sell(server, sales))
-    (file := cluster.root / "sales.toml").write_text(dumps(cluster.topology))
+    (file := cluster.root / "sales.toml").write_bytes(topology_toml(cluster.topology))
     command = ["-m", "kessai", "sales", "serve", "-t", str(file), "--listen", "127.0.0.1:0"]
     tls = client_context(cluster.topology, _MERCHANT)
     with subprocess.Popen(

@@ -163,7 +163,7 @@ class Store(Storage):
                 return committed, ()
             base = entry_at(connection, meta, after)
             rest = first_of(log_after(connection, after, committed - after), after + 1, max_bytes)
-        return committed, (Entry(after, base.epoch, b"", base.hash), *rest)
+        return committed, (Entry(base.index, base.epoch, b"", base.hash), *rest)
 
     def open_snapshot(self) -> Future[tuple[SnapshotFile, IO[bytes]]]:
         """A new snapshot whose disk space is freed when it is closed. Fails as `make_snapshot`."""
