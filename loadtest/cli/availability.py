@@ -40,7 +40,7 @@ _BAR_WIDTH: Final = 12
     "--results",
     type=click.Path(path_type=Path),
     default=SHIPPED,
-    help="The directory of a `kessai review`. Default: the published review's measurements.",
+    help="The directory of a `kessai review`. Default: the built-in results.",
 )
 @click.option("--template", is_flag=True, help="Print the built-in assumptions, to edit as FILE.")
 @json_option
@@ -69,7 +69,7 @@ def availability(
         {"format": 1, "estimates": estimates},
         *(line for each in estimates for line in _describe(each)),
         f"Failure rates: {file or 'illustrative built-in assumptions (see --template)'}.",
-        f"Failover times: {'the published review' if results == SHIPPED else results}.",
+        f"Failover times: {'built in (see --results)' if results == SHIPPED else results}.",
     )
 
 
