@@ -15,7 +15,6 @@ from typing import Final
 import click
 
 from deploy.cli.json_output import json_option, print_json, progress_printer
-from deploy.cli.screenshot import save_screenshot
 from deploy.local.open import Kind, choose, enter
 from deploy.state import PROJECT, STATE
 from deploy.topology import find as find_topology
@@ -149,7 +148,6 @@ def _cell(cell: ComparisonCell) -> tuple[str, ...]:
 
 README: Final = PROJECT / "README.md"
 PAGE: Final = PROJECT / "docs" / "comparison.md"
-PICTURE: Final = PROJECT / "docs" / "before-and-after.png"
 
 
 @click.command(cls=DrillCommand)
@@ -241,7 +239,7 @@ def compare(
         out = out or Path(f"comparison-{now:%Y%m%d-%H%M%S}.html")
         page.write(comparison, out)
         if write and not played.unplayed:  # an interruption is in there, too
-            _publish(comparison, out, now.date())
+            _publish(comparison, now.date())
         say(f"Open the report: {out} (data: {out.with_suffix('.json')})")
     if played.interrupted:
         raise KeyboardInterrupt
@@ -265,10 +263,9 @@ def _take_lock() -> None:
         raise click.ClickException("another `kessai compare` is running; wait for it") from problem
 
 
-def _publish(comparison: Comparison, made: Path, today: datetime.date) -> None:
-    """Updates this checkout's docs with the results and a screenshot."""
+def _publish(comparison: Comparison, today: datetime.date) -> None:
+    """Updates this checkout's docs with the results."""
     try:
-        save_screenshot(made.resolve().as_uri(), PICTURE)
         RESULT.update(README, [sentence(comparison)])
         TABLE.update(PAGE, lines(comparison, today))
     except (OSError, ValueError) as problem:
