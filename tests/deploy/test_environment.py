@@ -41,9 +41,8 @@ def corporate(tmp_path):
 
 
 def test_child_processes_inherit_none_of_it(corporate, tmp_path, monkeypatch):
-    for name, value in corporate.items():
-        monkeypatch.setenv(name, value)
-    monkeypatch.setenv("TZ", "Asia/Tokyo")
+    # Not `setenv`: gRPC threads in this process would read it, and connect to the proxy.
+    monkeypatch.setattr(os, "environ", {**os.environ, **corporate, "TZ": "Asia/Tokyo"})
     assert not environment(tmp_path).keys() & corporate.keys()
     with small.stub_cluster(tmp_path / "cluster", small.two_sites()) as cluster:
         cluster.start(["e1", "ca"], wait_s=0)

@@ -46,6 +46,7 @@ def test_every_command_block_has_a_test():
         for page in PAGES.glob("*.md")
         if page.stem not in ("backup", "certificates")  # run by their own tests
     }
+    blocks["cutover"].remove(4)  # needs hosts: hosts/test_cutover.py runs it, except the rehearsal
     assert blocks == {page: set() for page in blocks} | COVERED
 
 
@@ -338,7 +339,7 @@ def test_capacity_check_and_rehearsal(book, checkout):
     assert (checkout.root / "capacity.html").exists()
 
 
-@covers("cutover", 2, 3, 4)
+@covers("cutover", 2, 3, 5)
 def test_cutover_and_rollback(book, checkout):
     checkout.shell("./kessai down")
     checkout.shell("test -e .kessai/rehearsed.json || ./kessai cutover rehearse --rate 20")
@@ -359,7 +360,7 @@ def test_cutover_and_rollback(book, checkout):
         for step in ("follow", "compare", "dry-run", "announce", "switch", "verify", "observe"):
             assert f"{step} (" in book.inline("kessai cutover next")
         assert checkout.cluster("legacy").view().active_site == "b"
-        book.run(4)
+        book.run(5)
         book.inline("kessai down")
         book.inline("kessai up -t legacy")
         assert checkout.cluster("legacy").view().active_site == "a"

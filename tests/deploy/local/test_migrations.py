@@ -185,7 +185,7 @@ def test_up_accepts_a_running_cluster_that_an_earlier_release_started(tmp_path):
     folder.prepare(topology, in_use=False)
     path = tmp_path / "topology.json"
     stored = json.loads(path.read_text())
-    del stored["limits"]["queue_delay_ms"]
+    assert "queue_delay_ms" not in stored["limits"], "earlier releases reject this key"
     path.write_text(json.dumps(stored))
     folder.prepare(topology, in_use=True)
     assert json.loads(path.read_text()) == stored, "a rollback must still be able to read it"

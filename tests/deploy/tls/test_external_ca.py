@@ -67,8 +67,10 @@ def test_a_cluster_takes_a_payment_on_rsa_intermediates_and_writes_nothing(compa
 
         until(lambda: "kessai_etcd_reachable 1.0" in scrape())
         page, documented = scrape(), (pki.ROOT / "docs/operations/metrics.md").read_text()
-        for name in ("process_open_fds", *re.findall(r"kessai_\w+", documented)):
-            assert f"\n{name}" in page
+        of_this_node = documented.partition("### PostgreSQL engine")[0]
+        for name in ("process_open_fds", *re.findall(r"kessai_\w+", of_this_node)):
+            # No service window is open, so that gauge has no sample.
+            assert (f"# TYPE {name}" if name == "kessai_window_open" else f"\n{name}") in page
         assert 'kessai_refused_total{reason="key_reused"} 0.0' in page
         assert 'kessai_settlements_total{outcome="declined",service="e_money"} 0.0' in page
 

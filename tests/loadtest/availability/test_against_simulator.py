@@ -95,7 +95,7 @@ def disagreements(topology, depth):
 
 
 def test_the_model_agrees_with_the_simulator_on_single_failures():
-    assert disagreements(TOPOLOGIES["manual"], depth=1) == []
+    assert disagreements(TOPOLOGIES["one-site"], depth=1) == []
 
 
 @pytest.mark.soak

@@ -14,7 +14,8 @@ from google.rpc import error_details_pb2, status_pb2
 
 from coordinator.tls import dial
 from kessai_wire import settlement_pb2 as pb
-from node.api import control, messages
+from node.api import control, messages, sales
+from node.api.backup import BackupHandler
 from node.api.health import payment_health
 from node.api.server import build_server, listen
 from node.api.settlement import SettlementService
@@ -61,8 +62,10 @@ async def served(
 ) -> AsyncIterator[str]:
     """Serve every service of a node over `engine`; yields the address."""
     settlement = SettlementService(engine, tally or Tally(), stream_requests=stream_requests)
+    # These two have no store here, so they can only reject malformed requests.
+    readers = sales.handler(None, (), None), BackupHandler(None, engine.status, None, 1).handler()
     server = build_server(
-        (settlement.handler(), control.handler(engine)),
+        (settlement.handler(), control.handler(engine), *readers),
         services=(messages.SERVICE, control.SERVICE),
         health=payment_health(engine.status),
         message_bytes=MESSAGE_BYTES,

@@ -100,7 +100,8 @@ async def test_lines_stream_in_order_and_say_where_they_break_off(
 async def test_bytes_that_are_no_message_are_bad_input(method: str) -> None:
     async with front(FakeEngine()) as channel:
         path = f"/kessai.control.v1.Control/{method}"
-        call: Any = (channel.unary_stream if method in STREAMS else channel.unary_unary)(path)
+        streams = pb.DESCRIPTOR.services_by_name["Control"].methods_by_name[method].server_streaming
+        call: Any = (channel.unary_stream if streams else channel.unary_unary)(path)
         assert await call(b"\xff\xff", timeout=5).code() == grpc.StatusCode.INVALID_ARGUMENT
 
 

@@ -221,7 +221,7 @@ def promise_less(folder: Path) -> None:
         (lose_a_row, "ledger record: 23 rows"),
         (put_an_older_row_back, "a row is missing or stale"),
         (promise_less, "promises epoch 0, but 1 was promised"),
-        (lambda f: change(f, "UPDATE ledger SET tab = 9 WHERE rowid = 3"), "unknown table number"),
+        (lambda f: change(f, "UPDATE ledger SET tab = 0 WHERE rowid = 3"), "unknown table number"),
         (lambda f: change(f, "DELETE FROM meta"), "table meta has no row"),
         (lambda f: change(f, "UPDATE meta SET crc = crc + 1"), "meta: the checksum"),
         (lambda f: change(f, "DELETE FROM log WHERE idx = 5"), "entry 5 is missing"),
