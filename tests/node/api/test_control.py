@@ -29,7 +29,6 @@ PICTURE = NodeStatus(
 )
 
 
-STREAMS = ("Export", "Since")
 OK, DOWN = grpc.StatusCode.OK, grpc.StatusCode.UNAVAILABLE
 REFUSED = grpc.StatusCode.FAILED_PRECONDITION
 METHODS = [method.name for method in pb.DESCRIPTOR.services_by_name["Control"].methods]
