@@ -52,7 +52,7 @@ class Row:
 
 def summary(review: Review, estimates: Mapping[str, Estimate]) -> Iterator[Row]:
     """Benefit and cost of each column."""
-    columns = [_summary_cells(review.systems[name], estimates[name]) for name in review.columns]
+    columns = [_summary_cells(review.systems[name], estimates.get(name)) for name in review.columns]
     for key, *cells in zip(_SUMMARY, *columns, strict=True):
         yield Row(text(key), cells)
 
@@ -72,7 +72,7 @@ def attribution(
     pair = review.systems[change.without], review.systems[review.design]
     for name, benefit in change.benefits.items():
         yield Row(SCENARIOS[name].title, [_failure(each, name) for each in pair], benefit)
-    yield Row(text("yearly"), [_yearly(estimates[each.name]) for each in pair])
+    yield Row(text("yearly"), [_yearly(estimates.get(each.name)) for each in pair])
     if all(each.p50_ms for each in pair):
         yield Row(text("p50_ms"), [_cost(each, STEADY, each.p50_ms, " ms") for each in pair])
 
@@ -99,7 +99,7 @@ def _plain(row: Row) -> list[str]:
     return [row.title.en, *(words.joined([cell.value, *cell.details]).en for cell in row.cells)]
 
 
-def _summary_cells(system: System, estimate: Estimate) -> Iterator[Cell]:
+def _summary_cells(system: System, estimate: Estimate | None) -> Iterator[Cell]:
     yield from _worst_cases(system)
     yield _yearly(estimate)
     yield Cell(same(str(system.topology.copies_min)), anchor(system.name, "topology"))
@@ -146,5 +146,7 @@ def _cost(system: System, scenario: Scenario, spread: Spread | None, unit: str) 
     return Cell(same(words.with_range(spread, unit)), anchor(system.name, scenario.name))
 
 
-def _yearly(estimate: Estimate) -> Cell:
+def _yearly(estimate: Estimate | None) -> Cell:
+    if estimate is None:
+        return Cell(text("not_modelled"), "availability")
     return Cell(same(format_duration(estimate.downtime_s)), "availability")

@@ -57,3 +57,10 @@ def test_a_bad_assumption_is_named(tmp_path, text, message):
 def test_results_without_measurements_are_refused(tmp_path, text):
     (tmp_path / "measurements.json").write_text(text)
     assert "not the measurements of a review" in run("--results", tmp_path).stderr
+
+
+def test_postgres_is_not_estimated_with_the_embedded_engines_rules():
+    assert run("-t", "postgres-3node").exit_code == 2
+    mixed = run("-t", "postgres-3node", "-t", "one-site-3node", "--json")
+    assert [each["name"] for each in json.loads(mixed.stdout)["estimates"]] == ["one-site-3node"]
+    assert "no failover rules for PostgreSQL" in mixed.stderr

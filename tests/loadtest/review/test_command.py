@@ -86,6 +86,14 @@ def test_a_complete_review_is_rendered_without_running_anything(small, monkeypat
     assert (inputs["node.per_year"]["value"], inputs["failover.leader_s"]["value"]) == (17, 0.06)
 
 
+def test_a_postgres_design_has_no_yearly_figure(tmp_path):
+    plan = plan_of("postgres-two-sites")
+    stored(tmp_path, plan, completed(plan))
+    estimates = json.loads(review(tmp_path, "--no-run", "--json").stdout)["availability"]
+    assert not [name for name in estimates if "postgres" in name]
+    assert "not modelled" in review(tmp_path, "--no-run").stdout
+
+
 def test_a_violation_fails_the_review(small):
     stored(small.folder, small.plan, [replace(r, violations=("divergence",)) for r in small.runs])
     result = review(small.folder, "--no-run")
