@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import ssl
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -14,14 +12,13 @@ from typing import Any, Final
 import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from coordinator.addresses import join_address, split_address
 from coordinator.clocks import wall_ms
 from coordinator.tls import CERTIFICATE, SHOPS_CA, VERIFY_FLAGS, CertificateError
-from deploy.clusters import ClusterError
 from deploy.sales.app import CLIENT_CERTIFICATE, SalesSite
 from deploy.sales.certificates import site_credentials
 from deploy.sales.source import SalesSource
 from deploy.topology import Topology
+from deploy.web.background import serve_in_thread
 
 _POLICY: Final = "default-src 'none'; style-src 'self'; img-src data:; frame-ancestors 'none'"
 _HEADERS: Final = [
@@ -101,22 +98,5 @@ def serving(
         raise CertificateError(
             f"{certificate}: expected an unencrypted key and its certificate in PEM: {problem}"
         ) from problem
-    server = uvicorn.Server(config)
-    with _listen(address) as listener:
-        url = f"https://{join_address(*listener.getsockname()[:2])}"
-        thread = threading.Thread(target=server.run, args=([listener],), daemon=True)
-        thread.start()
-        try:
-            yield url
-        finally:
-            server.should_exit = True
-            thread.join()
-
-
-def _listen(address: str) -> socket.socket:
-    try:
-        host, port = split_address(address)
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        return socket.create_server((host, port), family=family)
-    except (OSError, OverflowError, ValueError) as problem:
-        raise ClusterError(f"cannot listen on {address}: {problem}") from problem
+    with serve_in_thread(config, address) as url:
+        yield url
