@@ -204,6 +204,7 @@ tests:
     input_series:
       - {series: 'kessai_backup_last_snapshot_timestamp_seconds{cluster="firing"}', values: -91000x60}
       - {series: 'kessai_backup_last_snapshot_timestamp_seconds{cluster="quiet"}', values: -86400x60}
+      - {series: 'kessai_backup_last_snapshot_timestamp_seconds{cluster="quiet", instance="cut-off"}', values: -91000x60}
     promql_expr_test:
       - expr: group by (cluster) (ALERTS{alertname="KessaiBackupSnapshotOld", alertstate="firing"})
         eval_time: 1h
@@ -224,6 +225,17 @@ tests:
     input_series:
       - {series: 'up{cluster="firing", job="kessai-node"}', values: 0 0 0}
       - {series: 'up{cluster="quiet", job="kessai-node"}', values: 1 1 0}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiTargetDown", alertstate="firing"})
+        eval_time: 2m
+        exp_samples: *firing
+
+  - name: KessaiTargetDown
+    interval: 1m
+    input_series:
+      - {series: 'up{cluster="firing", job="kessai-backup", instance="one"}', values: 1 1 1}
+      - {series: 'up{cluster="firing", job="kessai-backup", instance="two"}', values: 0 0 0}
+      - {series: 'up{cluster="quiet", job="other"}', values: 0 0 0}
     promql_expr_test:
       - expr: group by (cluster) (ALERTS{alertname="KessaiTargetDown", alertstate="firing"})
         eval_time: 2m

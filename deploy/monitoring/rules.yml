@@ -135,7 +135,7 @@ groups:
           summary: 'The backup of {{ $labels.cluster }} is over 5 minutes behind'
           runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/backup.md#alerts'
       - alert: KessaiBackupSnapshotOld
-        expr: time() - kessai_backup_last_snapshot_timestamp_seconds > 25 * 3600
+        expr: time() - max by (cluster) (kessai_backup_last_snapshot_timestamp_seconds) > 25 * 3600
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -151,11 +151,11 @@ groups:
   - name: kessai-monitoring
     rules:
       - alert: KessaiTargetDown
-        expr: up{job=~".*kessai-(node|etcd)"} == 0
+        expr: up{job=~".*kessai-(node|etcd|backup|exporter)"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: 'Prometheus cannot scrape {{ $labels.node }}'
+          summary: 'Prometheus cannot scrape {{ or $labels.node $labels.instance }}'
           runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/monitoring.md#a-target-is-not-scraped'
       - alert: KessaiExporterDown
         expr: group by (cluster) (cluster:kessai_down:bool) unless on (cluster) kessai_alarms
