@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import json
-import re
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Final
 
@@ -25,6 +24,7 @@ from deploy.hosts.archive import topology_toml
 from deploy.local.processes import ProcessCluster
 from deploy.state import PROJECT
 from loadtest.bench.rounds import Case, Mode, Ready, measure
+from loadtest.bench.usage import peak_memory_mib
 from loadtest.stress.closed_loop import BenchError
 
 NO_BACKUP: Final = "no backup"
@@ -71,7 +71,8 @@ class BackupBenchmark:
         cluster, target = self._cluster, self._folder / "backup"
         commands = {"backup": self._time(*self._service(target), "--once")[0]}
         snapshot = _newest(target)[0].snapshots[0]
-        node_peak_mib = max(_peak_mib(cluster.pid(node.name)) for node in cluster.topology.nodes)
+        pids = (cluster.pid(node.name) for node in cluster.topology.nodes)
+        node_peak_mib = peak_memory_mib(filter(None, pids)) or 0.0
         throughput = self._throughput(rounds, seconds) if rounds else {}
         cluster.stop()
         cluster.clear()
@@ -97,6 +98,7 @@ class BackupBenchmark:
             for mode in order:
                 with nullcontext() if mode == NO_BACKUP else self._backing_up(*_MODES[mode]):
                     rates[mode].append(uvloop.run(measure(self._ready(), _CASE, seconds)).rate)
+                    self._say(f"  {mode}: {rates[mode][-1]:,.0f} requests/s")
             order.append(order.pop(0))
         return rates
 
@@ -129,12 +131,14 @@ class BackupBenchmark:
         started, peak_mib = time.perf_counter(), 0.0
         with self._process(*arguments, "--json") as process:
             while process.poll() is None:
-                peak_mib = max(peak_mib, _peak_mib(process.pid))
+                peak_mib = max(peak_mib, peak_memory_mib([process.pid]) or 0.0)
                 time.sleep(0.02)
             output = process.communicate()[0]
         if process.returncode:
             raise BenchError(f"backup {arguments[0]} failed: {output.decode()}{self._errors()}")
-        return Usage(time.perf_counter() - started, peak_mib), output
+        seconds = time.perf_counter() - started
+        self._say(f"  {seconds:.1f} s, peak {peak_mib:.0f} MiB")
+        return Usage(seconds, peak_mib), output
 
     @contextmanager
     def _process(self, *arguments: str | Path) -> Iterator[subprocess.Popen[bytes]]:
@@ -158,11 +162,3 @@ class BackupBenchmark:
 def _newest(target: Path) -> list[TimelineSummary]:
     repository = Repository(DirectoryTarget(target))
     return [summarise(repository, each) for each in repository.timelines()[-1:]]
-
-
-def _peak_mib(pid: int | None) -> float:
-    """The kernel's high-water mark. `ru_maxrss` would include the parent's memory at the fork."""
-    with suppress(OSError):
-        if found := re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text()):
-            return int(found[1]) / 1024
-    return 0.0

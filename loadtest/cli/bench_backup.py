@@ -62,6 +62,8 @@ def bench_backup(
     say, results = partial(click.echo, err=True), list[BackupResult]()
     needed = max(sizes) * _BYTES_PER_RECORD * (len(topology.nodes) + 2)
     for size in sizes:
+        if results:  # a failure at this size must not lose the last one's results
+            say("\n".join(_describe(results[-1])))
         with scratch_folder(None) as folder:
             if shutil.disk_usage(folder).free < needed:
                 raise click.ClickException(f"this needs {needed / 1e9:,.1f} GB in {folder.parent}")
