@@ -94,6 +94,13 @@ class Repository:
         with self._reading(snapshot.manifest) as content:
             return layout.decode_record(content, Manifest)
 
+    def has_all_parts(self, snapshot: Snapshot) -> bool:
+        """Whether the manifest is intact and its parts exist. They are not read."""
+        stored = {f"{snapshot.path}/{name}" for name in self.target.children(snapshot.path)}
+        with suppress(ObjectDamaged):
+            return stored.issuperset(map(snapshot.part, range(len(self.manifest(snapshot).parts))))
+        return False
+
     def put_snapshot(self, snapshot: Snapshot, parts: Iterable[bytes], keys: Encryptor) -> None:
         """Uploads one part at a time. After a failure, it tries to delete them again."""
         size, stored, digests = 0, 0, list[str]()

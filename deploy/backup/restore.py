@@ -85,6 +85,8 @@ class BackupReader:
     ) -> Restored:
         """Creates a new cluster's ledger in `folder`. `record` reserves its reference numbers."""
         snapshots = self.choose(number, until_ms)
+        if number is None and until_ms is None:
+            self.check_no_later_log(snapshots[0].timeline)
         revoked = self.revocations_since(snapshots[0].timeline)
         with self.rebuild(snapshots, until_ms, folder) as image:
             restored = _fork(image, self._highest_index(), revoked)
@@ -112,17 +114,19 @@ class BackupReader:
             f"{self.repository.url} has no complete snapshot{where}{when}: see `kessai backup list`"
         )
 
+    def check_no_later_log(self, chosen: Timeline) -> None:
+        """Reports later timelines with payments. Without a snapshot, those cannot be restored."""
+        for timeline in self.repository.timelines():
+            if timeline > chosen and self.repository.segments(timeline):
+                url = f"{self.repository.url}/{timeline.path}"
+                self._on_damage(ObjectDamaged(f"{url} has a later log, but no complete snapshot"))
+
     def head(self, timeline: Timeline) -> Head | None:
         """The head, unless it is damaged. Raises `BackupError` if the keys are the wrong ones."""
+        if problem := self._key_problem(timeline):
+            raise BackupError(problem)
         with self.reporting():
-            head = self.repository.head(timeline)
-            if not set(head.recipients).intersection(self._keys.recipients):
-                raise BackupError(
-                    f"wrong key: timeline {timeline.number} of {self.repository.url} is encrypted "
-                    f"for {', '.join(head.recipients)}, but --identity has the private key of "
-                    f"{', '.join(self._keys.recipients)}"
-                )
-            return head
+            return self.repository.head(timeline)
         return None
 
     @contextmanager
@@ -136,16 +140,23 @@ class BackupReader:
             self._say(f"Warning: timeline {timeline.number} ends at {format_time(head.at_ms)}")
         with closing(self._first_intact(snapshots, until_ms, folder / "ledger.db")) as image:
             self._say(f"replaying the log after entry {image.meta.applied_index}")
-            entries = self._entries(timeline, image.meta.base, head.index if head else 0)
+            end = max(head.index if head else 0, snapshots[0].last_index)
+            entries = self._entries(timeline, image.meta.base, end)
             if until_ms is not None:
                 entries = takewhile(lambda entry: newest_stamp([entry], 0) <= until_ms, entries)
             image.replay(entries)
             yield image
 
-    def revocations(self, timelines: list[Timeline]) -> dict[str, datetime]:
-        """The union of all lists in these timelines: a revocation is never undone."""
+    def revocations_since(self, first: Timeline) -> dict[str, datetime]:
+        """The union of all lists from `first` on: going back must not readmit a stolen terminal."""
         merged: dict[str, datetime] = {}
+        timelines = [each for each in self.repository.timelines() if each >= first]
         for timeline in timelines:
+            if problem := self._key_problem(timeline):
+                if timeline == first:
+                    raise BackupError(problem)
+                self._on_damage(ObjectDamaged(f"cannot read a later revocation list: {problem}"))
+                continue
             names = set(self.repository.revocation_lists(timeline))
             if self.repository.snapshots(timeline) and (head := self.head(timeline)):
                 names.add(head.revocations)
@@ -158,9 +169,16 @@ class BackupReader:
                             merged[key] = max(cutoff, merged.get(key, cutoff))
         return merged
 
-    def revocations_since(self, timeline: Timeline) -> dict[str, datetime]:
-        """Includes later timelines: going back in time must not readmit a stolen terminal."""
-        return self.revocations([each for each in self.repository.timelines() if each >= timeline])
+    def _key_problem(self, timeline: Timeline) -> str:
+        with suppress(ObjectDamaged):
+            recipients = self.repository.head(timeline).recipients
+            if set(recipients).isdisjoint(self._keys.recipients):
+                return (
+                    f"wrong key: timeline {timeline.number} of {self.repository.url} is encrypted "
+                    f"for {', '.join(recipients)}, but --identity has the private key of "
+                    f"{', '.join(self._keys.recipients)}"
+                )
+        return ""
 
     def _highest_index(self) -> int:
         """The highest index that the backup has seen or a restore has used."""

@@ -27,7 +27,7 @@ def prune(repository: Repository, now_ms: int, keep_ms: int) -> list[Snapshot]:
     if oldest_kept is None:
         return []
     expired = [each for each in snapshots if each < oldest_kept]
-    if expired and not _has_all_parts(repository, oldest_kept):
+    if expired and not repository.has_all_parts(oldest_kept):
         return []
     for snapshot in expired:
         repository.delete_snapshot(snapshot)
@@ -42,8 +42,3 @@ def prune(repository: Repository, now_ms: int, keep_ms: int) -> list[Snapshot]:
     segments = repository.segments(oldest_kept.timeline)
     repository.target.delete([each.path for each in segments if each.last <= index])
     return expired
-
-
-def _has_all_parts(repository: Repository, snapshot: Snapshot) -> bool:
-    stored = {f"{snapshot.path}/{name}" for name in repository.target.children(snapshot.path)}
-    return stored.issuperset(map(snapshot.part, range(len(repository.manifest(snapshot).parts))))

@@ -22,6 +22,8 @@ from deploy.backup.source import ClusterSource, NodeError
 from deploy.topology import Endpoint
 
 _PRUNE_EVERY_S: Final = 3600.0
+_PRUNE_RETRY_INTERVALS: Final = 6
+"""Failed retention is retried after this many log uploads: often enough for KessaiBackupErrors."""
 _MAX_BACKOFF_S: Final = 900.0
 _PEER_UPLOAD_MS: Final = 3600 * 1000
 """How long a periodic snapshot is left to another service that has started one."""
@@ -59,11 +61,16 @@ class BackupService:
 
     def run_once(self) -> Head:
         """Uploads a new snapshot and the log, and applies retention. Raises `BackupError`."""
-        with closing(ClusterSource(self._endpoints)) as source:
-            timeline, head = self._shipper.ship(source)
-            self._upload_snapshot(source, timeline, head)
-            if (shipped := self._shipper.ship(source))[0] == timeline:
-                head = shipped[1]
+        try:
+            with closing(ClusterSource(self._endpoints)) as source:
+                timeline, head = self._shipper.ship(source)
+                self._upload_snapshot(source, timeline, head)
+                if (shipped := self._shipper.ship(source))[0] == timeline:
+                    head = shipped[1]
+        except BackupError:
+            with self._reporting():
+                self._prune()  # the target may be full
+            raise
         self._prune()
         return head
 
@@ -89,8 +96,8 @@ class BackupService:
     def _ship_log(self) -> tuple[Timeline, Head] | None:
         with self._reporting(), closing(ClusterSource(self._endpoints)) as source:
             timeline, head = self._shipper.ship(source)
-            if self._snapshot is not None and self._snapshot.timeline == timeline:
-                self.metrics.last_upload.set(head.at_ms / 1000)
+            if (snapshot := self._snapshot) and snapshot.timeline == timeline:
+                self.metrics.last_upload.set(min(head.at_ms, wall_ms()) / 1000)
             return timeline, head
         return None
 
@@ -107,11 +114,12 @@ class BackupService:
 
     def _is_snapshot_due(self, timeline: Timeline) -> bool:
         due_ms = wall_ms() - self._schedule.snapshot_every_s * 1000
-        known = self._snapshot
-        if known is not None and known.timeline == timeline and known.at_ms > due_ms:
+        known, is_whole = self._snapshot, self._repository.has_all_parts
+        if known and known.timeline == timeline and known.at_ms > due_ms and is_whole(known):
             return False
-        newest = max(self._repository.snapshots(timeline), default=None)
+        newest = next(filter(is_whole, reversed(self._repository.snapshots(timeline))), None)
         if newest is None:
+            self._snapshot = None
             return True
         self._note(newest)
         uploads = self._repository.snapshots(timeline, incomplete=True)
@@ -135,7 +143,7 @@ class BackupService:
         for node in source.nodes:
             try:
                 header, parts = source.read_snapshot(node, head.index)
-                at_ms = max(header.status.wall_ms, head.at_ms)
+                at_ms = max(min(header.status.wall_ms, wall_ms()), head.at_ms)
                 snapshot = Snapshot(timeline, header.index, at_ms, secrets.token_hex(4))
                 self._repository.put_snapshot(snapshot, parts, self._keys)
             except NodeError as problem:
@@ -153,9 +161,10 @@ class BackupService:
     def _prune(self) -> None:
         if math.isinf(self._schedule.keep_s) or not self._shipper.owns_target:
             return
-        self._prune_at = time.monotonic() + _PRUNE_EVERY_S
+        self._prune_at = time.monotonic() + _PRUNE_RETRY_INTERVALS * self._schedule.interval_s
         for each in retention.prune(self._repository, wall_ms(), int(self._schedule.keep_s * 1000)):
             self._log("expired", each.path)
+        self._prune_at = time.monotonic() + _PRUNE_EVERY_S
 
     @contextmanager
     def _reporting(self, stop: threading.Event | None = None) -> Iterator[None]:

@@ -7,7 +7,9 @@ continues where the last upload ended, without a lock.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
+from coordinator.clocks import wall_ms
 from deploy.backup import BackupError, ObjectDamaged
 from deploy.backup.keys import Encryptor
 from deploy.backup.layout import Head, Timeline
@@ -49,7 +51,13 @@ class LogShipper:
                 reason = str(problem)
         batch, number = source.read_log(None), newest.number + 1 if newest else 1
         timeline = Timeline(number, batch.committed, *source.lineage, self._keys.fingerprint)
-        head = self._upload(timeline, batch, source, 0)
+        try:
+            head = self._upload(timeline, batch, source, 0)
+        except BackupError:
+            with suppress(BackupError):
+                if repository.target.get(timeline.head) is None:  # or each retry would add one
+                    repository.target.delete_folder(timeline.path)
+            raise
         self._log("timeline", f"timeline {number} starts at entry {head.index}: {reason}")
         return timeline, head
 
@@ -89,7 +97,8 @@ class LogShipper:
         revocations = repository.put_revocations(timeline, batch.revocations, keys)
         at_ms = newest_stamp(reversed(batch.entries), at_ms)
         if source.leader is not None and last.index >= source.leader.commit_index:
-            at_ms = max(at_ms, source.leader.wall_ms)  # an idle ledger's backup stays current
+            # An idle ledger's backup stays current. A time in the future would never be corrected.
+            at_ms = max(at_ms, min(source.leader.wall_ms, wall_ms()))
         head = Head(last.index, last.hash, at_ms, keys.recipients, revocations)
         repository.put_head(timeline, head)
         self._has_uploaded = True

@@ -40,6 +40,8 @@ class Verifier:
         """Verifies one timeline or all. Raises `BackupError` if there is nothing to restore."""
         reader, result = self._reader, self._result
         newest = reader.choose(number, None)[0]
+        if number is None:
+            reader.check_no_later_log(newest.timeline)
         timelines = [each for each in self._repository.timelines() if number in (None, each.number)]
         for timeline in timelines:
             if snapshots := self._repository.snapshots(timeline):
@@ -49,7 +51,7 @@ class Verifier:
                 self._check_log(snapshots[0], head.index if head else 0)
                 for snapshot in snapshots:
                     self._check_snapshot(snapshot)
-        result.revocations = len(reader.revocations(timelines))
+        result.revocations = len(reader.revocations_since(timelines[0]))
         with reader.reporting(), reader.rebuild([newest], None, folder) as image:
             self._say("auditing the ledger")
             report = image.audit()

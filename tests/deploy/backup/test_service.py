@@ -5,9 +5,10 @@ from __future__ import annotations
 import errno
 import json
 import os
+import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import pytest
 
@@ -16,7 +17,10 @@ from deploy.backup import BackupError, keys, retention
 from deploy.backup.layout import Snapshot
 from deploy.backup.restore import format_time
 from deploy.backup.shipping import LogShipper
+from node.ledger import registry, windows
+from node.ledger.commands import encode_batch
 from node.storage.restore import INDEX_GAP
+from tests.deploy.backup.replicas import DAY_S, Replica
 from tests.node.storage.parts import pruned_to
 from tests.waiting import until
 
@@ -247,3 +251,111 @@ def test_verify_audits_the_ledger(scene, monkeypatch):
     status, result = scene.command("verify")
     assert status == 1
     assert "the audit failed" in result["problems"][0]
+
+
+def test_the_registry_and_the_windows_are_restored_from_snapshot_and_log(scene):
+    def commit(command):
+        payload = encode_batch(wall_ms(), (command,))
+        for replica in scene.replicas.values():
+            replica.commit(payload)
+
+    merchants = {"M1": registry.Merchant("Shop", (registry.Contract.CREDIT,))}
+    shards = {registry.merchant_shard("M1"): merchants}
+    commit(registry.update_command(registry.Part("a", 0, 0, last=False, merchants=shards)))
+    scene.service().run_once()  # in the middle of an import
+    commit(registry.update_command(registry.Part("a", 0, 1, last=True)))
+    commit(windows.order(windows.Windows(1)))
+    scene.ship()
+    assert scene.command("verify")[0] == 0
+    assert scene.restored_digest() == scene.a1.digest()
+    with (
+        closing(Replica("a2", scene.out / "a2").store) as store,
+        closing(store.open_view().result()[0]) as view,
+    ):
+        read = view.rows.get
+        assert registry.read_merchants(read, registry.read_head(read)) == merchants
+        assert windows.stored(view.rows).revision == 1
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_a_lost_new_key_does_not_lock_the_older_timelines(scene, has_snapshot):
+    scene.encryptor = keys.Encryptor([keys.generate(scene.root / "lost.txt")])
+    (scene.service().run_once if has_snapshot else scene.ship)()
+    for command in ("verify", "restore"):
+        status, result = scene.command(command, "--timeline", "1")
+        assert (status, "wrong key: timeline 2" in str(result)) == (1, True)
+    assert scene.restored_digest("--timeline", "1", "--skip-damaged") == scene.a1.digest()
+
+
+def test_payments_in_a_timeline_without_a_snapshot_are_not_dropped_silently(scene):
+    scene.a1.facts["given_up"] = scene.a2.facts["given_up"] = ["b1/d"]
+    scene.ship()
+    scene.pay()
+    scene.ship()
+    for command in ("verify", "restore"):
+        status, result = scene.command(command)
+        assert (status, "no complete snapshot" in str(result)) == (1, True)
+        assert scene.command(command, "--timeline", "1")[0] == 0
+    assert scene.command("restore", "--skip-damaged")[1]["records"] == 1
+
+
+def test_an_older_snapshot_replaces_a_damaged_one_only_if_the_log_reaches_it(scene):
+    timeline, head = scene.ship()
+    scene.pay()
+    scene.service().run_once()
+    scene.repository.put_head(timeline, head)  # as if the log upload had not followed yet
+    shutil.rmtree(scene.folder / timeline.path / "log")
+    (scene.folder / scene.repository.snapshots(timeline)[-1].part(0)).unlink()
+    assert scene.command("restore")[0] == 1
+    assert scene.command("restore", "--skip-damaged")[1]["records"] == 1
+
+
+@pytest.mark.parametrize("lost", ["*", "manifest.json", "000000.gz.age"])
+def test_a_snapshot_that_disappears_is_replaced(scene, lost):
+    with running(scene.service()) as metric:
+        first = until(lambda: metric("last_snapshot_timestamp_seconds"))
+        for file in list(scene.folder.glob(f"timelines/*/snapshots/*/{lost}")):
+            file.unlink()
+        until(lambda: metric("last_snapshot_timestamp_seconds") > first)
+    assert scene.restored_digest() == scene.a1.digest()
+
+
+def test_a_nodes_clock_jump_does_not_date_the_backup_in_the_future(scene, monkeypatch):
+    for module in ("control", "backup"):
+        monkeypatch.setattr(f"node.api.{module}.wall_ms", lambda: wall_ms() + DAY_S * 1000)
+    scene.service().run_once()
+    assert scene.command("verify")[1]["until_ms"] <= wall_ms()
+
+
+def test_future_payment_timestamps_do_not_silence_the_stale_backup_alert(scene):
+    scene.pay(at_ms=wall_ms() + DAY_S * 1000)
+    with running(scene.service()) as metric:
+        assert until(lambda: metric("last_upload_timestamp_seconds")) <= wall_ms() / 1000
+
+
+def test_a_full_target_does_not_collect_empty_timelines(scene, monkeypatch):
+    scene.a1.facts["given_up"] = scene.a2.facts["given_up"] = ["b1/d"]
+    with monkeypatch.context() as full:
+        full.setattr(os, "fsync", no_space)
+        for _ in range(3):
+            with pytest.raises(BackupError, match="No space left"):
+                scene.ship()
+    assert scene.ship()[0].number == 2
+
+
+def test_a_single_run_applies_retention_to_a_full_target(scene, monkeypatch):
+    scene.service().run_once()
+    with monkeypatch.context() as full:
+        full.setattr(os, "fsync", no_space)
+        with pytest.raises(BackupError, match="No space left"):
+            scene.service(keep_s=0).run_once()
+    assert scene.command("verify")[1]["snapshots"] == 1
+
+
+def test_failed_retention_is_retried_often_enough_to_alert(scene, monkeypatch):
+    def denied(*arguments):
+        raise BackupError("cannot delete")
+
+    monkeypatch.setattr(retention, "prune", denied)
+    with running(scene.service()) as metric:
+        until(lambda: metric("errors_total") > 3)
