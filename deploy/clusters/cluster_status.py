@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from coordinator.configuration import Configuration
 from coordinator.event_log import record
@@ -52,6 +52,7 @@ def with_etcd(
     """Runs `request` on a temporary etcd connection and returns its result."""
 
     async def asked() -> _Result:
+        asyncio.get_running_loop().set_exception_handler(_ignore_late_completion)
         registry = etcd_client.connect(topology, role)
         try:
             return await request(registry)
@@ -59,6 +60,13 @@ def with_etcd(
             await registry.close()
 
     return asyncio.run(asked())
+
+
+def _ignore_late_completion(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """gRPC's completion queue is global, so this loop also gets what an earlier one cancelled."""
+    from_grpc = "PollerCompletionQueue" in context["message"]
+    if not (from_grpc and str(context.get("exception")) == "Event loop is closed"):
+        loop.default_exception_handler(context)
 
 
 def read(topology: Topology, role: Role = Role.OPERATOR) -> EtcdRecords:

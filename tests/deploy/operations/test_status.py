@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import socket
 from dataclasses import replace
 from io import StringIO
 from unittest.mock import Mock
@@ -13,9 +15,10 @@ from rich.console import Console
 from rich.table import Table
 
 from coordinator.configuration import Configuration, ReplicaId
+from coordinator.keyvalue import EtcdRequestError
 from coordinator.records import NodeObservation, Reach, ReportRecord
 from deploy.cli import view
-from deploy.clusters import ClusterError
+from deploy.clusters import ClusterError, cluster_status
 from deploy.clusters.cluster_status import ClusterStatus, EtcdRecords
 from deploy.clusters.etcd_health import Health
 from deploy.clusters.node_client import NodeStatus, PeerStatus, leader_of
@@ -26,6 +29,7 @@ from loadtest.drills.old_drill_files import alarm_contains
 from node.ledger.windows import Window
 from tests.compatibility.command_line import kessai
 from tests.coordinator.monitor.test_failover_policy import report as what_is_seen_from
+from tests.deploy import small
 from tests.deploy.small import status
 
 ONE = load(FOLDER / "one-site-3node.toml")
@@ -382,3 +386,19 @@ def test_a_check_that_cannot_run_does_not_read_as_degraded(run_status):
 def test_ctrl_c_still_prints_a_json_document(run_status):
     result = run_status([DOWN, KeyboardInterrupt()], "--wait", "--json")
     assert json.loads(result.stdout)["error"]["exit_code"] == result.exit_code == 1
+
+
+def test_an_abandoned_etcd_connection_logs_no_error_in_the_next_request(caplog):
+    topology = small.topology()
+
+    async def abandon(store):
+        asyncio.get_running_loop().call_soon(int, "other errors are still logged")
+        with pytest.raises((TimeoutError, EtcdRequestError)):
+            await asyncio.wait_for(store.list("/"), 0.01)
+
+    host, port = topology.etcd_endpoints[0].split(":")
+    with socket.create_server((host, int(port))):
+        for _ in range(20):
+            cluster_status.with_etcd(topology, abandon)
+    assert "Event loop is closed" not in caplog.text
+    assert "other errors are still logged" in caplog.text
