@@ -12,6 +12,7 @@ from typing import Final
 
 from node.ledger import registry
 from node.ledger.admission import ALWAYS, Admit, Answer, Refusal, RefusalKind
+from node.ledger.apply import owner
 from node.ledger.commands import Command, Receipt, Service, Type
 from node.ledger.registry import Contract, merchant_shard, terminal_shard
 from node.ledger.services import BEGINS, WORDINGS
@@ -69,8 +70,8 @@ class RegistryView:
         """A terminal's previous merchant can still resolve its payments and close its totals."""
         if command.type != Type.CLOSE:
             return command.type in ALWAYS
-        owner = self._read(Table.OWNER, (command.terminal,)).get(command.terminal)
-        return owner is not None and decode_text(owner) == command.merchant
+        row = self._read(Table.OWNER, (command.terminal,)).get(command.terminal)
+        return row is not None and decode_text(row) == command.merchant
 
     def _load(self, shards: Iterable[int]) -> None:
         if not (missing := set(shards) - self._loaded):
@@ -106,7 +107,7 @@ def interim_refusal(rows: LedgerStorage, terminal: str, service: int, at_ms: int
     if not windows.open_at(at_ms):
         return None
     view = RegistryView(rows.get)
-    contracts = view.contracts(view.merchant_of(terminal))
+    contracts = view.contracts(view.merchant_of(terminal) or owner(rows, terminal))
     return refused(windows, Act.INTERIM, service, terminal, at_ms, contracts)
 
 

@@ -88,6 +88,15 @@ def test_a_close_of_all_services_depends_on_the_contracts(desk, services, refuse
     assert code(desk, "KIOSK", Service.E_MONEY, Type.TOP_UP) == "91"
 
 
+def test_contracts_apply_to_the_interim_totals_of_an_unlisted_terminal(desk):
+    register(desk, Registry(MERCHANTS))
+    for name in ("HOTEL", "MARKET"):
+        assert code(desk, name, Service.CREDIT, Type.SALE) == "00"
+    desk.apply(windows.order(schedule(TERMINAL_ACTS, Service.E_MONEY)))
+    assert not interim_refusal(desk.storage, "HOTEL-1", 0, START_MS)
+    assert interim_refusal(desk.storage, "MARKET-1", 0, START_MS)
+
+
 def test_interleaved_repeated_and_abandoned_updates_are_all_or_nothing(desk):
     rng, live, outcomes = random.Random(1), Registry(), set()
 
