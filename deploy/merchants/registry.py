@@ -21,6 +21,8 @@ from node.ledger.registry import Head, Merchant, Part, ReadRows
 T = TypeVar("T")
 
 _PART_BYTES: Final = 64 * 1024
+_PART_SHARDS: Final = 256
+"""Each shard costs a read and a write, however few bytes it has."""
 _ENVELOPE_BYTES: Final = 256
 _PAUSE_FACTOR: Final = 15
 """Payments wait while a part commits, so an upload pauses this many times as long after each."""
@@ -117,7 +119,7 @@ def split(old: Registry, new: Registry, base: int, message_bytes: int = _PART_BY
                 f"nothing is changed: storing {largest} needs `limits.message_bytes` of at least "
                 f"{size + _ENVELOPE_BYTES} in the topology"
             )
-        if size > free:
+        if size > free or len(groups[-1]) == _PART_SHARDS:
             groups.append([])
             free = min(message_bytes, _PART_BYTES) - _ENVELOPE_BYTES
         groups[-1].append(shard)

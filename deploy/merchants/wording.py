@@ -20,11 +20,6 @@ class Text(NamedTuple):
 
 
 RETRY_LATER: Final = Text("try again when service resumes", "再開後にもう一度操作してください")
-_CLOSE_OF_ALL: Final = Text(
-    "A close of all services is unavailable only if you have a contract for one of these services, "
-    "other than transit IC.",
-    "一括日計は、対象サービス（交通系ICを除く）をご契約の加盟店様のみご利用いただけません。",
-)
 
 
 def hours(start_ms: int, end_ms: int) -> str:
@@ -52,7 +47,17 @@ def instructions(stop: Stop) -> list[Text]:
         Text(f"For {_names(services).en}: {text.en}.", f"{_names(services).ja}：{text.ja}。")
         for text, services in by_fallback.items()
     ]
-    return [*lines, _CLOSE_OF_ALL] if Act.CLOSE in stop.acts and stop.services else lines
+    return [*lines, _close_of_all(stop)] if Act.CLOSE in stop.acts and stop.services else lines
+
+
+def _close_of_all(stop: Stop) -> Text:
+    e_money = Service.E_MONEY in stop.services
+    exempt = Text(", other than transit IC", "（交通系ICを除く）") if e_money else Text("", "")
+    return Text(
+        "A close of all services is unavailable only if you have a contract for one of these "
+        f"services{exempt.en}.",
+        f"対象サービス{exempt.ja}をご契約の加盟店様は、一括日計もご利用いただけません。",
+    )
 
 
 def fallback(service: Service) -> Text:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
 from email import policy
+from email.header import Header
 from email.headerregistry import Address
 from email.message import EmailMessage
 
@@ -105,8 +106,8 @@ class Channels:
             client.close()
 
     def _compose(self, message: Message, smtp: Smtp, to: str) -> bytes:
-        mail = EmailMessage(policy.SMTP)
-        mail["From"] = Address(smtp.sender_name, addr_spec=smtp.sender)
+        mail = EmailMessage(policy.SMTP.clone(refold_source="none"))
+        mail.set_raw("From", _mailbox(smtp.sender_name, smtp.sender))
         mail["To"] = Address(addr_spec=to)
         mail["Subject"] = message.subject
         mail["Date"] = datetime.fromtimestamp(message.event.at_ms / 1000, JST)
@@ -151,6 +152,13 @@ class Channels:
                 },
             }
         )
+
+
+def _mailbox(name: str, address: str) -> str:
+    """An encoded From header. `EmailMessage` would drop the quotes when it folds a long name."""
+    if name.isascii():
+        return str(Address(name, addr_spec=address))
+    return f"{Header(name, 'utf-8', header_name='From').encode()} <{address}>"
 
 
 def _tls_context(ca_file: str) -> ssl.SSLContext:

@@ -46,7 +46,17 @@ PRAGMA user_version = {FORMAT};
 """
 _INSERT: Final = """INSERT INTO messages
 (id, event, merchant, name, language, channel, address, destination, queued_ms)
-VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)"""
+VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id)
+DO UPDATE SET state = 'pending', queued_ms = excluded.queued_ms WHERE state = 'dropped'"""
+_WINDOW_ID: Final = "CAST(events.event AS TEXT) ->> '$.window.id'"
+_LATEST: Final = f"SELECT max(number), event FROM events GROUP BY {_WINDOW_ID}"
+_DROP_SUPERSEDED: Final = f"""WITH named AS (SELECT number, {_WINDOW_ID} AS name FROM events)
+UPDATE messages SET state = 'dropped' WHERE state = 'failed' AND (+event, merchant, address) IN (
+    SELECT earlier.number, merchant, address FROM named AS earlier JOIN named AS later USING (name)
+    JOIN messages ON event = later.number AND state = 'delivered'
+    WHERE earlier.number < later.number
+    AND earlier.number IN (SELECT event FROM messages WHERE state = 'failed')
+)"""
 _RELEASE: Final = """UPDATE messages AS m INDEXED BY pending SET due_ms = 0
 WHERE state = 'pending' AND due_ms IS NULL AND NOT EXISTS (
     SELECT 1 FROM messages INDEXED BY pending
@@ -63,7 +73,7 @@ ORDER BY merchant, channel, address"""
 
 
 class State(enum.StrEnum):
-    """A message's state. DROPPED: its contact left the registry before it was reached."""
+    """A message's state. DROPPED: its contact left the registry, or has a later notice."""
 
     PENDING = "pending"
     DELIVERED = "delivered"
@@ -140,14 +150,21 @@ class Outbox:
                 where = (contact.channel, contact.address, destination(contact))
                 self._run(_INSERT, key, number, *who, *where, now_ms)
 
-    def drop_unregistered(self, merchants: Mapping[str, Merchant]) -> None:
-        """Stop trying to reach contacts that are no longer in the registry."""
+    def update_contacts(self, merchants: Mapping[str, Merchant], now_ms: int) -> None:
+        """Drop removed contacts, and send new ones the latest notice of each unfinished window."""
+        cursor = self.cursor()
+        unfinished = {w.id for w in cursor.schedule.windows if w.end_ms > cursor.through_ms}
+        latest = [(n, msgspec.json.decode(text, type=Event)) for n, text in self._run(_LATEST)]
         known = {(name, each.address) for name, m in merchants.items() for each in m.contacts}
         select = "SELECT id, merchant, address FROM messages WHERE state IN ('pending', 'failed')"
         gone = [(key,) for key, name, address in self._run(select) if (name, address) not in known]
         update = "UPDATE messages SET state = 'dropped', due_ms = NULL WHERE id = ?"
         with self._connection:
             self._connection.executemany(update, gone)
+            for number, event in latest:
+                if event.window.id in unfinished:
+                    self._add_messages(number, event, merchants, now_ms)
+            self._run(_RELEASE)
 
     def next_due(
         self,
@@ -186,11 +203,12 @@ class Outbox:
 
     def retry(self, now_ms: int, window: str = "", merchant: str = "") -> int:
         """Make failed and pending messages due now, and count them. Empty filters match all."""
-        update = """UPDATE messages SET state = 'pending', due_ms = NULL, queued_ms = ?
+        update = f"""UPDATE messages SET state = 'pending', due_ms = NULL, queued_ms = ?
         WHERE state IN ('pending', 'failed') AND ? IN ('', merchant) AND event IN (
-            SELECT number FROM events WHERE ? IN ('', CAST(event AS TEXT) ->> '$.window.id')
+            SELECT number FROM events WHERE ? IN ('', {_WINDOW_ID})
         ) RETURNING id"""
         with self._connection:
+            self._run(_DROP_SUPERSEDED)  # "started" must not arrive after "ended"
             count = len(self._run(update, now_ms, merchant, window))
             self._run(_RELEASE)
         return count

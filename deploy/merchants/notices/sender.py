@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import random
 from collections import Counter
 from collections.abc import Callable
@@ -31,7 +30,7 @@ async def run(leader: LeaderConnection, outbox: Outbox, channels: Channels, log:
     try:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(_follow(leader, outbox, log))
-            await Dispatcher(outbox, channels, log).run(tasks)
+            Dispatcher(outbox, channels, log).start(tasks)
     except ExceptionGroup as errors:
         raise errors.exceptions[0] from errors
 
@@ -48,7 +47,7 @@ async def _follow(leader: LeaderConnection, outbox: Outbox, log: Log) -> None:
         else:
             if merchants is not feed.merchants:
                 merchants = feed.merchants
-                outbox.drop_unregistered(merchants)
+                outbox.update_contacts(merchants, wall_ms())
             outbox.enqueue(cursor, events, merchants, wall_ms())
             state = f"following the cluster: {len(merchants):,} merchants"
             for event in events:
@@ -69,22 +68,25 @@ class Dispatcher:
         self._outbox = outbox
         self._channels = channels
         self._log = log
-        self._finished = asyncio.Event()
+        self._finished = {channel: asyncio.Event() for channel in Channel}
 
-    async def run(self, tasks: asyncio.TaskGroup) -> None:
-        """Run until cancelled, with the attempts in `tasks`."""
-        pools: dict[tuple[Channel, bool], dict[str, str]] = {
-            each: {} for each in itertools.product(Channel, (False, True))
-        }
+    def start(self, tasks: asyncio.TaskGroup) -> None:
+        """Run in `tasks` until they are cancelled."""
+        # Separately, because each search passes over the whole backlog of a busy destination.
+        for channel in Channel:
+            tasks.create_task(self._dispatch(channel, tasks))
+
+    async def _dispatch(self, channel: Channel, tasks: asyncio.TaskGroup) -> None:
+        pools: dict[bool, dict[str, str]] = {False: {}, True: {}}
         while True:
-            self._finished.clear()
-            for (channel, retry), pool in pools.items():
+            self._finished[channel].clear()
+            for retry, pool in pools.items():
                 while message := self._next(channel, retry, pool):
                     pool[message.id] = destination(message.contact)
                     tasks.create_task(self._attempt(message, pool))
             with suppress(TimeoutError):
                 async with asyncio.timeout(_IDLE_S):
-                    await self._finished.wait()
+                    await self._finished[channel].wait()
 
     def _next(self, channel: Channel, retry: bool, pool: dict[str, str]) -> Message | None:
         limit = self._channels.connections(channel)
@@ -101,7 +103,7 @@ class Dispatcher:
         else:
             self._outbox.record(message, State.DELIVERED, wall_ms())
         del pool[message.id]
-        self._finished.set()
+        self._finished[message.contact.channel].set()
 
     def _record_failure(self, message: Message, error: DeliveryError) -> None:
         retry, now_ms = self._channels.settings.retry, wall_ms()

@@ -17,7 +17,7 @@ from node.ledger.windows import Act, Stop, Window
 
 SAMPLE_SIZE: Final = 20
 HOUR_MS: Final = 3_600_000
-_LOAD_TERMINALS: Final = "TDRILL"
+EXEMPT_TERMINALS: Final = ("TDRILL", VERIFY_TERMINALS)
 
 
 def sample(registry: Registry) -> dict[str, Merchant]:
@@ -42,7 +42,7 @@ def compress(window: Window, start_ms: int, phase_ms: int) -> Window:
         moved[edges[-1]] + HOUR_MS,
         tuple(replace(stop, start_ms=moved[stop.start_ms], passes=()) for stop in window.stops),
         window.reserve_ms and start_ms + window.reserve_ms - window.start_ms,
-        (_LOAD_TERMINALS, VERIFY_TERMINALS),
+        EXEMPT_TERMINALS,
     )
 
 

@@ -17,7 +17,7 @@ from loadtest.client import history_file
 from loadtest.client.batch import send_batch
 from loadtest.client.history import Result
 from loadtest.client.request import Call, Request
-from loadtest.drills.renewal.expectations import is_stopped
+from loadtest.drills.renewal.expectations import EXEMPT_TERMINALS, is_stopped
 from loadtest.drills.survey import one_of_each
 from node.ledger.commands import Service
 from node.ledger.registry import Contract, Merchant
@@ -59,7 +59,8 @@ class TerminalProbe:
         """Each request, with the text of its expected refusal or "" for an approval."""
         contracts = self.merchants[name].contracts
         usable = {Contract.E_MONEY if each is Contract.TRANSIT_IC else each for each in contracts}
-        terminal = next(iter(self.terminals[name]), f"PROBE-{next(self._numbers)}")
+        ordinary = (each for each in self.terminals[name] if not each.startswith(EXEMPT_TERMINALS))
+        terminal = next(ordinary, f"PROBE-{next(self._numbers)}")
         for each in one_of_each(0, self.business_date):
             stan, refusal = next(self._numbers), "" if each.service in usable else _NO_CONTRACT
             token = f"tok-renewal-{stan}"

@@ -7,7 +7,11 @@ import json
 import lzma
 import sqlite3
 from contextlib import asynccontextmanager, closing
+from email import message_from_bytes
+from email.header import decode_header, make_header
+from email.utils import getaddresses
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from aiosmtpd.smtp import SMTP, AuthResult
@@ -20,12 +24,12 @@ from deploy.merchants.notices.events import Cursor, Event, Kind
 from deploy.merchants.notices.message import Message, message_id
 from deploy.merchants.notices.outbox import State, open_outbox
 from deploy.merchants.notices.sender import Dispatcher
-from deploy.merchants.notices.settings import Retry, Webhooks
+from deploy.merchants.notices.settings import Retry, Settings, Smtp, Webhooks
 from deploy.merchants.notices.signing import signature
 from loadtest.drills.renewal.expectations import missing_notices
 from node.ledger.registry import Channel, Contact, Contract, Merchant
 from tests.compatibility.command_line import kessai
-from tests.deploy.merchants.samples import FIRST, SCHEDULE, TOWN, FaultyReceiver
+from tests.deploy.merchants.samples import FIRST, SCHEDULE, SECOND, TOWN, FaultyReceiver
 from tests.node.postgres.nodes import eventually
 
 KINDS = [Kind.STARTED, Kind.ENDED]
@@ -46,7 +50,7 @@ def notices(folder, *arguments):
 async def dispatching(outbox, channels):
     async def run():
         async with asyncio.TaskGroup() as tasks:
-            await Dispatcher(outbox, channels, print).run(tasks)
+            Dispatcher(outbox, channels, print).start(tasks)
 
     async with asyncio.TaskGroup() as outer:
         task = outer.create_task(run())
@@ -114,8 +118,55 @@ def test_backoff_survives_a_restart_and_ends_when_the_contact_is_removed(tmp_pat
         assert outbox.next_due(Channel.EMAIL, 5000, retry=False) is None
         assert outbox.next_due(Channel.EMAIL, 4999, retry=True) is None
         assert outbox.next_due(Channel.EMAIL, 5000, retry=True).id == message.id
-        outbox.drop_unregistered({"M": merchant("b@shop.example")})
+        outbox.update_contacts({"M": merchant("b@shop.example")}, 0)
         assert outbox.next_due(Channel.EMAIL, 5000, retry=True) is None
+
+
+def attempt(outbox, state):
+    """Ends every mail that is due in `state`, and lists them."""
+    while message := outbox.next_due(Channel.EMAIL, 0, retry=False) or outbox.next_due(
+        Channel.EMAIL, 0, retry=True
+    ):
+        outbox.record(message, state, 0)
+        yield message.contact.address, message.event
+
+
+def test_a_new_or_restored_contact_gets_the_latest_notice_of_each_coming_window(tmp_path):
+    coming = [Event(kind, FIRST.end_ms, 1, SECOND) for kind in (Kind.ANNOUNCED, Kind.CHANGED)]
+    with open_outbox(tmp_path, sender_of="c") as outbox:
+        outbox.enqueue(Cursor(SCHEDULE, FIRST.end_ms), EVENTS + coming, {"M": merchant("a@x")}, 0)
+        for addresses, new in ((["b@x"], ["b@x"]), (["a@x", "b@x"], ["a@x"]), (["a@x"], [])):
+            outbox.update_contacts({"M": merchant(*addresses)}, 0)
+            assert list(attempt(outbox, State.DELIVERED)) == [(each, coming[1]) for each in new]
+
+
+def test_a_start_is_not_retried_after_its_end_was_delivered(tmp_path):
+    other = Event(Kind.ANNOUNCED, 0, 1, SECOND)
+    with open_outbox(tmp_path, sender_of="c") as outbox:
+        for events, state in (([other, EVENTS[0]], State.FAILED), (EVENTS[1:], State.DELIVERED)):
+            outbox.enqueue(Cursor(), events, {"M": merchant("a@x")}, 0)
+            assert len(list(attempt(outbox, state))) == len(events)
+        assert outbox.retry(0) == 1
+        assert list(attempt(outbox, State.DELIVERED)) == [("a@x", other)]
+        assert not any(each.counts["failed"] for each in outbox.broadcasts())
+
+
+async def test_a_mail_does_not_wait_for_a_scan_of_the_webhooks(tmp_path, monkeypatch):
+    monkeypatch.setattr("deploy.merchants.notices.sender._IDLE_S", None)
+    with open_outbox(tmp_path, sender_of="c") as outbox:
+        outbox.enqueue(Cursor(), EVENTS, {"M": merchant("a@x")}, 0)
+        outbox.next_due = scans = Mock(wraps=outbox.next_due)
+        async with dispatching(outbox, Channels(Settings())):
+            await eventually(lambda: outbox.broadcasts()[-1].counts["failed"])
+    assert [each.args[0] for each in scans.call_args_list].count(Channel.WEBHOOK) == 2
+
+
+@pytest.mark.parametrize("name", ["", "Sample Co., Ltd. <Desk>" * 4, "見本決済 Co., Ltd." * 6])
+def test_a_long_sender_name_stays_one_name(name):
+    smtp = Smtp("localhost", "from@centre.example", name)
+    mail = message_from_bytes(Channels(Settings())._compose(MAIL, smtp, "a@shop.example"))
+    [(shown, address)] = getaddresses(["".join(mail["From"].splitlines())])
+    assert (str(make_header(decode_header(shown))), address) == (name, smtp.sender)
 
 
 def test_an_outbox_of_format_1_opens_and_its_ids_are_stable(tmp_path):

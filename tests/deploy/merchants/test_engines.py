@@ -13,16 +13,22 @@ from coordinator.clocks import wall_ms
 from deploy.cli.merchants import merchants
 from deploy.clusters import ClusterError
 from deploy.merchants import EXAMPLE, registry
+from deploy.merchants.leader import LeaderConnection
+from deploy.merchants.notices import sender
 from deploy.merchants.notices.events import Cursor
 from deploy.merchants.notices.feed import Feed
+from deploy.merchants.notices.outbox import open_outbox
 from deploy.merchants.registry import Registry
 from deploy.merchants.status.monitor import Monitor
 from deploy.operations import service_windows
-from loadtest.drills.renewal.expectations import compress
+from loadtest.drills.renewal.expectations import compress, missing_notices
+from loadtest.drills.renewal.probes import TerminalProbe
 from node.ledger.commands import Service, Type
+from node.ledger.registry import decode_part
 from node.ledger.windows import Windows
 from tests.deploy.merchants.samples import FIRST, HOUR_MS, SECOND, TOWN
 from tests.node.ledger.desk import Desk
+from tests.node.postgres.nodes import eventually
 from tests.waiting import LIMIT_S, until
 
 
@@ -98,6 +104,39 @@ async def test_a_sender_that_was_down_finds_every_event(centre, tmp_path):
     assert Monitor(lambda: centre.topology, tmp_path, print).snapshot.schedule.windows == (planned,)
 
 
+@pytest.mark.soak
+async def test_a_merchant_registered_after_the_announcement_receives_it(centre, receiver, tmp_path):
+    planned = compress(SECOND, wall_ms() + 24 * HOUR_MS, HOUR_MS)
+    await centre.call(partial(service_windows.order, change=lambda *_: (planned,)))
+
+    async def register(old, new, base):
+        await asyncio.to_thread(registry.upload, centre.leader, registry.split(old, new, base))
+        expected = (new.merchants, planned.id, ["announced"])
+        await eventually(lambda: not any(missing_notices(receiver.received, *expected)))
+
+    first = Registry({"KIOSK": TOWN.merchants["KIOSK"]})
+    leader = LeaderConnection(lambda: centre.topology.control_endpoints)
+    with closing(leader), open_outbox(tmp_path, sender_of="c") as outbox:
+        async with asyncio.TaskGroup() as tasks:
+            sending = tasks.create_task(sender.run(leader, outbox, receiver.channels(), print))
+            await register(Registry(), first, 0)
+            await register(first, TOWN, 1)
+            sending.cancel()
+
+
 def test_a_merchant_too_large_for_one_message_is_named():
     with pytest.raises(ClusterError, match=r"storing [A-Z]+ needs `limits\.message_bytes`"):
         registry.split(Registry(), TOWN, 0, message_bytes=300)
+
+
+def test_a_mass_removal_is_split_although_it_is_small():
+    old = Registry(TOWN.merchants, {f"T{number}": "KIOSK" for number in range(2000)})
+    parts = map(decode_part, registry.split(old, Registry(), 1))
+    assert max(len(each.merchants) + len(each.terminals) for each in parts) == 256
+
+
+@pytest.mark.parametrize("terminals", [["TEST-1"], ["TEST-1", "TILL-1"]])
+def test_the_rehearsal_expects_no_refusal_at_an_exempt_terminal(terminals, tmp_path):
+    probe = TerminalProbe(None, TOWN.merchants, {"HOTEL": terminals}, 20170612, tmp_path)
+    [used] = {request.terminal for request, _ in probe._requests("HOTEL", SECOND.stops)}
+    assert not used.startswith(compress(SECOND, 0, 1).passes)

@@ -5,9 +5,11 @@ from msgspec.structs import replace
 
 from deploy.merchants.notices.events import Cursor, Event, Kind, advance
 from deploy.merchants.notices.message import Message
+from deploy.merchants.wording import instructions
 from deploy.operations.service_windows import postponed
+from node.ledger.commands import Service
 from node.ledger.registry import Channel, Contact
-from node.ledger.windows import Revision, Windows
+from node.ledger.windows import Act, Revision, Stop, Windows
 from tests.deploy.merchants.samples import FIRST, HOUR_MS, SECOND
 
 START, END = FIRST.start_ms, FIRST.end_ms
@@ -67,3 +69,9 @@ def test_a_notice_gives_hours_and_fallbacks_in_its_language(kind, language, pres
     body = Message("id", Event(kind, START, 1, SECOND), "M", "", language, contact).body()
     assert present in body
     assert absent not in body
+
+
+@pytest.mark.parametrize("service", [Service.E_MONEY, Service.CREDIT])
+def test_transit_ic_is_mentioned_only_when_e_money_stops(service):
+    [line] = instructions(Stop(0, (Act.CLOSE,), (service,)))
+    assert ("transit IC" in line.en) == ("交通系IC" in line.ja) == (service is Service.E_MONEY)
