@@ -242,6 +242,8 @@ def _summary(figures: Figures) -> str:
     lines += [f"  {number:,} refused with {reason}" for reason, number in reasons[:3]]
     if others := sum(number for _, number in reasons[3:]):
         lines.append(f"  {others:,} refused for other reasons; --json lists them")
+    if figures.failed:
+        lines.append(f"  {figures.failed:,} timed out at the terminal")
     if figures.payments:
         lines.append(
             f"{figures.payments:,} of them are completed payments: p50 {figures.p50_ms:,.0f} ms, "

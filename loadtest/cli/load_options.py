@@ -178,6 +178,7 @@ threshold_options: Final = option_group(
         help="Refused requests as a percentage.  [default: 1, unless --max-refused is given]",
     ),
     click.option("--max-unsent", type=_COUNT, help="Requests that were never sent.  [default: 0]"),
+    click.option("--max-declined-percent", type=Number(0, 100), help="Declined payments."),
     click.option("--min-rate", type=Number(min=0), help="Requests/s that a ramp must sustain."),
     click.option(
         "--max-regression-percent",

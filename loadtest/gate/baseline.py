@@ -14,11 +14,12 @@ from deploy.inputs.values import InputError
 from loadtest.drills.record import VERDICT
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.ruling import Ruling
-from loadtest.load.verdict import Check, at_most, error_percent
+from loadtest.load.verdict import Check, at_most, declined_percent, error_percent
 
 DEFAULT_REGRESSION_PERCENT: Final = 20.0
 _LATENCY_NOISE_MS: Final = 5.0
 _ERROR_NOISE_PERCENT: Final = 0.1
+_DECLINE_NOISE_PERCENT: Final = 1.0
 _MAX_BYTES: Final = 64 * 1024 * 1024
 
 
@@ -77,6 +78,13 @@ def compare(
         ("p95", figures.p95_ms, then.p95_ms, _LATENCY_NOISE_MS, " ms"),
         ("p99", figures.p99_ms, then.p99_ms, _LATENCY_NOISE_MS, " ms"),
         ("error rate", error_percent(figures), error_percent(then), _ERROR_NOISE_PERCENT, "%"),
+        (
+            "declined",
+            declined_percent(figures),
+            declined_percent(then),
+            _DECLINE_NOISE_PERCENT,
+            "%",
+        ),
     ):
         limit = round(before + max(noise, before * share), 2)
         checked = at_most(f"{name} against the baseline", value, limit, unit)

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from kessai_client.call import describe_resolution
 from loadtest.client.history import SETTLED, History, Result
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, SLOW_MS, Figures
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.schedule import Profile
 
 MIN_RATE_SHARE: Final = 0.9
+_PEAK_SPANS_MS: Final = (5_000, 60_000, math.inf)
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +34,7 @@ class LoadThresholds:
     max_error_percent: float | None = None
     max_regression_percent: float | None = None
     min_rate: float | None = None
+    max_declined_percent: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,25 +51,48 @@ class Check:
 
 
 def error_percent(figures: Figures) -> float:
-    """The requests that were refused, reversed after a timeout, unknown or never sent."""
-    return 100.0 * (figures.refused + figures.reversed + figures.unserved) / max(1, figures.slots)
+    """The requests that were refused, timed out (whatever happened later) or were never sent."""
+    refusal = describe_resolution(Result.REFUSED, None)
+    both = sum(count for how, count in figures.unknown_resolved.items() if how.endswith(refusal))
+    errors = figures.refused + figures.failed - both + figures.unsent
+    return 100.0 * errors / max(1, figures.slots)
+
+
+def declined_percent(figures: Figures) -> float:
+    """Declined payments as a percentage of the completed ones."""
+    return 100.0 * (figures.payments - figures.payments_approved) / max(1, figures.payments)
 
 
 def served_share(history: History, figures: Figures, profile: Profile) -> float:
     """Of the requests due at the profile's highest rate, the share served at that rate.
 
-    A backlog that is worked off after the peak, or after the run, does not count.
+    A backlog that is worked off after the peak, or after the run, does not count. A file has no
+    single peak, so its share is the lowest of several periods.
     """
-    start_s, end_s, _ = max(profile.intervals, key=lambda interval: interval[2])
-    from_ms, to_ms = figures.began_ms + 1000 * start_s, figures.began_ms + 1000 * end_s
     final = history.final()
-    due = [final.get(i.ask) for i in history.customers() if from_ms <= i.intended_ms <= to_ms]
-    served = sum(
-        each.result in (*SETTLED, Result.READ) and each.heard_ms <= to_ms + SLOW_MS
-        for each in due
-        if each
-    )
-    return served / max(1, len(due) + sum(each.slots for each in history.unsent))
+    intents = sorted(history.customers(), key=lambda each: each.intended_ms)
+    due_ms = [each.intended_ms for each in intents]
+    start_s, end_s, _ = max(profile.intervals, key=lambda interval: interval[2])
+    periods = [(figures.began_ms + 1000 * start_s, figures.began_ms + 1000 * end_s)]
+    if profile.name in ("replay", "table") and intents:
+        periods += [_busiest(due_ms, span_ms) for span_ms in _PEAK_SPANS_MS]
+    unsent, shares = sum(each.slots for each in history.unsent), []
+    for from_ms, to_ms in periods:
+        due = intents[bisect_left(due_ms, from_ms) : bisect_right(due_ms, to_ms)]
+        served = sum(
+            last.result in (*SETTLED, Result.READ) and last.heard_ms <= to_ms + SLOW_MS
+            for each in due
+            if (last := final.get(each.ask))
+        )
+        if due or unsent:
+            shares.append(served / (len(due) + unsent))
+    return min(shares, default=0.0)
+
+
+def _busiest(times_ms: Sequence[float], span_ms: float) -> tuple[float, float]:
+    """The start and end of the first period of this length with the most of the sorted times."""
+    last = max(range(len(times_ms)), key=lambda n: n - bisect_left(times_ms, times_ms[n] - span_ms))
+    return times_ms[last] - span_ms, times_ms[last]
 
 
 def check(figures: Figures, limits: LoadThresholds, served: float | None = None) -> list[Check]:
@@ -102,6 +130,8 @@ def check_thresholds(
             yield at_most(name, value, limit, " ms")
         elif limit is not None:
             yield Check(Ruling.FAIL, f"{name}: no payment completed")
+    if limits.max_declined_percent is not None:
+        yield at_most("declined", declined_percent(figures), limits.max_declined_percent, "%")
     defaults = defaults and limits.max_error_percent is None
     if limits.max_error_percent is not None:
         yield at_most("error rate", error_percent(figures), limits.max_error_percent, "%")

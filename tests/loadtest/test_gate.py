@@ -16,7 +16,7 @@ from loadtest.evidence import bundle
 from loadtest.evidence.events import EventLog, Stopped
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate import ramp
-from loadtest.gate.baseline import Workload, read_baseline
+from loadtest.gate.baseline import Workload, compare, read_baseline
 from loadtest.gate.result import HISTORY, Criteria, evaluate, recheck, seal
 from loadtest.load.plan import Progress
 from loadtest.load.schedule import Profile
@@ -90,6 +90,12 @@ def test_a_regression_against_the_baseline_fails(run, tmp_path):
     assert run(replace(STEADY, rate=20), baseline=before).ruling is Ruling.FAIL
     with pytest.raises(InputError, match="terminals was 1, is 2"):
         read_baseline(tmp_path, replace(WORKLOAD, terminals=2))
+
+
+def test_more_declines_than_the_baseline_are_a_regression(run, tmp_path):
+    declining = replace(run().figures, payments_approved=1)
+    checks = compare(read_baseline(tmp_path, WORKLOAD), declining, None, None)
+    assert [c.name for c in checks if c.ruling is Ruling.FAIL] == ["declined against the baseline"]
 
 
 def test_a_replay_must_match_its_file_to_the_yen(run):

@@ -18,18 +18,20 @@ from dataclasses import replace
 import grpc
 import psutil
 import pytest
+from msgspec import structs
 
 from deploy.tls import certificates
 from deploy.topology import find
+from kessai_client.call import describe_resolution
 from loadtest.cli.load import _summary
 from loadtest.client.history import Intent, Mark, Result, ResultRecord, Unsent, gathered
 from loadtest.client.services import Service
 from loadtest.drills.verdict import Ruling, worst
 from loadtest.evidence.metrics import measure
 from loadtest.load.preflight import certificate_problem
-from loadtest.load.schedule import CATALOGUE
+from loadtest.load.schedule import CATALOGUE, Profile
 from loadtest.load.traffic import TrafficGenerator
-from loadtest.load.verdict import LoadThresholds, check, served_share
+from loadtest.load.verdict import LoadThresholds, check, error_percent, served_share
 from node.api import errors
 from node.ledger.validation import FieldProblem
 from tests.loadtest.test_load import FEW, answers, typed
@@ -94,6 +96,54 @@ def test_neither_refusals_nor_a_backlog_served_after_the_peak_count_towards_the_
     assert ruling(50 * (OK + REFUSED), profile="steady", max_refused=50) is Ruling.INCONCLUSIVE
     late = ruling(90 * OK, profile="burst", heard=lambda due: due if due < 4000 else max(due, 8000))
     assert late is Ruling.INCONCLUSIVE
+
+
+def queued(rates, capacity):
+    """The history of a server with `capacity` that is offered each of `rates` for a second."""
+    lines, heard = [Mark("load began", 0), Mark("arrivals stopped", 1000 * len(rates))], 0
+    sale = TrafficGenerator(seed=1, number=1, tag="T", business_date=20261123).pay(Service.CREDIT)
+    for due in (1000 * (at + n / rate) for at, rate in enumerate(rates) for n in range(rate)):
+        key, heard = str(due), max(due, heard) + 1000 / capacity
+        lines.append(Intent(key, key, due, due, sale))
+        lines.append(ResultRecord(key, key, Result.OK, due, due, heard, 1, ""))
+    return lines
+
+
+@pytest.mark.parametrize("name", ["replay", "table"])
+@pytest.mark.parametrize(
+    ("peak_s", "capacity", "reached"), [(6, 10, False), (60, 16, False), (60, 20, True)]
+)
+def test_the_peak_of_a_file_must_be_served_at_its_rate(name, peak_s, capacity, reached):
+    rates = 10 * [1] + peak_s * [20] + 90 * [1]
+    shape = tuple(each / 20 for each in rates) if name == "table" else (1.0,)
+    history, profile = (
+        gathered(queued(rates, capacity)),
+        Profile(name, "", 20, len(rates), 1, shape),
+    )
+    assert (served_share(history, measure(history), profile) >= 0.9) is reached
+
+
+def test_a_table_row_too_short_for_a_request_is_not_a_missed_peak():
+    profile = Profile("table", "", 2, 10, 1, (0.5, 1, 0.5), (0, 0.51, 0.52))
+    busy, idle = (gathered(queued(10 * [rate], 100)) for rate in (1, 0))
+    assert [served_share(each, measure(each), profile) for each in (busy, idle)] == [1, 0]
+
+
+@pytest.mark.parametrize("result", [Result.OK, Result.REFUSED])
+def test_a_timeout_is_one_error_however_it_is_resolved(result):
+    *lines, last = queued([10], 100)
+    resolved = describe_resolution(result, None)
+    lines.append(structs.replace(last, result=Result.UNKNOWN))
+    lines.append(structs.replace(last, result=result, heard_ms=60_000, resolved=resolved))
+    figures = measure(gathered(lines))
+    assert error_percent(figures) == 10
+    assert "1 timed out" in _summary(figures)
+
+
+def test_declines_can_be_limited():
+    results = 9 * OK + [Result.DECLINED]
+    assert ruling(results, max_declined_percent=10) is Ruling.PASS
+    assert ruling(results, max_declined_percent=9) is Ruling.FAIL
 
 
 @pytest.mark.parametrize(
