@@ -54,11 +54,12 @@ def read(paths: Iterable[Path]) -> History:
 
 def _lines(path: Path) -> Iterator[Line]:
     decoder = msgspec.json.Decoder(Line)
-    whole, _, _ = path.read_bytes().rpartition(b"\n")
-    for number, line in enumerate(whole.split(b"\n"), start=1):
-        if not line:
-            continue
-        try:
-            yield decoder.decode(line)
-        except msgspec.MsgspecError as problem:
-            raise HistoryError(f"{path}:{number}: {problem}") from problem
+    with path.open("rb") as file:
+        for number, line in enumerate(file, start=1):
+            if not line.endswith(b"\n"):
+                return
+            try:
+                if line != b"\n":
+                    yield decoder.decode(line)
+            except msgspec.MsgspecError as problem:
+                raise HistoryError(f"{path}:{number}: {problem}") from problem
