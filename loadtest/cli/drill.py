@@ -32,11 +32,10 @@ from deploy.topology import TopologyError
 from deploy.topology import find as find_topology
 from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.deprecated import planted_drills
-from loadtest.cli.drill_batch import run_batch
+from loadtest.cli.drill_batch import junit_option, run_batch, runnable_drills
 from loadtest.cli.drill_hosts import HostDrills, HostOptions, host_options, stop
 from loadtest.cli.drill_options import PagePath, mix_option, rate_option, repeat_option, seed_option
 from loadtest.cli.output import print_summary, show
-from loadtest.cli.params import OutputFile
 from loadtest.drills import record, targets
 from loadtest.drills.drill import FOLDER, STEPS, Drill, DrillError, catalogue, find, path_of
 from loadtest.drills.faults import FAULTS
@@ -326,7 +325,7 @@ def _key(field: msgspec.structs.FieldInfo) -> str:
 @drill.command(cls=DrillCommand)
 @click.argument("drills", nargs=-1, metavar="NAME...")
 @click.option("--all", "run_all", is_flag=True, help="Run every built-in drill.")
-@click.option("--junit", type=OutputFile(), help="Write the results as JUnit XML.")
+@junit_option
 @repeat_option
 @rate_option
 @seed_option
@@ -375,7 +374,7 @@ def run(
     if run_all and hosts:
         drills = (*hosts.built_in(progress_printer(as_json)), *drills)
     elif run_all:
-        drills = (*(each.name for each in catalogue()), *drills)
+        drills = (*runnable_drills(topology), *drills)
     if not drills:
         raise click.UsageError("Missing argument 'NAME' (or --all).")
     traffic = mix and read_mix(mix)

@@ -21,7 +21,8 @@ from deploy.cli.json_output import print_result, progress_printer
 from deploy.cli.language import tr
 from deploy.state import PROJECT
 from deploy.topology import find as find_topology
-from loadtest.drills.drill import catalogue, unsupported_steps
+from loadtest.cli.params import OutputFile
+from loadtest.drills.drill import DrillError, catalogue, find, path_of
 from loadtest.reports.junit import junit_xml
 
 COMMAND: Final = (sys.executable, str(PROJECT / "kessai.py"), "drill", "run", "--json")
@@ -30,18 +31,34 @@ _EXIT_CODES: Final = {"fail": 1, "not-run": 3, "inconclusive": 2, "pass": 0}
 
 
 def runnable_drills(topology: str) -> Iterator[str]:
-    """The names of the built-in drills, except those for another engine than `topology`'s."""
-    chosen = find_topology(topology) if topology else None
+    """The names of the built-in drills, except those that cannot run on `topology`."""
+    has_postgres = find_topology(topology).postgres if topology else find_spec("psycopg")
     for drill in catalogue():
         reason = ""
-        if chosen and chosen.postgres:
-            reason = next((why for _, why in unsupported_steps(drill, chosen)), "")
-        elif find_topology(drill.topology).postgres and (chosen or not find_spec("psycopg")):
+        if find_topology(drill.topology).postgres and not has_postgres:
             reason = "it needs the PostgreSQL engine"
+        elif topology:
+            try:
+                find(drill.name, topology)
+            except DrillError as problem:
+                reason = str(problem).removeprefix(f"{path_of(drill.name)}: ")
         if reason:
             click.echo(f"skipping {drill.name}: {reason}", err=True)
         else:
             yield drill.name
+
+
+def _reset_junit(context: click.Context, _: click.Parameter, path: Path | None) -> Path | None:
+    """Runs before anything can fail, so that CI never reads the result of an earlier run."""
+    if path and not context.resilient_parsing:
+        result = {"drill": "drill run", **_not_run("did not start; see its output")}
+        path.write_text(junit_xml([result]), encoding="utf-8")
+    return path
+
+
+junit_option: Final = click.option(
+    "--junit", type=OutputFile(), is_eager=True, callback=_reset_junit, help="Write JUnit XML."
+)
 
 
 def run_batch(

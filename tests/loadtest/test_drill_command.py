@@ -253,4 +253,27 @@ def test_several_drills_give_the_worst_status_and_junit(
 def test_an_interrupted_batch_reports_the_remaining_drills_as_errors(tmp_path, monkeypatch):
     monkeypatch.setattr(drill_batch, "_run_child", Mock(side_effect=KeyboardInterrupt))
     assert kessai("run", "--all", "--junit", str(tmp_path / "j.xml")).exit_code == 130
-    assert ElementTree.parse(tmp_path / "j.xml").getroot().get("errors") == str(len(catalogue()))
+    errors = ElementTree.parse(tmp_path / "j.xml").getroot().get("errors")
+    assert int(errors) == len(list(drill_batch.runnable_drills("")))
+
+
+@pytest.mark.parametrize("arguments", [("tea-break",), ("demo", "--rate=x"), ("demo", "--mix=no")])
+def test_a_drill_that_cannot_start_replaces_an_earlier_junit_result(tmp_path, arguments):
+    (tmp_path / "j.xml").write_text('<testsuites errors="0"/>')
+    assert kessai("run", *arguments, "--junit", str(tmp_path / "j.xml")).exit_code == 3
+    assert ElementTree.parse(tmp_path / "j.xml").getroot().get("errors") == "1"
+
+
+@pytest.fixture
+def child(monkeypatch):
+    passing = Mock(return_value={"ruling": "pass"})
+    monkeypatch.setattr(drill_batch, "_run_child", passing)
+    return passing
+
+
+def test_all_skips_the_drills_that_a_topology_cannot_run(child):
+    done = kessai("run", "--all", "--topology", "one-site-3node")
+    assert done.exit_code == 0
+    assert "leader-crash" in [call.args[0][-1] for call in child.mock_calls]
+    for name in ("postgres-patroni-crash", "standby-node-loss"):
+        assert f"skipping {name}: " in done.stderr
