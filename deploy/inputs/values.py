@@ -17,6 +17,7 @@ from typing import Final, Literal, TypeVar
 
 from node.ledger.commands import Service
 from node.ledger.services import WORDINGS
+from node.ledger.validation import holds_card_number
 
 JST: Final = timezone(timedelta(hours=9), "JST")
 INT64_MAX: Final = 2**63 - 1
@@ -64,8 +65,10 @@ def clean(text: str) -> str:
 
 
 def quote(value: object) -> str:
-    """Format a value for an error message: on one line, and shortened if it is long."""
+    """Format a value for an error message: on one line, shortened, and without card numbers."""
     shown = repr(value) if isinstance(value, str) else str(value)
+    if holds_card_number(str(value)[: 2 * _LONGEST]):
+        shown = re.sub(r"\d", "*", shown)
     return shown if len(shown) <= _LONGEST else f"{shown[:_LONGEST]}..."
 
 

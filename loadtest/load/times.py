@@ -46,7 +46,8 @@ class TimeReader:
 
     def read(self, row: Row) -> float:
         """Raises `InputError`, also if the row has another kind of time than the first."""
-        text = f"{row['date']} {row['time']}"
+        dated = re.match(r"\d{4}.*\D", row["time"])
+        text = row["time"] if dated else f"{row['date']} {row['time']}"
         if self._last is None or self._last[0] != text:
             self._last = text, row.parse("time", lambda _: self._parse(values.clean(text)))
         return self._last[1]

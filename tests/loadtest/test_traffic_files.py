@@ -107,6 +107,8 @@ def test_rows_are_sorted_spread_and_sped_up(write, tmp_path, times, expected_ms)
     [
         ("1,credit,sale,5,,,4111-1111-1111-1111", "card: holds a card number"),
         ("1,credit,sale,4111111111111111", "amount: holds a card number"),
+        ("0 4111111111111111,credit,sale,5", "time: expected"),
+        ("1,credit,refund,5,,1.23457E+12", "original: Excel has rounded"),
         ("1,credit,sale,-5", "amount: expected 1 to"),
         ("1,coupon,sale,5", "type: expected one of"),
         ("1,,sale,5", "service: expected"),
@@ -123,6 +125,26 @@ def test_a_bad_row_is_named_before_any_load(shop, write, row, message):
     assert f"in.csv: line 3: {message}" in done.output
     assert "1111" not in done.output
     assert not shop.centre.ledger
+
+
+@pytest.mark.parametrize(
+    "heading", ["クレジットカード番号", "ｶｰﾄﾞNo.", "Credit Card", "PAN", "備考2"]
+)
+def test_a_card_number_is_refused_under_any_likely_heading(write, heading):
+    header = f"time,amount,会員番号,メモ,company,{heading}\n"
+    assert compile_replay(write(f"{header}0,5,,,4111111111111111,****1111"), None).rows == 1
+    with pytest.raises(InputError, match=r"line 2: .*holds a card number"):
+        compile_replay(write(f"{header}0,5,,,,4111111111111111"), None)
+
+
+def test_terminal_ids_that_excel_rounded_are_not_merged(write):
+    with pytest.raises(InputError, match="line 2: terminal: Excel has rounded"):
+        compile_replay(write("time,amount,端末番号\n0,5,4.97E+12\n1,5,4.97E+12"), None)
+
+
+def test_a_date_column_may_accompany_full_timestamps(write):
+    text = "取引日,取引日時,金額\n2017/5/29,2017/5/29 23:59,5\n2017/5/29,2017/5/30 0:01,5"
+    assert compile_replay(write(text), None).duration_s == 120
 
 
 def generated(path, count):

@@ -89,7 +89,7 @@ def compile_replay(
             for elapsed_s, each in _in_time_order(database, file.times.resolution_s):
                 with naming(f"{path}: line {each.line}"):
                     scheduler.add(each, 1000 * elapsed_s / speed)
-            replay = scheduler.finish(file.table.ignored)
+            replay = scheduler.finish(file.ignored)
             database.execute("COMMIT")
     except (apsw.FullError, apsw.IOError, apsw.CantOpenError) as problem:
         raise InputError(f"{path}: cannot write temporary files (TMPDIR): {problem}") from problem

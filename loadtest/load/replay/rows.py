@@ -29,9 +29,9 @@ _COLUMNS: Final = (
     Column("terminal", ("terminal_id", "端末", "端末ID", "端末番号")),
     Column("id", ("transaction_id", "取引ID", "取引番号")),
     Column("original", ("original_id", "元取引ID", "元取引番号")),
-    Column("card", ("card_number", "card_no", "pan", "カード", "カード番号", "会員番号")),
-    Column("token", ("card_token", "トークン", "カードトークン")),
-    Column("memo", ("note", "メモ", "備考")),
+)
+_MAY_HOLD_CARDS: Final = re.compile(
+    r"card|token|memo|note|(?<![a-z])pan(?![a-z])|カード|会員番号|トークン|メモ|備考", re.I
 )
 _CREDITS: Final = frozenset({Type.REFUND, Type.VOID, Type.CANCEL, Type.REVERSAL})
 _SYNONYMS: Final = {"authorize": "authorise", "authorization": "authorise", "返金": "refund"}
@@ -56,14 +56,20 @@ class ReplayFile:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.table = CsvTable(path, _COLUMNS)
+        self.ignored = CsvTable(path, _COLUMNS).ignored
+        self._screened = [
+            each
+            for each in self.ignored
+            if _MAY_HOLD_CARDS.search(unicodedata.normalize("NFKC", each))
+        ]
+        self.table = CsvTable(path, (*_COLUMNS, *map(Column, self._screened)))
         self.times = TimeReader(self.table)
 
     def __iter__(self) -> Iterator[Transaction]:
         row = None
         for row in self.table:
             # Ids are exempt, as one in ten long numbers passes the Luhn check.
-            for column in ("card", "token", "memo", "amount", "service", "type"):
+            for column in (*self._screened, "amount", "service", "type"):
                 if holds_card_number(row[column]) and not _UUID_OR_HASH.fullmatch(row[column]):
                     raise row.error(f"{column}: holds a card number; remove it from the file")
             yield self._parse(row)
@@ -81,7 +87,7 @@ class ReplayFile:
             amount = 0
         elif not 0 < (abs(amount) if kind in _CREDITS else amount) <= MAX_AMOUNT:
             raise row.error(f"amount: expected 1 to {MAX_AMOUNT:,}, not {amount:,}")
-        ids = (values.clean(row[column]) for column in ("terminal", "id", "original"))
+        ids = (row.parse(column, _parse_id) for column in ("terminal", "id", "original"))
         return Transaction(row.line, self.times.read(row), service, kind, abs(amount), *ids)
 
 
@@ -103,6 +109,12 @@ def parse_type(text: str, service: Service, *, negative: bool = False) -> Type:
 def _parse_service(text: str) -> Service:
     text = unicodedata.normalize("NFKC", text)  # half-width katakana
     return Service.CREDIT if text == "クレジット" else Service[values.parse_service(text).name]
+
+
+def _parse_id(text: str) -> str:
+    if re.fullmatch(r"\d(\.\d+)?E\+\d\d", text):
+        raise InputError(f"Excel has rounded this id to {text}; import the column as text")
+    return values.clean(text)
 
 
 def _parse_signed_amount(text: str) -> int:
