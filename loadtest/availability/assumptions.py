@@ -8,6 +8,7 @@ from typing import Annotated, Final
 import msgspec
 
 from deploy.inputs import files, schema
+from deploy.inputs.values import InputError
 
 DEFAULTS: Final = Path(__file__).with_name("assumptions.toml")
 YEAR_S: Final = 365.25 * 86_400
@@ -95,6 +96,8 @@ TABLES: Final = tuple(name for name in Assumptions.__struct_fields__ if name != 
 def load_assumptions(path: Path | None = None) -> Assumptions:
     """The built-in assumptions, overridden by the file at `path`. Raises `InputError`."""
     tables = files.read_toml(path) if path else {}
+    if path and not tables:
+        raise InputError(f"{path} holds no assumptions; see `kessai availability --template`")
     defaulted: list[str] = []
     for name, defaults in files.read_toml(DEFAULTS).items():
         if isinstance(given := tables.get(name, {}), dict):

@@ -20,7 +20,7 @@ Values = Mapping[str, float]
 _NEGLIGIBLE: Final = 1e-10
 """Faults are left out if the estimated probability of the resulting state is lower."""
 _MAX_STATES: Final = 1500
-"""Beyond this number, only recoveries add states."""
+"""Beyond this number, only recoveries and first faults add states."""
 _MAX_ITERATIONS: Final = 1000
 
 
@@ -48,17 +48,19 @@ class Chain:
             negated, index = heapq.heappop(queue)
             state, self._omitted[index] = self.states[index], 0.0
             found = [(each, -negated) for each in recoveries(rules, state)]
+            healthy = not found  # there are several such states if the servers differ
             for failure in failures(rules.topology, state):
                 odds = _odds(failure, values)
-                likely = index == 0 or -negated * odds >= _NEGLIGIBLE
-                if odds and likely and len(self.states) < _MAX_STATES:
+                likely = -negated * odds >= _NEGLIGIBLE and len(self.states) < _MAX_STATES
+                if odds and (healthy or likely):
                     found.append((fail(rules, state, failure), -negated * odds))
                 else:
                     self._omitted[index] += odds
             for transition, likelihood in found:
                 if transition.target not in self._index:
                     self._index[transition.target] = len(self.states)
-                    heapq.heappush(queue, (-likelihood, len(self.states)))
+                    rank = likelihood if transition.target.all_faults() else 1.0
+                    heapq.heappush(queue, (-rank, len(self.states)))
                     self.states.append(transition.target)
                     self.parents.append(index)
                 self.transitions.append(transition)

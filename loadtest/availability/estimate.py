@@ -15,7 +15,7 @@ from deploy.topology import Topology
 from loadtest.availability.assumptions import YEAR_S, Assumptions, Input
 from loadtest.availability.chain import Chain, Values, Vector
 from loadtest.availability.measurements import Measurement
-from loadtest.availability.rules import QuorumLogRules, Rules
+from loadtest.availability.rules import Rules, rules_for
 from loadtest.availability.state import Fault, State
 from node.ledger.services import WORDINGS
 
@@ -57,12 +57,15 @@ def estimate(
     name: str, topology: Topology, assumptions: Assumptions, measured: Mapping[str, Measurement]
 ) -> Estimate:
     """Solve the model. Each kind of failover takes its mean measured time, or the assumed one."""
-    inputs = assumptions.inputs()
+    rules, inputs = rules_for(topology), assumptions.inputs()
+    for kind, timeout_s in rules.timeouts_s().items():
+        if inputs[f"failover.{kind}_s"].value < timeout_s:
+            inputs[f"failover.{kind}_s"] = Input(timeout_s)
     for kind, each in measured.items():
         if each.downtime_s and f"failover.{kind}_s" in inputs:
             inputs[f"failover.{kind}_s"] = Input(fmean(each.downtime_s), True, each.source)
     values = {key: each.value for key, each in inputs.items()}
-    model = Model(QuorumLogRules(topology), values)
+    model = Model(rules, values)
     shares, counts = model.chain.solve(values)
     by_cause = model.downtime_by_cause(values)
     downtime_s = model.downtime_s(values)

@@ -29,11 +29,6 @@ class MeasuredTopology(msgspec.Struct, frozen=True):
     topology: Topology
     measured: dict[str, Measurement]
 
-    @property
-    def is_modelled(self) -> bool:
-        """Whether the model has this engine's failover rules. It lacks Patroni's."""
-        return self.topology.postgres is None
-
 
 class _File(msgspec.Struct):
     format: Literal[1]

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
 
 from coordinator import configuration as quorums
 from coordinator.configuration import Configuration, ReplicaId
 from coordinator.monitor.settings import Mode
+from deploy.inputs.values import InputError
+from deploy.local.postgres.patroni import WAL_TIMEOUT_S, synchronous_count
 from deploy.topology import Topology
 from loadtest.availability.state import Connectivity, Fault, Server, State
 from node.replication.membership import admitting, evicting
@@ -49,6 +51,10 @@ class Rules(ABC):
         network = Connectivity(self.topology, state)
         switched = self._switch(state, network, force) if self.standby(state) else None
         return self._finish(switched, network) if switched and switched.serving else None
+
+    def timeouts_s(self) -> dict[str, float]:
+        """Lower bounds on assumed failover times, by kind."""
+        return {}
 
     @abstractmethod
     def _recover(self, state: State, network: Connectivity) -> State:
@@ -160,3 +166,71 @@ class QuorumLogRules(Rules):
         for replica in sorted(live.keys() - batched - members):
             changes.append(admitting(current, live[replica], replica))
         return next((c for c in changes if c and quorums.is_write_quorum(c, live)), None)
+
+
+class PatroniRules(Rules):
+    """PostgreSQL under Patroni, as `deploy.local.postgres.patroni` configures it.
+
+    The leader is the primary. It and its synchronous standbys are in sync, and may be promoted.
+    """
+
+    def timeouts_s(self) -> dict[str, float]:
+        """The leader key must expire, or the connection to a silent standby time out."""
+        assert self.topology.patroni is not None
+        ttl_s, loop_s = self.topology.patroni.ttl_s, self.topology.patroni.loop_wait_s
+        return {
+            "leader": ttl_s,
+            "site": ttl_s,
+            "standby": WAL_TIMEOUT_S,
+            "follower": loop_s,
+            "handover": loop_s,
+        }
+
+    def _recover(self, state: State, network: Connectivity) -> State:
+        primary = _leader(state)
+        if primary is not None:
+            if network.has_etcd(state.active):
+                return self._lead(state, network, primary)
+            if len(network.visible(state.active)) == len(state.servers):  # failsafe_mode
+                copies = sum(each.in_sync for each in state.servers)
+                return state._replace(serving=copies >= self.topology.copies_min)
+        for index in self._electable(state, network):
+            if state.servers[index].in_sync:
+                return self._lead(state, network, index)
+        return state._replace(servers=tuple(each._replace(leader=False) for each in state.servers))
+
+    def _switch(self, state: State, network: Connectivity, force: bool) -> State | None:
+        for index in self._electable(state, network):
+            server = state.servers[index]
+            if server.site != state.active and (force or server.in_sync):
+                return self._lead(state, network, index)
+        return None
+
+    def _electable(self, state: State, network: Connectivity) -> list[int]:
+        """The running servers that reach etcd, by priority."""
+        sites = {site.name for site in self.topology.sites if network.has_etcd(site.name)}
+        running = (i for i, s in enumerate(state.servers) if s.site in sites and not s.down)
+        return self._by_priority(state, running)
+
+    def _lead(self, state: State, network: Connectivity, primary: int) -> State:
+        """Patroni names as many synchronous standbys as are configured, or all that are left."""
+        streaming = (i for i in network.visible(state.servers[primary].site) if i != primary)
+        standbys = self._by_priority(state, streaming)[: synchronous_count(self.topology)]
+        in_sync = {primary, *standbys}
+        return _with_roles(state, primary, in_sync, len(in_sync) >= self.topology.copies_min)
+
+    def _by_priority(self, state: State, indexes: Iterable[int]) -> list[int]:
+        servers, preferred = state.servers, self.topology.active_site
+        return sorted(indexes, key=lambda i: (servers[i].site != preferred, not servers[i].in_sync))
+
+
+def rules_for(topology: Topology) -> Rules:
+    """The rules of the topology's engine. Raises `InputError` for a user's own database."""
+    if topology.patroni:
+        return PatroniRules(topology)
+    if topology.postgres:
+        raise InputError(
+            f"cluster {topology.cluster}: the failover rules of your own database are unknown; "
+            "remove postgres.dsn to model Patroni with a server beside each node"
+        )
+    return QuorumLogRules(topology)

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from coordinator.configuration import majority
 from deploy.topology import Topology
+from deploy.topology.rules import WITNESS
 
 
 class Fault(NamedTuple):
@@ -61,6 +62,13 @@ class State(NamedTuple):
         return self._replace(servers=tuple(sorted(servers)))
 
 
+def etcd_places(topology: Topology) -> list[str]:
+    """Each etcd member's failure domain. An external etcd is assumed to have three members."""
+    if topology.external_etcd:
+        return [topology.sites[0].name, topology.sites[-1].name, WITNESS]
+    return [member.place for member in topology.etcd]
+
+
 class Connectivity:
     """Which failure domains are powered and connected under a state's faults."""
 
@@ -79,8 +87,8 @@ class Connectivity:
         self._offline = self.unpowered | self.isolated
         self._cut = {site.name for site in topology.sites} if Fault("link") in faults else set()
         self._servers = state.servers
-        self._etcd_quorum = majority(len(topology.etcd))
-        self._etcd_up = Counter(member.place for member in topology.etcd)
+        self._etcd_up = Counter(etcd_places(topology))
+        self._etcd_quorum = majority(self._etcd_up.total())
         self._etcd_up.subtract(each.place for each in faults if each.kind == "etcd")
         self._etcd_up.subtract(each.site for each in state.servers if each.down and each.hosts_etcd)
 

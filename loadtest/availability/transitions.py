@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from deploy.topology import Topology
 from loadtest.availability.rules import Rules
-from loadtest.availability.state import Connectivity, Fault, Server, State
+from loadtest.availability.state import Connectivity, Fault, Server, State, etcd_places
 
 PLANNED: Final = ("maintenance", "standby_maintenance", "planned_stop")
 
@@ -59,7 +59,7 @@ def failures(topology: Topology, state: State) -> Iterator[Failure]:
 
 
 def _components(topology: Topology, state: State) -> Counter[Fault]:
-    found = Counter(Fault("etcd", member.place) for member in topology.etcd)
+    found = Counter(Fault("etcd", place) for place in etcd_places(topology))
     found.subtract(Fault("etcd", each.site) for each in state.servers if each.hosts_etcd)
     found[Fault("software")] = found[Fault("planned_stop")] = 1
     for site in topology.sites:

@@ -61,14 +61,9 @@ def availability(
     try:
         assumptions, stored = load_assumptions(file), load_measurements(results)
         chosen = [_select(name, stored) for name in names] or stored
+        estimates = [estimate(c.name, c.topology, assumptions, c.measured) for c in chosen]
     except (InputError, TopologyError) as problem:
         raise CannotRunError(str(problem)) from problem
-    if unsupported := ", ".join(each.name for each in chosen if not each.is_modelled):
-        message = f"{unsupported}: the model has no failover rules for PostgreSQL"
-        if not (chosen := [each for each in chosen if each.is_modelled]):
-            raise CannotRunError(message)
-        click.echo(f"Skipped {message}", err=True)
-    estimates = [estimate(each.name, each.topology, assumptions, each.measured) for each in chosen]
     print_result(
         as_json,
         {"format": 1, "estimates": estimates},

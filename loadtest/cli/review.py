@@ -119,7 +119,9 @@ def review(
     results = summarise(store.plan, store.runs)
     _report(results, assumed, store, show=not interrupted, write=write, as_json=as_json)
     if interrupted:
-        raise Interrupted(f"interrupted; resume with: kessai review --out {shlex.quote(str(out))}")
+        options = ["--out", str(out), *(["--assumptions", str(assumptions)] if assumptions else [])]
+        click.echo(f"Interrupted; resume with: kessai review {shlex.join(options)}", err=True)
+        sys.exit(Interrupted.exit_code)
     sys.exit(1 if results.violated else 2 if results.missing else 0)
 
 
@@ -127,15 +129,13 @@ def _updated(
     plan: Plan,
     topologies: Sequence[str],
     design: str | None,
-    nodes: tuple[int, ...] | None,
     **settings: Any,
 ) -> Plan:
     """The stored plan with the options that were given."""
     given = {key: value for key, value in settings.items() if value is not None}
     if given.get("quick", plan.quick) != plan.quick:
         given.setdefault("repeat", 1 if given["quick"] else Plan().repeat)
-    counts = tuple(sorted({*plan.nodes, *(nodes or ())}))
-    return replace(plan, nodes=counts, **given).with_topologies(topologies, design)
+    return replace(plan, **given).with_topologies(topologies, design)
 
 
 def _run(store: ReviewStore, as_json: bool) -> bool:

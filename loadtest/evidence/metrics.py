@@ -41,6 +41,12 @@ class Spread:
         """The spread of at least one value."""
         return cls(statistics.median(values), min(values), max(values))
 
+    @classmethod
+    def of_known(cls, values: Iterable[float | None]) -> Spread | None:
+        """The spread of the values that are not None, if there are any."""
+        known = [value for value in values if value is not None]
+        return cls.of(known) if known else None
+
 
 class NothingMeasured(ValueError):
     """The histories hold no load to measure."""

@@ -161,7 +161,7 @@ def _cell(reports: Sequence[DrillReport], absent: str) -> ComparisonCell:
         reports=tuple(reports),
         ruling=worst(report.ruling for report in reports),
         passed=sum(report.ruling is Ruling.PASS for report in reports),
-        gap_ms=_spread([outcome.gap_ms for outcome in outcomes]),
+        gap_ms=Spread.of_known([outcome.gap_ms for outcome in outcomes]),
         lost=_worst([outcome.lost for outcome in outcomes]),
         doubled=_worst([outcome.doubled for outcome in outcomes]),
         unknown=_worst([outcome.unknown for outcome in outcomes]),
@@ -236,11 +236,6 @@ def _summarise_column(column: Sequence[ComparisonCell]) -> BilingualText:
         en += f" ({unclear} inconclusive)"
         ja += f"（{unclear} 件は判定不能）"
     return BilingualText(en, ja)
-
-
-def _spread(values: Iterable[float | None]) -> Spread | None:
-    known = [value for value in values if value is not None]
-    return Spread.of(known) if known else None
 
 
 def _worst(values: Sequence[int | None]) -> int | None:

@@ -134,15 +134,12 @@ def _impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms: float) 
     since_ms = events[0].at_ms - _ORDINARY_MS
     payments = [each for each in payments_of(evidence.history) if each.due_ms >= since_ms]
     ordinary_ms, _ = longest_downtime(payments, fault.at_ms - _ORDINARY_MS, fault.at_ms)
-    failover_ms, _ = longest_downtime(payments, fault.at_ms, probe.at_ms)
-    downtime_ms, start_ms = longest_downtime(payments, fault.at_ms, end_ms)
-    resumed_ms = start_ms + downtime_ms
+    failover_ms, start_ms = longest_downtime(payments, fault.at_ms, probe.at_ms)
+    downtime_ms, _ = longest_downtime(payments, fault.at_ms, end_ms)
     ended_by = DowntimeEnd.ITSELF
-    if start_ms + OUTAGE_MS <= probe.at_ms <= resumed_ms:  # the repair follows the probe
+    if failover_ms >= max(OUTAGE_MS, probe.at_ms - start_ms):  # the repair follows the probe
         ended_by = DowntimeEnd.REPAIR
-    elif any(
-        start_ms <= e.at_ms <= min(resumed_ms, probe.at_ms) for e in _only(OperatorCommand, events)
-    ):
+    elif any(0 <= e.at_ms - start_ms <= failover_ms for e in _only(OperatorCommand, events)):
         ended_by = DowntimeEnd.OPERATORS
     # Ledgers are checked once per cluster. A loss is charged to the forced failover if there was
     # one, and otherwise to every failure of the run.

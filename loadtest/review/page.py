@@ -29,14 +29,12 @@ def write(review: Review, assumptions: Assumptions, folder: Path) -> dict[str, E
     """Writes the page, its JSON and the measurements. Returns each system's yearly estimate."""
     measured = measurements(review)
     save_measurements(folder / FILE_NAME, measured)
-    estimates = {
-        m.name: estimate(m.name, m.topology, assumptions, m.measured)
-        for m in measured
-        if m.is_modelled
-    }
+    estimates = {m.name: estimate(m.name, m.topology, assumptions, m.measured) for m in measured}
     document = {
         "format": FORMAT,
         "kind": "kessai design review",
+        "verdict": review.ruling,
+        "warnings": [each.en for each in words.warnings(review)],
         "review": review,
         "availability": estimates,
     }

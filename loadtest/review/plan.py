@@ -70,6 +70,8 @@ class Plan(msgspec.Struct, frozen=True):
             check(topology, Path(name))
             if topology.postgres and topology.postgres.dsn:
                 raise ReviewError(f"{name}: a review starts its own database; remove postgres.dsn")
+            if topology.external_etcd:
+                raise ReviewError(f"{name}: a review starts its own etcd; use [[etcd]] members")
         return plan
 
     def command(self) -> str:

@@ -70,23 +70,22 @@ def run_missing(
             queue += _retries(job, run)
 
 
-def _attempt(job: Job, blank: Run, execute: Callable[[Job], DrillEvidence]) -> Run:
+def _attempt(job: Job, run: Run, execute: Callable[[Job], DrillEvidence]) -> Run:
     try:
         evidence = execute(job)
+        failed = violations(evidence)
+        run = replace(run, evidence=evidence.folder.name, seal=evidence.seal, violations=failed)
         observations = observe(evidence, job.batch)
     except Exception as problem:  # whatever went wrong, the other clusters can still run
-        return replace(blank, problem=f"{type(problem).__name__}: {problem}")
+        return replace(run, problem=f"{type(problem).__name__}: {problem}")
     course = evidence.verdict.course
     missing = ", ".join(each.name for each in job.batch if each.name not in observations)
     reasons = (missing and f"no result for {missing}", course.broken, course.unplayed)
     return replace(
-        blank,
+        run,
         observations=observations,
         actual_rate=course.fit.played if course.fit else 0.0,
-        evidence=evidence.folder.name,
-        seal=evidence.seal,
         problem="; ".join(filter(None, reasons)),
-        violations=violations(evidence),
     )
 
 

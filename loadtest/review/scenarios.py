@@ -14,6 +14,7 @@ from loadtest.drills.faults import Fault
 from loadtest.drills.faults.network import Cut, LossySwitch, SwitchDown
 from loadtest.drills.faults.planned import HandOver
 from loadtest.drills.faults.process import Kill, Stop
+from loadtest.drills.operators import RecoveryPath, recovery_path
 from loadtest.drills.steps import (
     AwaitInSync,
     Heal,
@@ -128,7 +129,8 @@ def batches(wanted: Collection[Scenario], topology: Topology) -> Iterator[tuple[
 def _forces_site_failover(scenario: Scenario, topology: Topology) -> bool:
     site = topology.site(topology.active_site)
     if scenario is SWITCH:
-        return site.switches == 1 and topology.operators.network_failures
+        waits = (RecoveryPath.REPAIR, RecoveryPath.ONE_SITE)
+        return site.switches == 1 and recovery_path(topology, SWITCH.faults) not in waits
     return scenario in (LEADER, DURING_OUTAGE) and len(site.nodes) == 1
 
 

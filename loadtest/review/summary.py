@@ -51,12 +51,13 @@ class Outcome:
     @property
     def tolerated(self) -> bool:
         """Whether payments resumed unaided, with none lost or duplicated."""
-        return self.ended_by is DowntimeEnd.ITSELF and not (self.lost.greatest or self.duplicates)
+        resumed = self.ended_by is DowntimeEnd.ITSELF and self.services > 0
+        return resumed and not (self.lost.greatest or self.duplicates)
 
 
 @dataclass(frozen=True, slots=True)
 class System:
-    """The results of one topology. Unmeasured costs are None, and unmeasured failures absent."""
+    """The results of one topology. Unmeasured costs are None; `not_measured` names failures."""
 
     name: str
     topology: Topology
@@ -65,6 +66,7 @@ class System:
     p99_ms: Spread | None
     capacity: Spread | None
     failures: dict[str, Outcome]
+    not_measured: tuple[str, ...]
     not_applicable: dict[str, str]
     runs: tuple[Run, ...]
 
@@ -72,6 +74,11 @@ class System:
     def tolerated(self) -> int:
         """The number of failures that it tolerated."""
         return sum(each.tolerated for each in self.failures.values())
+
+    @property
+    def applicable(self) -> int:
+        """The number of failures that apply to it, measured or not."""
+        return len(self.failures) + len(self.not_measured)
 
 
 class Benefit(enum.StrEnum):
@@ -126,9 +133,9 @@ class Review:
 
     @property
     def ruling(self) -> Ruling:
-        """Whether the design tolerated every failure that applies to it."""
+        """Whether the design tolerated every failure that applies to it, and no check failed."""
         design = self.systems[self.design]
-        if design.tolerated < len(design.failures) or any(run.violations for run in design.runs):
+        if design.tolerated < len(design.failures) or self.violated:
             return Ruling.FAIL
         return Ruling.INCONCLUSIVE if self.missing else Ruling.PASS
 
@@ -172,6 +179,8 @@ def _advantage(one: Outcome, other: Outcome) -> Benefit:
     if other.lost.greatest and not one.lost.greatest:
         return Benefit.NO_LOSS
     if _SEVERITY.index(one.ended_by) < _SEVERITY.index(other.ended_by):
+        if one.ended_by is DowntimeEnd.OPERATORS:
+            return Benefit.FASTER
         return Benefit.NO_OPERATOR if other.ended_by is DowntimeEnd.OPERATORS else Benefit.NO_OUTAGE
     if one.ended_by is not DowntimeEnd.ITSELF:  # the drill chose the duration
         return Benefit.NOTHING
@@ -195,18 +204,17 @@ def _attribute(
 
 def _system(name: str, topology: Topology, wanted: Sequence[Scenario], runs: list[Run]) -> System:
     latencies = [each.latency for each in samples(runs, STEADY, SteadyState)]
+    failures = {s.name: Outcome.of(found) for s in wanted if (found := samples(runs, s, Impact))}
+    applicable = (s.name for s in wanted if s.faults and not s.unsupported(topology))
     return System(
         name=name,
         topology=topology,
         servers=len(topology.nodes),
-        p50_ms=_spread([each.p50_ms for each in latencies]),
-        p99_ms=_spread([each.p99_ms for each in latencies]),
-        capacity=_spread([each.rate for each in samples(runs, CAPACITY, Capacity)]),
-        failures={s.name: Outcome.of(found) for s in wanted if (found := samples(runs, s, Impact))},
+        p50_ms=Spread.of_known([each.p50_ms for each in latencies]),
+        p99_ms=Spread.of_known([each.p99_ms for each in latencies]),
+        capacity=Spread.of_known([each.rate for each in samples(runs, CAPACITY, Capacity)]),
+        failures=failures,
+        not_measured=tuple(each for each in applicable if each not in failures),
         not_applicable={s.name: why for s in wanted if (why := s.unsupported(topology))},
         runs=tuple(runs),
     )
-
-
-def _spread(values: Sequence[float]) -> Spread | None:
-    return Spread.of(values) if values else None

@@ -14,7 +14,7 @@ from loadtest.reports.model import DowntimeEnd
 from loadtest.reports.words import BilingualText, same
 from loadtest.review import words
 from loadtest.review.scenarios import CAPACITY, SCENARIOS, STEADY, Scenario
-from loadtest.review.summary import Attribution, Benefit, Review, System
+from loadtest.review.summary import Attribution, Benefit, Outcome, Review, System
 from loadtest.review.words import text
 from loadtest.review.yearly import anchor
 
@@ -52,7 +52,7 @@ class Row:
 
 def summary(review: Review, estimates: Mapping[str, Estimate]) -> Iterator[Row]:
     """Benefit and cost of each column."""
-    columns = [_summary_cells(review.systems[name], estimates.get(name)) for name in review.columns]
+    columns = [_summary_cells(review.systems[name], estimates[name]) for name in review.columns]
     for key, *cells in zip(_SUMMARY, *columns, strict=True):
         yield Row(text(key), cells)
 
@@ -72,7 +72,7 @@ def attribution(
     pair = review.systems[change.without], review.systems[review.design]
     for name, benefit in change.benefits.items():
         yield Row(SCENARIOS[name].title, [_failure(each, name) for each in pair], benefit)
-    yield Row(text("yearly"), [_yearly(estimates.get(each.name)) for each in pair])
+    yield Row(text("yearly"), [_yearly(estimates[each.name]) for each in pair])
     if all(each.p50_ms for each in pair):
         yield Row(text("p50_ms"), [_cost(each, STEADY, each.p50_ms, " ms") for each in pair])
 
@@ -99,8 +99,8 @@ def _plain(row: Row) -> list[str]:
     return [row.title.en, *(words.joined([cell.value, *cell.details]).en for cell in row.cells)]
 
 
-def _summary_cells(system: System, estimate: Estimate | None) -> Iterator[Cell]:
-    yield from _worst_cases(system)
+def _summary_cells(system: System, estimate: Estimate) -> Iterator[Cell]:
+    yield from worst_cases(system)
     yield _yearly(estimate)
     yield Cell(same(str(system.topology.copies_min)), anchor(system.name, "topology"))
     yield Cell(same(str(system.servers)), anchor(system.name, "topology"))
@@ -109,19 +109,27 @@ def _summary_cells(system: System, estimate: Estimate | None) -> Iterator[Cell]:
     yield _cost(system, CAPACITY, system.capacity, "/s")
 
 
-def _worst_cases(system: System) -> list[Cell]:
+def worst_cases(system: System) -> list[Cell]:
     """Failures tolerated, worst downtime and worst loss."""
     found, everything = system.failures, anchor(system.name, "evidence")
     if not found:
         return [Cell(text("not_measured"), everything)] * 3
     slowest = max(
-        found, key=lambda n: (found[n].ended_by is DowntimeEnd.REPAIR, found[n].downtime_ms.median)
+        found,
+        key=lambda n: (found[n].ended_by is DowntimeEnd.REPAIR, found[n].downtime_ms.greatest),
     )
     lost, lossiest = max((each.lost.greatest, name) for name, each in found.items())
     lag_s = max(site.batch_every_ms for site in system.topology.sites) / 1000
-    return [
-        Cell(text("count_of", system.tolerated, len(found)), everything),
-        replace(_failure(system, slowest), details=()),
+    worst = found[slowest]
+    worst = replace(worst, runs=1, downtime_ms=Spread.of([worst.downtime_ms.greatest]))
+    cells = [
+        Cell(text("count_of", system.tolerated, system.applicable), everything),
+        Cell(
+            words.downtime(worst),
+            anchor(system.name, slowest),
+            _assumed(system, worst),
+            not worst.tolerated,
+        ),
         Cell(
             same(f"{lost:,.0f}"),
             anchor(system.name, lossiest) if lost else everything,
@@ -129,6 +137,14 @@ def _worst_cases(system: System) -> list[Cell]:
             bad=lost > 0,
         ),
     ]
+    gaps = (text("unmeasured", len(system.not_measured)),) if system.not_measured else ()
+    return [replace(cell, details=cell.details + gaps) for cell in cells]
+
+
+def _assumed(system: System, outcome: Outcome) -> tuple[BilingualText, ...]:
+    """The part of a downtime that is the scripted operator's delay."""
+    manual = outcome.ended_by is DowntimeEnd.OPERATORS
+    return (text("assumed_response", system.topology.operators.decide_s),) if manual else ()
 
 
 def _failure(system: System, name: str) -> Cell:
@@ -136,7 +152,7 @@ def _failure(system: System, name: str) -> Cell:
         return Cell(text("not_applicable"), anchor(system.name, "topology"))
     if (outcome := system.failures.get(name)) is None:
         return Cell(text("not_measured"), anchor(system.name, "evidence"))
-    details = tuple(words.consequences(outcome))
+    details = (*_assumed(system, outcome), *words.consequences(outcome))
     return Cell(words.downtime(outcome), anchor(system.name, name), details, not outcome.tolerated)
 
 
@@ -146,7 +162,5 @@ def _cost(system: System, scenario: Scenario, spread: Spread | None, unit: str) 
     return Cell(same(words.with_range(spread, unit)), anchor(system.name, scenario.name))
 
 
-def _yearly(estimate: Estimate | None) -> Cell:
-    if estimate is None:
-        return Cell(text("not_modelled"), "availability")
+def _yearly(estimate: Estimate) -> Cell:
     return Cell(same(format_duration(estimate.downtime_s)), "availability")

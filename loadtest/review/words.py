@@ -14,6 +14,7 @@ from loadtest.reports.model import DowntimeEnd
 from loadtest.reports.words import BilingualText, same
 from loadtest.review.observations import Capacity, Observation, SteadyState
 from loadtest.review.summary import Outcome, Review, System
+from loadtest.review.yearly import contradictions
 
 _TABLE: Final = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
 
@@ -73,7 +74,7 @@ def headline(system: System) -> BilingualText:
     """The review's answer for one topology."""
     if not system.failures:
         return text("no_headline", system.name)
-    return text("headline", system.name, system.tolerated, len(system.failures))
+    return text("headline", system.name, system.tolerated, system.applicable)
 
 
 def warnings(review: Review) -> Iterator[BilingualText]:
@@ -87,6 +88,9 @@ def warnings(review: Review) -> Iterator[BilingualText]:
             yield text("violation", run.name, ", ".join(run.violations))
         if run.observations and run.actual_rate < run.rate:
             yield text("reduced", run.name, run.actual_rate)
+    for system in review.systems.values():
+        if names := ", ".join(contradictions(system)):
+            yield text("contradicted", system.name, names)
 
 
 def conditions(review: Review) -> BilingualText:

@@ -1,13 +1,18 @@
-"""Passes the measured failover times to the availability model."""
+"""Passes measured failover times to the availability model, and checks it against the drills."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from urllib.parse import quote
 
+from msgspec.structs import replace
+
 from loadtest.availability.measurements import MeasuredTopology, Measurement
+from loadtest.availability.rules import Rules, rules_for
+from loadtest.availability.state import Fault, State
 from loadtest.reports.model import DowntimeEnd
 from loadtest.review.observations import Impact
-from loadtest.review.scenarios import SINGLE_FAILURES, SITE
+from loadtest.review.scenarios import HANDOVER, LOSSY_SWITCH, SCENARIOS, SINGLE_FAILURES, SITE
 from loadtest.review.summary import Review, System, samples
 
 
@@ -38,3 +43,31 @@ def _automatic_failovers(system: System) -> dict[str, Measurement]:
         if pauses:
             found[scenario.name] = Measurement(pauses, f"#{anchor(system.name, scenario.name)}")
     return found
+
+
+def contradictions(system: System) -> Iterator[str]:
+    """The failures from which either the cluster or the model recovers unaided, but not both."""
+    rules = rules_for(replace(system.topology, hosts=()))  # drills kill processes, not hosts
+    for name, outcome in system.failures.items():
+        if SCENARIOS[name] in (HANDOVER, LOSSY_SWITCH):
+            continue
+        state = rules.healthy()
+        for fault in SCENARIOS[name].faults:
+            state = rules.react(_without(fault.target, rules, state))
+        if state.serving != (outcome.ended_by is DowntimeEnd.ITSELF):
+            yield name
+
+
+def _without(target: str, rules: Rules, state: State) -> State:
+    """The model's state once a drill's target has failed."""
+    components = {
+        "switch-1": Fault("switch", state.active),
+        "between-sites": Fault("link"),
+        "active-site": Fault("site", state.active),
+        "standby-site": Fault("site", rules.standby(state)),
+    }
+    if target in components:
+        return state.with_fault(components[target])
+    site = rules.standby(state) if target == "standby-node" else state.active
+    running = (each for each in state.servers if each.site == site and not each.down)
+    return state.with_down([s for s in running if s.leader == (target == "leader")][:1], "node")

@@ -18,13 +18,14 @@ from deploy.topology import Topology
 from deploy.topology.postgres import DatabaseServer
 
 SUPERUSER: Final = "postgres"
+WAL_TIMEOUT_S: Final = 3
 _LOCK_FILE: Final = Path(__file__).with_name("patroni.lock")
 
 _PARAMETERS: Final = {
     **LOCAL_PARAMETERS,
     # Commits wait for a silent synchronous standby until its WAL sender times out.
-    "wal_sender_timeout": "3s",
-    "wal_receiver_timeout": "3s",
+    "wal_sender_timeout": f"{WAL_TIMEOUT_S}s",
+    "wal_receiver_timeout": f"{WAL_TIMEOUT_S}s",
     "wal_retrieve_retry_interval": "500ms",
     "hot_standby_feedback": "on",  # evidence is exported from standbys
     "shared_buffers": "512MB",

@@ -3,7 +3,7 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from deploy.topology import find
+from deploy.topology import FOLDER, find
 from loadtest.availability.measurements import MeasuredTopology, Measurement, save_measurements
 from loadtest.cli.availability import availability
 
@@ -44,6 +44,7 @@ def test_a_review_supplies_the_topologies_and_failover_times(tmp_path):
         ("[node]\nper_year = -1", "node.per_year: expected at least 0"),
         ("[site]\nduration_s = 0", "site.duration_s: expected at least 1"),
         ("node = 3", "node: expected a table"),
+        ("", "holds no assumptions"),
     ],
 )
 def test_a_bad_assumption_is_named(tmp_path, text, message):
@@ -59,8 +60,14 @@ def test_results_without_measurements_are_refused(tmp_path, text):
     assert "not the measurements of a review" in run("--results", tmp_path).stderr
 
 
-def test_postgres_is_not_estimated_with_the_embedded_engines_rules():
-    assert run("-t", "postgres-3node").exit_code == 2
-    mixed = run("-t", "postgres-3node", "-t", "one-site-3node", "--json")
-    assert [each["name"] for each in json.loads(mixed.stdout)["estimates"]] == ["one-site-3node"]
-    assert "no failover rules for PostgreSQL" in mixed.stderr
+def test_an_assumed_patroni_failover_takes_at_least_the_ttl():
+    found = inputs("-t", "postgres-3node")["failover.leader_s"]
+    assert (found["value"], found["measured"]) == (20, False)
+
+
+def test_a_users_own_database_is_not_estimated_with_patronis_rules(tmp_path):
+    text = (FOLDER / "postgres-3node.toml").read_text()
+    (own := tmp_path / "own.toml").write_text(text.replace("# dsn =", "dsn ="))
+    result = run("-t", own)
+    assert result.exit_code == 2
+    assert "remove postgres.dsn" in result.stderr

@@ -3,6 +3,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from coordinator.external_etcd import ExternalEtcd
 from deploy.topology import find
 from deploy.topology.hosts import Host
 from loadtest.availability import chain
@@ -124,3 +125,18 @@ def test_measured_times_replace_assumed_ones_and_contributors_add_up():
     page = html_section([found], DEFAULTS)
     assert 'href="runs/1.html"' in page
     assert "<x>" not in page
+
+
+def test_an_external_etcd_counts_as_one_member_in_each_failure_domain():
+    own, values = find("renewed-3node"), only(etcd__per_year=2, site__per_year=1)
+    external = replace(own, etcd=(), external_etcd=ExternalEtcd(("127.0.0.1:2379",)))
+    assert 0 < downtime_s(external, values) == pytest.approx(downtime_s(own, values))
+
+
+@pytest.mark.parametrize(("limit", "value"), [("_NEGLIGIBLE", 1e-5), ("_MAX_STATES", 3)])
+def test_failures_go_on_whichever_server_leads(monkeypatch, limit, value):
+    monkeypatch.setattr(chain, limit, value)
+    host = Host(name="h", ssh="h", programs=("a1", "e1"))
+    values = only(node__per_year=2, software__per_year=1, software__duration_s=HOUR)
+    shared = replace(find("one-site-3node"), hosts=(host,))
+    assert downtime_s(shared, values) == pytest.approx(HOUR, rel=0.01)

@@ -86,12 +86,30 @@ def test_a_complete_review_is_rendered_without_running_anything(small, monkeypat
     assert (inputs["node.per_year"]["value"], inputs["failover.leader_s"]["value"]) == (17, 0.06)
 
 
-def test_a_postgres_design_has_no_yearly_figure(tmp_path):
-    plan = plan_of("postgres-two-sites")
+def test_a_postgres_design_gets_a_yearly_figure_from_its_measurements(tmp_path):
+    plan = plan_of("postgres-3node", attribution=False)
     stored(tmp_path, plan, completed(plan))
     estimates = json.loads(review(tmp_path, "--no-run", "--json").stdout)["availability"]
-    assert not [name for name in estimates if "postgres" in name]
-    assert "not modelled" in review(tmp_path, "--no-run").stdout
+    assert estimates["postgres-3node"]["inputs"]["failover.leader_s"]["value"] == 0.06
+
+
+def test_the_json_has_the_verdict_and_the_warnings(small):
+    document = json.loads(review(small.folder, "--no-run", "--json", "--repeat=2").stdout)
+    assert document["verdict"] == "inconclusive"
+    assert document["warnings"][0].startswith("Incomplete")
+
+
+def test_a_mistyped_size_can_be_taken_back(small):
+    stored(small.folder, replace(small.plan, nodes=(9,)), small.runs)
+    assert review(small.folder, "--no-run", "--nodes=3").exit_code == 0
+
+
+def test_an_interrupted_review_exits_with_130_and_says_how_to_resume(small, monkeypatch):
+    monkeypatch.setattr(command, "_run", lambda *_: False)
+    (own := small.folder / "own.toml").write_text("[node]\nper_year = 17\n")
+    result = review(small.folder, "--assumptions", str(own))
+    assert result.exit_code == 130
+    assert f"--assumptions {own}" in result.stderr
 
 
 def test_a_violation_fails_the_review(small):

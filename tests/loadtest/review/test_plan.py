@@ -7,13 +7,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from coordinator.external_etcd import ExternalEtcd
 from deploy.local.network.layout import Layout
 from deploy.local.network.network import site_delays, translated
 from deploy.local.open import Kind
 from deploy.topology import DEFAULT, FOLDER, TopologyError, find
 from loadtest.cli.review import MAX_NODES, parse_counts
 from loadtest.drills import drill
-from loadtest.review.plan import ReviewError
+from loadtest.review.plan import Plan, ReviewError
 from loadtest.review.scenarios import SCENARIOS, SWITCH, batches, drill_of
 from tests.loadtest.review.results import completed, plan_of
 
@@ -54,8 +55,11 @@ def test_each_variant_changes_only_its_own_settings():
     }
 
 
-def test_nothing_follows_a_site_failover_on_the_same_cluster():
+@pytest.mark.parametrize("by_operators", [True, False])
+def test_nothing_follows_a_site_failover_on_the_same_cluster(by_operators):
     topology = plan_of().all_topologies()["renewed-3node-one-switch"]
+    operators = replace(topology.operators, network_failures=by_operators)
+    topology = replace(topology, operators=operators)
     grouped = list(batches(SCENARIOS.values(), topology))
     assert sorted(each.name for batch in grouped for each in batch) == sorted(SCENARIOS)
     assert SWITCH in [batch[-1] for batch in grouped]
@@ -102,3 +106,9 @@ def test_node_counts_are_parsed_or_refused(counts, separator):
     else:
         with pytest.raises(ValueError, match="such as 2,3,5"):
             parse_counts(text)
+
+
+def test_an_external_etcd_is_refused_before_any_run():
+    own = replace(find("renewed-3node"), etcd=(), external_etcd=ExternalEtcd(("127.0.0.1:2379",)))
+    with pytest.raises(ReviewError, match="starts its own etcd"):
+        Plan({"own": own}, design="own").with_topologies([], None)

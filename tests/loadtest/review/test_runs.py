@@ -63,6 +63,20 @@ def test_what_ended_the_downtime(evidence, events, ended_by):
     assert observe(with_events(evidence, *events), [LEADER])["leader"].ended_by is ended_by
 
 
+@pytest.mark.parametrize(
+    "events", [[PROBE, OperatorCommand(FORCE, at_ms=9000)], [ServicesProbed((), (), at_ms=9100)]]
+)
+def test_a_longer_pause_after_the_repair_does_not_hide_an_outage(evidence, events):
+    heard = [
+        msgspec.structs.replace(each, heard_ms=15_000) if 12_000 < each.heard_ms < 15_000 else each
+        for each in evidence.history.heard
+    ]
+    paused = replace(with_events(evidence, *events), history=replace(evidence.history, heard=heard))
+    found = observe(paused, [LEADER])["leader"]
+    assert found.downtime_ms > 2500
+    assert found.ended_by is not DowntimeEnd.ITSELF
+
+
 def test_nothing_is_measured_without_an_effective_fault_and_checked_ledgers(evidence):
     good = with_events(evidence, PROBE)
     assert not observe(with_events(good, Observed("kill", "a1", False, at_ms=11_500)), [LEADER])
@@ -115,6 +129,13 @@ def test_a_scenario_that_always_crashes_does_not_lose_the_others(store, evidence
     assert {job.batch for job in store.plan.missing(ReviewStore(store.folder).runs)} == {(SITE,)}
     assert said[0].startswith("[1/4] legacy-2node, run 1; about")
     assert said.count("  incomplete: RuntimeError: no etcd") == 4
+
+
+def test_a_violation_is_kept_when_its_run_cannot_be_measured(store, evidence, monkeypatch):
+    monkeypatch.setattr(runner, "observe", lambda *_: 1 / 0)
+    diverged = with_finding(evidence, "divergence", Verdict.FAIL)
+    runner.run_missing(store, lambda _: diverged, "a laptop", print)
+    assert (store.runs[0].violations, store.runs[0].evidence) == (("divergence",), "run")
 
 
 def test_an_interrupted_review_resumes(store, evidence):

@@ -6,8 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from loadtest.evidence.ruling import Ruling
+from loadtest.review import tables
 from loadtest.review.summary import Benefit, Outcome, benefit, summarise
-from loadtest.review.words import describe
+from loadtest.review.words import describe, headline, warnings
 from loadtest.review.yearly import measurements
 from tests.loadtest.review.results import FORCED, IMPACT, OUTAGE, completed, plan_of
 
@@ -26,6 +27,7 @@ SLOW = replace(IMPACT, downtime_ms=700)
         ([IMPACT, IMPACT, SLOW], [SLOW], Benefit.NOTHING),
         ([OUTAGE], [replace(OUTAGE, downtime_ms=20_000)], Benefit.NOTHING),
         ([SLOW], [IMPACT], Benefit.WORSE),
+        ([replace(FORCED, lost=0)], [OUTAGE], Benefit.FASTER),
         ([FORCED], [OUTAGE], Benefit.WORSE),
     ],
 )
@@ -59,3 +61,52 @@ def test_the_yearly_model_gets_automatic_recoveries_only():
     assert found["renewed-3node"]["site"].downtime_s == (0.06,)
     assert "site" not in found["renewed-3node-async"]
     assert found["renewed-2node-one-copy"]["leader"].source == "#leader.renewed-2node"
+
+
+def reviewed(name, repeat=1, **first_run):
+    plan = plan_of(name, attribution=False, repeat=repeat)
+    runs = completed(plan)
+    runs[0].observations.update(first_run)
+    return summarise(plan, runs)
+
+
+def test_a_failure_that_was_not_measured_still_counts():
+    plan = plan_of("renewed-3node")
+    design = summarise(plan, completed(plan)[:1]).systems[plan.design]
+    assert "6 of 8" in headline(design).en
+    tolerated, downtime, lost = tables.worst_cases(design)
+    assert tolerated.value.en == "6 of 8"
+    assert {each.details[-1].en for each in (tolerated, downtime, lost)} == {"2 not measured"}
+
+
+def test_the_worst_downtime_is_the_worst_of_all_runs():
+    review = reviewed("renewed-3node", repeat=3, switch=SLOW)
+    cell = tables.worst_cases(review.systems[review.design])[1]
+    assert (cell.value.en, cell.source) == ("0.70 s", "switch.renewed-3node")
+
+
+def test_a_manual_failover_shows_how_much_of_its_downtime_is_assumed():
+    review = reviewed("legacy-2node", switch=IMPACT)
+    site = next(row for row in tables.failures(review) if row.title.en == "Active site is lost")
+    for cell in (*site.cells, tables.worst_cases(review.systems[review.design])[1]):
+        assert "10 s of it assumed" in [each.en for each in cell.details]
+
+
+def test_a_failure_after_which_no_service_works_is_not_tolerated():
+    assert reviewed("renewed-3node", leader=replace(IMPACT, services=0)).ruling is Ruling.FAIL
+
+
+def test_a_violation_in_a_variant_fails_the_verdict():
+    *runs, last = completed(plan_of())
+    review = summarise(plan_of(), [*runs, replace(last, violations=("divergence",))])
+    assert review.ruling is Ruling.FAIL
+
+
+@pytest.mark.parametrize(
+    ("name", "switch"),
+    [("renewed-3node", OUTAGE), ("postgres-two-sites", OUTAGE), ("legacy-2node", IMPACT)],
+)
+def test_a_drill_that_contradicts_the_yearly_model_is_reported(name, switch):
+    assert not list(warnings(reviewed(name)))
+    (warning,) = warnings(reviewed(name, switch=switch))
+    assert f"yearly figure of {name}" in warning.en
