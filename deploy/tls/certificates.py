@@ -86,7 +86,8 @@ def inventory(folder: Path, topology: Topology) -> list[Holder]:
     """The required holders, and every client that has a certificate in `folder`."""
     found = [each for each in holders(topology) if each.required or each.file(folder).exists()]
     for role in sorted(set(Role) - SERVER_ROLES):
-        if (default := Holder(role, ALL)) not in found and default.file(folder).exists():
+        default = Holder(role, ALL)
+        if str(default) not in map(str, found) and default.file(folder).exists():
             found.append(default)
         for path in sorted((folder / role).glob("*/*" if role is Role.TERMINAL else "*")):
             # Kubernetes mounts a secret's files through hidden directories.

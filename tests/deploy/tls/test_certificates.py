@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from coordinator.revocations import is_revoked, read_revocations
 from coordinator.tls import Credentials, Role
+from coordinator.trust import read_certificates
 from deploy.cli.certificates import parse_holder, parse_serial
 from deploy.clusters.etcd_health import healthy
 from deploy.inputs.values import InputError
@@ -54,6 +55,14 @@ def test_what_is_made_is_good_until_it_is_another_ones(tmp_path: Path) -> None:
     assert re.search(r"a1 +was issued to terminal/M42/T7", found.output)
     assert re.search(r"a2 .*certificate.pem: No such file", found.output)
     assert re.search(r"a3 +ok", found.output)
+
+
+def test_a_renewal_keeps_the_host_names_of_the_sales_site(tmp_path: Path) -> None:
+    options = ("-t", "one-site-3node", "--folder", str(tmp_path))
+    created = run("create", *options)
+    assert run("renew", "--offline", *options).exit_code == 0
+    assert "localhost" in str(read_certificates(tmp_path / "sales/certificate.pem")[0].extensions)
+    assert "unchanged" not in created.output
 
 
 def test_nobody_gets_the_place_of_another_holder(tmp_path: Path) -> None:
