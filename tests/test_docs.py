@@ -161,7 +161,9 @@ def test_every_page_is_in_the_index() -> None:
 
 @pytest.mark.soak
 def test_a_system_with_fewer_servers_is_compared(tmp_path: Path) -> None:
-    section = (ROOT / "docs" / "comparison.md").read_text().split("## A system of your own\n")[1]
+    section = (
+        (ROOT / "docs" / "comparison.md").read_text().split("## Comparing your own topology\n")[1]
+    )
     printed = re.findall(r"^```sh\n(.*?)^```", section, re.MULTILINE | re.DOTALL)[0]
     for name in ("kessai", "deploy"):
         (tmp_path / name).symlink_to(ROOT / name)
