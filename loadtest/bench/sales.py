@@ -49,6 +49,7 @@ class SalesBenchmark:
     def throughput(self, seconds: float, views_per_s: float) -> float:
         """Payments per second at 64 in flight, while the page is fetched at this rate."""
         server, done = self._ready(), threading.Event()
+        self.view_ms()  # the first view also reads the rows that earlier measurements added
 
         def browse() -> None:
             while views_per_s and not done.wait(1 / views_per_s - self.view_ms() / 1000):

@@ -51,22 +51,25 @@ def bench_sales(
     extras.require("merchants")
     from loadtest.bench.sales import open_benchmark
 
-    say, sites, ratios = partial(click.echo, err=True), {}, []
+    say, sites, cold, ratios = partial(click.echo, err=True), {}, {}, []
     with cli_errors(), ExitStack() as first, ExitStack() as others:
         for size in dict.fromkeys(sizes):
             say(f"building a ledger of {size:,} records")
             stack = first if size == sizes[0] else others
             ready = stack.enter_context(cluster_target("sales", topology, say, size).start())
             sites[size] = stack.enter_context(open_benchmark(ready, sales))
-        cold, *warm = (
-            {size: site.view_ms() for size, site in sites.items()} for _ in range(1 + _VIEWS)
-        )
+            cold[size] = sites[size].view_ms()
+        warm = [{size: site.view_ms() for size, site in sites.items()} for _ in range(_VIEWS)]
+        times = {size: [each[size] for each in warm] for size in sites}
+        for size, each in times.items():
+            say(f"{size:,} records: {format_spread(each, '.1f')} ms, first {cold[size]:.0f} ms")
         others.close()
+        throughput = partial(sites[sizes[0]].throughput, seconds)
+        throughput(0)  # warm-up
         for number in range(rounds):
-            order = (0, views) if number % 2 else (views, 0)
-            rates = {each: sites[sizes[0]].throughput(seconds, each) for each in order}
+            rates = {rate: throughput(rate) for rate in ((0, views) if number % 2 else (views, 0))}
             ratios.append(rates[views] / rates[0])
-    times = {size: [each[size] for each in warm] for size in sites}
+            say(f"round {number + 1}: {rates[0]:,.0f} payments/s, {rates[views]:,.0f} with views")
     print_result(
         as_json,
         {"first_view_ms": cold, "view_ms": times, "throughput_ratios": ratios},
