@@ -73,7 +73,9 @@ def current_topology(topology: Topology) -> Topology:
     """Rereads the topology, which a cutover changes."""
     root = CLUSTERS / topology.cluster
     with suppress(ClusterError):
-        return with_certificates(Folder(root).topology(), root)
+        stored = with_certificates(Folder(root).topology(), root)
+        if stored.tls == topology.tls:  # else it is another cluster of the same name
+            return stored
     return topology
 
 

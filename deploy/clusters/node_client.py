@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, fields, replace
 from typing import Any, Final
@@ -164,13 +164,13 @@ class Control:
     Close it, or use it as a context manager. Failed calls raise `ControlError`.
     """
 
-    def __init__(self, endpoint: Endpoint) -> None:
+    def __init__(self, endpoint: Endpoint, options: Sequence[tuple[str, int]] = OPTIONS) -> None:
         self.endpoint = endpoint
         address, tls = endpoint.address, endpoint.tls
         self._channel = (
-            grpc.secure_channel(address, tls.channel(), options=OPTIONS)
+            grpc.secure_channel(address, tls.channel(), options=options)
             if tls
-            else grpc.insecure_channel(address, options=OPTIONS)
+            else grpc.insecure_channel(address, options=options)
         )
         self._stub = control_pb2_grpc.ControlStub(self._channel)
 
@@ -252,11 +252,15 @@ class Control:
         with _rpc_errors(self.endpoint):
             return str(self._stub.UpdateRegistry(request, timeout=10.0).refused)
 
-    def sales(self, merchant: str, business_date: int) -> Iterator[control_pb2.SalesChunk]:
-        """Streams a merchant's business day."""
+    def sales(self, merchant: str, business_date: int) -> Generator[control_pb2.SalesChunk]:
+        """Streams a merchant's business day. Closing the generator cancels the call."""
         request = control_pb2.SalesRequest(merchant=merchant, business_date=business_date)
         with _rpc_errors(self.endpoint):
-            yield from self._stub.Sales(request, timeout=60.0)
+            call = self._stub.Sales(request, timeout=60.0)
+            try:
+                yield from call
+            finally:
+                call.cancel()
 
     def fence(self, epoch: int, timeout_s: float = 5.0) -> FenceReply:
         """Ask this replica for a durable promise to reject leaders below `epoch` (X4)."""

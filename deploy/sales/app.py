@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from datetime import date, datetime, timedelta
 from math import ceil
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 from urllib.parse import urlencode
 
 import jinja2
@@ -60,9 +60,16 @@ class SalesSite:
         folders = [Path(__file__).with_name("templates"), web.HERE / "templates"]
         self._templates.loader = jinja2.FileSystemLoader(folders)
         self._templates.filters.update(amount=formats.format_amount, time=formats.format_time)
-        self._templates.globals.update(
+        shared: dict[str, Any] = self._templates.globals
+        shared.update(
             SERVICES=formats.SERVICES, TYPES=formats.TYPES, STATES=formats.STATES, days=timedelta
         )
+        for name, labels in (
+            ("SERVICE_HTML", formats.SERVICES),
+            ("TYPE_HTML", formats.TYPES),
+            ("STATE_HTML", formats.STATES),
+        ):  # rendered once, because a macro call per cell would take most of a page's time
+            shared[name] = {value: shared["t"](pair) for value, pair in labels.items()}
 
     def application(self) -> Starlette:
         """The ASGI application."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import re
 from collections.abc import Iterable
 from datetime import datetime
 from typing import IO, Final
@@ -43,6 +44,10 @@ _COLUMNS: Final = (
     "time_jst terminal service brand type state response_code amount net closed "
     "reference approval_code key original_key"
 )
+_DATE_OR_BOOLEAN: Final = re.compile(
+    r"(?i)(jan(uary)?|feb(ruary)?|mar(ch)?|apr(il)?|may|june?|july?|aug(ust)?|sep(t|tember)?"
+    r"|oct(ober)?|(nov|dec)(ember)?)[-\d]+|true|false"
+)
 _LAST_MS: Final = 253_402_268_399_000  # the end of the year 9999 in Japan
 
 
@@ -82,5 +87,6 @@ def write_csv(file: IO[str], transactions: Iterable[Transaction]) -> None:
 
 
 def _text(value: str) -> str:
-    """Keep a spreadsheet from reading `-A1` as a formula, or `00000001E005` as a number."""
-    return value if not value or value[0].isalpha() else f"'{value}"
+    """Keep a spreadsheet from reading `-A1`, `01E005` or `DEC-01` as a formula, number or date."""
+    is_safe = not value or (value[0].isalpha() and not _DATE_OR_BOOLEAN.fullmatch(value))
+    return value if is_safe else f"'{value}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -82,8 +82,9 @@ def serving(
     """
     tls = site_credentials(topology())
     certificate = certificate or tls.folder / CERTIFICATE
+    source = SalesSource(topology, tls)
     config = uvicorn.Config(
-        SalesSite(SalesSource(topology, tls), tls, now_ms).application(),
+        SalesSite(source, tls, now_ms).application(),
         http=_Protocol,
         ws="none",
         loop="asyncio",
@@ -98,5 +99,5 @@ def serving(
         raise CertificateError(
             f"{certificate}: expected an unencrypted key and its certificate in PEM: {problem}"
         ) from problem
-    with serve_in_thread(config, address) as url:
+    with closing(source), serve_in_thread(config, address) as url:
         yield url

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing
+from contextlib import ExitStack, closing, contextmanager
 from datetime import date, datetime
 from typing import Final, TypeVar
 
@@ -13,17 +13,32 @@ import msgspec
 
 from coordinator.tls import Credentials
 from deploy.clusters import ClusterError
-from deploy.clusters.node_client import Control, ControlError, NodeStatus, StatusPoll, leader_of
-from deploy.sales.transactions import Transaction
+from deploy.clusters.node_client import (
+    OPTIONS,
+    Control,
+    ControlError,
+    NodeStatus,
+    StatusPoll,
+    leader_of,
+)
+from deploy.sales.transactions import Transaction, to_transactions
 from deploy.topology import Endpoint, Topology
 from kessai_wire.control_pb2 import SalesChunk
-from node.ledger.tables import decode_record, decode_terminal_totals, terminal_of
+from node.ledger.tables import Record, TerminalTotals, decode_record, decode_terminal_totals
 from node.ledger.windows import decode_windows
 
 T = TypeVar("T")
 
 _STATUS_TIMEOUT_S: Final = 1.0
 _STATUS_MAX_AGE_S: Final = 2.0
+_OPTIONS: Final = (
+    *OPTIONS,
+    # A read may take a minute, so pings have to detect a node that hangs or is cut off.
+    ("grpc.keepalive_time_ms", 1000),
+    ("grpc.keepalive_timeout_ms", 5000),
+    ("grpc.http2.ping_timeout_ms", 5000),
+    ("grpc.http2.max_pings_without_data", 0),
+)
 
 
 class Day:
@@ -40,17 +55,18 @@ class Day:
 
     def transactions(self) -> Iterator[Transaction]:
         """Stream the merchant's transactions and closes, once."""
-        for chunk in self._chunks:
-            next_close = {
-                (terminal, service): total.close_number
-                for terminal, row in chunk.totals.items()
-                for service, total in decode_terminal_totals(row).items()
-            }
-            for record in map(decode_record, chunk.records):
-                # A terminal may have served another merchant too. Type 0 is a tombstone.
-                if record.merchant == self.merchant and record.type:
-                    number = next_close.get((terminal_of(record.receipt.key), record.service), 0)
-                    yield Transaction(record, 0 < record.close_number < number)
+        totals: dict[str, TerminalTotals] = {}
+
+        def records() -> Iterator[Record]:
+            for chunk in self._chunks:
+                for terminal, row in chunk.totals.items():
+                    totals[terminal] = decode_terminal_totals(row)
+                for record in map(decode_record, chunk.records):
+                    # A terminal may have served another merchant too. Type 0 is a tombstone.
+                    if record.merchant == self.merchant and record.type:
+                        yield record
+
+        return to_transactions(records(), totals)
 
 
 def rank_nodes(statuses: Mapping[str, NodeStatus | None]) -> list[str]:
@@ -79,13 +95,23 @@ def rank_nodes(statuses: Mapping[str, NodeStatus | None]) -> list[str]:
 class SalesSource:
     """A thread-safe reader that moves to another node when one fails."""
 
-    def __init__(self, topology: Callable[[], Topology], tls: Credentials | None) -> None:
+    def __init__(self, topology: Callable[[], Topology], tls: Credentials) -> None:
         """`topology` returns the current one, which a cutover changes."""
         self._topology = topology
         self._tls = tls
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._ranked: list[Endpoint] = []
         self._expires = 0.0
+        self._poll = StatusPoll({})
+        self._idle: dict[Endpoint, Control] = {}
+        self._version: object = None  # the addresses and certificate of the open connections
+
+    def close(self) -> None:
+        """Close the connections that are not in use."""
+        with self._lock:
+            self._poll.close()
+            while self._idle:
+                self._idle.popitem()[1].close()
 
     def read(self, merchant: str, day: date, consume: Callable[[Day], T]) -> T:
         """The result of `consume`, which is called again if a node fails in mid-stream.
@@ -96,19 +122,44 @@ class SalesSource:
         while endpoint := next((e for e in self._endpoints() if e.address not in tried), None):
             tried.add(endpoint.address)
             try:
-                with Control(endpoint) as control:
-                    return consume(Day(merchant, control.sales(merchant, int(f"{day:%Y%m%d}"))))
+                with self._stream(endpoint, merchant, day) as chunks:
+                    return consume(Day(merchant, chunks))
             except ControlError as failed:
                 problem, self._expires = failed, 0.0
         raise problem
+
+    @contextmanager
+    def _stream(
+        self, endpoint: Endpoint, merchant: str, day: date
+    ) -> Iterator[Iterator[SalesChunk]]:
+        """A call on a connection that is kept for the next one, unless it raises."""
+        with self._lock:
+            version = self._version
+            control = self._idle.pop(endpoint, None) or Control(endpoint, _OPTIONS)
+        with ExitStack() as cleanup:
+            cleanup.push(control)
+            with closing(control.sales(merchant, int(f"{day:%Y%m%d}"))) as chunks:
+                yield chunks
+            with self._lock:
+                if version == self._version and endpoint not in self._idle:
+                    self._idle[endpoint] = control
+                    cleanup.pop_all()
 
     def _endpoints(self) -> list[Endpoint]:
         with self._lock:
             if time.monotonic() >= self._expires:
                 nodes = {n.name: Endpoint(n.peers, self._tls) for n in self._topology().nodes}
-                with closing(StatusPoll(nodes)) as poll:
-                    # The second, longer attempt covers a cluster that is merely slow.
-                    ranked = rank_nodes(poll.ask(_STATUS_TIMEOUT_S)) or rank_nodes(poll.ask(10))
+                if (version := (nodes, self._tls.version)) != self._version:
+                    self.close()
+                    self._version, self._poll = version, StatusPoll(nodes)
+                # The second, longer attempt covers a cluster that is merely slow.
+                ranked = self._rank(_STATUS_TIMEOUT_S) or self._rank(10)
                 self._ranked = [nodes[name] for name in ranked]
                 self._expires = time.monotonic() + _STATUS_MAX_AGE_S
             return self._ranked
+
+    def _rank(self, timeout_s: float) -> list[str]:
+        statuses = self._poll.ask(timeout_s)
+        if not all(statuses.values()):
+            self._poll.close()  # else gRPC keeps redialling between requests
+        return rank_nodes(statuses)

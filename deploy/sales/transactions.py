@@ -4,39 +4,78 @@ from __future__ import annotations
 
 import heapq
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from deploy.inputs.values import InputError, parse_amount
 from node.ledger.commands import Service, State, Type
-from node.ledger.tables import Record, terminal_of
+from node.ledger.tables import Record, TerminalTotals, terminal_of
 
 PAGE_SIZE: Final = 200
 
 _NEGATIVE: Final = frozenset({Type.VOID, Type.REFUND, Type.REVERSAL, Type.CANCEL, Type.ADVICE})
 
+# Plain integers, because looking up an enum member is slow.
+_ADVICE: Final = int(Type.ADVICE)
+_CLOSE: Final = int(Type.CLOSE)
+_NOT_DONE: Final = int(State.NOT_DONE)
+_UNKNOWN: Final = int(State.UNKNOWN)
+_POINT: Final = int(Service.POINT)
 
-class Transaction(NamedTuple):
-    """A ledger record, and whether a daily close has included it."""
+
+class Transaction(msgspec.Struct, frozen=True, gc=False):
+    """A ledger record, its effect on a terminal's totals, and whether a close has included it.
+
+    `net_minor` is 0 for a decline or authorisation, and negative for a refund.
+    """
 
     record: Record
-    closed: bool
+    terminal: str
+    net_minor: int = 0
+    closed: bool = False
 
-    @property
-    def terminal(self) -> str:
-        """The terminal that sent it."""
-        return terminal_of(self.record.receipt.key)
 
-    @property
-    def net_minor(self) -> int:
-        """Its effect on the totals: 0 for a decline or authorisation, negative for a refund."""
-        record = self.record
+def to_transactions(
+    records: Iterable[Record], totals: Mapping[str, TerminalTotals]
+) -> Iterator[Transaction]:
+    """Attribute one merchant's day to its terminals, whose open totals are in `totals`.
+
+    Any merchant's terminal can report a failed card write, which the ledger undoes at the
+    original's terminal. If only one of the pair is among `records`, it counts as 0.
+    """
+
+    def booked(record: Record, key: str) -> Transaction:
+        terminal = terminal_of(key)
         if not record.close_number:
-            return 0
-        return -record.amount_minor if record.type in _NEGATIVE else record.amount_minor
+            return Transaction(record, terminal)
+        net_minor = -record.amount_minor if record.type in _NEGATIVE else record.amount_minor
+        closed = record.close_number < totals[terminal][record.service].close_number
+        return Transaction(record, terminal, net_minor, closed)
+
+    def unpaired(record: Record, amount_minor: int) -> Transaction:
+        record = msgspec.structs.replace(record, amount_minor=amount_minor, close_number=0)
+        return booked(record, record.receipt.key)
+
+    undone, advices = {}, {}
+    for record in records:
+        if record.state == _NOT_DONE:
+            undone[record.receipt.key] = record
+        elif record.type == _ADVICE and record.close_number:
+            advices[record.original_key] = record
+        else:
+            yield booked(record, record.receipt.key)
+    for key, original in undone.items():
+        if advice := advices.pop(key, None):
+            yield from (booked(original, key), booked(advice, key))
+        else:
+            yield unpaired(original, original.amount_minor)
+    for advice in advices.values():
+        yield unpaired(advice, 0)  # the amount may be another merchant's
 
 
 @dataclass(slots=True)
@@ -51,7 +90,7 @@ class Total:
     def add(self, net_minor: int, closed: bool) -> None:
         """Count one transaction."""
         self.count += 1
-        self.gross_minor += max(net_minor, 0)
+        self.gross_minor += net_minor if net_minor > 0 else 0
         self.net_minor += net_minor
         self.closed_minor += net_minor if closed else 0
 
@@ -76,7 +115,7 @@ class Filter:
         """Whether the transaction is listed. Closes never are."""
         record, receipt = transaction.record, transaction.record.receipt
         return (
-            record.type != Type.CLOSE
+            record.type != _CLOSE
             and self.terminal in ("", transaction.terminal)
             and self.service in (0, record.service)
             and self.state in (0, record.state)
@@ -107,13 +146,14 @@ class Summary:
     def add(self, transaction: Transaction) -> None:
         """Count a transaction or close."""
         record, terminal = transaction.record, self.by_terminal[transaction.terminal]
-        self.unconfirmed += record.state == State.UNKNOWN
-        if record.type == Type.CLOSE:
+        self.unconfirmed += record.state == _UNKNOWN
+        if record.type == _CLOSE:
             self.closes.append(transaction)
         elif net_minor := transaction.net_minor:
-            yen = () if record.service == Service.POINT else (self.total, terminal)
-            for total in (self.by_service[record.service], *yen):
-                total.add(net_minor, transaction.closed)
+            self.by_service[record.service].add(net_minor, transaction.closed)
+            if record.service != _POINT:
+                self.total.add(net_minor, transaction.closed)
+                terminal.add(net_minor, transaction.closed)
 
 
 def summarise(transactions: Iterable[Transaction], wanted: Filter, before: str = "") -> Summary:

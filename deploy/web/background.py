@@ -20,6 +20,8 @@ def serve_in_thread(config: uvicorn.Config, address: str) -> Iterator[str]:
         config.load()
     server = uvicorn.Server(config)
     with _listen(address) as listener:
+        # asyncio skips this for a socket from `create_server`, which delays responses by 40 ms.
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         url = f"{'https' if config.ssl else 'http'}://{join_address(*listener.getsockname()[:2])}"
         thread = threading.Thread(target=server.run, args=([listener],), daemon=True)
         thread.start()

@@ -3,19 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 from psycopg.conninfo import make_conninfo
 
-from node.postgres.snapshot import open_snapshot
+from node.postgres.errors import DatabaseError
+from node.postgres.snapshot import Snapshot, open_snapshot
 from node.storage.sales import MerchantDay
 
 
 @contextmanager
 def open_day(dsn: str, merchant: str, day: int) -> Iterator[MerchantDay]:
     """An `OpenDay`, once `dsn` is bound. Raises `DatabaseError`."""
-    with (
-        open_snapshot(make_conninfo(dsn, target_session_attrs="prefer-standby")) as snapshot,
-        closing(snapshot.payments_of(merchant, day)) as records,
-    ):
+    with ExitStack() as opened:
+
+        def snapshot_of(server: str) -> Snapshot:
+            return opened.enter_context(
+                open_snapshot(make_conninfo(dsn, target_session_attrs=server))
+            )
+
+        snapshot = snapshot_of("prefer-standby")
+        if snapshot.is_disconnected():
+            with suppress(DatabaseError):  # old figures with their time are better than none
+                snapshot = snapshot_of("primary")
+        records = opened.enter_context(closing(snapshot.payments_of(merchant, day)))
         yield MerchantDay(snapshot, snapshot.stamp_ms, records)

@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import apsw
+import msgspec
 
-from node.ledger.tables import LedgerStorage, Table, decode_record, decode_text, terminal_of
+from node.ledger.tables import LedgerStorage, Record, Table, decode_record, decode_text, terminal_of
 from node.storage.errors import SnapshotFailed, StoreClosed, StoreFailed
-from node.storage.ledger_tables import last_rowid, read_prefix, read_range
+from node.storage.ledger_tables import last_rowid, read_prefix
 from node.storage.schema import TABLE_NUMBER
 from node.storage.store import Store
 
@@ -24,22 +25,35 @@ READ_ERRORS: Final = (SnapshotFailed, StoreClosed, StoreFailed)
 _CATCH_UP_ROWS: Final = 100_000
 """With more new rows than this, probing each terminal again is cheaper than reading them."""
 
+_BATCH_ROWS: Final = 1000
+"""Rows per statement. Each returns one row, for the reason given in `ledger_tables`."""
+
+_TABLES: Final = {"record": TABLE_NUMBER[Table.RECORD], "owner": TABLE_NUMBER[Table.OWNER]}
+
+# The records in a range of rowids, as one MessagePack array.
+_ADDED: Final = """
+SELECT unhex(printf('DD%08X%s', count(*), group_concat(hex(value), ''))) FROM ledger NOT INDEXED
+WHERE rowid > :after AND rowid <= :after + :rows AND tab = :record
+"""
+
 # A skip scan over the terminals. "/" is the character after ".".
 _DAY: Final = """SELECT value FROM ledger WHERE tab = :record
     AND key > id || '.' || :day || '.' AND key < id || '.' || :day || '/'"""
+_NEXT: Final = """SELECT substr(key, 1, instr(key, '.') - 1) FROM ledger
+    WHERE tab = :record AND key > {} ORDER BY key LIMIT 1"""
 _PROBE: Final = f"""
 WITH RECURSIVE terminal (id) AS (
-    SELECT NULL
+    SELECT ({_NEXT.format(":after")})
     UNION
-    SELECT (
-        SELECT substr(key, 1, instr(key, '.') - 1) FROM ledger
-        WHERE tab = :record AND key > coalesce(id || '/', '') ORDER BY key LIMIT 1
-    ) FROM terminal
+    SELECT ({_NEXT.format("id || '/'")}) FROM terminal LIMIT :rows
 )
-SELECT id, ({_DAY} ORDER BY key LIMIT 1) AS first, ({_DAY} ORDER BY key DESC LIMIT 1),
-    (SELECT value FROM ledger WHERE tab = :owner AND key = id)
-FROM terminal WHERE first IS NOT NULL
+SELECT max(id || '/'), json_group_array(json_array(
+    id, hex(({_DAY} ORDER BY key LIMIT 1)), hex(({_DAY} ORDER BY key DESC LIMIT 1)),
+    hex((SELECT value FROM ledger WHERE tab = :owner AND key = id))
+)) FILTER (WHERE EXISTS ({_DAY})) FROM terminal
 """
+
+_decode_records = msgspec.msgpack.Decoder(list[Record]).decode
 
 
 class MerchantDay(NamedTuple):
@@ -77,7 +91,8 @@ class SalesReader:
                 for terminal in sorted(self._terminals.get(merchant, ()))
                 for row in read_prefix(view.connection, Table.RECORD, f"{terminal}.{day}.")
             )
-            yield MerchantDay(view.rows, as_of_ms, records)
+            # Installing a snapshot advances only the second of these times.
+            yield MerchantDay(view.rows, max(as_of_ms, view.meta.prune_stamp_ms), records)
 
     def _catch_up(self, connection: apsw.Connection) -> None:
         """Learn from the rows added since the last call, unless a snapshot has renumbered them."""
@@ -86,26 +101,38 @@ class SalesReader:
         if renumbered or last - self._last_rowid > _CATCH_UP_ROWS:
             self._probed_days.clear()
         else:
-            added = read_range(connection, self._last_rowid)
-            self._learn(row for table, row in added if table is Table.RECORD)
+            for after in range(self._last_rowid, last, _BATCH_ROWS):
+                self._learn(_decode_records(_batch(connection, _ADDED, after=after)[0]))
         self._last_rowid, self._last_row = last, _row_key(connection, last)
 
     def _probe(self, connection: apsw.Connection, day: int) -> None:
         """Read a terminal's whole day only if its ends and its owner differ in their merchant."""
-        tables = {"record": TABLE_NUMBER[Table.RECORD], "owner": TABLE_NUMBER[Table.OWNER]}
-        for terminal, first, last, owner in connection.execute(_PROBE, {"day": day, **tables}):
-            merchants = {decode_record(first).merchant, decode_record(last).merchant}
-            if owner is not None:
-                merchants.add(decode_text(owner))
+        for terminal, *ends, owner in _terminals_of_day(connection, day):
+            merchants = {decode_record(bytes.fromhex(end)).merchant for end in ends}
+            if owner:
+                merchants.add(decode_text(bytes.fromhex(owner)))
             if len(merchants) == 1:
                 self._terminals[merchants.pop()].add(terminal)
             else:
-                self._learn(read_prefix(connection, Table.RECORD, f"{terminal}.{day}."))
+                rows = read_prefix(connection, Table.RECORD, f"{terminal}.{day}.")
+                self._learn(decode_record(value) for _, value in rows)
         self._probed_days.add(day)
 
-    def _learn(self, records: Iterable[tuple[str, bytes]]) -> None:
-        for key, value in records:
-            self._terminals[decode_record(value).merchant].add(terminal_of(key))
+    def _learn(self, records: Iterable[Record]) -> None:
+        for record in records:
+            self._terminals[record.merchant].add(terminal_of(record.receipt.key))
+
+
+def _terminals_of_day(connection: apsw.Connection, day: int) -> Iterator[list[str]]:
+    """Each terminal used on `day`, with its first record, last record and owner in hexadecimal."""
+    after: str | None = ""
+    while after is not None:
+        after, found = _batch(connection, _PROBE, after=after, day=day)
+        yield from msgspec.json.decode(found)
+
+
+def _batch(connection: apsw.Connection, query: str, **arguments: int | str) -> tuple[Any, ...]:
+    return connection.execute(query, {"rows": _BATCH_ROWS, **_TABLES, **arguments}).fetchall()[0]
 
 
 def _row_key(connection: apsw.Connection, rowid: int) -> object:

@@ -16,8 +16,8 @@ from tests.waiting import LIMIT_S, until
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("lost", ["a", "b"])
-def test_the_site_survives_the_loss_of_either_site(tmp_path, lost):
+@pytest.mark.parametrize(("fault", "lost"), [("kill", "a"), ("kill", "b"), ("pause", "b")])
+def test_the_site_survives_the_loss_of_either_site(tmp_path, fault, lost):
     (file := tmp_path / "topology.toml").write_text(on_free_ports(DEFAULT))
     with ProcessCluster(load(file), tmp_path / "cluster", owned=True) as cluster:
         cluster.start()
@@ -36,7 +36,7 @@ def test_the_site_survives_the_loss_of_either_site(tmp_path, lost):
 
             till.sale(100, "tok-1", business_date=date.fromisoformat(DAY))
             until(lambda: amounts() == ["100"], "the sale is shown")
-            cluster.kill([f"site:{lost}"])
+            getattr(cluster, fault)([f"site:{lost}"])
             until(lambda: amounts() == ["100"], "the sale is shown, without an error meanwhile")
             leading(cluster, lambda leader: not leader.standby_in_sync)
             till.sale(200, "tok-1", business_date=date.fromisoformat(DAY))

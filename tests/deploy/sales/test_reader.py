@@ -1,23 +1,34 @@
-"""How an embedded node finds a merchant's terminals."""
+"""How a node finds a merchant's records, and how current they are."""
+
+from contextlib import closing
 
 import pytest
+from psycopg.conninfo import make_conninfo
 
 from node.ledger.tables import business_date_of
+from node.postgres import schema
+from node.postgres.sales import open_day
 from node.storage import sales
 from tests.deploy.local.test_migrations import FIRST, SECOND, unpack
 from tests.deploy.sales.shop import open_shop
 from tests.node.driver import alone
-from tests.node.storage.parts import opened
+from tests.node.driver.test_windows import put
+from tests.node.postgres.nodes import CLUSTER
+from tests.node.storage.parts import STAMP_MS, fetched, opened, settled_and_flushed
+from tests.postgres_server import PostgresServer
+from tests.waiting import LIMIT_S, until
 
 
-@pytest.fixture(autouse=True, params=[0, sales._CATCH_UP_ROWS], ids=["probing", "catching-up"])
+@pytest.fixture(params=[0, sales._CATCH_UP_ROWS], ids=["probing", "catching-up"])
 def discovery(request, monkeypatch):
     monkeypatch.setattr(sales, "_CATCH_UP_ROWS", request.param)
+    monkeypatch.setattr(sales, "_BATCH_ROWS", 2)
 
 
-def test_terminals_are_found_as_they_appear_and_change_hands(tmp_path):
+def test_terminals_are_found_as_they_appear_and_change_hands(tmp_path, discovery):
     with open_shop(tmp_path) as shop:
         assert shop.rows() == []
+        assert shop.run(put(shop.engine)) == ""  # a record without a terminal
         keys = [shop.pay(1, terminal_id=name).key for name in ("T", "T-1", "T0", "-")]
         assert {row["key"].lstrip("'") for row in shop.rows()} == set(keys)
         for merchant in ("M2", "M3", "M4"):
@@ -29,7 +40,7 @@ def test_terminals_are_found_as_they_appear_and_change_hands(tmp_path):
 
 
 @pytest.mark.parametrize("release", [FIRST, SECOND])
-def test_the_sales_of_a_release_appear_on_the_site(tmp_path, monkeypatch, release):
+def test_the_sales_of_a_release_appear_on_the_site(tmp_path, monkeypatch, discovery, release):
     found = [each["reply"] for each in unpack(release, tmp_path) if each["reply"].get("found")]
     store, _, recovered = opened(tmp_path / "data/a1")
     records = [store.inquire(each["reply"]["idempotency_key"]) for each in found]
@@ -44,3 +55,35 @@ def test_the_sales_of_a_release_appear_on_the_site(tmp_path, monkeypatch, releas
         }
     assert len(booked) >= 20
     assert [shown[each.receipt.key] for each in booked] == [each.amount_minor for each in booked]
+
+
+def test_a_replica_that_installs_a_snapshot_is_as_of_that_snapshot(tmp_path):
+    ahead, _, _ = settled_and_flushed(tmp_path / "ahead", 3)
+    behind, listener, _ = settled_and_flushed(tmp_path / "behind", 1)
+    with closing(ahead), closing(behind):
+        behind.install(*fetched(behind, ahead.make_snapshot().result(LIMIT_S), number=2))
+        listener.until(lambda heard: heard.number == 2)
+        with sales.SalesReader(behind).open_day("M1", 20261123) as day:
+            assert day.as_of_ms == STAMP_MS + 3
+
+
+@pytest.mark.soak
+def test_a_disconnected_postgres_standby_is_read_only_without_a_primary(tmp_path):
+    with PostgresServer(tmp_path) as primary:
+        schema.initialise(primary.dsn(), CLUSTER)
+        primary.execute(
+            f"CREATE USER reader PASSWORD '{primary.password}' IN ROLE pg_read_all_data"
+        )
+        standby = primary.add_standby("s2")
+        both = {"host": "127.0.0.1,127.0.0.1", "port": f"{primary.port},{standby.port}"}
+
+        def port_read():
+            with open_day(make_conninfo(primary.dsn(user="reader"), **both), "M1", 20261123) as day:
+                return day.ledger._connection.info.port
+
+        assert port_read() == standby.port
+        standby.configure(primary_conninfo="")
+        until(lambda: not standby.execute("TABLE pg_stat_wal_receiver"), "it disconnects")
+        assert port_read() == primary.port
+        primary.stop()
+        assert port_read() == standby.port

@@ -2,18 +2,23 @@ import html
 import re
 import ssl
 from datetime import UTC, datetime
+from unittest.mock import Mock
 
 import pytest
 from cryptography.hazmat.primitives.serialization import pkcs12
+from msgspec.structs import replace
 
 from coordinator.identity import Role, read_identity
+from coordinator.tls import CERTIFICATE
+from deploy.cli.console import current_topology
 from deploy.inputs.values import parse_datetime
-from deploy.sales import certificates, transactions
+from deploy.local.folder import Folder
+from deploy.sales import certificates, source, transactions
 from deploy.sales.source import rank_nodes
 from node.ledger.commands import CardWrite, Service, Type
-from node.ledger.windows import Act, Stop, Window
+from tests.deploy.merchants.samples import SECOND
 from tests.deploy.sales.shop import open_shop
-from tests.deploy.small import status
+from tests.deploy.small import status, topology
 from tests.node.driver.test_windows import code, put
 
 
@@ -41,22 +46,36 @@ def test_totals_equal_the_terminals_closes_and_open_totals(shop):
     assert (net(closed.totals), net(still_open.totals)) == (5000, -400)
     assert sums(shop.get("/")) == ["¥4,600", "¥5,000", "−¥400"]
     assert "¥5,000" in shop.get("/").text.partition('id="closes"')[2]
-    assert [int(row["net"]) for row in shop.rows()] == [
-        5000,
-        700,
-        0,
-        -700,
-        0,
-        -1200,
-        800,
-        60,
-        -60,
-        0,
-    ]
+    nets = [int(row["net"]) for row in shop.rows()]
+    assert nets == [5000, 700, 0, -700, 0, -1200, 800, 0, 60, -60]
     assert re.findall(r">([^<]*)</td></tr>", shop.get("/week").text)[:3] == ["¥4,600", "¥77", "¥0"]
     for query in ("find=¥5,000", f"find={sale.rrn.lower()}", "state=refunded&terminal=T0001"):
         assert [row["key"] for row in shop.rows(query)] == [sale.key]
     assert len(shop.rows("service=電子マネー")) == 2
+
+
+def fail_write(shop, original, **sender):
+    for result, fields in ((CardWrite.UNKNOWN, {}), (CardWrite.NOT_WRITTEN, sender)):
+        fields.update(service=Service.E_MONEY, original_key=original.key, card_write=result)
+        assert code(shop.pay(0, Type.ADVICE, **fields)) == "00"
+
+
+def test_a_failed_card_write_is_undone_at_the_originals_terminal(shop):
+    top_up = shop.pay(600, Type.TOP_UP, service=Service.E_MONEY)
+    shop.close()
+    fail_write(shop, top_up, terminal_id="A1")
+    assert sums(shop.get("/")) == ["¥0", "¥600", "−¥600"]
+    assert net(shop.close().totals) == -600
+    assert sums(shop.get("/")) == ["¥0", "¥0", "¥0"]
+    assert [row["net"] for row in shop.rows("terminal=T0001")] == ["0", "600", "-600"]
+
+
+def test_a_failed_card_write_costs_the_merchant_that_reports_it_nothing(shop):
+    top_up = shop.pay(4321, Type.TOP_UP, service=Service.E_MONEY)
+    fail_write(shop, top_up, merchant_id="M2", terminal_id="X1")
+    assert net(shop.close().totals) == 0
+    assert sums(shop.get("/")) == sums(shop.get("/", "M2")) == ["¥0", "¥0", "¥0"]
+    assert [(row["terminal"], row["amount"]) for row in shop.rows(merchant="M2")] == [("X1", "0")]
 
 
 def test_points_are_not_added_to_yen(tmp_path):
@@ -110,11 +129,34 @@ def test_text_stays_text_and_errors_are_explained(tmp_path):
         sale = shop.pay(100, terminal_id="-A1", brand="-B2")
         (row,) = shop.rows()
         assert (row["terminal"], row["brand"], row["reference"]) == ("'-A1", "'-B2", f"'{sale.rrn}")
+        for terminal in ("DEC-01", "MARKET-01", "TRUE"):
+            shop.pay(1, terminal_id=terminal)
+        assert [row["terminal"] for row in shop.rows("find=1")] == ["'DEC-01", "MARKET-01", "'TRUE"]
         for name, expected in {"find": 200, "terminal": 200, "day": 400, "state": 400}.items():
             page = shop.get(f'/?{name}="><script>')
             assert (page.status_code, "<script>" in page.text) == (expected, False)
         shop.run(shop.server.stop(0))
         assert shop.get("/").status_code == 503
+
+
+def test_connections_are_reused_until_the_sites_certificate_is_renewed(tmp_path, monkeypatch):
+    monkeypatch.setattr(source, "_STATUS_MAX_AGE_S", 0)
+    with open_shop(tmp_path) as shop:
+        monkeypatch.setattr(source, "Control", connect := Mock(wraps=source.Control))
+        assert shop.get("/week").status_code == 200
+        assert connect.call_count == 1
+        old = certificates.site_credentials(shop.topology)
+        (old.folder / CERTIFICATE).unlink()
+        certificates.site_credentials(shop.topology)
+        shop.node_tls.revoked = {old.identity.serial_key: datetime.now(UTC)}
+        assert shop.get("/").status_code == 200
+
+
+def test_a_local_cluster_of_the_same_name_does_not_replace_the_given_one(tmp_path, monkeypatch):
+    before, after = (replace(topology(), tls=str(tmp_path)) for _ in range(2))
+    monkeypatch.setattr(Folder, "topology", lambda folder: after)
+    other = replace(before, tls=str(tmp_path / "other"))
+    assert (current_topology(before), current_topology(other)) == (after, other)
 
 
 def at(clock):
@@ -133,9 +175,8 @@ def at(clock):
     ],
 )
 def test_the_second_night_stops_the_site_before_payments(tmp_path, now_ms, site, payment):
-    stops = (Stop(at("00:00"), (Act.WEB,)), Stop(at("01:30"), (Act.PAY,)))
     with open_shop(tmp_path, now_ms=now_ms) as shop:
-        assert shop.run(put(shop.engine, Window("night", at("00:00"), at("04:30"), stops))) == ""
+        assert shop.run(put(shop.engine, SECOND)) == ""
         assert (shop.get("/").status_code, code(shop.pay(100))) == (site, payment)
         shop.run(shop.server.stop(0))
         assert ("2017-06-12 04:30" in shop.get("/sales.csv").text) == (site == 503)
