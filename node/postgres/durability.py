@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -40,6 +41,17 @@ def check_durability(server: ServerSettings, wanted: Postgres) -> None:
     if problem := _replication_problem(server.synchronous_standby_names, wanted.copies_min):
         setting = f"synchronous_standby_names = '{server.synchronous_standby_names}'"
         raise DatabaseError(f"unsafe setting {setting}: {problem}")
+
+
+def check_replicated(server: ServerSettings, reached: Iterable[str]) -> None:
+    """Raise `DatabaseError` unless a commit has `reached` every synchronous standby.
+
+    Sessions report a new setting at once, but commits wait only after the checkpointer has read it,
+    which a checkpoint in progress can delay.
+    """
+    _, names = parse_standbys(server.synchronous_standby_names)
+    if missing := set(map(str.lower, names)).difference(map(str.lower, reached)):
+        raise DatabaseError(f"synchronous standby {min(missing)} has not acknowledged it")
 
 
 def _replication_problem(setting: str, copies_min: int) -> str:

@@ -52,7 +52,7 @@ def import_ledger(
             copied = transfer.load(dsn, cluster, ledger, configuration.log_format, stamp_ms)
         for folder in folders.values():
             _set_aside(folder)
-    schema.set_state(dsn, "ready")
+    transfer.finish(dsn, ledger.meta.cluster_id, ledger.last.index)
     return Moved(ledger.last.index, copied.hex())
 
 

@@ -12,7 +12,7 @@ import msgspec
 
 from node.ledger.commands import newest_format
 from node.postgres.connection import Connection, connect
-from node.postgres.errors import DatabaseError
+from node.postgres.errors import CommitInDoubt, DatabaseError
 from node.postgres.locks import LEDGER_LOCK
 
 MIGRATIONS: Final = sorted((Path(__file__).parent / "migrations").glob("*.sql"))
@@ -102,12 +102,20 @@ def read_meta(connection: Connection) -> DatabaseMeta:
 
 
 @contextmanager
-def exclusive_transaction(dsn: str) -> Iterator[Connection]:
-    """A transaction that waits for the batches in flight, and holds back new ones."""
+def exclusive_transaction(dsn: str, idle_s: int = 10) -> Iterator[Connection]:
+    """A transaction that waits for the batches in flight, and holds back new ones.
+
+    The server ends it if the caller is silent for `idle_s`, so that payments can resume.
+    """
+    warnings: list[str | None] = []
     with connect(dsn) as connection, connection.transaction():
         connection.execute("SET LOCAL lock_timeout = '30s'")
+        connection.execute(b"SET LOCAL idle_in_transaction_session_timeout = '%ds'" % idle_s)
         connection.execute("SELECT pg_advisory_xact_lock(%s)", (LEDGER_LOCK,))
         yield connection
+        connection.add_notice_handler(lambda notice: warnings.append(notice.message_primary))
+    if warnings:  # a cancelled wait for the standbys is a success with a warning
+        raise CommitInDoubt(f"a commit was not confirmed: PostgreSQL: {warnings[0]}")
 
 
 def initialise(dsn: str, cluster: str) -> str:
@@ -141,17 +149,12 @@ def migrate(connection: Connection, cluster: str) -> DatabaseMeta:
     return meta
 
 
-def set_state(dsn: str, state: LedgerState) -> None:
-    """Allow or stop payments on all nodes. Raises `DatabaseError`."""
-    with exclusive_transaction(dsn) as connection:
-        connection.execute("UPDATE meta SET state = %s", (state,))
-
-
 def retire(dsn: str, cluster: str) -> None:
     """Stop the payments of `cluster` on all nodes. Raises `DatabaseError`."""
     with exclusive_transaction(dsn) as connection:
         read_meta(connection).check_owner(cluster)
-        connection.execute("UPDATE meta SET state = 'retired' WHERE state = 'ready'")
+        # A repetition writes too, so that it also waits for the standbys.
+        connection.execute("UPDATE meta SET state = 'retired' WHERE state <> 'importing'")
 
 
 def raise_log_format(dsn: str, nodes: Sequence[str]) -> list[str]:

@@ -27,6 +27,7 @@ SELECT coalesce(json_agg(ARRAY[tab, key, encode(value, 'hex')]), '[]') FROM (
     ) found
 ) fetched;
 
+-- The condition selects the index: the table keeps the pages it filled during a long snapshot.
 PREPARE read_position (boolean) AS
 SELECT json_build_object(
     'index', CASE WHEN $1 THEN nextval('batch_index') ELSE 0 END,
@@ -37,10 +38,14 @@ SELECT json_build_object(
     'fsync', current_setting('fsync'),
     'full_page_writes', current_setting('full_page_writes'),
     'synchronous_standby_names', current_setting('synchronous_standby_names')
-) FROM writer;
+) FROM writer WHERE node >= '';
 
-PREPARE configured_at AS
-SELECT pg_conf_load_time()::text;
+-- The last reload, and the standbys that have flushed beyond a WAL position.
+-- Without pg_read_all_stats, `state` is NULL and the role sees only which ones are connected.
+PREPARE confirm (pg_lsn) AS
+SELECT json_build_array(pg_conf_load_time()::text, ARRAY(
+    SELECT application_name FROM pg_stat_replication WHERE flush_lsn > $1 OR state IS NULL
+));
 
 -- Without ON CONFLICT: the primary key is a second defence against settling a key twice.
 PREPARE insert_payments (json) AS

@@ -15,6 +15,9 @@ from node.postgres.schema import exclusive_transaction, migrate, read_meta
 from node.postgres.snapshot import Snapshot
 from node.storage.snapshot import FrozenLedger
 
+LOAD_IDLE_S: Final = 600
+"""No payments wait for a bulk load, so it may pause for longer than other transactions."""
+
 _COPY_PAYMENTS: Final = f"COPY payments ({', '.join(Payment.__struct_fields__)}) FROM STDIN"
 
 
@@ -37,11 +40,11 @@ def _reserve(connection: Connection, cluster: str) -> None:
 def load(dsn: str, cluster: str, source: FrozenLedger, log_format: int, stamp_ms: int) -> bytes:
     """Copy `source` in one transaction, and return its digest after comparing it with the copy's.
 
-    Replaces an unfinished import. Nodes serve only after `set_state(dsn, "ready")`.
+    Replaces an unfinished import. Nodes serve only after `finish`.
     Raises `DatabaseError`.
     """
     expected, index = digest(source.rows), source.last.index
-    with exclusive_transaction(dsn) as connection:
+    with exclusive_transaction(dsn, LOAD_IDLE_S) as connection:
         _reserve(connection, cluster)
         connection.execute("TRUNCATE ledger, payments, writer")
         _copy(connection, source.rows)
@@ -54,6 +57,18 @@ def load(dsn: str, cluster: str, source: FrozenLedger, log_format: int, stamp_ms
         if digest(Snapshot(connection)) != expected:
             raise DatabaseError("the copy's digest differs from the source's: nothing was imported")
     return expected
+
+
+def finish(dsn: str, cluster_id: str, index: int) -> None:
+    """Let nodes serve the ledger that `load` copied. Raises `DatabaseError` if it is gone."""
+    with exclusive_transaction(dsn) as connection:
+        found = Snapshot(connection)
+        if (found.meta.cluster_id, found.index) != (cluster_id, index):
+            raise DatabaseError(
+                "the database has lost the copy, as after a failover to an asynchronous standby: "
+                "rename each node's imported-* directory to disk, and import again"
+            )
+        connection.execute("UPDATE meta SET state = 'ready'")
 
 
 def _copy(connection: Connection, rows: LedgerStorage) -> None:

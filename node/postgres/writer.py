@@ -23,7 +23,7 @@ from node.ledger.tables import Table
 from node.postgres import schema
 from node.postgres.batch import Work
 from node.postgres.connection import SESSION_SETUP
-from node.postgres.durability import ServerSettings, check_durability
+from node.postgres.durability import ServerSettings, check_durability, check_replicated
 from node.postgres.errors import CommitInDoubt, DatabaseError
 from node.postgres.locks import LEDGER_LOCK, node_lock, row_locks
 from node.postgres.payments import Payment, is_payment, to_payment
@@ -68,6 +68,7 @@ class Transaction:
 
 
 _decode_position: Final = msgspec.json.Decoder(Position).decode
+_decode_confirmation: Final = msgspec.json.Decoder(tuple[str, list[str]]).decode
 _decode_rows: Final = msgspec.json.Decoder(list[tuple[Table, str, str]]).decode
 
 
@@ -193,18 +194,24 @@ class Writer:
 
     async def _commit_without_reload(self, session: Session, transaction: Transaction) -> bool:
         row = (session.literal(self._node), transaction.index, transaction.stamp_ms)
-        await session.execute(
+        checked = self._settings.durability == "checked"
+        (written_lsn,) = await session.execute(
             *_write(session, transaction.rows),
             b"EXECUTE advance(%b, %d, %d, %d)" % (*row, newest_format()),
+            b"SELECT pg_current_wal_insert_lsn()" if checked else b"SELECT NULL",
             b"COMMIT",
         )
         if session.warnings:  # a cancelled wait for the standbys is a success with a warning
             raise DatabaseError(f"PostgreSQL: {session.warnings[0]}")
-        if self._settings.durability == "provider":
+        if not checked:
             return True
         # In its own round trip, because a session notices a reload only between messages.
-        (configured_at,) = await session.execute(b"EXECUTE configured_at")
-        return configured_at.decode() == transaction.position.configured_at
+        (confirmation,) = await session.execute(b"EXECUTE confirm('%b')" % written_lsn)
+        configured_at, reached = _decode_confirmation(confirmation)
+        if configured_at != transaction.position.configured_at:
+            return False
+        check_replicated(transaction.position, reached)
+        return True
 
 
 def _read(session: Session, footprint: Footprint) -> bytes:

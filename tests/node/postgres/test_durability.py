@@ -1,8 +1,9 @@
 """No answer may rest on a commit that a failover could lose."""
 
 import asyncio
-from contextlib import closing
+from contextlib import closing, contextmanager
 
+import psutil
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -10,7 +11,7 @@ from hypothesis import strategies as st
 from node.api.errors import of_engine
 from node.engine import EngineError, OutcomeUnknown, StorageDown
 from node.ledger.commands import Service, Type
-from node.postgres import schema, snapshot
+from node.postgres import move, schema, snapshot
 from node.postgres.batch import Work
 from node.postgres.durability import ServerSettings, check_durability, parse_standbys
 from node.postgres.errors import CommitInDoubt, DatabaseError
@@ -106,6 +107,20 @@ async def test_abandoning_a_commit_neither_cancels_it_nor_piles_up_sessions(post
     assert snapshot.audit(database).records == 0
 
 
+@pytest.mark.usefixtures("absent_standby")
+async def test_a_retirement_that_no_standby_has_gives_no_dump(postgres, database, tmp_path):
+    """This may be a deposed primary, whose ledger is stale while its successor takes payments."""
+    file, cancel = tmp_path / "dump", f"SELECT pg_cancel_backend(pid) {WAITING}"
+    for _ in range(2):  # the second attempt finds the ledger retired, but only on this server
+        dump = asyncio.create_task(
+            asyncio.to_thread(move.dump_ledger, database, CLUSTER, file, retire=True)
+        )
+        await eventually(lambda dump=dump: dump.done() or postgres.execute(cancel))
+        with pytest.raises(CommitInDoubt):
+            await dump
+    assert not file.exists()
+
+
 @pytest.fixture(scope="module")
 def primary(tmp_path_factory):
     with PostgresServer(tmp_path_factory.mktemp("replicated")) as server:
@@ -121,6 +136,36 @@ def standby(primary, tmp_path):
     server.stop()
 
 
+@contextmanager
+def stalled(server, backend_type):
+    query = f"SELECT pid FROM pg_stat_activity WHERE backend_type = '{backend_type}'"
+    process = psutil.Process(server.execute(query)[0][0])
+    process.suspend()
+    try:
+        yield
+    finally:
+        process.resume()
+
+
+async def test_a_standby_that_is_named_but_not_yet_awaited_confirms_nothing(primary, standby):
+    """Sessions report the new setting at once, but wait only after the checkpointer has read it."""
+    require_standby(primary, "")
+    with stalled(primary, "checkpointer"), stalled(standby, "walreceiver"):
+        for name in ("absent", standby.name):
+            primary.configure(synchronous_standby_names=name)
+            with pytest.raises(CommitInDoubt, match=name):
+                await writer(primary.dsn(), copies_min=2).commit(Work())
+
+
+async def test_a_role_that_cannot_see_replication_progress_still_commits(primary, standby):
+    primary.execute(f"CREATE ROLE plain LOGIN PASSWORD '{primary.password}'")
+    primary.execute("GRANT pg_read_all_data, pg_write_all_data TO plain")
+    require_standby(primary, standby.name.upper())
+    sale = Desk().command(Service.CREDIT, Type.SALE, terminal="PLAIN")
+    with closing(writer(primary.dsn(user="plain"), copies_min=2)) as node:
+        approved(*(await node.commit(Work([sale]))).answers)
+
+
 async def test_a_node_stops_at_unsafe_replication_and_resumes(primary, standby, monkeypatch):
     monkeypatch.setattr("node.postgres.committer.HEARTBEAT_S", 0.05)
     async with serving(primary.dsn(), copies_min=2) as node:
@@ -131,7 +176,7 @@ async def test_a_node_stops_at_unsafe_replication_and_resumes(primary, standby, 
             assert not node.status().serving
             with pytest.raises(StorageDown):
                 await node.submit(SALE)
-            primary.configure(synchronous_standby_names=standby.name)
+            require_standby(primary, standby.name)
             await eventually(lambda: node.status().serving)
         approved(await node.submit(SALE))
         assert node.status().database_standbys == [standby.name]

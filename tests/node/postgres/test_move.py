@@ -6,9 +6,12 @@ from google.protobuf.json_format import ParseDict
 from coordinator.configuration import Configuration, ReplicaId
 from kessai_wire import settlement_pb2 as pb
 from node.api import messages
+from node.ledger import registry, windows
+from node.ledger.admission import RefusalKind
 from node.ledger.audit import digest
 from node.ledger.commands import Service, Type, newest_format
-from node.postgres import move, snapshot
+from node.ledger.tables import Table
+from node.postgres import move, snapshot, transfer
 from node.postgres.batch import Work
 from node.postgres.errors import DatabaseError
 from node.storage import StoreRefused, offline
@@ -43,7 +46,7 @@ def digest_of(folder):
         return digest(ledger.rows).hex()
 
 
-@pytest.mark.parametrize("step", ["transfer._copy", "move.sync_folder", "schema.set_state"])
+@pytest.mark.parametrize("step", ["transfer._copy", "move.sync_folder", "transfer.finish"])
 async def test_an_interrupted_import_serves_nothing_and_can_be_repeated(
     empty_database, old, checks, monkeypatch, step
 ):
@@ -92,6 +95,44 @@ def test_a_ledger_is_imported_only_once(database, old):
     sql(database, "DROP SCHEMA kessai CASCADE")
     with pytest.raises(StoreRefused, match="already imported"):
         move.import_ledger(*old, database, CLUSTER)
+
+
+async def test_a_copy_that_a_failover_lost_is_not_served(database, old, monkeypatch):
+    lose = "TRUNCATE kessai.payments, kessai.ledger, kessai.writer"
+    expected, load = digest_of(old[0]["a1"]), transfer.load
+
+    def load_then_fail_over(*arguments):
+        ((before,),) = sql(database, "SELECT cluster_id FROM kessai.meta")
+        copied = load(*arguments)
+        sql(database, f"{lose}; UPDATE kessai.meta SET cluster_id = '{before}'")
+        return copied
+
+    with monkeypatch.context() as patch:
+        patch.setattr(transfer, "load", load_then_fail_over)
+        with pytest.raises(DatabaseError, match="lost the copy"):
+            move.import_ledger(*old, database, CLUSTER)
+    with pytest.raises(DatabaseError, match="unfinished"):
+        await writer(database).commit(Work())
+    for disk in [each for folder in old[0].values() for each in folder.glob("imported-*")]:
+        disk.rename(disk.with_name("disk"))
+    assert move.import_ledger(*old, database, CLUSTER).digest == expected
+
+
+async def test_merchants_and_window_history_survive_both_moves(empty_database, tmp_path):
+    merchant = registry.Merchant("O'Brien \\ 商店", (registry.Contract(Service.J_DEBIT),))
+    part = registry.Part("a", 0, 0, True, {registry.merchant_shard("SHOP-1"): {"SHOP-1": merchant}})
+    async with leading(tmp_path / "a1", eviction_ms=600_000) as engine:
+        for command in (registry.update_command(part), windows.order(windows.Windows(1))):
+            approved(await engine.submit(command))
+    expected = digest_of(tmp_path / "a1")
+    move.import_ledger(*replicas(tmp_path), empty_database, CLUSTER)
+    async with serving(empty_database) as node:
+        refused = await node.submit(Desk().command(Service.CREDIT, Type.SALE))
+        assert refused.kind == RefusalKind.NOT_CONTRACTED
+        assert await node.read_rows(Table.HISTORY, [windows.revision_key(1)])
+    move.dump_ledger(empty_database, CLUSTER, tmp_path / "dump")
+    restore_disks(tmp_path / "dump", [tmp_path / "restored"])
+    assert digest_of(tmp_path / "restored") == expected
 
 
 def test_a_running_node_or_a_bad_copy_leaves_the_disks_in_place(database, old, monkeypatch):

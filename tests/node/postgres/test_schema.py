@@ -1,6 +1,7 @@
 """Migrations, the `payments` table, and databases that a node must refuse."""
 
 import re
+from contextlib import closing
 from datetime import UTC, date, datetime
 from pathlib import Path
 
@@ -52,6 +53,29 @@ async def test_a_migration_is_atomic_and_runs_once(database, tmp_path, monkeypat
     monkeypatch.undo()
     with pytest.raises(DatabaseError, match="upgrade Kessai"):
         schema.initialise(database, CLUSTER)
+
+
+async def test_a_frozen_administrator_loses_the_ledger_lock(database):
+    timeout = "idle_in_transaction_session_timeout"
+    with (  # noqa: PT012 (the commit at the end of the block fails)
+        closing(writer(database)) as node,
+        pytest.raises(DatabaseError),
+        schema.exclusive_transaction(database) as frozen,
+    ):
+        assert frozen.execute(f"SHOW {timeout}").fetchone() == ("10s",)
+        frozen.execute(f"SET LOCAL {timeout} = 50")
+        done = await node.commit(Work([SALE]))
+    approved(*done.answers)
+
+
+async def test_a_batch_scans_no_table_that_can_grow(database):
+    """`writer` grows too: it keeps the pages that it filled while an old snapshot was open."""
+    with closing(writer(database)) as node:
+        await node.commit(Work([SALE]))
+        for call in (b"read_position(false)", b"read_rows('[]', '{}')"):
+            (plan,) = await node._session.execute(b"EXPLAIN (FORMAT JSON) EXECUTE " + call)
+            assert b"Index Scan" in plan
+            assert b"Seq Scan" not in plan
 
 
 @pytest.mark.parametrize(
