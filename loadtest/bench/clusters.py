@@ -50,7 +50,7 @@ def cluster_target(
     if payments and topology.postgres:
         from loadtest.bench.database_ledger import fill_cluster  # psycopg is optional
 
-        options["initialise"] = partial(fill_cluster, payments=payments)
+        options["initialise"] = partial(fill_cluster, payments=payments, say=say)
 
     @contextmanager
     def start() -> Iterator[Ready]:

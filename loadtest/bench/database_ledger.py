@@ -6,7 +6,8 @@ The real ledger rules produce the rows, which are streamed into COPY.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final
 
 import msgspec
@@ -17,34 +18,48 @@ from loadtest.bench.ledger import log
 from loadtest.stress.closed_loop import BenchError
 from node.ledger.apply import apply_payload
 from node.ledger.tables import MemoryStorage, Table
-from node.postgres.connection import connect
+from node.postgres.connection import Connection, connect
 from node.postgres.errors import DatabaseError
 from node.postgres.payments import Payment, to_payment
 from node.postgres.schema import HAS_META, exclusive_transaction, migrate
+from node.postgres.transfer import LOAD_IDLE_S
 
 # FREEZE saves vacuum from rewriting every page during the measurements.
 _COPY: Final = f"COPY payments ({', '.join(Payment.__struct_fields__)}) FROM STDIN (FREEZE)"
 _REPLAY_TIMEOUT_S: Final = 1800.0
+_PATIENT: Final = "connect_timeout=60"  # the servers are busy
+_REPORT_EVERY: Final = 1_000_000
+_INDEXES: Final = """
+SELECT coalesce('ALTER TABLE payments DROP CONSTRAINT ' || conname,
+        'DROP INDEX ' || indexrelid::regclass),
+    coalesce('ALTER TABLE payments ADD ' || pg_get_constraintdef(oid), pg_get_indexdef(indexrelid))
+FROM pg_index LEFT JOIN pg_constraint ON conindid = indexrelid WHERE indrelid = 'payments'::regclass
+"""
 
 
-def fill_cluster(topology: Topology, payments: int) -> None:
+def fill_cluster(topology: Topology, payments: int, say: Callable[[str], None]) -> None:
     """Fills a new Patroni cluster, and waits until every server has finished writing."""
     try:
-        fill(topology.database_dsn, topology.cluster, payments)
+        fill(f"{topology.database_dsn} {_PATIENT}", topology.cluster, payments, say)
+        say("waiting for the standbys and checkpoints")
         for server in topology.database_servers:
-            _checkpoint(topology.local_dsn(server, user=SUPERUSER))
+            _checkpoint(f"{topology.local_dsn(server, user=SUPERUSER)} {_PATIENT}")
     except DatabaseError as problem:
         raise BenchError(f"cannot write {payments:,} payments: {problem}") from problem
 
 
-def fill(dsn: str, cluster: str, payments: int) -> None:
+def fill(dsn: str, cluster: str, payments: int, say: Callable[[str], None]) -> None:
     """Writes the ledger of `log(payments)` to an empty database."""
-    with exclusive_transaction(dsn) as connection:
+    with exclusive_transaction(dsn, LOAD_IDLE_S) as connection:
         migrate(connection, cluster)  # COPY FREEZE refuses a table that existed before
-        with connection.cursor().copy(_COPY.encode()) as copy:
-            rows = _StreamedRecords(copy.write_row)
+        # Gigabytes of unwritten pages would stall etcd's fsyncs at the next checkpoint.
+        connection.execute("SET backend_flush_after = '2MB'; SET maintenance_work_mem = '256MB'")
+        with _without_indexes(connection), connection.cursor().copy(_COPY.encode()) as copy:
+            rows, written = _StreamedRecords(copy.write_row), 0
             for entry in log(payments):
-                apply_payload(rows, entry.index, entry.payload)
+                written += len(apply_payload(rows, entry.index, entry.payload))
+                if written % _REPORT_EVERY == 0:
+                    say(f"preloaded {written:,} of {payments:,} payments")
         with connection.cursor().copy("COPY ledger (tab, key, value) FROM STDIN") as copy:
             for table in Table:
                 for key, value in rows.scan(table):
@@ -53,6 +68,17 @@ def fill(dsn: str, cluster: str, payments: int) -> None:
         connection.execute("SELECT setval('batch_index', %s)", (entry.index,))
     with connect(dsn) as connection:
         connection.execute("VACUUM ANALYZE payments, ledger")
+
+
+@contextmanager
+def _without_indexes(connection: Connection) -> Iterator[None]:
+    """One sort costs the primary and the standbys less than an insertion for every row."""
+    statements = connection.execute(_INDEXES).fetchall()
+    for drop, _ in statements:
+        connection.execute(drop)
+    yield
+    for _, create in statements:
+        connection.execute(create)
 
 
 def _checkpoint(dsn: str) -> None:

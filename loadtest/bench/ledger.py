@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from loadtest.stress.closed_loop import BUSINESS_DATE
+from loadtest.stress.closed_loop import BUSINESS_DATE, PRELOADED_TERMINALS, preloaded_terminal
 from node.ledger.apply import apply_payload
 from node.ledger.commands import Command, Service, Type, encode_batch, idempotency_key
 from node.ledger.tables import MemoryStorage, Table
@@ -22,7 +22,6 @@ from node.storage.database import DATABASE, Database
 from node.storage.rounds import TransactionPlan
 from node.storage.schema import LEDGER_INDEX, TABLE_NUMBER, Tally, row_crc
 
-_TERMINALS: Final = 10_000
 _BATCH: Final = 250
 _EPOCH: Final = 1  # no cluster's leader has a lower one
 _STAMP_MS: Final = 1_700_000_000_000
@@ -41,8 +40,8 @@ def log(payments: int) -> Iterator[Entry]:
 
 def sale(number: int) -> Command:
     """The sale at this position in `log`."""
-    before, place = divmod(number, _TERMINALS)
-    terminal, stan = f"L{place:07d}", before + 1
+    before, place = divmod(number, PRELOADED_TERMINALS)
+    terminal, stan = preloaded_terminal(place), before + 1
     return Command(
         key=idempotency_key(terminal, BUSINESS_DATE, stan, Type.SALE),
         fingerprint=number.to_bytes(16, "big"),

@@ -32,6 +32,7 @@ def as_text(results: Results) -> Iterator[str]:
     yield "Median (min to max) of all rounds. A ratio compares measurements of the same round."
     if results.comparisons:
         yield "The echo is a no-op on the stock grpc.aio server, without TLS."
+        yield f"Terminals per loaded node: {results.terminals:,}."
     for comparison in results.comparisons:
         yield from _comparison(comparison)
     for name, rounds in results.overload.items():
@@ -69,6 +70,7 @@ def as_json(results: Results) -> dict[str, Any]:
         },
         "idle_cores": results.idle_cores,
         "served_after_s": results.served_after_s,
+        "terminals": results.terminals,
     }
     rates = {key: document[key] for key in ("comparisons", "idle_cores")}
     return document | {"rates": rates, "catch_up": None}  # the first release's layout

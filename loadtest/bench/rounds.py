@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, ExitStack
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import cache
 from time import perf_counter
 from typing import Final
 
@@ -28,7 +29,9 @@ from loadtest.evidence.overload import OverloadResult
 from loadtest.stress.closed_loop import (
     DEADLINE_S,
     BenchError,
+    Requests,
     Sample,
+    requests,
     run_streams,
     run_unary,
     wait_connected,
@@ -140,6 +143,7 @@ class Results:
     overload: dict[str, list[OverloadResult]] = field(default_factory=dict)
     idle_cores: dict[str, list[float]] = field(default_factory=dict)
     served_after_s: dict[str, list[float]] = field(default_factory=dict)
+    terminals: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,14 +170,17 @@ class Benchmark:
         overload: OverloadPlan | None,
         schedule: Schedule,
         say: Callable[[str], None],
+        terminals: int = 1,
     ) -> None:
+        """Each loaded node has its own `terminals`, which stay the same from the warm-up on."""
+        self._source = cache(lambda node: requests(terminals))
         self._targets = targets
         self._overload = overload
         self._schedule = schedule
         self._say = say
         self._stacks = {target.name: ExitStack() for target in targets}
         self._running: dict[str, Ready] = {}
-        self._results = Results([])
+        self._results = Results([], terminals=terminals)
         for case in cases:
             names = [UNARY_ECHO, *self._stacks] if case.mode is Mode.STREAM else list(self._stacks)
             self._results.comparisons.append(Comparison(case, {name: [] for name in names}))
@@ -207,7 +214,7 @@ class Benchmark:
 
         def once(case: Case) -> Measurement:
             if case not in done:
-                found = done[case] = uvloop.run(measure(ready(), case, self._schedule.seconds))
+                found = done[case] = self._measure(ready(), case, self._schedule.seconds)
                 self._say(f"{label}, {case}: {found.rate:,.0f}/s, p50 {found.p50_ms:.1f} ms")
             return done[case]
 
@@ -215,6 +222,9 @@ class Benchmark:
             each.rounds[target.name].append(once(each.case))
             if target.name == ECHO and UNARY_ECHO in each.rounds:
                 each.rounds[UNARY_ECHO].append(once(Case(Mode.UNARY, each.case.in_flight)))
+
+    def _measure(self, server: Server, case: Case, seconds: float) -> Measurement:
+        return uvloop.run(measure(server, case, seconds, self._source))
 
     def _measure_overload(self, label: str, target: Target, plan: OverloadPlan) -> None:
         cluster = self._start(target)().cluster
@@ -238,7 +248,7 @@ class Benchmark:
             cores = sum(used_s.values()) / schedule.idle_s
             self._results.idle_cores.setdefault(name, []).append(cores)
             if schedule.warm_up_s:
-                uvloop.run(measure(server, Case(Mode.UNARY, 64), schedule.warm_up_s))
+                self._measure(server, Case(Mode.UNARY, 64), schedule.warm_up_s)
         return self._running[name]
 
     def _stop(self, target: Target) -> None:
@@ -246,8 +256,13 @@ class Benchmark:
         self._stacks[target.name].close()
 
 
-async def measure(server: Server, case: Case, seconds: float) -> Measurement:
-    """One measurement on new channels. Raises `BenchError`."""
+async def measure(
+    server: Server,
+    case: Case,
+    seconds: float,
+    source: Callable[[int], Requests] = lambda node: requests(),
+) -> Measurement:
+    """One measurement on new channels, with `source(n)` for the nth node. Raises `BenchError`."""
     async with AsyncExitStack() as stack:
         channels = []
         for address in (server.address, *server.also_send_to):
@@ -259,7 +274,9 @@ async def measure(server: Server, case: Case, seconds: float) -> Measurement:
         processes = {**server.processes, "client": (psutil.Process().pid,)}
         with cpu_time(processes, server.trees) as used_s:
             start_s = perf_counter()
-            samples = await asyncio.gather(*(_send(each, case, seconds) for each in channels))
+            samples = await asyncio.gather(
+                *(_send(each, case, seconds, source(node)) for node, each in enumerate(channels))
+            )
             elapsed_s = perf_counter() - start_s
     latencies_ms = [latency for each in samples for latency in each.latencies_ms]
     approved = len(latencies_ms)
@@ -275,13 +292,13 @@ async def measure(server: Server, case: Case, seconds: float) -> Measurement:
     )
 
 
-async def _send(channel: grpc.aio.Channel, case: Case, seconds: float) -> Sample:
+async def _send(channel: grpc.aio.Channel, case: Case, seconds: float, source: Requests) -> Sample:
     if case.mode is Mode.UNARY:
-        return await run_unary(channel, case.in_flight, seconds)
+        return await run_unary(channel, case.in_flight, seconds, source)
     if case.mode is Mode.STREAM:
-        return await run_streams(channel, case.in_flight, seconds, case.streams)
+        return await run_streams(channel, case.in_flight, seconds, case.streams, source)
     async with asyncio.TaskGroup() as tasks:
-        client = OpenLoopClient([[channel]], tasks, DEADLINE_S)
+        client = OpenLoopClient([[channel]], tasks, DEADLINE_S, source=source)
         arrivals = await client.offer(case.arrival_rate, perf_counter(), seconds)
     latencies_ms = [each.latency_s * 1000.0 for each in arrivals if each.latency_s < math.inf]
     return Sample(latencies_ms, failed=len(arrivals) - len(latencies_ms))

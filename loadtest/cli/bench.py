@@ -16,12 +16,13 @@ from deploy.cli.deprecated import removed_option
 from deploy.cli.json_output import json_option
 from deploy.cli.options import TopologyFile, cli_errors
 from deploy.cli.params import Duration, Integer, Number
-from deploy.topology import PLAIN
+from deploy.topology import PLAIN, Topology
 from loadtest.bench import clusters, output
 from loadtest.bench.plot import as_svg
 from loadtest.bench.rounds import Benchmark, Case, Mode, Schedule, Target
 from loadtest.bench.scale_out import scaled_targets
 from loadtest.cli.params import ChoiceWithRemoved, OutputFile
+from loadtest.stress.closed_loop import PRELOADED_TERMINALS
 from loadtest.stress.overload import OverloadPlan
 
 _OVERLOAD: Final = "overload"
@@ -31,12 +32,14 @@ _MODES_OF_OPTION: Final = {
     "streams": (Mode.STREAM,),
     "rate": (Mode.RATE,),
     "plot": tuple(Mode),
+    "terminals": tuple(Mode),
     "overload_seconds": (_OVERLOAD,),
     "connections": (_OVERLOAD,),
     "scale_out": tuple(Mode),
     "node_cpu": (_OVERLOAD,),
 }
 _CATCH_UP: Final = "to test catch-up under load, run `kessai drill run long-absence`"
+_POSTGRES_TERMINALS: Final = 1000
 _COUNT: Final = Integer(min=1)
 _SECONDS: Final = Duration(min_open=True)
 
@@ -68,6 +71,12 @@ _SECONDS: Final = Duration(min_open=True)
     multiple=True,
     default=(100, 400),
     help="Arrivals per second.",
+)
+@click.option(
+    "--terminals",
+    type=Integer(1, PRELOADED_TERMINALS),
+    show_default=f"1, or {_POSTGRES_TERMINALS} if any topology uses PostgreSQL",
+    help="Terminals that send to each loaded node.",
 )
 @click.option("--overload-seconds", type=_SECONDS, default=30.0, help="Length of the overload.")
 @click.option(
@@ -122,6 +131,7 @@ def bench(
     in_flight: Sequence[int],
     streams: int,
     rate: Sequence[float],
+    terminals: int | None,
     overload_seconds: float,
     connections: int,
     node_cpu: float | None,
@@ -152,11 +162,15 @@ def bench(
         overload_seconds, node_cpu=node_cpu, connections=connections, peak_s=seconds
     )
     with cli_errors():
+        loaded = [TopologyFile().convert(each, None, None) for each in topologies]
+        if any(each.postgres for each in loaded):
+            extras.require("postgres")
+            terminals = terminals or _POSTGRES_TERMINALS
         targets = [clusters.echo_target()] if cases else []
-        targets += _cluster_targets(topologies, baseline, settled, plain, scale_out)
+        targets += _cluster_targets(topologies, loaded, baseline, settled, plain, scale_out)
         schedule = Schedule(rounds, seconds, warm_up, isolate)
         results = Benchmark(
-            targets, cases, overload if _OVERLOAD in modes else None, schedule, _say
+            targets, cases, overload if _OVERLOAD in modes else None, schedule, _say, terminals or 1
         ).run()
     click.echo("\n".join(output.as_text(results)), err=as_json)
     if as_json:
@@ -175,19 +189,18 @@ def _refuse_unused_options(modes: Sequence[str]) -> None:
 
 def _cluster_targets(
     sources: Sequence[str],
+    topologies: list[Topology],
     baseline: Path | None,
     settled: int | None,
     plain: bool,
     scale_out: float | None,
 ) -> Iterator[Target]:
-    topologies = [TopologyFile().convert(each, None, None) for each in sources]
-    if any(each.postgres for each in topologies):
-        extras.require("postgres")
     if baseline:
         for name, source in zip(clusters.named(topologies), sources, strict=True):
             yield clusters.baseline_target(f"{name}, baseline", baseline, source)
     if plain:
-        topologies += [replace(t, cluster=f"{t.cluster}-plain", tls=PLAIN) for t in topologies]
+        copies = [replace(t, cluster=f"{t.cluster}-plain", tls=PLAIN) for t in topologies]
+        topologies = topologies + copies
     for name, topology in clusters.named(topologies).items():
         for payments in (0, settled) if settled else (0,):
             label = f"{name}, {payments:,} payments" if payments else name

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import string
 from collections.abc import Coroutine, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import count
@@ -19,8 +20,11 @@ from kessai_wire.settlement_pb2_grpc import SettlementStub
 BUSINESS_DATE: Final = 20261123
 DEADLINE_S: Final = 10.0
 STAN_MAX: Final = 999_999
+PRELOADED_TERMINALS: Final = 10_000
 SHED: Final = grpc.StatusCode.RESOURCE_EXHAUSTED
 _SHED_BACKOFF_S: Final = 0.1
+
+Requests = Iterator[pb.SettleRequest]
 
 
 class BenchError(ClusterError):
@@ -40,9 +44,17 @@ def is_shed(code: grpc.StatusCode, details: str | None) -> bool:
     return code is SHED or "RST_STREAM with error code 7" in (details or "")
 
 
-def requests() -> Iterator[pb.SettleRequest]:
-    """Card sales from new terminals, so that none is answered as a replay."""
-    prefix = secrets.token_hex(4).upper()
+def preloaded_terminal(number: int) -> str:
+    """The id of a terminal in the ledger of `kessai bench --settled`."""
+    return f"L{number:07d}"
+
+
+def requests(terminals: int = 1) -> Requests:
+    """Card sales from new terminals in turn, so that none is answered as a replay.
+
+    Their ids sort between the preloaded ones, which spreads the keys over a large ledger's index.
+    """
+    numbers = [each * PRELOADED_TERMINALS // terminals for each in range(terminals)]
     template = pb.SettleRequest(
         merchant_id="BENCH-0001",
         service=pb.SERVICE_CREDIT,
@@ -54,14 +66,17 @@ def requests() -> Iterator[pb.SettleRequest]:
         card_token="bench-card-4f6a9b",
         card_last4="4242",
     )
-    for terminal in count():
-        template.terminal_id = f"{prefix}-{terminal:03d}"
+    while True:
+        suffix = "".join(secrets.choice(string.ascii_letters) for _ in range(5))
+        ids = [preloaded_terminal(number) + suffix for number in numbers]
         for stan in range(1, STAN_MAX + 1):
-            # grpc.aio serialises after the call returns, so each request needs its own message.
-            request = pb.SettleRequest()
-            request.CopyFrom(template)
-            request.stan = stan
-            yield request
+            template.stan = stan
+            for terminal in ids:
+                # grpc.aio serialises after the call returns, so each request needs its own message.
+                request = pb.SettleRequest()
+                request.CopyFrom(template)
+                request.terminal_id = terminal
+                yield request
 
 
 async def wait_connected(channel: grpc.aio.Channel, address: str) -> None:
@@ -76,7 +91,7 @@ async def run_unary(
     channel: grpc.aio.Channel,
     in_flight: int,
     seconds: float,
-    source: Iterator[pb.SettleRequest] | None = None,
+    source: Requests | None = None,
 ) -> Sample:
     """Counts shed requests as failed. Raises `BenchError` for any other error."""
     settle = SettlementStub(channel).Settle
@@ -100,10 +115,14 @@ async def run_unary(
 
 
 async def run_streams(
-    channel: grpc.aio.Channel, in_flight: int, seconds: float, streams: int
+    channel: grpc.aio.Channel,
+    in_flight: int,
+    seconds: float,
+    streams: int,
+    source: Requests | None = None,
 ) -> Sample:
     """Like `run_unary`, with the requests in flight divided among at most `streams` streams."""
-    source, sample = requests(), Sample()
+    source, sample = source or requests(), Sample()
     end = perf_counter() + seconds
 
     async def stream(window: int) -> None:

@@ -15,7 +15,7 @@ import grpc.aio
 
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementStub
-from loadtest.stress.closed_loop import SHED, is_shed, requests
+from loadtest.stress.closed_loop import SHED, Requests, is_shed, requests
 
 _MAX_BURST: Final = 64
 """Late arrivals sent in a row before responses get a turn."""
@@ -55,6 +55,7 @@ class OpenLoopClient:
         tasks: asyncio.TaskGroup,
         deadline_s: float,
         retries: int = 0,
+        source: Requests | None = None,
     ) -> None:
         self.errors: Counter[grpc.StatusCode] = Counter()
         self._calls = [[SettlementStub(each).Settle for each in node] for node in channels]
@@ -62,7 +63,7 @@ class OpenLoopClient:
         self._tasks = tasks
         self._deadline_s = deadline_s
         self._retries = retries
-        self._requests = requests()
+        self._requests = source or requests()
         self._schedule = random.Random(0)  # every target gets the same arrivals
 
     async def offer(self, rate: float, start_s: float, seconds: float) -> list[Arrival]:

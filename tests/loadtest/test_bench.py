@@ -9,6 +9,7 @@ import sys
 import time
 from collections import Counter
 from contextlib import asynccontextmanager, contextmanager
+from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
 from xml.etree import ElementTree
@@ -41,10 +42,11 @@ from loadtest.bench.rounds import (
 )
 from loadtest.bench.servers import REPLY, SERVICE
 from loadtest.cli.bench import bench
-from loadtest.stress.closed_loop import SHED, BenchError, run_streams, run_unary
+from loadtest.stress.closed_loop import SHED, BenchError, requests, run_streams, run_unary
 from loadtest.stress.cpu_limit import cpu_limit
 from loadtest.stress.open_loop import Arrival, OpenLoopClient
 from loadtest.stress.overload import LeaderMonitor, recovery_time
+from node.api.messages import settle_command
 from node.api.server import build_server, listen
 from node.storage import Store
 from tests.deploy import small
@@ -91,6 +93,14 @@ async def test_declines_and_errors_alone_give_no_measurement(case, code):
     async with serving(refuse) as address:
         with pytest.raises(BenchError):
             await measure(Server(address, {}), case, 0.1)
+
+
+def test_sales_rotate_over_terminals_that_sort_between_the_preloaded_ones():
+    sales = [settle_command(each) for each in islice(requests(4), 8)]
+    assert len({each.key for each in sales}) == 8
+    assert [each.terminal for each in sales[:4]] == [each.terminal for each in sales[4:]]
+    for sale, number in zip(sales[:4], (0, 2500, 5000, 7500), strict=True):
+        assert ledger.sale(number).key < sale.key < ledger.sale(number + 1).key
 
 
 async def test_streams_work_against_the_api_server():

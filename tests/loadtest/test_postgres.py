@@ -21,6 +21,7 @@ from node.ledger.apply import apply_payload
 from node.ledger.audit import digest
 from node.ledger.tables import MemoryStorage
 from node.postgres import snapshot
+from tests.node.postgres.nodes import sql
 
 
 def test_a_comparison_skips_the_faults_that_postgres_clusters_lack():
@@ -52,12 +53,16 @@ def test_a_users_database_is_judged_by_its_audit_and_the_finding_says_so():
             divergence.check(evidence)
 
 
-def test_a_preloaded_database_holds_what_the_ledger_rules_produce(empty_database):
-    database_ledger.fill(empty_database, "tokyo", 300)
+def test_a_preloaded_database_holds_what_the_ledger_rules_produce(database):
+    indexes = "SELECT indexdef FROM pg_indexes WHERE schemaname = 'kessai' ORDER BY 1"
+    before = sql(database, indexes)
+    sql(database, "DROP SCHEMA kessai CASCADE")
+    database_ledger.fill(database, "tokyo", 300, print)
+    assert sql(database, indexes) == before
     expected = MemoryStorage()
     for entry in ledger.log(300):
         apply_payload(expected, entry.index, entry.payload)
-    report = snapshot.audit(empty_database)
+    report = snapshot.audit(database)
     assert (report.problem, report.records, report.index) == ("", 300, entry.index)
     assert report.ledger_digest == digest(expected)
 
@@ -73,12 +78,22 @@ def test_all_checkers_pass_through_a_database_fault(name, tmp_path):
     assert not postmasters.find(root)
 
 
+def bench_rounds(options):
+    command = [sys.executable, PROJECT / "kessai.py", "bench", *options.split(), "--warm-up=0"]
+    found = json.loads(subprocess.check_output([*command, "--rounds=1", "--seconds=1", "--json"]))
+    assert found["terminals"] == 1000
+    return found["comparisons"][0]["rounds"]
+
+
+@pytest.mark.soak
+def test_a_preloaded_database_is_benchmarked_beside_an_empty_one():
+    rounds = bench_rounds("-t postgres-3node --settled 200000 --in-flight 64")
+    assert rounds["3 nodes on PostgreSQL, 200,000 payments"][0]["cpu_us"]["primary"] > 0
+
+
 @pytest.mark.soak
 def test_both_engines_are_benchmarked_with_one_two_and_three_nodes():
-    options = "-t one-site-3node -t postgres-3node --scale-out 0.2 --in-flight 8 --rounds 1"
-    command = [sys.executable, PROJECT / "kessai.py", "bench", *options.split(), "--warm-up=0"]
-    output = subprocess.check_output([*command, "--seconds=1", "--json"])
-    rounds = json.loads(output)["comparisons"][0]["rounds"]
+    rounds = bench_rounds("-t one-site-3node -t postgres-3node --scale-out 0.15 --in-flight 64")
     scaled = [f"3 nodes on PostgreSQL, load on {count}" for count in (1, 2, 3)]
     assert list(rounds) == ["echo", "3 replicas, load on 1", *scaled]
     assert {"nodes", "primary", "standbys"} <= rounds[scaled[-1]][0]["cpu_us"].keys()
