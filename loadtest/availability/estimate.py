@@ -52,6 +52,12 @@ class Estimate(msgspec.Struct, frozen=True):
     sensitivity: list[Sensitivity]
     inputs: dict[str, Input]
 
+    @property
+    def unavoidable_s(self) -> float:
+        """The downtime from software faults and planned stops, which no topology prevents."""
+        alone = [(kind,) for kind in _CLUSTER_WIDE]
+        return sum(each.downtime_s for each in self.contributors if each.causes in alone)
+
 
 def estimate(
     name: str, topology: Topology, assumptions: Assumptions, measured: Mapping[str, Measurement]

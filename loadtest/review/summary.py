@@ -89,8 +89,10 @@ class Benefit(enum.StrEnum):
     NO_OPERATOR = "no_operator"
     NO_SITE_FAILOVER = "no_site_failover"
     FASTER = "faster"
+    FASTER_ONCE = "faster_once"
     UNKNOWN = "unknown"
     NOTHING = "nothing"
+    SLOWER_ONCE = "slower_once"
     WORSE = "worse"
 
 
@@ -172,7 +174,9 @@ def benefit(present: Outcome | None, absent: Outcome | None) -> Benefit:
     if present is None or absent is None:
         return Benefit.UNKNOWN
     gain, cost = _advantage(present, absent), _advantage(absent, present)
-    return Benefit.WORSE if list(Benefit).index(cost) < list(Benefit).index(gain) else gain
+    if list(Benefit).index(gain) <= list(Benefit).index(cost):
+        return gain
+    return Benefit.SLOWER_ONCE if cost is Benefit.FASTER_ONCE else Benefit.WORSE
 
 
 def _advantage(one: Outcome, other: Outcome) -> Benefit:
@@ -186,8 +190,9 @@ def _advantage(one: Outcome, other: Outcome) -> Benefit:
         return Benefit.NOTHING
     if other.site_failover and not one.site_failover:
         return Benefit.NO_SITE_FAILOVER
-    faster = one.downtime_ms.greatest + NOISE_MS < other.downtime_ms.least
-    return Benefit.FASTER if faster else Benefit.NOTHING
+    if one.downtime_ms.greatest + NOISE_MS >= other.downtime_ms.least:
+        return Benefit.NOTHING
+    return Benefit.FASTER if min(one.runs, other.runs) > 1 else Benefit.FASTER_ONCE
 
 
 def _attribute(

@@ -163,4 +163,6 @@ def _cost(system: System, scenario: Scenario, spread: Spread | None, unit: str) 
 
 
 def _yearly(estimate: Estimate) -> Cell:
-    return Cell(same(format_duration(estimate.downtime_s)), "availability")
+    common_s = estimate.unavoidable_s
+    details = (text("unavoidable", format_duration(common_s)),) if common_s else ()
+    return Cell(same(format_duration(estimate.downtime_s)), "availability", details)

@@ -31,6 +31,7 @@ from deploy.topology.postgres import LOCAL_ROLE
 from kessai_wire.control_pb2 import MoveReply
 
 _POLL_INTERVAL_S: Final = 0.25
+_REGISTRATION_S: Final = 15.0
 _CREATE_DATABASE: Final = r"""
 SET synchronous_commit = local; SET log_statement = none; SET log_min_error_statement = panic;
 SELECT $$CREATE ROLE {role} LOGIN PASSWORD '{password}'$$ WHERE to_regrole('{role}') IS NULL \gexec
@@ -110,7 +111,15 @@ class PatroniCluster(PostgresCluster):
         standbys = [name for name in self._database().synchronous if name in self.topology.at(site)]
         if not standbys:
             return MoveReply(reason=f"site {site} is not in sync: it has no synchronous standby")
-        reason = database.switchover(self.servers[leader].address, standbys[0], self._password())
+        primary, reason = self.servers[leader].address, ""
+
+        def answered() -> bool:
+            """Patroni records a new synchronous standby some seconds after PostgreSQL uses it."""
+            nonlocal reason
+            reason = database.switchover(primary, standbys[0], self._password())
+            return "sync_standby" not in reason
+
+        self.wait(answered, _REGISTRATION_S, _POLL_INTERVAL_S)
         return MoveReply(started=not reason, reason=reason, target=standbys[0])
 
     def kill(self, names: Iterable[str]) -> None:

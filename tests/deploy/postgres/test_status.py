@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import replace
+from unittest.mock import MagicMock
 
 import msgspec
 import pytest
@@ -10,6 +11,7 @@ from deploy.cli import view
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.database import PatroniMember, WalSender
 from deploy.clusters.node_client import leader_of, node_status
+from deploy.local.postgres.cluster import PatroniCluster
 from deploy.local.postgres.roles import with_database_roles
 from deploy.operations.alarms import alarms
 from deploy.operations.rolling_restart import restart_order
@@ -97,3 +99,13 @@ def test_drills_see_the_primary_with_the_newest_timeline_as_the_leader():
     assert not leader_of(with_database_roles(TOPOLOGY, degraded, MEMBERS)).standby_in_sync
     assert leader_of(with_database_roles(TOPOLOGY, cluster().statuses, deposed)) is None
     assert leader_of(with_database_roles(TOPOLOGY, UNSAFE.statuses, MEMBERS)) is None
+
+
+@pytest.mark.parametrize("last", ["", "Patroni: timed out"])
+def test_a_switchover_waits_until_patroni_has_registered_the_standby(monkeypatch, last):
+    replies = iter(["Patroni: candidate name does not match with sync_standby", last])
+    monkeypatch.setattr("deploy.clusters.database.switchover", lambda *_: next(replies))
+    local = MagicMock(topology=TOPOLOGY, wait=lambda done, *_: any(done() for _ in range(5)))
+    local._database().synchronous = ("a2",)
+    reply = PatroniCluster.switch_site(local, "a1", "a")
+    assert (reply.started, reply.reason) == (not last, last)

@@ -73,6 +73,10 @@ def test_the_page_is_self_contained_and_user_text_stays_text(page):
     assert "&lt;i&gt;no etcd" in html
 
 
+def test_a_yearly_figure_shows_the_part_that_no_design_avoids(page):
+    assert "3 min of it in any design" in page.read_text()  # 0.1 software faults of 30 min
+
+
 def test_losses_are_not_added_up(page):
     assert re.search(r"lost in one failure.*?<b>(\d+)</b>", page.read_text(), re.DOTALL)[1] == "117"
 
