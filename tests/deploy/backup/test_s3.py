@@ -27,6 +27,7 @@ SETTINGS = {
     "AWS_ACCESS_KEY_ID": "test",
     "AWS_SECRET_ACCESS_KEY": "test-secret",
     "AWS_ENDPOINT_URL": "http://127.0.0.1:48331",
+    "AWS_EC2_METADATA_DISABLED": "true",
 }
 
 
