@@ -35,6 +35,7 @@ _MODES: Final = {
 }
 _CASE: Final = Case(Mode.UNARY, 64)
 _CATCH_UP_TIMEOUT_S: Final = 900.0
+_MAX_REPEATS: Final = 5
 
 
 class Usage(msgspec.Struct):
@@ -45,7 +46,10 @@ class Usage(msgspec.Struct):
 
 
 class BackupResult(msgspec.Struct):
-    """The measurements for one ledger size. `throughput` has requests/s by mode and round."""
+    """The measurements for one ledger size. `throughput` has requests/s by mode and round.
+
+    `repeated` has the mode and error of each measurement that failed and was taken again.
+    """
 
     records: int
     snapshot_bytes: int
@@ -53,6 +57,7 @@ class BackupResult(msgspec.Struct):
     node_peak_mib: float
     commands: dict[str, Usage]
     throughput: dict[str, list[float]]
+    repeated: list[str]
 
 
 class BackupBenchmark:
@@ -63,6 +68,7 @@ class BackupBenchmark:
         assert isinstance(cluster, ProcessCluster), "see `cluster_target`"
         self._cluster, self._ready, self._folder, self._say = cluster, ready, folder, say
         self._key, self._topology = folder / "key.txt", folder / "topology.toml"
+        self._repeated: list[str] = []
         self._recipient = keys.generate(self._key)
         self._topology.write_bytes(topology_toml(cluster.topology))
 
@@ -87,20 +93,32 @@ class BackupBenchmark:
         cluster.start()
         commands["restore"].seconds += time.perf_counter() - started
         sizes = snapshot.size_bytes, snapshot.stored_bytes
-        return BackupResult(records, *sizes, node_peak_mib, commands, throughput)
+        return BackupResult(records, *sizes, node_peak_mib, commands, throughput, self._repeated)
 
     def _throughput(self, rounds: int, seconds: float) -> dict[str, list[float]]:
         rates: dict[str, list[float]] = {mode: [] for mode in _MODES}
         order = list(_MODES)
-        uvloop.run(measure(self._ready(), _CASE, min(seconds, 3.0)))  # warm-up
+        self._rate("warm-up", min(seconds, 3.0))
         for number in range(1, rounds + 1):
             self._say(f"round {number} of {rounds}")
             for mode in order:
                 with nullcontext() if mode == NO_BACKUP else self._backing_up(*_MODES[mode]):
-                    rates[mode].append(uvloop.run(measure(self._ready(), _CASE, seconds)).rate)
+                    rates[mode].append(self._rate(mode, seconds))
                     self._say(f"  {mode}: {rates[mode][-1]:,.0f} requests/s")
             order.append(order.pop(0))
         return rates
+
+    def _rate(self, mode: str, seconds: float) -> float:
+        """Requests/s. A leader change fails one measurement, and must not end a long run."""
+        while True:
+            server = self._ready()
+            try:
+                return uvloop.run(measure(server, _CASE, seconds)).rate
+            except BenchError as problem:
+                if len(self._repeated) == _MAX_REPEATS:
+                    raise
+                self._repeated.append(f"{mode}: {problem}")
+                self._say(f"  repeating {self._repeated[-1]}")
 
     @contextmanager
     def _backing_up(self, *options: str) -> Iterator[None]:

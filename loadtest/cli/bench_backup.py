@@ -89,3 +89,4 @@ def _describe(result: BackupResult) -> Iterator[str]:
             f"  {mode:22}{median(rates):8,.0f} requests/s  ratio {median(ratios):.2f} "
             f"({min(ratios):.2f} to {max(ratios):.2f})"
         )
+    yield from (f"  repeated {each}" for each in result.repeated)

@@ -1,0 +1,22 @@
+"""`kessai bench-backup` after a failed measurement. test_disasters.py has a complete run."""
+
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from deploy.local.processes import ProcessCluster
+from deploy.topology import find
+from loadtest.bench import backup
+from loadtest.stress.closed_loop import BenchError
+
+
+def test_a_failed_measurement_is_reported_and_repeated_but_not_forever(tmp_path, monkeypatch):
+    failure, said = BenchError("not the leader"), []
+    measure = AsyncMock(side_effect=[failure, Mock(rate=7.0), *[failure] * 5])
+    monkeypatch.setattr(backup, "measure", measure)
+    server = Mock(cluster=Mock(ProcessCluster, topology=find("one-site-3node")))
+    benchmark = backup.BackupBenchmark(lambda: server, tmp_path, said.append)
+    assert benchmark._rate("log uploads", 1) == 7.0
+    assert said == ["  repeating log uploads: not the leader"]
+    with pytest.raises(BenchError, match="not the leader"):
+        benchmark._rate("log uploads", 1)
