@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from ipaddress import ip_address
+from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 import psycopg
@@ -84,13 +85,27 @@ def _is_local(host: str) -> bool:
         return host in ("", "localhost") or host.startswith(("/", "@"))
 
 
+def _password_problem(dsn: str) -> str:
+    """Why libpq found no password. It skips an unusable password file without an error."""
+    if not (name := check_dsn(dsn).get("passfile")):
+        return "add passfile=PATH to the DSN"
+    file = Path(name).absolute()
+    if not (os.access(file, os.R_OK) and file.is_file()):
+        return f"the password file {file} is missing or unreadable"
+    if file.stat().st_mode & 0o077:
+        return f"the password file {file} needs mode 0600"
+    return f"the password file {file} has no line for this host, port, database and user"
+
+
 @contextmanager
-def database_errors() -> Iterator[None]:
+def database_errors(dsn: str = "") -> Iterator[None]:
     """Convert psycopg's errors to `DatabaseError`, without the details that quote row data."""
     try:
         yield
     except psycopg.Error as problem:
         message = problem.diag.message_primary or " ".join(str(problem).split())
+        if dsn and "no password supplied" in message:
+            message = f"{_password_problem(dsn)}: {message}"
         raise DatabaseError(f"PostgreSQL: {message}") from problem
 
 
@@ -98,7 +113,7 @@ def database_errors() -> Iterator[None]:
 def connect(dsn: str, *, primary: bool = True) -> Iterator[Connection]:
     """A blocking autocommit connection for administration. Raises `DatabaseError`."""
     conninfo = with_defaults(dsn, primary=primary)
-    with database_errors(), psycopg.connect(conninfo, autocommit=True) as connection:
+    with database_errors(dsn), psycopg.connect(conninfo, autocommit=True) as connection:
         check_encryption(connection.info)
         connection.execute(SESSION_SETUP)
         yield connection

@@ -34,7 +34,7 @@ class Session:
     @classmethod
     async def open(cls, dsn: str, timeout_ms: int) -> Session:
         """Connect. `timeout_ms` limits each `execute`. Raises `DatabaseError`."""
-        with database_errors():
+        with database_errors(dsn):
             connection = await psycopg.AsyncConnection.connect(with_defaults(dsn), autocommit=True)
         try:
             check_encryption(connection.info)

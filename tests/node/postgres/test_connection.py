@@ -82,6 +82,18 @@ async def test_a_wrong_dsn_is_named(postgres, empty_database, tmp_path, monkeypa
         assert postgres.password not in str(caught.value)
 
 
+async def test_an_unusable_password_file_is_named(empty_database, tmp_path):
+    (tmp_path / "empty").touch(0o600)
+    (tmp_path / "public").touch()
+    (tmp_path / "public").chmod(0o644)
+    for name, problem in {"typo": "is missing", "empty": "has no line", "public": "needs"}.items():
+        dsn = f"{empty_database} passfile={tmp_path / name}"
+        with pytest.raises(DatabaseError, match=f"/{name} {problem}"):
+            schema.initialise(dsn, CLUSTER)
+        with pytest.raises(DatabaseError, match=f"/{name} {problem}"):
+            await writer(dsn).commit(Work())
+
+
 async def test_each_missing_privilege_is_named_before_any_payment(postgres, empty_database):
     postgres.execute(f"CREATE ROLE limited LOGIN PASSWORD '{postgres.password}'")
     dsn = f"{empty_database} user=limited"
