@@ -48,7 +48,7 @@ _FOLLOW_INTERVAL_S: Final = 0.5
 
 
 @click.command()
-@topology_option
+@options.topology_or_database
 @json_option
 @click.option(
     "--etcd-auth/--no-etcd-auth",
@@ -59,17 +59,20 @@ _FOLLOW_INTERVAL_S: Final = 0.5
 def init(topology: Topology, auth: bool | None, as_json: bool) -> None:
     """Write a running cluster's initial configuration to etcd. `kessai up` does this too.
 
-    With PostgreSQL, create or migrate the database schema instead.
+    With PostgreSQL, create or migrate the database schema instead. With a `dsn` and without
+    etcd authentication, the cluster need not be running.
     """
     if auth and not etcd_auth.applies(topology):
         raise click.UsageError(
             "--etcd-auth needs TLS and the cluster's own [[etcd]] members, without Patroni"
         )
-    if topology.hosts:
+    if auth is None:
+        auth = bool(topology.hosts)
+    if topology.hosts and (auth or not topology.postgres):
         options.require_reachable(topology)
     with cli_errors():
         result, text = _init_schema(topology) if topology.postgres else _init_etcd(topology)
-        if auth or (auth is None and topology.hosts):
+        if auth:
             etcd_auth.enable(topology)
     print_result(as_json, result, text)
 

@@ -9,7 +9,6 @@ import click
 from deploy.cli.errors import CannotRunError
 from deploy.topology import Topology
 
-_BACKUP: Final = "PostgreSQL's backup tools, such as pg_basebackup or pgBackRest"
 ALTERNATIVES: Final = {
     "handover": "`{patronictl} switchover`",
     "site switch": "`{patronictl} switchover`, or `{patronictl} failover` if there is no primary",
@@ -18,8 +17,7 @@ ALTERNATIVES: Final = {
     "resume": "`{patronictl} resume`",
     "new-disk": "`{patronictl} reinit`",
     "cutover": "`kessai database import` or `kessai database dump` to move a ledger",
-    "backup": _BACKUP,
-    "restore": _BACKUP,
+    "backup": "PostgreSQL's backup tools, such as pg_basebackup or pgBackRest",
 }
 """By command or command group."""
 

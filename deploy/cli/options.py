@@ -55,9 +55,12 @@ class NotRunningError(CannotRunError):
 
 
 def _option(
-    default: Callable[[], Topology | None], default_help: str, *, running: bool = False
+    default: Callable[[], Topology | None],
+    default_help: str,
+    *,
+    must_run: Callable[[Topology], bool] = lambda _: False,
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """A `--topology` option. With `running`, a cluster that is down is an error."""
+    """A `--topology` option. It rejects a cluster that is down and `must_run`."""
 
     def callback(
         ctx: click.Context, param: click.Parameter, given: Topology | None
@@ -65,7 +68,7 @@ def _option(
         if given is None and not ctx.resilient_parsing:
             with cli_errors():
                 given = default()
-        elif given is not None and running and started.is_down(CLUSTERS / given.cluster, given):
+        elif given and must_run(given) and started.is_down(CLUSTERS / given.cluster, given):
             raise NotRunningError(
                 f"{given.cluster} is not up: `kessai up` with the same option starts it"
             )
@@ -89,7 +92,10 @@ def _needed() -> Topology:
     return found
 
 
-topology_option = _option(_needed, "the cluster that is up", running=True)
+topology_option = _option(_needed, "the cluster that is up", must_run=lambda _: True)
+topology_or_database = _option(
+    _needed, "the cluster that is up", must_run=lambda t: not (t.postgres and t.postgres.dsn)
+)
 topology_or_default = _option(
     lambda: started.default_topology(CLUSTERS) or find(str(DEFAULT)),
     f"the cluster that is up, or {DEFAULT.stem}",

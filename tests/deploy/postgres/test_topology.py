@@ -123,3 +123,10 @@ def test_init_creates_the_schema_or_names_what_is_wrong(tmp_path, postgres, empt
     assert 'database "typo" does not exist' in result.output
     assert kessai("init", "-t", str(edited(tmp_path, f'dsn = "{empty_database}"'))).exit_code == 0
     assert postgres.execute("SELECT cluster FROM kessai.meta") == [("edited",)]
+
+
+def test_init_needs_a_running_cluster_only_for_a_local_database(tmp_path, empty_database):
+    for dsn, output in {"": "is not up", f'dsn = "{empty_database}"': "is up to date"}.items():
+        file = edited(tmp_path, dsn)
+        file.write_text(file.read_text().removeprefix('tls = "off"'))
+        assert output in kessai("init", "-t", str(file)).output
