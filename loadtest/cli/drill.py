@@ -34,15 +34,16 @@ from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.deprecated import planted_drills
 from loadtest.cli.drill_batch import junit_option, run_batch, runnable_drills
 from loadtest.cli.drill_hosts import HostDrills, HostOptions, host_options, stop
-from loadtest.cli.drill_options import PagePath, mix_option, rate_option, repeat_option, seed_option
+from loadtest.cli.drill_options import PagePath, rate_option, repeat_option, seed_option
+from loadtest.cli.drill_traffic import TrafficFiles, adapt_drills, fault_at_option, file_options
 from loadtest.cli.output import print_summary, show
 from loadtest.drills import record, targets
 from loadtest.drills.drill import FOLDER, STEPS, Drill, DrillError, catalogue, find, path_of
 from loadtest.drills.faults import FAULTS
+from loadtest.drills.file_traffic import FileTraffic
 from loadtest.drills.runner import CurrentStep, DrillResult, ProgressReporter, RunOptions, run_drill
 from loadtest.drills.verdict import Ruling, worst
 from loadtest.load.generator import GeneratorFailed
-from loadtest.load.mix_file import read_mix
 from loadtest.load.plan import Progress
 from loadtest.reports import page
 from loadtest.reports.build import build
@@ -191,10 +192,10 @@ def demo(rate: float | None, seed: int, as_json: bool) -> None:
     show_default=True,
     help="The HTML report.",
 )
-@mix_option
+@file_options
 @json_option
 def capacity(
-    peak: float, topology: str, seed: int, out: Path, mix: Path | None, as_json: bool
+    peak: float, topology: str, seed: int, out: Path, files: TrafficFiles, as_json: bool
 ) -> None:
     """Measure throughput when healthy, without a node and without a site.
 
@@ -202,8 +203,9 @@ def capacity(
     `kessai drill run`; 1 means that the capacity is too low for the peak.
     """
     console = plain_console(stderr=as_json)
+    mix, peak = files.for_capacity(peak)
     # Not an exact rate: a system that cannot carry the peak is measured, and fails.
-    planned = _with_load(find("capacity", topology), rate=peak, mix=mix and read_mix(mix))
+    planned = _with_load(find("capacity", topology), rate=peak, mix=mix)
     played = run_and_print(planned, console, rate=None, seed=seed)
     page.write(compare([build(record.read(played.folder), ())]), out)
     click.echo(f"Open the report: {out}", err=as_json)
@@ -329,7 +331,8 @@ def _key(field: msgspec.structs.FieldInfo) -> str:
 @repeat_option
 @rate_option
 @seed_option
-@mix_option
+@file_options
+@fault_at_option
 @click.option("--topology", "-t", default="", help="A topology file or name. Default: the drill's.")
 @click.option(
     "--on",
@@ -347,7 +350,8 @@ def run(
     repeat: int,
     rate: float | None,
     seed: int,
-    mix: Path | None,
+    files: TrafficFiles,
+    fault_at: float | None,
     topology: str,
     on: str | None,
     on_hosts: HostOptions,
@@ -371,16 +375,19 @@ def run(
     hosts = HostDrills(topology, on_hosts) if on == Kind.SSH else None
     if not hosts:
         on_hosts.refuse()
+    named = drills
     if run_all and hosts:
         drills = (*hosts.built_in(progress_printer(as_json)), *drills)
     elif run_all:
         drills = (*runnable_drills(topology), *drills)
     if not drills:
         raise click.UsageError("Missing argument 'NAME' (or --all).")
-    traffic = mix and read_mix(mix)
-    found = {each: _with_load(find(each, topology), mix=traffic) for each in drills}
+    mix, traffic = files.for_drill(rate, fault_at)
+    found = {each: _with_load(find(each, topology), mix=mix) for each in drills}
+    if traffic:
+        found = adapt_drills(found, traffic, named)
     if hosts:
-        hosts.approve(list(found.values()), rate, as_json=as_json)
+        hosts.approve(list(found.values()), rate, traffic, as_json=as_json)
     if len(drills) > 1 or junit:
         names = {argument: each.name for argument, each in found.items()}
         values = {
@@ -389,7 +396,8 @@ def run(
             "seed": seed,
             "topology": topology,
             "on": on,
-            "mix": mix,
+            "fault-at": fault_at,
+            **files.child_options,
             **(hosts.child_options if hosts else {}),
         }
         options = [f"--{key}={value}" for key, value in values.items() if value is not None]
@@ -411,7 +419,11 @@ def run(
     played: list[DrillResult] = []
     for number in range(repeat):
         console.print(f"{_title(wanted)}{_of(number, repeat)}")
-        played.append(run_and_print(wanted, console, rate=rate, seed=seed + number, hosts=hosts))
+        played.append(
+            run_and_print(
+                wanted, console, rate=rate, seed=seed + number, hosts=hosts, traffic=traffic
+            )
+        )
         if hosts and played[-1].verdict.ruling is not Ruling.PASS:
             break
     if repeat > 1:
@@ -432,12 +444,18 @@ def run_and_print(
     seed: int,
     root: Path = _ROOT,
     hosts: HostDrills | None = None,
+    traffic: FileTraffic | None = None,
 ) -> DrillResult:
     """Runs a drill on `hosts` or on a temporary cluster under `root`, and prints its verdict."""
-    if rate is not None:
+    exact = rate is not None and not traffic  # with a rate table, it scaled the table
+    if exact:
         drill = _with_load(drill, rate=rate)
     wanted = RunOptions(
-        seed, STATE / "evidence", shlex.join(["kessai", *sys.argv[1:]]), exact=rate is not None
+        seed,
+        STATE / "evidence",
+        shlex.join(["kessai", *sys.argv[1:]]),
+        exact=exact,
+        traffic=traffic,
     )
     with progress_display(console) as teller:
         if hosts:

@@ -25,6 +25,7 @@ from loadtest.drills.attached.guard import SafetyLimits
 from loadtest.drills.attached.lock import DrillLock
 from loadtest.drills.attached.runner import AttachedDrillRunner, stop_drill
 from loadtest.drills.drill import Drill, DrillError, catalogue, find
+from loadtest.drills.file_traffic import FileTraffic
 from loadtest.drills.runner import DrillResult, ProgressReporter, RunOptions
 from loadtest.drills.steps import MeasureCapacity
 
@@ -99,7 +100,14 @@ class HostDrills:
                 say(f"left out: {problem}")
         return names
 
-    def approve(self, drills: Sequence[Drill], rate: float | None, *, as_json: bool) -> None:
+    def approve(
+        self,
+        drills: Sequence[Drill],
+        rate: float | None,
+        traffic: FileTraffic | None,
+        *,
+        as_json: bool,
+    ) -> None:
         """Check everything, print the plan and get the confirmation. A dry run exits here."""
         name, say = self._topology.cluster, progress_printer(as_json)
         for drill in drills:
@@ -112,7 +120,7 @@ class HostDrills:
             preflight.require_ready(drills[0], cluster)
             plans = {each.name: list(preflight.preview(each, cluster)) for each in drills}
         for drill in drills:
-            say(f"{drill.name} on {name}, {_describe_load(drill, rate)}:")
+            say(f"{drill.name} on {name}, {_describe_load(drill, rate, traffic)}:")
             say("\n".join(f"  {step}" for step in plans[drill.name]))
         say(
             f"The drill aborts after {self._limits.abort_after_s:g} s without service. Hosts undo "
@@ -147,7 +155,9 @@ class HostDrills:
             raise click.ClickException(f"not confirmed: to inject faults, pass --confirm {name}")
 
 
-def _describe_load(drill: Drill, rate: float | None) -> str:
+def _describe_load(drill: Drill, rate: float | None, traffic: FileTraffic | None) -> str:
+    if traffic:
+        return f"at {drill.load.rate:g} requests/s, plus {traffic}"
     if any(isinstance(step, MeasureCapacity) for step in drill.steps):
         return "raising the load until the cluster saturates"
     if rate:

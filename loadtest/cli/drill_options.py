@@ -16,12 +16,6 @@ rate_option = click.option(
     help="Requests per second; the result is inconclusive if this is not reached. "
     "By default the load is fitted to this machine.",
 )
-mix_option = click.option(
-    "--mix",
-    "--replay",
-    type=click.Path(path_type=Path, dir_okay=False),
-    help="Traffic mix: a TOML file, or a CSV of transactions whose shares and amounts are used.",
-)
 repeat_option = click.option(
     "--repeat",
     type=params.Integer(1, 100),

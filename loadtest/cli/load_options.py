@@ -20,8 +20,9 @@ from loadtest.load.mix import Mix
 from loadtest.load.mix_file import read_mix
 from loadtest.load.plan import Workers
 from loadtest.load.rate_table import read_rate_table
-from loadtest.load.replay.compiler import Replay, compile_replay
+from loadtest.load.replay.compiler import Replay
 from loadtest.load.schedule import CATALOGUE, MAX_RATE, MAX_TERMINALS, Profile
+from loadtest.load.timed_file import TimedFile
 from loadtest.load.verdict import LoadThresholds
 
 _PROFILES: Final = {**CATALOGUE, ramp.RAMP.name: ramp.RAMP}
@@ -31,7 +32,6 @@ _MS: Final = Duration("ms")
 _COUNT: Final = Integer(min=0)
 _FILE: Final = click.Path(path_type=Path, dir_okay=False)
 _LOCUST_PORT: Final = 5557
-_REPLAY_TAIL_S: Final = 0.1  # the last row must be due before the load ends
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,16 +81,8 @@ class TrafficOptions:
         scheduling = {"profile", "rate", "peak", "duration", "pattern", "rate_table"}
         refuse_options({"mix", *scheduling}, "cannot be used with --replay")
         click.echo(f"checking {self.replay}", err=True)
-        replay = compile_replay(self.replay, script, self.speed, self.terminals)
-        duration_s = replay.duration_s + _REPLAY_TAIL_S
-        about = (
-            f"{replay.rows:,} rows of {self.replay.name} at speed {self.speed:g}, "
-            f"and {replay.setup:,} setup requests"
-        )
-        if replay.ignored_columns:
-            about += f"; ignored columns: {', '.join(map(repr, replay.ignored_columns))}"
-        rate = (replay.rows + replay.setup) / duration_s
-        return Traffic(Profile("replay", about, rate, duration_s, replay.terminals), replay=replay)
+        file = TimedFile.of_replay(self.replay, self.speed, script, self.terminals)
+        return Traffic(file.profile, replay=file.replay)
 
     def schedule(self) -> Profile:
         """The rate over time, without a replay. Raises `InputError`."""
@@ -122,6 +114,18 @@ class TrafficOptions:
         return replace(profile, about=about, rate=peak, shape=(rate / peak, 1.0, rate / peak))
 
 
+FILE_OPTIONS: Final = (
+    click.option("--mix", type=_FILE, help="Traffic mix: a TOML file, or a CSV of transactions."),
+    click.option("--rate-table", type=_FILE, help="Follow a CSV file of times and rates."),
+    click.option("--replay", type=_FILE, help="Send the transactions of a CSV file."),
+    click.option(
+        "--speed",
+        type=Number(0.001, 1_000_000),
+        default=1.0,
+        help="Run a replay or rate table this many times faster.",
+    ),
+)
+
 traffic_options: Final = option_group(
     "sending",
     TrafficOptions,
@@ -146,15 +150,7 @@ traffic_options: Final = option_group(
         help="Random or evenly spaced arrivals.",
     ),
     click.option("--seed", type=INTEGER, default=1, show_default=True, help="Random seed."),
-    click.option("--mix", type=_FILE, help="Traffic mix: a TOML file, or a CSV of transactions."),
-    click.option("--rate-table", type=_FILE, help="Follow a CSV file of times and rates."),
-    click.option("--replay", type=_FILE, help="Send the transactions of a CSV file."),
-    click.option(
-        "--speed",
-        type=Number(0.001, 1_000_000),
-        default=1.0,
-        help="Run a replay or rate table this many times faster.",
-    ),
+    *FILE_OPTIONS,
 )
 
 threshold_options: Final = option_group(

@@ -36,6 +36,7 @@ HEADROOM: Final = 3.0
 _RAMP_S: Final = 6.0
 _RAMP_FACTOR: Final = 1.1
 _BAD_SECONDS: Final = 2  # a single one may be a hiccup
+_CAUGHT_UP_MS: Final = 2000.0
 _POLL_INTERVAL_S: Final = 0.05
 _TO_BEGIN_S: Final = 20.0
 _TO_SETTLE_S: Final = 10.0
@@ -60,10 +61,11 @@ class LoadControl:
 
     `rate`: the target in requests/s. `greatest`: the drill's highest multiple of it. `fitted`: skip
     the capacity measurement. `exact`: never reduce the rate. `min_rate`: never reduce it below
-    this. The attribute `first` is the starting rate.
+    this. The attribute `first` is the starting rate. `added` describes a second generator's load.
     """
 
     generator: Load
+    added = ""
 
     def __init__(
         self,
@@ -92,11 +94,16 @@ class LoadControl:
         self._log = log
         self._lock = threading.Lock()
         self._recent: deque[Progress] = deque(maxlen=3)
+        self._lagged_ms = -math.inf
 
     def hear(self, progress: Progress) -> None:
         """Record one second of progress. Called on the generator's thread."""
         with self._lock:
             self._recent.append(progress)
+
+    def added_lagged(self) -> None:
+        """The second generator is behind its schedule, so the next seconds are not steady."""
+        self._lagged_ms = self._cluster.now_ms()
 
     # Orders -------------------------------------------------------------------------------------
 
@@ -134,7 +141,7 @@ class LoadControl:
             self._full = played
             self.change_rate(1.0)
             if self._steady_within(_TO_BEGIN_S if self._fitted else _TO_SETTLE_S):
-                self._log.add(LoadFitted(self.asked, played, served))
+                self._log.add(LoadFitted(self.asked, played, served, self.added))
                 return
             if played <= self._min_rate:
                 raise self._too_slow(self._last_second())
@@ -206,7 +213,7 @@ class LoadControl:
     def await_steady(self, within_s: float) -> None:
         """Wait for a steady state. Raises `WaitTimeout` if none comes."""
         if not self._steady_within(within_s):
-            rate = f"{self._rate:.0f} requests/s"
+            rate = f"{self._rate:.0f} requests/s" + (f", plus {self.added}," if self.added else "")
             raise WaitTimeout(f"throughput did not reach {rate} within {within_s:.0f} s")
         self._log.add(Steady(self._rate))
 
@@ -221,7 +228,8 @@ class LoadControl:
             self.hold(_POLL_INTERVAL_S)
             with self._lock:
                 last = list(self._recent)[-2:]
-            served = any(each.rate for each in last)
+            caught_up = self._cluster.now_ms() > self._lagged_ms + _CAUGHT_UP_MS
+            served = caught_up and any(each.rate for each in last)
             if len(last) == 2 and served and all(map(is_steady or self._is_steady, last)):
                 return True
         return False

@@ -6,7 +6,7 @@ import datetime
 import itertools
 import signal
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
@@ -24,10 +24,11 @@ from loadtest.drills import record
 from loadtest.drills.collect import gather
 from loadtest.drills.drill import Drill
 from loadtest.drills.faults import Fault
+from loadtest.drills.file_traffic import FilePlayer, FileTraffic
 from loadtest.drills.load_control import LoadControl
 from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.operators import CutoverRehearsal, ScriptedOperator
-from loadtest.drills.steps import Step, StepContext, describe_step
+from loadtest.drills.steps import Steady, Step, StepContext, describe_step
 from loadtest.drills.survey import one_of_each, probe_services, sell_and_reverse
 from loadtest.drills.targets import NoTarget
 from loadtest.drills.verdict import DrillVerdict
@@ -168,7 +169,8 @@ class RunOptions:
     """Options for one drill run: seed, evidence location and the command that reproduces it.
 
     `fitted`: the rate is known to suit this machine, so capacity is not measured first. `exact`:
-    the user chose the rate, so the drill is inconclusive if it is not reached.
+    the user chose the rate, so the drill is inconclusive if it is not reached. `traffic` is sent
+    in addition to the load of the drill, which it must have adapted.
     """
 
     seed: int
@@ -176,6 +178,7 @@ class RunOptions:
     command: str
     fitted: bool = False
     exact: bool = False
+    traffic: FileTraffic | None = None
 
 
 class DrillRunner:
@@ -207,6 +210,7 @@ class DrillRunner:
         self._nodes = directory(cluster.topology)
         self._tag = ""  # only a ledger with earlier runs needs one
         self._start_index: int | None = None
+        self._player: FilePlayer | None = None
         self._rounds = itertools.count(1)
         self._rehearsal: CutoverRehearsal | None = None
         if drill.begins_as:
@@ -266,8 +270,11 @@ class DrillRunner:
             f"load: {plan.rate:.0f} requests/s from {plan.terminals} terminals, seed {plan.seed}"
         )
 
-        with Generator(plan, self.folder, self._progress, self._on_host) as generator:
-            self._generator = self._load.generator = generator
+        with ExitStack() as stack:
+            if traffic := self._run_options.traffic:
+                self._player = FilePlayer(traffic, plan, self._load, log, self._on_host, stack)
+            generator = Generator(plan, self.folder, self._progress, self._on_host)
+            self._generator = self._load.generator = stack.enter_context(generator)
             context = StepContext(
                 cluster=cluster,
                 observer=observer,
@@ -281,11 +288,27 @@ class DrillRunner:
                 rehearsal=self._rehearsal,
             )
             run_steps(drill.steps, context, drill.longest_s, self._doing, self._guarded)
+            if self._player:
+                self._finish_file(self._player)
             log.note(ENDED)
             generator.stop()
             generator.wait()
 
+    def _finish_file(self, player: FilePlayer) -> None:
+        try:
+            if not any(isinstance(each, CheckFailed | Stopped) for each in self._log.events):
+                with self._guarded():
+                    player.finish(self._drill.thresholds)
+        except StepCheckFailed as broken:
+            self._log.add(CheckFailed(str(broken)))
+        except DrillFailed as problem:
+            self._log.add(Stopped(str(problem)))
+        player.stop()
+
     def _doing(self, doing: CurrentStep) -> None:
+        step = self._drill.steps[doing.number - 1] if doing.number <= doing.of else None
+        if self._player and step and not isinstance(step, Steady):
+            self._player.start()
         record.begin(self.folder, self._drill, self._cluster.topology)  # a cutover changes it
         self._marker.at(doing.number)
         self._reporter.doing(doing)

@@ -38,11 +38,13 @@ class LoadFitted(Event, frozen=True, tag="fitted"):
     """Event: the load was fitted to the machine's capacity.
 
     In requests/s, `asked` is the drill's rate, `played` the rate used and `served` the capacity.
+    `added` describes a replay or rate table that is sent as well.
     """
 
     asked: float
     played: float
     served: float
+    added: str = ""
 
 
 class LeaderObserved(Event, frozen=True, tag="led"):
@@ -188,8 +190,8 @@ def sentence(event: AnyEvent) -> str:
             return (
                 f"load: {played:.0f} requests/s, reduced from {asked:.0f} (capacity {served:.0f})"
             )
-        case LoadFitted(played=rate):
-            return f"load: {rate:.0f} requests/s"
+        case LoadFitted(played=rate, added=added):
+            return f"load: {rate:.0f} requests/s" + (f", plus {added}" if added else "")
         case LeaderObserved(leader, epoch):
             return f"{leader} leads, epoch {epoch}" if leader else f"no leader, epoch {epoch}"
         case Steady(rate):

@@ -89,7 +89,8 @@ class Generator:
 
     `on_progress` is called about once a second on a separate thread. Commands go to Locust's
     standard input; it exits when that closes, so it cannot outlive this process. `on_host` wraps
-    the command to run on the terminals' host. `options` are extra Locust options.
+    the command to run on the terminals' host. `options` are extra Locust options. `prefix`
+    separates the plan and log files of two generators in one folder.
     """
 
     def __init__(
@@ -99,13 +100,14 @@ class Generator:
         on_progress: Callable[[Progress], None],
         on_host: Callable[[list[str]], list[str]] = lambda command: command,
         options: Sequence[str] = (),
+        prefix: str = "",
     ) -> None:
         folder = folder.resolve()
         folder.mkdir(parents=True, exist_ok=True)
-        plan_file = folder / "load-plan.json"
+        plan_file = folder / f"{prefix}load-plan.json"
         plan_file.write_bytes(plan.to_json())
         self._on_progress = on_progress
-        self._log = folder / "locust.log"
+        self._log = folder / f"{prefix}locust.log"
         self._day_s = plan.duration_s
         self._evening_s = plan.drain_s + _SPARE_S
         users = str(plan.terminals)
@@ -137,6 +139,11 @@ class Generator:
 
     def __exit__(self, *problem: object) -> None:
         self.kill()
+
+    @property
+    def running(self) -> bool:
+        """Whether Locust has not exited yet."""
+        return self._process.poll() is None
 
     def check(self) -> None:
         """Raise `GeneratorFailed` if Locust exited unexpectedly."""

@@ -49,9 +49,9 @@ class _MixFile(msgspec.Struct, forbid_unknown_fields=True):
     repeated_percent: _Percent = 0.0
 
 
-def read_mix(path: Path) -> Mix:
-    """Read a mix file or, by its suffix, a replay file. Raises `InputError`."""
-    if path.suffix.lower() in CSV_SUFFIXES:
+def read_mix(path: Path, *, replay: bool = False) -> Mix:
+    """Read a mix file or, by its suffix or with `replay`, a replay file. Raises `InputError`."""
+    if replay or path.suffix.lower() in CSV_SUFFIXES:
         return _fit(ReplayFile(path))
     written = files.load(path, _MixFile)
     shares: dict[tuple[int, int], Share] = {}

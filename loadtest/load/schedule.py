@@ -14,6 +14,7 @@ from typing import Final
 
 MAX_RATE: Final = 1_000_000
 MAX_TERMINALS: Final = 5000
+NEAR_PEAK: Final = 0.9
 _PAUSED: Final = 1e-12  # the multiplier for a rate of 0, which `ScheduleClock` cannot invert
 
 

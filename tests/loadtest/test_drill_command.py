@@ -34,7 +34,9 @@ from loadtest.load.generator import GeneratorFailed
 from loadtest.load.plan import Progress
 from loadtest.reports.markdown import escape_markdown, markdown
 from tests.loadtest import told_drill
+from tests.loadtest.test_traffic_files import EXAMPLES
 
+TABLE, REPLAY = f"--rate-table={EXAMPLES}/rates.csv", f"--replay={EXAMPLES}/sales.csv"
 SECOND = Progress(3.0, 59.0, 8.0, 31.0, 170, 1, 4)
 
 
@@ -76,7 +78,7 @@ class Pretended:
     def __call__(
         self, drill: Any, topology: Any, root: Path, wanted: RunOptions, teller: ProgressReporter
     ) -> DrillResult:
-        self.exact = wanted.exact
+        self.exact, self.traffic, self.load = wanted.exact, wanted.traffic, drill.load
         self.seeds.append(wanted.seed)
         teller.say("-- kill a1 (leader)")
         teller.progress(SECOND)
@@ -159,6 +161,10 @@ def test_what_was_not_played_is_no_verdict(
         (("leader-crash", "--topology", "moon"), "moon"),
         (("leader-crash", "tea-break"), "unknown drill"),
         (("leader-crash", "--rate", "0"), "--rate"),
+        (("demo", "--fault-at=5"), "needs --replay"),
+        (("demo", REPLAY, "--rate=5"), "cannot be used with --replay"),
+        (("demo", REPLAY, "--fault-at=1m"), "too soon for a fault"),
+        (("burst-at-failover", TABLE), "controls the load"),
     ],
 )
 def test_a_wrong_command_line_is_not_taken_for_a_verdict(
@@ -271,9 +277,32 @@ def child(monkeypatch):
     return passing
 
 
-def test_all_skips_the_drills_that_a_topology_cannot_run(child):
-    done = kessai("run", "--all", "--topology", "one-site-3node")
+def test_all_skips_the_drills_that_topology_or_traffic_rule_out(child):
+    done = kessai("run", "--all", "--topology", "one-site-3node", TABLE)
     assert done.exit_code == 0
     assert "leader-crash" in [call.args[0][-1] for call in child.mock_calls]
-    for name in ("postgres-patroni-crash", "standby-node-loss"):
+    for name in ("postgres-patroni-crash", "standby-node-loss", "burst-at-failover"):
         assert f"skipping {name}: " in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("options", "peak", "fault_at_s"),
+    [
+        ((TABLE, "--speed=60", "--rate=500"), 500, 60),
+        ((TABLE, "--fault-at=2m"), 120, 120),
+        ((REPLAY, "--speed=0.6"), 1, 2),
+    ],
+)
+def test_a_batch_passes_its_traffic_to_each_drill(pretended, child, options, peak, fault_at_s):
+    kessai("run", "demo", "leader-crash", *options)
+    assert kessai("run", *child.call_args.args[0]).exit_code == 0
+    assert (pretended.traffic.file.peak_rate, pretended.traffic.fault_at_s) == (peak, fault_at_s)
+    assert (pretended.load.rate, pretended.exact) == (20, False)
+
+
+@pytest.mark.parametrize(
+    ("options", "peak", "mixed"), [((TABLE,), 120, False), ((REPLAY, "--speed=10"), 5, True)]
+)
+def test_capacity_takes_its_peak_from_a_file(pretended, tmp_path, options, peak, mixed):
+    CliRunner().invoke(main, ["capacity", *options, "--out", str(tmp_path / "c.html")])
+    assert (pretended.load.rate, bool(pretended.load.mix)) == (peak, mixed)

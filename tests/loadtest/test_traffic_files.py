@@ -147,6 +147,12 @@ def test_a_date_column_may_accompany_full_timestamps(write):
     assert compile_replay(write(text), None).duration_s == 120
 
 
+def test_the_peak_of_a_replay_is_its_busiest_second(write):
+    path = write("time,amount\n9:00,1\n" + 90 * "9:05,1\n" + 100 * "9:09,1\n")
+    replay = compile_replay(path, None, speed=6)
+    assert (replay.peak_rate, replay.peak_at_s) == (10, 50)
+
+
 def generated(path, count):
     terminal = MixedTraffic(read_mix(path), number=0, **TERMINAL)
     return [terminal.next().request for _ in range(count)]

@@ -21,7 +21,7 @@ from loadtest.client.request import PAYS, STAN_MAX, Type
 from loadtest.client.services import Service
 from loadtest.load.replay.rows import ReplayFile, Transaction
 from loadtest.load.replay.script import SCHEMA, Step
-from loadtest.load.schedule import MAX_TERMINALS
+from loadtest.load.schedule import MAX_TERMINALS, NEAR_PEAK
 from loadtest.load.traffic import FOLLOWS, top_up_type
 
 _DEFAULT_TERMINALS: Final = 100
@@ -33,6 +33,10 @@ CREATE INDEX input_by_id ON input(id);
 CREATE TEMP TABLE terminals(name PRIMARY KEY, number) WITHOUT ROWID;
 CREATE TEMP TABLE originals(id PRIMARY KEY, terminal, stan, service, state, amount) WITHOUT ROWID;
 CREATE INDEX originals_by_step ON originals(terminal, stan)"""
+_PEAK: Final = """
+WITH seconds AS (
+    SELECT CAST(at_ms / 1000 AS INT) AS at_s, count(*) AS n FROM steps WHERE NOT setup GROUP BY 1
+) SELECT max(n), min(at_s) FROM seconds WHERE n >= ? * (SELECT max(n) FROM seconds)"""
 
 _MAY_FOLLOW: Final = {
     Type.CAPTURE: {Type.AUTHORISE},
@@ -55,7 +59,10 @@ def add_to(totals: Totals, service: int, kind: int, amount: int) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Replay:
-    """A compiled file's summary. `setup` counts the requests that are sent besides its `rows`."""
+    """A compiled file's summary. `setup` counts the requests that are sent besides its `rows`.
+
+    `peak_rate` is the number of rows in the busiest second; `peak_at_s` is the first close to it.
+    """
 
     rows: int
     setup: int
@@ -63,6 +70,8 @@ class Replay:
     duration_s: float
     totals: Totals
     ignored_columns: list[str]
+    peak_rate: int
+    peak_at_s: float
 
 
 class _Original(NamedTuple):
@@ -146,6 +155,7 @@ class _Scheduler:
             update = "UPDATE steps SET amount = ? WHERE terminal = ? AND stan = ?"
             self._execute(update, (amount, step.terminal, step.stan))
         rows = sum(count for count, _ in self._totals.values())
+        peak_rate, peak_at_s = self._execute(_PEAK, (NEAR_PEAK,)).get
         return Replay(
             rows=rows,
             setup=sum(step.stan for step in self._last.values()) - rows,
@@ -153,6 +163,8 @@ class _Scheduler:
             duration_s=max(step.at_ms for step in self._last.values()) / 1000,
             totals=dict(sorted(self._totals.items())),
             ignored_columns=ignored_columns,
+            peak_rate=peak_rate,
+            peak_at_s=peak_at_s,
         )
 
     def _terminal(self, name: str) -> int:

@@ -1,0 +1,95 @@
+"""The traffic options of `kessai drill run` and `kessai capacity`."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Final
+
+import click
+
+from deploy.cli.params import Duration
+from loadtest.cli.load_options import FILE_OPTIONS
+from loadtest.cli.params import option_group, refuse_options
+from loadtest.drills.drill import Drill, DrillError
+from loadtest.drills.file_traffic import FileTraffic
+from loadtest.load.mix import Mix
+from loadtest.load.mix_file import read_mix
+from loadtest.load.timed_file import TimedFile
+
+_WARM_UP_S: Final = 2.0
+
+
+@dataclass(frozen=True, slots=True)
+class TrafficFiles:
+    """The user's files. Reading one raises `InputError`."""
+
+    mix: Path | None
+    rate_table: Path | None
+    replay: Path | None
+    speed: float
+
+    @property
+    def child_options(self) -> dict[str, object]:
+        """The same options for the processes of a batch."""
+        if not (self.replay or self.rate_table):
+            return {"mix": self.mix}
+        return {name.replace("_", "-"): value for name, value in asdict(self).items()}
+
+    def for_drill(
+        self, rate: float | None, fault_at_s: float | None
+    ) -> tuple[Mix | None, FileTraffic | None]:
+        """The mix, and the file to follow. By default, the first fault is at its peak."""
+        file, mix = self._timed(rate), read_mix(self.mix) if self.mix else None
+        if file is None:
+            return mix, None
+        at_s = max(_WARM_UP_S, file.peak_at_s) if fault_at_s is None else fault_at_s
+        if at_s + 1 > file.profile.duration_s:
+            raise click.UsageError(
+                f"{file.path} ends after {file.profile.duration_s:,.1f} s, too soon for a fault "
+                f"at {at_s:,g} s; lower --speed or set an earlier --fault-at"
+            )
+        return mix, FileTraffic(file, at_s)
+
+    def for_capacity(self, peak: float) -> tuple[Mix | None, float]:
+        """The mix and the planned peak. A replay supplies both, and a rate table the peak."""
+        if self.rate_table:
+            refuse_options({"speed"}, "does not change the peak of a rate table")
+        if file := self._timed(None):
+            refuse_options({"peak"}, "is taken from the file; to set it, use only --mix")
+            peak = file.peak_rate
+            click.echo(f"peak of {file.path}: {peak:,g} requests/s", err=True)
+        source = self.mix or self.replay
+        return read_mix(source, replay=bool(self.replay)) if source else None, peak
+
+    def _timed(self, rate: float | None) -> TimedFile | None:
+        if self.replay:
+            refuse_options({"mix", "rate", "rate_table"}, "cannot be used with --replay")
+            return TimedFile.of_replay(self.replay, self.speed)
+        if self.rate_table:
+            return TimedFile.of_rate_table(self.rate_table, self.speed, rate)
+        refuse_options({"speed", "fault_at"}, "needs --replay or --rate-table")
+        return None
+
+
+def adapt_drills(
+    drills: dict[str, Drill], traffic: FileTraffic, required: tuple[str, ...]
+) -> dict[str, Drill]:
+    """Skips the drills that cannot follow the file; raises `DrillError` if one is `required`."""
+    adapted = {}
+    for argument, drill in drills.items():
+        try:
+            adapted[argument] = traffic.adapt(drill)
+        except DrillError as problem:
+            if argument in required:
+                raise
+            click.echo(f"skipping {problem}", err=True)
+    return adapted
+
+
+file_options: Final = option_group("files", TrafficFiles, *FILE_OPTIONS)
+fault_at_option: Final = click.option(
+    "--fault-at",
+    type=Duration(),
+    help="Run time of the replay or rate table before the first fault. Default: until its peak.",
+)

@@ -1,0 +1,158 @@
+"""Sends a replay or rate table during a drill (docs/traffic.md).
+
+The file has its own generator. The drill's load continues at its minimum rate, so that outages and
+steady states are detected in the file's quiet periods too.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from loadtest.client import history_file
+from loadtest.client.history import History, Result
+from loadtest.client.services import OFFERED
+from loadtest.drills.drill import Drill, DrillError, Thresholds
+from loadtest.drills.load_control import LoadControl
+from loadtest.drills.steps import MeasureCapacity, Rate, RollOver, describe_step
+from loadtest.drills.watch import POLL_INTERVAL_S, DrillFailed, StepCheckFailed
+from loadtest.evidence.events import EventLog, Injected, now_ms
+from loadtest.evidence.metrics import SLOW_MS, measure
+from loadtest.load.generator import Generator
+from loadtest.load.plan import LoadPlan, Progress, new_tag
+from loadtest.load.timed_file import TimedFile
+from loadtest.load.verdict import MIN_RATE_SHARE
+
+
+@dataclass(frozen=True, slots=True)
+class FileTraffic:
+    """A file, and the time from its start at which the drill's first action is due."""
+
+    file: TimedFile
+    fault_at_s: float
+
+    def __str__(self) -> str:
+        file = self.file
+        return (
+            f"{file.path.name} (up to {file.peak_rate:,g}/s for {file.profile.duration_s:,.0f} s)"
+        )
+
+    def adapt(self, drill: Drill) -> Drill:
+        """The drill at its minimum rate, with time for the file. Raises `DrillError`."""
+        for step in drill.steps:
+            if isinstance(step, MeasureCapacity | Rate | RollOver):
+                raise DrillError(
+                    f"{drill.name}: the step `{describe_step(step)}` controls the load, so the "
+                    "drill cannot follow a file's times; use --mix"
+                )
+        load = replace(drill.load, rate=min(drill.load.rate, drill.load.min_rate))
+        return replace(drill, load=load, longest_s=drill.longest_s + self.file.profile.duration_s)
+
+
+class FilePlayer:
+    """Sends the file to the nodes of the drill's `plan`. Closing `stack` cleans up."""
+
+    def __init__(
+        self,
+        traffic: FileTraffic,
+        plan: LoadPlan,
+        load: LoadControl,
+        log: EventLog,
+        on_host: Callable[[list[str]], list[str]],
+        stack: ExitStack,
+    ) -> None:
+        file, script = traffic.file, None
+        if file.replay:
+            scratch = stack.enter_context(tempfile.TemporaryDirectory(prefix="kessai-drill-"))
+            script = Path(scratch, "replay.sqlite")
+            file = TimedFile.of_replay(file.path, file.speed, script)
+        self._history = Path(plan.history).with_name("history-traffic.ndjson")
+        self._plan = replace(
+            plan,
+            history=str(self._history),
+            tag=new_tag(),
+            script=str(script or ""),
+            rate=file.profile.rate,
+            terminals=file.profile.terminals,
+            duration_s=file.profile.duration_s,
+            tempo=file.profile.tempo,
+        )
+        self._file, self._fault_at_s = file, traffic.fault_at_s
+        self._load, self._log, self._on_host, self._stack = load, log, on_host, stack
+        self._generator: Generator | None = None
+        self._began_ms = float("inf")
+        load.added = str(traffic)
+
+    def start(self) -> None:
+        """Start sending, once, and return when the first fault is due."""
+        if self._generator:
+            return
+        self._log.note(f"sending {self._file.profile.about}")
+        self._generator = self._stack.enter_context(
+            Generator(
+                self._plan, self._history.parent, self._hear, self._on_host, prefix="traffic-"
+            )
+        )
+        self._hold_until(self._fault_at_s)
+        self._log.note(f"{self._fault_at_s:,g} s into {self._file.path.name}")
+
+    def finish(self, thresholds: Thresholds) -> None:
+        """Send the rest of the file. Raises as `check_traffic` does, and `GeneratorFailed`."""
+        self.start()
+        self._log.note(f"waiting for the end of {self._file.path.name}")
+        self._hold_until(self._plan.duration_s)
+        assert self._generator is not None
+        self._generator.wait()
+        faults_ms = [each.at_ms for each in self._log.events if isinstance(each, Injected)]
+        history = history_file.read([self._history])
+        check_traffic(history, faults_ms, thresholds, replay=bool(self._file.replay))
+
+    def stop(self) -> None:
+        """Stop sending, and wait for the requests in flight. Raises `GeneratorFailed`."""
+        if self._generator:
+            self._generator.stop()
+            self._generator.wait()
+
+    def _hold_until(self, at_s: float) -> None:
+        assert self._generator is not None
+        while now_ms() < self._began_ms + 1000 * at_s:
+            if not self._generator.running:
+                self._generator.wait()
+                return
+            self._load.hold(POLL_INTERVAL_S)
+
+    def _hear(self, second: Progress) -> None:
+        if second.at_s:
+            self._began_ms = min(self._began_ms, now_ms() - 1000 * second.at_s)
+        if second.p50_ms > SLOW_MS:
+            self._load.added_lagged()
+
+
+def check_traffic(
+    history: History, faults_ms: list[float], thresholds: Thresholds, *, replay: bool
+) -> None:
+    """Raise `DrillFailed` unless the file's traffic was present for every fault, at its rate.
+
+    Raises `StepCheckFailed` for too many errors, which the drill's own load would dilute.
+    """
+    figures, final = measure(history), history.final()
+    limited = thresholds.services is not None and thresholds.services < len(OFFERED)
+    errors = figures.refused - (figures.restricted if limited else 0)
+    errors += figures.declined if replay and not limited else 0
+    of = f"of the file's {figures.slots:,} requests"
+    if 100 * errors > thresholds.refused_percent * figures.slots:
+        raise StepCheckFailed(f"{errors:,} {of} were not approved ({figures.breakdown})")
+    if any(at_ms > figures.stopped_ms for at_ms in faults_ms):
+        raise DrillFailed("the file ended before the last fault; lower --speed or --fault-at")
+    answered = sum(
+        last.result is not Result.UNKNOWN and last.heard_ms <= figures.stopped_ms + SLOW_MS
+        for each in history.customers()
+        if (last := final.get(each.ask))
+    )
+    if not answered or answered < MIN_RATE_SHARE * figures.slots:
+        raise DrillFailed(f"the rate was not reached: {answered:,} {of} were answered by its end")

@@ -1,0 +1,50 @@
+"""A replay or rate table at a given speed: its profile and its peak."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from loadtest.load.rate_table import read_rate_table
+from loadtest.load.replay.compiler import Replay, compile_replay
+from loadtest.load.schedule import NEAR_PEAK, Profile
+
+_REPLAY_TAIL_S: Final = 0.1  # the last row must be due before the load ends
+
+
+@dataclass(frozen=True, slots=True)
+class TimedFile:
+    """A checked file. It first comes close to its `peak_rate` at `peak_at_s`."""
+
+    path: Path
+    speed: float
+    profile: Profile
+    peak_rate: float
+    peak_at_s: float
+    replay: Replay | None = None
+
+    @classmethod
+    def of_replay(
+        cls, path: Path, speed: float, script: Path | None = None, terminals: int | None = None
+    ) -> TimedFile:
+        """Also compiles it to `script`, if given. Raises `InputError`."""
+        replay = compile_replay(path, script, speed, terminals)
+        duration_s = replay.duration_s + _REPLAY_TAIL_S
+        about = (
+            f"{replay.rows:,} rows of {path.name} at speed {speed:g}, "
+            f"and {replay.setup:,} setup requests"
+        )
+        if replay.ignored_columns:
+            about += f"; ignored columns: {', '.join(map(repr, replay.ignored_columns))}"
+        rate = (replay.rows + replay.setup) / duration_s
+        profile = Profile("replay", about, rate, duration_s, replay.terminals)
+        return cls(path, speed, profile, replay.peak_rate, replay.peak_at_s, replay)
+
+    @classmethod
+    def of_rate_table(cls, path: Path, speed: float, peak_rate: float | None = None) -> TimedFile:
+        """`peak_rate` scales the table. Raises `InputError`."""
+        table = read_rate_table(path)
+        profile = replace(table, rate=peak_rate or table.rate, duration_s=table.duration_s / speed)
+        peak_at_s = next(start for start, _, share in profile.intervals if share >= NEAR_PEAK)
+        return cls(path, speed, profile, profile.rate, peak_at_s)
