@@ -21,11 +21,15 @@ _STEP_S: Final = 3
 _MAX_STEPS: Final = 100
 _DEFAULT_P99_MS: Final = 500.0
 _WARM_UP_S: Final = 3.0
+_MAX_LATENCY_GROWTH_MS_PER_S: Final = 30.0  # the rate is then 3% above capacity
 
 
 @dataclass(frozen=True, slots=True)
 class RampStep:
-    """The result of the requests that were due while `rate` was offered."""
+    """The result of the requests that were due while `rate` was offered.
+
+    `served_per_s` counts the responses that arrived meanwhile, whenever they were due.
+    """
 
     rate: float
     served_per_s: float
@@ -70,18 +74,19 @@ def measure_steps(
     history: History, figures: Figures, profile: Profile, limits: LoadThresholds
 ) -> Iterator[RampStep]:
     """Each step that began. One that was cut short is not sustained."""
-    final = history.final()
+    final = {ask: e for ask, e in history.final().items() if e.result in (*SETTLED, Result.READ)}
     intents = sorted(history.customers(), key=lambda each: each.intended_ms)
     due_s = [(each.intended_ms - figures.began_ms) / 1000 for each in intents]
+    heard_s = sorted(
+        (final[e.ask].heard_ms - figures.began_ms) / 1000 for e in intents if e.ask in final
+    )
     ran_s = (figures.stopped_ms - figures.began_ms) / 1000
     for start_s, end_s, share in profile.intervals:
         if start_s >= ran_s:
             return
         due = intents[bisect.bisect_left(due_s, start_s) : bisect.bisect_left(due_s, end_s)]
         latencies_ms = [
-            last.heard_ms - last.intended_ms
-            for each in due
-            if (last := final.get(each.ask)) and last.result in (*SETTLED, Result.READ)
+            last.heard_ms - last.intended_ms for each in due if (last := final.get(each.ask))
         ]
         served, p99_ms = len(latencies_ms), quantile(latencies_ms, 0.99)
         percent = 100 * (len(due) - served) / max(1, len(due))
@@ -89,13 +94,23 @@ def measure_steps(
         expected = profile.rate * share * (end_s - start_s)
         enough = served > max(0, MIN_RATE_SHARE * expected - 3 * math.sqrt(expected))
         complete = ran_s >= end_s - 0.05 * (end_s - start_s)
+        kept_up = enough and not _falls_behind(latencies_ms, end_s - start_s)
+        until_s = min(end_s, ran_s)
+        responses = bisect.bisect_left(heard_s, until_s) - bisect.bisect_left(heard_s, start_s)
         yield RampStep(
             rate=round(profile.rate * share, 3),
-            served_per_s=served / (min(end_s, ran_s) - start_s),
+            served_per_s=responses / (until_s - start_s),
             p99_ms=p99_ms,
             error_percent=percent,
-            sustained=enough and complete and _within_limits(p99_ms, percent, limits),
+            sustained=kept_up and complete and _within_limits(p99_ms, percent, limits),
         )
+
+
+def _falls_behind(latencies_ms: list[float], step_s: float) -> bool:
+    """Whether latency grows through a step: a short one can end before it reaches its limit."""
+    half = len(latencies_ms) // 2
+    growth_ms = quantile(latencies_ms[half:], 0.5) - quantile(latencies_ms[: half + 1], 0.5)
+    return growth_ms > _MAX_LATENCY_GROWTH_MS_PER_S * step_s / 2
 
 
 def sustained_rate(steps: Sequence[RampStep]) -> float:

@@ -9,11 +9,12 @@ from xml.etree import ElementTree
 import pytest
 
 from deploy.inputs.values import InputError
-from loadtest.client.history import Intent, Mark, Result, ResultRecord
+from loadtest.client.history import Intent, Mark, Result, ResultRecord, gathered
 from loadtest.client.history_file import Recorder
 from loadtest.client.request import Request, Type
 from loadtest.evidence import bundle
 from loadtest.evidence.events import EventLog, Stopped
+from loadtest.evidence.metrics import measure
 from loadtest.evidence.ruling import Ruling
 from loadtest.gate import ramp
 from loadtest.gate.baseline import Workload, compare, read_baseline
@@ -21,6 +22,7 @@ from loadtest.gate.result import HISTORY, Criteria, evaluate, recheck, seal
 from loadtest.load.plan import Progress
 from loadtest.load.schedule import Profile
 from loadtest.load.verdict import LoadThresholds
+from tests.loadtest.test_load_results import queued
 from tests.loadtest.test_traffic_files import EXAMPLES
 
 STEADY = Profile("steady", "", 30, 9, 1)
@@ -64,6 +66,13 @@ def test_a_ramp_reports_the_highest_rate_within_the_limits(run):
     assert run(**saturating, limits={"min_rate": 21}).ruling is Ruling.FAIL
     assert run(**saturating, limits={"max_p99_ms": 950}).sustained_rate == 30
     assert run(RAMP, limits={"min_rate": 31}).ruling is Ruling.INCONCLUSIVE
+
+
+def test_a_step_that_builds_a_backlog_is_not_sustained():
+    history = gathered(queued(3 * [10] + 3 * [20] + 3 * [30], capacity=18))
+    steps = list(ramp.measure_steps(history, measure(history), RAMP, LoadThresholds()))
+    assert ramp.sustained_rate(steps) == 10
+    assert [round(each.served_per_s) for each in steps] == [10, 18, 18]
 
 
 def test_a_ramp_stops_on_lasting_saturation_but_not_on_a_spike():
