@@ -108,19 +108,20 @@ class PatroniCluster(PostgresCluster):
 
     def switch_site(self, leader: str, site: str) -> MoveReply:
         """Patroni switches over only to a synchronous standby."""
-        standbys = [name for name in self._database().synchronous if name in self.topology.at(site)]
-        if not standbys:
-            return MoveReply(reason=f"site {site} is not in sync: it has no synchronous standby")
-        primary, reason = self.servers[leader].address, ""
+        primary, reason, target = self.servers[leader].address, "", ""
 
         def answered() -> bool:
-            """Patroni records a new synchronous standby some seconds after PostgreSQL uses it."""
-            nonlocal reason
-            reason = database.switchover(primary, standbys[0], self._password())
+            """Patroni records a change of standbys at another time than PostgreSQL applies it."""
+            nonlocal reason, target
+            standbys = self._database().synchronous
+            if target := next((name for name in standbys if name in self.topology.at(site)), ""):
+                reason = database.switchover(primary, target, self._password())
             return "sync_standby" not in reason
 
         self.wait(answered, _REGISTRATION_S, _POLL_INTERVAL_S)
-        return MoveReply(started=not reason, reason=reason, target=standbys[0])
+        if not target:
+            reason = f"site {site} is not in sync: it has no synchronous standby"
+        return MoveReply(started=not reason, reason=reason, target=target)
 
     def kill(self, names: Iterable[str]) -> None:
         chosen = self._resolve(names)

@@ -106,6 +106,6 @@ def test_a_switchover_waits_until_patroni_has_registered_the_standby(monkeypatch
     replies = iter(["Patroni: candidate name does not match with sync_standby", last])
     monkeypatch.setattr("deploy.clusters.database.switchover", lambda *_: next(replies))
     local = MagicMock(topology=TOPOLOGY, wait=lambda done, *_: any(done() for _ in range(5)))
-    local._database().synchronous = ("a2",)
+    local._database.side_effect = [MagicMock(synchronous=each) for each in (["a2"], [], ["a3"])]
     reply = PatroniCluster.switch_site(local, "a1", "a")
-    assert (reply.started, reply.reason) == (not last, last)
+    assert (reply.started, reply.reason, reply.target) == (not last, last, "a3")
