@@ -1,7 +1,9 @@
 """`python -m node` on PostgreSQL, and the commands that move a cluster between the engines."""
 
+import asyncio
 import json
 import os
+import signal
 import subprocess
 import sys
 from contextlib import closing
@@ -14,27 +16,36 @@ from msgspec.structs import replace
 from coordinator.identity import Role
 from coordinator.settings import dump
 from deploy.cli import options
+from deploy.clusters.node_client import leader_of
+from deploy.local.observe import is_suspended
 from deploy.local.program import Program
 from deploy.state import PROJECT
 from deploy.topology import find, load
 from kessai_wire.control_pb2 import HandoverRequest, StatusRequest
 from kessai_wire.control_pb2_grpc import ControlStub
 from kessai_wire.settlement_pb2_grpc import SettlementStub
-from node.postgres import schema
+from node.api.messages import settle_command
+from node.ledger.tables import Table
+from node.postgres import schema, snapshot
+from node.postgres.batch import Work
+from node.postgres.connection import connect
+from node.postgres.locks import row_locks
 from node.settings import Postgres
 from tests.compatibility.command_line import kessai
 from tests.deploy.local.test_migrations import SECOND, only, send, unpack
+from tests.deploy.runbooks import Checkout
 from tests.node.api.front import sale
-from tests.node.postgres.nodes import DEFAULTS, sql
+from tests.node.postgres.nodes import CLUSTER, DEFAULTS, sql, writer
 from tests.ports import free_addresses
 from tests.waiting import LIMIT_S, until
 
 
-def write_settings(folder, dsn):
+def write_settings(folder, dsn, **options):
     addresses = dict(zip(("terminals", "peers", "metrics"), free_addresses(3), strict=True))
     settings = replace(
         find("one-site-3node").settings("a1", folder / "a1"),
-        postgres=Postgres(dsn, **DEFAULTS),
+        cluster=CLUSTER,
+        postgres=Postgres(dsn, **DEFAULTS | options),
         etcd=(),
         tls="",
         **addresses,
@@ -80,6 +91,38 @@ def test_a_node_waits_for_its_schema_then_serves(postgres, empty_database, tmp_p
     assert postgres.password not in log
 
 
+@pytest.mark.soak
+def test_another_node_continues_while_a_stopped_process_holds_its_locks(database, tmp_path):
+    settings, file = write_settings(tmp_path, database, timeout_ms=15_000)
+    node, (lock,) = Program("a1", tmp_path), row_locks({Table.TOTAL: [sale().terminal_id]})
+    holder = f"SELECT granted FROM pg_locks WHERE objid = {lock % 2**32} ORDER BY 1"
+    node.start([sys.executable, "-m", "node", file], PROJECT, os.environ)
+    try:
+        until(lambda: all(text in node.log.read_text() for text in ('"started"', '"serving"')))
+        with grpc.insecure_channel(settings.terminals) as channel:
+            settle = SettlementStub(channel).Settle
+            with connect(database) as gate:  # keeps the node in its transaction until it is stopped
+                gate.execute("SELECT pg_advisory_lock(%s)", (lock,))
+                first = settle.future(sale())
+                until(lambda: sql(database, holder) == [(False,), (True,)])
+                node.signal(signal.SIGSTOP)
+                until(lambda: is_suspended(node.pid()))
+                gate.execute("SELECT pg_advisory_unlock_all()")
+            assert sql(database, holder) == [(True,)]
+            with closing(writer(database, "a2")) as other:
+                (receipt,) = asyncio.run(other.commit(Work([settle_command(sale())]))).answers
+            assert (receipt.response_code, receipt.replayed) == ("00", False)
+            node.signal(signal.SIGCONT)
+            assert first.code() == grpc.StatusCode.UNAVAILABLE
+            until(lambda: node.log.read_text().count('"serving"') > 1)
+            retried = settle(sale())
+    finally:
+        node.kill()
+    assert (retried.rrn, retried.replayed) == (receipt.rrn, True)
+    report = snapshot.audit(database)
+    assert (report.records, report.problem) == (1, "")
+
+
 def test_without_psycopg_everything_loads_and_only_this_engine_is_refused(tmp_path):
     _, file = write_settings(tmp_path, "host=127.0.0.1")
     code = (
@@ -112,6 +155,30 @@ def run(*arguments):
     return json.loads(result.stdout)
 
 
+def assert_every_answer(topology, node, checks):
+    tls = topology.credentials(Role.GATEWAY).channel()
+    with grpc.secure_channel(topology.terminal_endpoints[node], tls) as channel:
+        for check in checks:
+            answer = send(SettlementStub(channel), check)
+            assert only(answer, check["reply"]) == check["reply"], (check["what"], answer)
+
+
+@pytest.mark.soak
+def test_a_released_cluster_runs_without_psycopg(tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['psycopg'] = None")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))  # the nodes inherit it
+    with closing(Checkout(tmp_path / "checkout")) as checkout:
+        assert "psycopg" in checkout.shell("./kessai database dump x -t postgres-3node", status=2)
+        root = ".kessai/clusters/one-site"
+        checks = unpack(SECOND, checkout.root / root, whole=True)
+        checkout.shell(f"./kessai up -t {root}/topology.toml; ./kessai status --wait")
+        cluster = checkout.cluster("one-site")
+        leader = until(lambda: leader_of(cluster.statuses()))
+        assert_every_answer(cluster.topology, leader.node, checks)
+        for command in ("pay --terminal NEW", "window list", "audit", "down"):
+            checkout.shell(f"./kessai {command}")
+
+
 @pytest.mark.soak
 def test_a_released_cluster_moves_to_postgres_and_back(empty_database, tmp_path, monkeypatch):
     monkeypatch.setattr(options, "CLUSTERS", tmp_path)
@@ -120,21 +187,13 @@ def test_a_released_cluster_moves_to_postgres_and_back(empty_database, tmp_path,
     table = f'[postgres]\ndsn = "{empty_database}"\ndurability = "provider"\ntimeout_ms = 30000\n'
     new.write_text(old.read_text() + table)
     cluster = options.cluster_of(load(new))
-
-    def assert_every_answer(address):
-        tls = cluster.topology.credentials(Role.GATEWAY).channel()
-        with grpc.secure_channel(address, tls) as channel:
-            for check in checks:
-                answer = send(SettlementStub(channel), check)
-                assert only(answer, check["reply"]) == check["reply"], (check["what"], answer)
-
     try:
         run("up", "-t", old)
         run("down", "-t", old)
         imported = run("database", "import", "--from", old, "-t", new)
         assert not cluster.running()
         run("up", "-t", new)
-        assert_every_answer(cluster.topology.terminal_endpoints["a2"])
+        assert_every_answer(cluster.topology, "a2", checks)
         run("pay", "--terminal", "MOVED", "-t", new)
         query = "SELECT key, rrn FROM kessai.payments WHERE terminal = 'MOVED'"
         ((key, rrn),) = sql(empty_database, query)
