@@ -58,7 +58,7 @@ class Input(msgspec.Struct, frozen=True):
     source: str = ""
 
 
-class Assumptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The tables of assumptions.toml, which describes them."""
 
     traffic: _Traffic
@@ -76,21 +76,23 @@ class Assumptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     standby_maintenance: _Outage
     planned_stop: _Outage
     failover: _Failover
+
+
+class Assumptions(_File, frozen=True):
+    """A user's tables, completed with the built-in values."""
+
     defaulted: frozenset[str] = frozenset()  # keys that the user's file omits
 
     def inputs(self) -> dict[str, Input]:
         """Every number by its dotted key. A default is never labelled as measured."""
         found = {}
-        for name in TABLES:
+        for name in _File.__struct_fields__:
             table = msgspec.structs.asdict(getattr(self, name))
             measured = table.pop("measured")
             for key, value in table.items():
                 source = "" if f"{name}.{key}" in self.defaulted else measured
                 found[f"{name}.{key}"] = Input(value, bool(source), source)
         return found
-
-
-TABLES: Final = tuple(name for name in Assumptions.__struct_fields__ if name != "defaulted")
 
 
 def load_assumptions(path: Path | None = None) -> Assumptions:
@@ -104,4 +106,5 @@ def load_assumptions(path: Path | None = None) -> Assumptions:
             tables[name] = defaults | given
             defaulted += (f"{name}.{key}" for key in defaults.keys() - given.keys())
     with files.naming(path or DEFAULTS):
-        return schema.convert(tables | {"defaulted": defaulted}, Assumptions)
+        checked = schema.convert(tables, _File)
+    return Assumptions(**msgspec.structs.asdict(checked), defaulted=frozenset(defaulted))

@@ -4,6 +4,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from coordinator.external_etcd import ExternalEtcd
+from deploy.inputs.values import InputError
 from deploy.topology import find
 from deploy.topology.hosts import Host
 from loadtest.availability import chain
@@ -75,6 +76,20 @@ def test_omitted_states_account_for_the_truncation_error(monkeypatch):
     model = Model(QuorumLogRules(find("one-site-3node")), values)
     assert model.downtime_s(values) == 0
     assert 3 * q**2 <= model.chain.omitted(model.chain.solve(values)[0]) <= 7 * q**2
+
+
+@pytest.mark.parametrize("per_year", [2, 8])
+def test_server_failures_do_not_cancel_planned_stops(per_year):
+    values, _ = server_failures(per_year, 24 * HOUR)
+    values |= {"planned_stop.per_year": 2, "planned_stop.duration_s": 3 * HOUR}
+    assert downtime_s(find("renewed-3node"), values) == pytest.approx(6 * HOUR, rel=0.005)
+
+
+def test_an_assumptions_file_takes_only_the_documented_tables(tmp_path):
+    path = tmp_path / "ours.toml"
+    path.write_text("defaulted = []")
+    with pytest.raises(InputError, match=r"unknown key 'defaulted'.*failover$"):
+        load_assumptions(path)
 
 
 def test_without_failures_there_is_no_downtime():
