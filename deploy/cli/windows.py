@@ -16,7 +16,7 @@ from deploy.cli.options import cli_errors, connect_to_leader, topology_option
 from deploy.clusters import ClusterError
 from deploy.operations import service_windows
 from deploy.topology import Topology
-from node.ledger.windows import Window, Windows, decode_windows
+from node.ledger.windows import Act, Stop, Window, Windows, decode_windows
 
 Change = Callable[[Windows, int], tuple[Window, ...]]
 """Computes the new windows from the current ones and the leader's time."""
@@ -145,9 +145,14 @@ def _state(each: Window, now_ms: int) -> str:
 def line(each: Window, now_ms: int) -> str:
     """One window on one line."""
     start, ends = map(service_windows.local, (each.start_ms, each.end_ms))
-    stops = "; ".join(
-        f"{' '.join(act.value for act in stop.acts)} of "
-        f"{' '.join(service.name for service in stop.services) or 'all services'}"
-        for stop in each.stops
-    )
+    stops = "; ".join(_describe_stop(stop, each) for stop in each.stops)
     return f"{each.id}: {_state(each, now_ms)}, {start} to {ends}, stops {stops}"
+
+
+def _describe_stop(stop: Stop, within: Window) -> str:
+    text = " ".join(stop.acts)
+    if set(stop.acts) != {Act.WEB}:
+        text += f" of {' '.join(service.name for service in stop.services) or 'all services'}"
+    if stop.start_ms > within.start_ms:
+        text += f" from {service_windows.local(stop.start_ms)}"
+    return text

@@ -8,12 +8,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from deploy.cli.windows import line
 from deploy.inputs.values import InputError
 from deploy.merchants import EXAMPLE, fields, registry_file
 from deploy.merchants.notices.settings import load
 from deploy.merchants.registry import Registry
 from node.ledger.registry import Channel, Contact, Contract, Merchant
 from tests.compatibility.command_line import kessai
+from tests.deploy.merchants.samples import SECOND
 
 SEEDED = settings(derandomize=True, max_examples=40, database=None)
 HEADER = "merchant,terminal,contracts,email,fax,webhook\n"
@@ -115,3 +117,9 @@ def test_validate_recognises_the_example():
         "notices",
         "windows",
     ]
+
+
+def test_the_preview_of_the_second_night_says_when_payments_stop():
+    assert line(SECOND, 0).endswith(
+        "stops WEB; PAY CLOSE INTERIM of all services from 2017-06-12 01:30 JST"
+    )
