@@ -22,7 +22,7 @@ from deploy.clusters import ClusterError
 from deploy.merchants.fields import parse_merchant_id
 from deploy.merchants.leader import LeaderConnection
 from deploy.merchants.notices import settings
-from deploy.merchants.notices.outbox import Broadcast, State, open_outbox
+from deploy.merchants.notices.outbox import Broadcast, Outbox, State, open_outbox
 from deploy.merchants.notices.signing import merchant_secret
 from deploy.merchants.status.app import serving
 from deploy.merchants.status.monitor import Monitor
@@ -89,9 +89,7 @@ def list_(
     """List the notices, and who was not reached."""
     with cli_errors(), open_outbox(_outbox_folder(topology, state)) as outbox:
         through_ms = outbox.cursor().through_ms
-        found = outbox.broadcasts(window, delivered=delivered)
-        if window and not found:
-            raise ClusterError(f"there are no notices for window {window!r}")
+        found = _broadcasts(outbox, window, delivered=delivered)
     unreached = sum(each.counts[State.PENDING] + each.counts[State.FAILED] for each in found)
     behind = wall_ms() - through_ms > _BEHIND_MS
     print_result(
@@ -100,7 +98,11 @@ def list_(
         *([line for each in found for line in _lines(each)] or ["no notices"]),
     )
     if behind:
-        when = f"the cluster since {local(through_ms)}" if through_ms else "a registry yet"
+        when = (
+            f"cluster {outbox.cluster} since {local(through_ms)}"
+            if through_ms
+            else "a registry yet"
+        )
         click.echo(f"Warning: notices may be missing: the sender has not read {when}", err=True)
     sys.exit(1 if check and (unreached or behind) else 0)
 
@@ -117,6 +119,8 @@ def retry(
     """Have the sender retry failed and pending notices now."""
     with cli_errors(), open_outbox(_outbox_folder(topology, state)) as outbox:
         count = outbox.retry(wall_ms(), window, merchant or "")
+        if window and not count:
+            _broadcasts(outbox, window)  # rejects an unknown window
     print_result(as_json, {"queued": count}, f"queued again: {count:,}")
 
 
@@ -149,12 +153,19 @@ def status_page(
     folder = state or CLUSTERS / topology.cluster / "status-page"
     monitor = Monitor(partial(current_topology, topology), folder, _log)
     with cli_errors(), serving(monitor, listen, certificate) as url, suppress(KeyboardInterrupt):
-        click.echo(f"Status page: {url} (Ctrl-C stops it)")
+        click.echo(f"Status page of cluster {topology.cluster}: {url} (Ctrl-C stops it)")
         threading.Event().wait()
 
 
 def _outbox_folder(topology: Topology, state: Path | None) -> Path:
     return state or CLUSTERS / topology.cluster / "notices"
+
+
+def _broadcasts(outbox: Outbox, window: str, *, delivered: bool = False) -> list[Broadcast]:
+    found = outbox.broadcasts(window, delivered=delivered)
+    if window and not found:
+        raise ClusterError(f"there are no notices for window {window!r}")
+    return found
 
 
 def _log(line: str) -> None:

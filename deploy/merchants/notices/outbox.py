@@ -203,15 +203,19 @@ class Outbox:
 
     def retry(self, now_ms: int, window: str = "", merchant: str = "") -> int:
         """Make failed and pending messages due now, and count them. Empty filters match all."""
-        update = f"""UPDATE messages SET state = 'pending', due_ms = NULL, queued_ms = ?
+        update = f"""UPDATE messages SET state = 'pending', queued_ms = ?
         WHERE state IN ('pending', 'failed') AND ? IN ('', merchant) AND event IN (
             SELECT number FROM events WHERE ? IN ('', {_WINDOW_ID})
-        ) RETURNING id"""
+        ) RETURNING merchant, address"""
+        # Another window's notice may be ahead in a contact's queue.
+        end_backoff = """UPDATE messages SET due_ms = NULL
+        WHERE state = 'pending' AND merchant = ? AND address = ?"""
         with self._connection:
             self._run(_DROP_SUPERSEDED)  # "started" must not arrive after "ended"
-            count = len(self._run(update, now_ms, merchant, window))
+            contacts = self._run(update, now_ms, merchant, window)
+            self._connection.executemany(end_backoff, set(contacts))
             self._run(_RELEASE)
-        return count
+        return len(contacts)
 
     def broadcasts(self, window: str = "", *, delivered: bool = False) -> list[Broadcast]:
         """The events, oldest first, with the messages not delivered, or with `delivered` all."""

@@ -101,6 +101,9 @@ async def test_a_message_is_given_up_and_can_be_retried(tmp_path, receiver):
             await eventually(lambda: outbox.broadcasts()[-1].counts["failed"])
             channels.settings = working
             assert notices(tmp_path, "retry", "--merchant", "X").stdout == "queued again: 0\n"
+            mistyped = notices(tmp_path, "retry", "--window", "typo")
+            assert mistyped.exit_code == 1
+            assert "no notices for window 'typo'" in mistyped.stderr
             assert notices(tmp_path, "retry", "--window", FIRST.id).stdout == "queued again: 2\n"
             await eventually(lambda: outbox.broadcasts()[-1].counts["delivered"])
     assert notices(tmp_path, "list", "--check").exit_code == 0
@@ -149,6 +152,16 @@ def test_a_start_is_not_retried_after_its_end_was_delivered(tmp_path):
         assert outbox.retry(0) == 1
         assert list(attempt(outbox, State.DELIVERED)) == [("a@x", other)]
         assert not any(each.counts["failed"] for each in outbox.broadcasts())
+
+
+def test_a_retry_of_one_window_does_not_wait_for_the_backoff_of_another(tmp_path):
+    events = [EVENTS[0], Event(Kind.ANNOUNCED, FIRST.end_ms, 1, SECOND)]
+    with open_outbox(tmp_path, sender_of="c") as outbox:
+        outbox.enqueue(Cursor(), events, {"M": merchant("a@x")}, 0)
+        first = outbox.next_due(Channel.EMAIL, 0, retry=False)
+        outbox.record(first, State.PENDING, 0, "refused", due_ms=600_000)
+        assert outbox.retry(0, SECOND.id) == 1
+        assert list(attempt(outbox, State.DELIVERED)) == [("a@x", each) for each in events]
 
 
 async def test_a_mail_does_not_wait_for_a_scan_of_the_webhooks(tmp_path, monkeypatch):
