@@ -61,7 +61,7 @@ def apply(topology: Topology, file: Path, dry_run: bool, yes: bool, as_json: boo
     print_result(
         as_json,
         {"revision": revision, **counts, "changes": changes, "dry_run": dry_run},
-        f"{label}: {', '.join(f'{count:,} {what}' for what, count in counts.items())}",
+        f"{label}: {', '.join(_count(n, kind.removesuffix('s')) for kind, n in counts.items())}",
     )
 
 
@@ -120,7 +120,11 @@ def _preview(changes: Sequence[Change], limit: int) -> None:
     click.echo("\n".join([*lines, _summary(changes)]), err=True)
 
 
+def _count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'s' * (number != 1)}"
+
+
 def _summary(changes: Sequence[Change]) -> str:
     counts = Counter((each.action, each.kind) for each in changes)
-    parts = [f"{action} {n:,} {kind}{'s' * (n > 1)}" for (action, kind), n in counts.items()]
+    parts = [f"{action} {_count(n, kind)}" for (action, kind), n in counts.items()]
     return ", ".join(parts) or "no changes"

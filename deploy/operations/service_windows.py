@@ -146,7 +146,7 @@ ACT_NAMES: Final = {
     Act.PAY: ("payments", "決済"),
     Act.CLOSE: ("daily close", "日計"),
     Act.INTERIM: ("interim totals", "中間計"),
-    Act.WEB: ("sales site", "売上集計サイト"),
+    Act.WEB: ("sales site", "売上照会サイト"),
 }
 
 

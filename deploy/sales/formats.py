@@ -32,7 +32,7 @@ STATES: Final = {
     State.AUTHORISED: ("authorised", "承認済"),
     State.CAPTURED: ("paid", "確定"),
     State.VOIDED: ("voided", "取消済"),
-    State.REFUNDED: ("refunded", "返品あり"),
+    State.REFUNDED: ("has refund", "返品あり"),
     State.REVERSED: ("reversed", "障害取消済"),
     State.EXPIRED: ("expired", "期限切れ"),
     State.DECLINED: ("declined", "不承認"),

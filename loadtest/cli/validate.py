@@ -54,7 +54,7 @@ _IDENTIFYING_COLUMNS: Final = {
 )
 @json_option
 def validate(files: tuple[Path, ...], kind: str | None, as_json: bool) -> None:
-    """Check topology, drill and service window files without starting anything.
+    """Check topology, drill, window, merchant and other files without starting anything.
 
     Exit status 0: all are valid; 1: at least one is not.
     """

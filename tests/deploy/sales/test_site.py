@@ -51,6 +51,7 @@ def test_totals_equal_the_terminals_closes_and_open_totals(shop):
     assert re.findall(r">([^<]*)</td></tr>", shop.get("/week").text)[:3] == ["¥4,600", "¥77", "¥0"]
     for query in ("find=¥5,000", f"find={sale.rrn.lower()}", "state=refunded&terminal=T0001"):
         assert [row["key"] for row in shop.rows(query)] == [sale.key]
+    assert "has refund" in shop.get(f"/transactions/{sale.key}").text  # ¥1,200 of ¥5,000
     assert len(shop.rows("service=電子マネー")) == 2
 
 
