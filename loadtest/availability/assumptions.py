@@ -78,6 +78,9 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     failover: _Failover
 
 
+TABLES: Final = _File.__struct_fields__
+
+
 class Assumptions(_File, frozen=True):
     """A user's tables, completed with the built-in values."""
 
@@ -86,7 +89,7 @@ class Assumptions(_File, frozen=True):
     def inputs(self) -> dict[str, Input]:
         """Every number by its dotted key. A default is never labelled as measured."""
         found = {}
-        for name in _File.__struct_fields__:
+        for name in TABLES:
             table = msgspec.structs.asdict(getattr(self, name))
             measured = table.pop("measured")
             for key, value in table.items():
