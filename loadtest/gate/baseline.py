@@ -56,7 +56,9 @@ def read_baseline(path: Path, workload: Workload) -> Baseline:
     if not baseline.figures.payments_approved or baseline.sustained_rate == 0:
         raise InputError(f"{path}: a run that served no load cannot be a baseline")
     then, now = asdict(baseline.workload), asdict(workload)
-    if changes := [f"{key} was {then[key]}, is {now[key]}" for key in now if then[key] != now[key]]:
+    described = {key: f"{key} was {then[key]}, is {now[key]}" for key in now}
+    described["traffic"] = "its mix, replay, rates or --pattern differ"
+    if changes := [described[key] for key in now if then[key] != now[key]]:
         raise InputError(f"{path}: the baseline has another workload: {'; '.join(changes)}")
     return baseline
 

@@ -153,7 +153,8 @@ class TerminalPool:
         """Start the schedules. Further calls have no effect."""
         if self._begin.ready():
             return
-        now_ms = monotonic_ms()
+        # Rounded like the requests' times, so that none appears to precede the start.
+        now_ms = round(monotonic_ms(), 3)
         plan = self.plan
         unix_at_zero_ms = time.time() * 1000.0 - now_ms
         self._recorder.write(

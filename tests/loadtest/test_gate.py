@@ -99,6 +99,8 @@ def test_a_regression_against_the_baseline_fails(run, tmp_path):
     assert run(replace(STEADY, rate=20), baseline=before).ruling is Ruling.FAIL
     with pytest.raises(InputError, match="terminals was 1, is 2"):
         read_baseline(tmp_path, replace(WORKLOAD, terminals=2))
+    with pytest.raises(InputError, match="workload: its mix, replay, rates or --pattern differ"):
+        read_baseline(tmp_path, replace(WORKLOAD, traffic="other"))
 
 
 def test_more_declines_than_the_baseline_are_a_regression(run, tmp_path):

@@ -205,6 +205,18 @@ def test_a_closed_history_is_whole_and_stays_as_it_is(plan: LoadPlan) -> None:
     assert [stall.for_ms >= 50 for stall in told.stalls] == [True]
 
 
+def test_the_start_is_recorded_with_the_precision_of_requests(
+    plan: LoadPlan, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the figures omit a replay's first row, which is due at that very moment."""
+    monkeypatch.setattr("loadtest.load.terminals.monotonic_ms", lambda: 1000.99622)
+    pool = TerminalPool(plan, Recorder(Path(plan.history)), ChannelPool(), lambda *_: None)
+    pool.begin()
+    pool.stop()
+    pool.close()
+    assert read(plan).marks[0] == Mark("load began", 1000.996)
+
+
 def test_a_line_for_a_closed_history_is_refused(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path / "history.ndjson")
     recorder.close()
