@@ -81,9 +81,6 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 TABLES: Final = _File.__struct_fields__
 
 
-TABLES: Final = _File.__struct_fields__
-
-
 class Assumptions(_File, frozen=True):
     """A user's tables, completed with the built-in values."""
 
