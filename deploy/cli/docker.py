@@ -10,7 +10,7 @@ import msgspec
 
 from deploy.cli.options import CLUSTERS, cli_errors, topology_or_default
 from deploy.local.docker import engine, image
-from deploy.local.docker.compose import document
+from deploy.local.docker.compose import document, require_supported
 from deploy.topology import Topology
 
 
@@ -41,6 +41,7 @@ def compose(topology: Topology, name: str) -> None:
     """
     with cli_errors():
         if not name:
+            require_supported(topology)
             with engine.running(_say) as found:
                 engine.check_local(found.client)
                 name = image.build(found.client, _say)

@@ -52,12 +52,17 @@ def addresses(topology: Topology, subnet: str) -> dict[str, str]:
     return {name: f"{subnet}.{number}" for number, name in enumerate(names, 10)}
 
 
-def document(topology: Topology, root: Path, image: str) -> dict[str, Any]:
-    """Prepares settings, certificates and data directories, and returns the Compose file."""
+def require_supported(topology: Topology) -> None:
+    """Raises `ClusterError` for a topology that Compose cannot run."""
     if topology.external_etcd:
         raise ClusterError("a Compose cluster runs its own etcd: use [[etcd]], not [external_etcd]")
     if topology.postgres:
         raise ClusterError("Compose runs only the embedded engine: use `kessai up` with [postgres]")
+
+
+def document(topology: Topology, root: Path, image: str) -> dict[str, Any]:
+    """Prepares settings, certificates and data directories, and returns the Compose file."""
+    require_supported(topology)
     root = root.resolve()
     hosts = addresses(topology, subnet(topology.cluster))
     topology = readdressed(topology, {name: (address,) for name, address in hosts.items()})

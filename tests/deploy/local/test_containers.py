@@ -55,6 +55,15 @@ def test_a_compose_file_has_every_program_and_shows_each_only_what_is_its_own(
     assert settings["tls"] == str(root / "certificates" / "a1")
 
 
+def test_compose_refuses_a_topology_before_it_starts_docker(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(engine, "running", lambda _: pytest.fail("Docker was started"))
+    result = CliRunner().invoke(main, ["compose", "-t", "postgres-3node"])
+    assert result.exit_code == 1
+    assert "only the embedded engine" in result.output
+
+
 def test_a_program_cannot_make_root_give_it_a_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
