@@ -128,7 +128,9 @@ def _require_stopped(cluster: ProcessCluster | SshCluster) -> None:
     if cluster.running():
         raise BackupError(f"{name} is running: {_ADVICE}")
     if not topology.etcd and with_etcd(topology, lambda registry: existing(registry, name)):
-        raise BackupError(f"the external etcd knows {name}: delete the keys in {Keys(name).prefix}")
+        namespace = topology.external_etcd.prefix if topology.external_etcd else ""
+        prefix = namespace + Keys(name).prefix
+        raise BackupError(f"the external etcd knows {name}: delete the keys in {prefix}")
 
 
 def publish_revocations(topology: Topology, revoked: RevocationList) -> None:

@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 
 import click
+from click.core import ParameterSource
 
 from deploy.backup import BackupError, ObjectDamaged, install
 from deploy.backup.restore import BackupReader, Restored, format_time, from_snapshot_file
@@ -15,8 +16,9 @@ from deploy.cli import backup_options as options
 from deploy.cli import params
 from deploy.cli.actions import record_action
 from deploy.cli.json_output import json_option, print_result, progress_printer
-from deploy.cli.options import cluster_of, topology_or_default
+from deploy.cli.options import cli_errors, cluster_of, topology_or_default
 from deploy.hosts.cluster import SshCluster
+from deploy.local import started
 from deploy.topology import Topology
 
 
@@ -63,6 +65,9 @@ def restore(
         raise click.UsageError(f"{target} is a snapshot file: it has no log and no revocations")
     if sum((replace, out is not None, revocations_only)) > 1:
         raise click.UsageError("--replace, --out and --revocations-only exclude each other")
+    if click.get_current_context().get_parameter_source("topology") is ParameterSource.DEFAULT:
+        with cli_errors():
+            topology = started.current(topology)
     with options.scratch_folder(scratch) as folder:
         rebuild = partial(from_snapshot_file, Path(target))
         if not is_file:

@@ -72,8 +72,9 @@ def init(topology: Topology, auth: bool | None, as_json: bool) -> None:
         options.require_reachable(topology)
     with cli_errors():
         result, text = _init_schema(topology) if topology.postgres else _init_etcd(topology)
-        if auth:
+        if auth and etcd_auth.applies(topology):
             etcd_auth.enable(topology)
+            text += "\netcd authentication is enabled, and its users are up to date"
     print_result(as_json, result, text)
 
 

@@ -48,6 +48,13 @@ def is_down(root: Path, topology: Topology) -> bool:
     return not topology.hosts and (never_made or (root / _DOWN).exists())
 
 
+def current(topology: Topology, clusters: Path = CLUSTERS) -> Topology:
+    """`topology`, or what a cutover or reconfiguration of the local cluster has made of it."""
+    root = clusters / topology.cluster
+    changed = not topology.hosts and (root / CUT_OVER).exists()
+    return Folder(root).topology() if changed else topology
+
+
 def mark_dead_clusters_down(clusters: Path, but: str) -> None:
     """Marks clusters with no running process, as after a reboot, as down. Skips `but`."""
     for root in started(clusters):

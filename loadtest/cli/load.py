@@ -23,6 +23,7 @@ from deploy.cli.options import cli_errors, cluster_of, require_reachable, topolo
 from deploy.cli.params import Integer
 from deploy.clusters.directory import directory
 from deploy.inputs.values import InputError
+from deploy.local import started
 from deploy.state import PROJECT, STATE
 from deploy.topology import Topology
 from kessai_client.endpoints import Directory
@@ -145,7 +146,9 @@ def load(
         plan = _plan(_reachable_nodes(topology), traffic, sending.seed, script, workers)
         _announce(traffic.profile, plan, say)
         reporter = ProgressReporter(say, lambda second: say(progress_line(second)))
-        result = run_load_test(plan, criteria, cluster_of(topology), reporter, options)
+        result = run_load_test(
+            plan, criteria, lambda: cluster_of(started.current(topology)), reporter, options
+        )
         _report(result, Path(plan.history), junit, as_json=as_json)
     sys.exit(_INTERRUPTED if result.interrupted else _EXIT[result.ruling])
 

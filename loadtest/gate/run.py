@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -25,20 +25,23 @@ from loadtest.load.plan import LoadPlan, Progress
 def run_load_test(
     plan: LoadPlan,
     criteria: Criteria,
-    cluster: Cluster,
+    open_cluster: Callable[[], Cluster],
     reporter: ProgressReporter,
     locust_options: Sequence[str] = (),
 ) -> LoadResult:
-    """The cluster is only read. Raises `ClusterError`, `EvidenceError`, `GeneratorFailed`."""
+    """The cluster is only read. It is opened again after the load, as nodes may have moved.
+
+    Raises `ClusterError`, `EvidenceError`, `GeneratorFailed`.
+    """
     folder = Path(plan.history).parent
     started = datetime.datetime.now(JST).isoformat(timespec="seconds")
-    start_index = collect.attach(cluster) if criteria.verify else None
+    start_index = collect.attach(open_cluster()) if criteria.verify else None
     try:
         _generate(plan, criteria, reporter, locust_options)
         if criteria.verify:
             log = EventLog(folder / record.EVENTS, reporter.say)
             log.note("exporting and auditing the ledgers")
-            collect.gather(folder, cluster, log, plan.seed, start_index)
+            collect.gather(folder, open_cluster(), log, plan.seed, start_index)
     except KeyboardInterrupt:
         criteria = replace(criteria, interrupted=True)
     try:

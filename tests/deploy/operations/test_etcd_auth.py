@@ -13,6 +13,7 @@ from coordinator.external_etcd import ExternalEtcd
 from coordinator.keyvalue import Delete, Get, Put, Refused, Unavailable, Unchanged
 from coordinator.records import Keys
 from coordinator.tls import CERTIFICATE, CLUSTER_CA, CertificateError, Role, credentials
+from deploy.backup import BackupError, install
 from deploy.clusters import ClusterError, etcd_health
 from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.etcd_client import admin
@@ -145,6 +146,13 @@ def test_an_external_etcd_holds_every_key_under_the_prefix(topology):
     with_etcd(tenant(topology, "/team"), use)
     stored = with_etcd(topology, lambda client: client.list("/team"))
     assert [each.key for each in stored.pairs] == ["/team/kessai/small/pause"]
+
+
+def test_a_refused_restore_names_the_keys_with_their_prefix(topology, tmp_path, monkeypatch):
+    monkeypatch.setattr(install, "existing", lambda client, _: client.put(KEYS.pause, b""))
+    cluster = ProcessCluster(tenant(topology, "/restore"), tmp_path)
+    with pytest.raises(BackupError, match="delete the keys in /restore/kessai/small/"):
+        install.LocalNodes(cluster, True, print).check()
 
 
 def test_a_password_login_is_renewed_and_a_wrong_password_is_named(topology, tmp_path):

@@ -45,6 +45,21 @@ def local(tmp_path):
         checkout.shell("./kessai status --wait 5m; ./kessai audit")
 
 
+def test_load_verification_and_a_restore_follow_a_moved_node(tmp_path):
+    with closing(Checkout(tmp_path)) as checkout:
+        text = (tmp_path / "deploy/topologies/one-site-3node.toml").read_text() + RELAXED_TIMINGS
+        text = text.replace('"one-site"', '"renewed"')  # the default cluster
+        (tmp_path / "old.toml").write_text(text)
+        (tmp_path / "new.toml").write_text(text.replace(":7203", ":7209"))
+        checkout.shell("./kessai up -t old.toml; ./kessai status --wait 5m")
+        assert "authentication is enabled" in checkout.shell("./kessai init --etcd-auth")
+        checkout.shell("./kessai reconfigure --to new.toml; ./kessai status --wait 5m")
+        checkout.shell("./kessai load -t old.toml --duration 3 --verify")
+        checkout.shell('./kessai backup run --to b --once -r "$(./kessai backup keygen key)"')
+        checkout.shell("./kessai down; ./kessai backup restore b -i key --replace")
+        assert ":7209" in checkout.shell("./kessai up")
+
+
 def kill_at(checkout, step):
     command = ["./kessai", "reconfigure", "--to", "new.toml"]
     with subprocess.Popen(command, cwd=checkout.root, stdout=subprocess.PIPE, text=True) as process:
