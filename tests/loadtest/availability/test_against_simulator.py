@@ -88,7 +88,9 @@ def disagreements(topology, depth):
                 outcomes.add(serves)
                 if serves != expected.serving:
                     found.append((serves, [(f.kind, f.place, f.servers) for f, _ in sequence]))
-                if expected.active != topology.active_site:
+                # The coordinators may fail over before a pair's survivor has evicted its peer.
+                sites = {each.active_site for each in cluster.statuses().values() if each}
+                if sites - {topology.active_site}:
                     within_s += FAILOVER_COOLDOWN_MS / 1000
     assert outcomes == {True, False}, "both outcomes must be compared"
     return found
