@@ -34,6 +34,10 @@ _DEFAULTS: Final = {
     "keepalives_idle": "10",
     "keepalives_interval": "2",
 }
+_ATTEMPT: Final = re.compile(
+    r"(?m)^- host: '?(.*?)'?, port: (?:None|'(.*?)'), hostaddr: \S+: "
+    r"(?:.*?to server .*? failed: )?(.*)"
+)
 _MALFORMED: Final = (
     "the DSN is not a valid libpq connection string: "
     "expected `host=HOST port=PORT dbname=NAME user=ROLE`, `service=NAME` or a postgresql:// URI"
@@ -85,6 +89,13 @@ def _is_local(host: str) -> bool:
         return host in ("", "localhost") or host.startswith(("/", "@"))
 
 
+def _summarise(failure: str) -> str:
+    """One cause per server. Sorted, so that retries in a random order are not new events."""
+    attempts = _ATTEMPT.findall(failure)
+    causes = sorted({f"{host}{port and ':'}{port}: {cause}" for host, port, cause in attempts})
+    return " ".join(("; ".join(causes) or failure).split())
+
+
 def _password_problem(dsn: str) -> str:
     """Why libpq found no password. It skips an unusable password file without an error."""
     if not (name := check_dsn(dsn).get("passfile")):
@@ -103,7 +114,7 @@ def database_errors(dsn: str = "") -> Iterator[None]:
     try:
         yield
     except psycopg.Error as problem:
-        message = problem.diag.message_primary or " ".join(str(problem).split())
+        message = problem.diag.message_primary or _summarise(str(problem))
         if dsn and "no password supplied" in message:
             message = f"{_password_problem(dsn)}: {message}"
         raise DatabaseError(f"PostgreSQL: {message}") from problem

@@ -99,4 +99,6 @@ class Session:
 
 
 def _text(diagnostic: psycopg.errors.Diagnostic) -> str:
+    if diagnostic.sqlstate == psycopg.errors.LockNotAvailable.sqlstate:
+        return "lock timeout: an earlier commit may be waiting for a synchronous standby"
     return diagnostic.message_primary or "the connection was lost"

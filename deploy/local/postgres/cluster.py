@@ -66,7 +66,17 @@ class PostgresCluster(ProcessCluster):
                 if not (each and each.serving)
             }
 
-        if not self.wait(lambda: not problems(), wait_s, _POLL_INTERVAL_S):
+        reported: set[str] = set()
+
+        def serving() -> bool:
+            found = problems()
+            if not self.topology.patroni:  # only the user can correct their own database
+                for reason in sorted(found - reported):
+                    self._say(f"waiting up to {wait_s:.0f} s: {reason}")
+                reported.update(found)
+            return not found
+
+        if not self.wait(serving, wait_s, _POLL_INTERVAL_S):
             reasons = "; ".join(sorted(problems()))
             raise ProgramFailed(f"not every node serves after {wait_s:.0f} s: {reasons}")
 

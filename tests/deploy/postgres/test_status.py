@@ -11,7 +11,7 @@ from deploy.cli import view
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.database import PatroniMember, WalSender
 from deploy.clusters.node_client import leader_of, node_status
-from deploy.local.postgres.cluster import PatroniCluster
+from deploy.local.postgres.cluster import PatroniCluster, PostgresCluster
 from deploy.local.postgres.roles import with_database_roles
 from deploy.operations.alarms import alarms
 from deploy.operations.rolling_restart import restart_order
@@ -109,3 +109,11 @@ def test_a_switchover_waits_until_patroni_has_registered_the_standby(monkeypatch
     local._database.side_effect = [MagicMock(synchronous=each) for each in (["a2"], [], ["a3"])]
     reply = PatroniCluster.switch_site(local, "a1", "a")
     assert (reply.started, reply.reason, reply.target) == (not last, last, "a3")
+
+
+def test_up_says_once_why_it_waits_for_the_users_database(tmp_path):
+    said = []
+    local = PostgresCluster(OWN_DATABASE.topology, tmp_path, say=said.append)
+    local._poll_statuses = MagicMock(side_effect=[UNSAFE.statuses] * 2 + [cluster().statuses])
+    local._await_serving(60)
+    assert said == ["waiting up to 60 s: unsafe setting fsync = off"]

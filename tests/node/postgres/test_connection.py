@@ -15,6 +15,8 @@ from node.postgres import schema
 from node.postgres.batch import Work
 from node.postgres.connection import check_dsn, check_encryption, with_defaults
 from node.postgres.errors import DatabaseError
+from node.postgres.locks import LEDGER_LOCK
+from node.postgres.session import Session
 from tests.node.ledger.desk import Desk, approved
 from tests.node.postgres.nodes import CLUSTER, writer
 from tests.pki import minimal_pair
@@ -80,6 +82,26 @@ async def test_a_wrong_dsn_is_named(postgres, empty_database, tmp_path, monkeypa
             await writer(f"{empty_database} {option}").commit(Work())
         assert SECRET not in str(caught.value)
         assert postgres.password not in str(caught.value)
+
+
+async def test_failures_of_several_servers_read_the_same_in_any_order(empty_database):
+    port, messages = free_port(), set()
+    for hosts in ("127.0.0.1,127.0.0.2", "127.0.0.2,127.0.0.1"):
+        dsn = f"{empty_database} host={hosts} port={port} load_balance_hosts=disable"
+        with pytest.raises(DatabaseError) as caught:
+            await writer(dsn).commit(Work())
+        messages.add(str(caught.value))
+    refused = f"{port}: Connection refused"
+    assert messages == {f"PostgreSQL: 127.0.0.1:{refused}; 127.0.0.2:{refused}"}
+
+
+async def test_a_lock_timeout_names_its_usual_cause(database):
+    with (
+        closing(await Session.open(database, 60_000)) as session,
+        schema.exclusive_transaction(database),
+        pytest.raises(DatabaseError, match="standby"),
+    ):
+        await session.execute(b"SET lock_timeout = 1", b"SELECT pg_advisory_lock(%d)" % LEDGER_LOCK)
 
 
 async def test_an_unusable_password_file_is_named(empty_database, tmp_path):
