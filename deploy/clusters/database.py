@@ -91,6 +91,8 @@ class DatabaseStatus:
             return "not streaming" if member.state == "running" else member.state
         if member.is_primary:
             return "primary"
+        if not self.primary:  # only a serving node reports which standbys are synchronous
+            return "standby"
         return "sync standby" if name in self.synchronous else "async standby"
 
 

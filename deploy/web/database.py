@@ -16,6 +16,7 @@ _SERVING: Final = ("serving", "決済中")
 _NOT_SERVING: Final = ("not serving", "決済停止中")
 _SERVER_ROLES: Final = {
     "primary": ("primary", "DB 主系"),
+    "standby": ("standby", "待機"),
     "sync standby": ("sync", "同期"),
     "async standby": ("async", "非同期"),
 }

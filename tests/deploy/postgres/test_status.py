@@ -117,3 +117,8 @@ def test_up_says_once_why_it_waits_for_the_users_database(tmp_path):
     local._poll_statuses = MagicMock(side_effect=[UNSAFE.statuses] * 2 + [cluster().statuses])
     local._await_serving(60)
     assert said == ["waiting up to 60 s: unsafe setting fsync = off"]
+
+
+def test_an_outage_does_not_make_a_standby_look_asynchronous():
+    assert cluster().database.role_of("a3") == "sync standby"
+    assert UNSAFE.database.role_of("a3") == "standby"
