@@ -55,6 +55,7 @@ def import_(old: Topology, data: Path | None, topology: Topology, yes: bool, as_
     dsn, say = _dsn_of(topology), progress_printer(as_json)
     from node.postgres import move, transfer
 
+    _require_own_addresses(old, topology)
     folders = _data_directories(old, data)
     _confirm(f"Stop {old.cluster} and move its ledger to PostgreSQL?", yes or as_json)
     with _errors():
@@ -100,6 +101,17 @@ def _dsn_of(topology: Topology) -> str:
         raise click.UsageError(f"{topology.cluster} has no [postgres] table: pass --topology")
     require("postgres")
     return topology.database_dsn
+
+
+def _require_own_addresses(old: Topology, new: Topology) -> None:
+    """A local Patroni cluster runs during the import, and so does the old cluster's etcd."""
+    used = {*new.etcd_endpoints, *(node.peers for node in new.nodes)}
+    shared = used & {*(each.client for each in old.etcd), *(node.peers for node in old.nodes)}
+    if shared and new.patroni and old.cluster != new.cluster:
+        raise click.UsageError(
+            f"{old.cluster} and {new.cluster} run side by side during the import, but both use "
+            f"{min(shared)}: copy the new topology, and give it another name and other ports"
+        )
 
 
 def _data_directories(old: Topology, data: Path | None) -> dict[str, Path]:
