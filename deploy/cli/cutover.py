@@ -78,10 +78,7 @@ def plan(topology: Topology, to: str, windows: Path, name: str, as_json: bool) -
         except TopologyError as problem:
             raise ClusterError(str(problem)) from problem
         Folder(started.CLUSTERS / topology.cluster).check_certificates(carry_over(topology, new))
-        if topology.hosts and isinstance(
-            target := cluster_of(carry_over(topology, new)), SshCluster
-        ):
-            target.connect()
+        _check_hosts(topology, new)
         way_back_ms = 0
         if REHEARSED.exists():
             done = msgspec.json.decode(REHEARSED.read_bytes(), type=Rehearsed)
@@ -96,7 +93,10 @@ def plan(topology: Topology, to: str, windows: Path, name: str, as_json: bool) -
 def next_(topology: Topology, instead: bool, as_json: bool) -> None:
     """Run the next step, or resume an interrupted one."""
     with cli_errors():
-        taken = _runner(_current(topology), as_json).next(instead=instead)
+        runner = _runner(_current(topology), as_json)
+        if topology.hosts and (cutover := runner.read()).next is Step.COPY:
+            _check_hosts(topology, cutover.topology)  # before the old standby is stopped
+        taken = runner.next(instead=instead)
         print_result(
             as_json,
             _step_document(taken),
@@ -181,6 +181,11 @@ def _show(cutover: Cutover, as_json: bool) -> None:
         )
     if cutover.begun:
         click.echo(f"{cutover.begun} has begun the next step")
+
+
+def _check_hosts(now: Topology, new: Topology) -> None:
+    if now.hosts and isinstance(target := cluster_of(carry_over(now, new)), SshCluster):
+        target.connect()
 
 
 def _current(topology: Topology) -> Topology:

@@ -81,7 +81,7 @@ def write_bundle(
     files |= {each.name: each.read_bytes() for each in Path(__file__).parent.glob("*.yml")}
     files["topology.toml"] = topology_toml(topology)
     try:
-        if any(each.name != _PACKAGE for each in folder.glob("*")):
+        if any(each.name not in (_PACKAGE, package.PARTIAL) for each in folder.glob("*")):
             read_bundle(folder, topology.cluster)  # never overwrite other files
         folder.mkdir(parents=True, exist_ok=True)
         built = package.build(folder / _PACKAGE, python, say, servers_from)

@@ -38,6 +38,7 @@ from deploy.topology import EtcdMember, Host, Node, Topology
 
 _POLL_INTERVAL_S: Final = 0.1
 _CRASH_CHECK_INTERVAL_S: Final = 3.0
+_SERVICE_WATCH_S: Final = 5.0
 _RECONNECT_AFTER_S: Final = 60.0
 _CLOCK_SAMPLES: Final = 3
 
@@ -84,9 +85,20 @@ class SshCluster(LiveCluster):
             self._ssh.close()
 
     def connect(self) -> None:
-        """Opens all connections. Raises `ClusterError` unless every host has the package."""
-        check = [str(BIN / "fault"), "--help"]
-        on_each(self.topology.hosts, lambda host: self._ssh.run(host, check))
+        """Raises `ClusterError` unless every host could receive its files. Changes nothing."""
+        for host in self.topology.hosts:  # a program's certificate may be issued later
+            host_archive(self.topology, msgspec.structs.replace(host, programs=()))
+        self._machines(self.topology.hosts)
+
+    def _machines(self, hosts: Iterable[Host]) -> dict[str, Host]:
+        found: dict[str, Host] = {}
+        for host, machine in on_each(hosts, lambda h: self._call(h, "admin", "identify")).items():
+            if (other := found.setdefault(machine, host)) != host:
+                raise ClusterError(
+                    f"{other.name} and {host.name} are the same machine, by host name and "
+                    "/etc/machine-id: check their `ssh`"
+                )
+        return found
 
     # Starting and stopping ----------------------------------------------------------------------
 
@@ -97,18 +109,24 @@ class SshCluster(LiveCluster):
             return
         with self._reachable() as of_kind:
             self._say(f"starting the stopped processes of {self.topology.cluster}")
-            alarm = self._start_etcd(of_kind("etcd"), wait_s)
+            alarm = self._start_etcd(of_kind("etcd"), of_kind("node"), wait_s)
             if not alarm:
                 etcd_auth.add_users(self.topology)
             if self.topology.postgres:
                 initialise_schema(self.topology)
-            self._start(of_kind("node"), wait_s)
+            clients = [*of_kind("coordinator"), *of_kind("service")]
+            try:
+                self._start(of_kind("node"), wait_s)
+            except ClusterError:  # if the other nodes serve, they need failover and backups
+                if self.wait(lambda: leader_of(self.statuses()), wait_s / 2, _POLL_INTERVAL_S):
+                    self._start(clients, 0)
+                raise
             if alarm:
                 raise ClusterError(etcd_health.describe_alarm(alarm))
             self._initialise()
             self._await("a leader", of_kind("node"), wait_s, lambda: leader_of(self.statuses()))
             # Last, or the coordinators would see a failed site.
-            self._start([*of_kind("coordinator"), *of_kind("service")], wait_s)
+            self._start(clients, wait_s)
             self._await_reports(of_kind("coordinator"), wait_s)
             self._raise_if_crashed([*of_kind("etcd"), *of_kind("service")])
 
@@ -128,32 +146,28 @@ class SshCluster(LiveCluster):
     def become(self, topology: Topology) -> None:
         """Sends every host its settings and keys. New hosts must have the package already.
 
-        A host that is leaving the cluster may be unreachable.
+        A host that is leaving the cluster may be unreachable or broken.
         """
         # A stored plan has the paths of the operator who made it.
-        local = {"tls": self.topology.tls, "ssh_config": self.topology.ssh_config}
+        local = {key: getattr(self.topology, key) for key in ("tls", "ssh_config", "external_etcd")}
         topology = msgspec.structs.replace(topology, **local)
         archives = host_archives(topology)
         etcd_auth.add_users(topology)
         staying = {host.ssh for host in topology.hosts}
-
-        def identify(host: Host) -> bytes:
-            return self._ssh.run(host, ["cat", "/etc/machine-id", "/proc/sys/kernel/hostname"])
-
         # A new SSH user or alias may lead to the same machine, which must not be retired.
-        machines = on_each(topology.hosts, identify).values()
+        machines = self._machines(topology.hosts)
+
+        def configure(host: Host, archive: bytes) -> None:
+            self._call(host, "admin", "configure", "--force", stdin=archive)
 
         def retire(host: Host) -> None:
-            empty = host_archive(topology, Host(host.name, host.ssh))
             try:
-                if identify(host) not in machines:
-                    self._call(host, "admin", "configure", stdin=empty)
-            except HostUnreachable as problem:
+                if self._call(host, "admin", "identify") not in machines:
+                    configure(host, host_archive(topology, Host(host.name, host.ssh)))
+            except ClusterError as problem:
                 self._say(f"warning: {problem}; purge its kessai package before reconnecting it")
 
-        on_each(
-            topology.hosts, lambda h: self._call(h, "admin", "configure", stdin=archives[h.name])
-        )
+        on_each(topology.hosts, lambda host: configure(host, archives[host.name]))
         on_each((host for host in self.topology.hosts if host.ssh not in staying), retire)
         self.topology, self._addresses = topology, {}
         self._close_poll()
@@ -175,6 +189,9 @@ class SshCluster(LiveCluster):
         for name, address in nodes.items() if wait_s else ():
             responds = partial(self._responds, name)
             self._await(f"{name} to respond at {address}", [name], wait_s, responds)
+        if services := [name for name in names if wait_s and name not in self.topology.programs]:
+            # A service reports no health, but a mistake in its command makes it exit early.
+            self.wait(partial(self._raise_if_crashed, services), _SERVICE_WATCH_S, 0.5)
 
     def _initialise(self) -> None:
         # Authentication comes first, so that an interrupted first start cannot leave it off.
@@ -186,9 +203,10 @@ class SshCluster(LiveCluster):
     def _responds(self, node: str) -> bool:
         return self._poll_statuses(2.0, [node])[node] is not None
 
-    def _start_etcd(self, names: Sequence[str], wait_s: float) -> str:
+    def _start_etcd(self, names: Sequence[str], nodes: Sequence[str], wait_s: float) -> str:
         """Waits for a quorum, and returns its alarm if it has one."""
         if not self.topology.etcd:
+            cluster_status.read(self.topology)  # fails now if it is unreachable or rejects us
             return ""
         quorum, tls = majority(len(self.topology.etcd)), self.topology.credentials()
         checks: list[etcd_health.Health] = []
@@ -200,6 +218,12 @@ class SshCluster(LiveCluster):
         # A replacement can only join a running cluster, so it comes second.
         with_data = [name for name in names if not self.has_empty_disk(name)]
         first = with_data if len(with_data) >= quorum else names
+        empty = [name for name in first if name not in with_data]
+        if with_data and empty and not all(map(self.has_empty_disk, nodes)):
+            raise ClusterError(
+                f"etcd has no data on {', '.join(empty)}, and no quorum without it: "
+                "see docs/operations/etcd-restored.md"
+            )
         self._for_names("admin", ["start"], first)
         self._await(
             f"etcd at {', '.join(self.topology.etcd_endpoints)}", (), wait_s, has_quorum, first

@@ -5,7 +5,6 @@ from __future__ import annotations
 import compileall
 import fcntl
 import hashlib
-import os
 import re
 import shutil
 import subprocess
@@ -26,12 +25,20 @@ from deploy.state import PROJECT
 from node.ledger.commands import newest_format
 
 OWN_PYTHON: Final = sysconfig.get_python_version()
+PARTIAL: Final = "kessai.part"
+"""What an interrupted build may leave beside its target."""
 
 _DEBIAN: Final = Path(__file__).with_name("debian")
 _CACHE: Final = TOOLS / "package-libraries"
 _HOME: Final = Path("usr/lib/kessai")
 _PACKAGES: Final = ("coordinator", "deploy", "kessai_client", "kessai_wire", "loadtest", "node")
 _SERVER_PACKAGES: Final = ("coordinator", "node", "proto/kessai_wire")
+# Every user of every host can read the package, and a topology that was edited in the source tree
+# has its keys and passwords beside it.
+_SOURCE_FILE: Final = re.compile(
+    r".+\.(conf|css|csv|html|j2|jinja|js|json|lock|md|pml|proto|pyi?|service|sql|svg|toml|typed|yml)"
+    r"|Dockerfile|postinst|postrm|prerm|sudoers"
+)
 _PROGRAMS: Final = {
     "usr/bin/kessai": "kessai",
     "usr/lib/kessai/bin/admin": "deploy.hosts.agent.admin",
@@ -89,16 +96,14 @@ def build(
         with tempfile.TemporaryDirectory(prefix=".", dir=_CACHE) as work:
             root, built = Path(work, "root"), Path(work, target.name)
             _stage(root, files, python)
-            # Hard links save copying thousands of files.
-            shutil.copytree(
-                cached, root / _HOME / "python", copy_function=os.link, dirs_exist_ok=True
-            )
+            # No hard links: tar fails if a concurrent build links a file while it is being read.
+            shutil.copytree(cached, root / _HOME / "python", dirs_exist_ok=True)
             control = _CONTROL.format(version=version, architecture=architecture, python=python)
             (root / "DEBIAN/control").write_text(control)
             _run("chmod", "-R", "u=rwX,go=rX,a-s", root)
             (root / "etc/sudoers.d/kessai-drill").chmod(0o440)
             _run("dpkg-deb", "--root-owner-group", "-Zzstd", "-z3", "--build", root, built)
-            Path(shutil.move(built, target.with_suffix(".part"))).replace(target)
+            Path(shutil.move(built, target.with_name(PARTIAL))).replace(target)
     return Package(version, log_format)
 
 
@@ -149,7 +154,7 @@ def _own_files() -> Iterator[tuple[Path, Path]]:
 
 def _tree(source: Path, target: Path) -> Iterator[tuple[Path, Path]]:
     for file in source.rglob("*"):
-        if file.is_file() and file.parent.name != "__pycache__":
+        if file.is_file() and _SOURCE_FILE.fullmatch(file.name):
             yield target / file.relative_to(source), file
 
 

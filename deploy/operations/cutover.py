@@ -15,7 +15,7 @@ import msgspec
 
 from deploy.clusters import ClusterError
 from deploy.operations.service_windows import local
-from deploy.topology import Topology
+from deploy.topology import Site, Topology
 from node.ledger.commands import Service
 from node.ledger.windows import Act, Window
 
@@ -120,20 +120,23 @@ class Cutover(msgspec.Struct, frozen=True):
 
 
 def old_system_within(new: Topology, old: Topology) -> Topology:
-    """The old topology, at the addresses that its nodes have in the new one.
+    """The shape of the old topology, made of the new one's sites and nodes.
 
-    Raises `ClusterError` if the new topology lacks one of them.
+    Sites correspond by role, and nodes by name or else by position. Raises `ClusterError`.
     """
-    new_nodes = {node.name: node for node in new.nodes}
-    if missing := [node.name for node in old.nodes if node.name not in new_nodes]:
-        raise ClusterError(f"the new system has no {', '.join(missing)}")
-    sites = tuple(
-        msgspec.structs.replace(site, nodes=tuple(new_nodes[node.name] for node in site.nodes))
-        for site in old.sites
-    )
+    if not len(old.sites) == len(new.sites) == 2:
+        raise ClusterError("the old and new systems must both have two sites")
+    by_role = {site.name == old.active_site: site for site in old.sites}
+
+    def as_before(site: Site) -> Site:
+        model = by_role[site.name == new.active_site]
+        names = {node.name for node in model.nodes}
+        nodes = sorted(site.nodes, key=lambda node: node.name not in names)[: len(names)]
+        return msgspec.structs.replace(model, name=site.name, nodes=tuple(nodes))
+
     return msgspec.structs.replace(
         new,
-        sites=sites,
+        sites=tuple(map(as_before, new.sites)),
         copies_min=old.copies_min,
         coordinators=(),
         switching=old.switching,
@@ -145,6 +148,10 @@ def check(now: Topology, new: Topology, active: str) -> None:
     """Raise `ClusterError` if a cutover from `now` to `new` is impossible."""
     if now.etcd != new.etcd:
         raise ClusterError("the new system has other etcd members: a cutover cannot change them")
+    if _external_keys(now) != _external_keys(new):
+        raise ClusterError("a cutover cannot change the endpoints or prefix of [external_etcd]")
+    if new.postgres:
+        raise ClusterError("a cutover cannot change the engine: use `kessai database import`")
     if {site.name for site in now.sites} != {site.name for site in new.sites} or len(new.sites) < 2:
         raise ClusterError("the old and new systems must have the same two sites")
     new_nodes = {node.name: node for node in new.site(active).nodes}
@@ -167,6 +174,11 @@ def check(now: Topology, new: Topology, active: str) -> None:
                 f"gateway {before.name} would be restricted at the copy step: keep its `terminals` "
                 "and `calls_s` in the new topology, or omit the gateway to carry it over"
             )
+
+
+def _external_keys(topology: Topology) -> tuple[set[str], str] | None:
+    external = topology.external_etcd
+    return (set(external.endpoints), external.prefix) if external else None
 
 
 def _check_hosts(now: Topology, new: Topology, active: str) -> None:
@@ -200,5 +212,6 @@ def carry_over(now: Topology, new: Topology) -> Topology:
         cluster=now.cluster,
         tls=now.tls,
         ssh_config=now.ssh_config,
+        external_etcd=now.external_etcd,
         gateways=tuple(gateways.values()),
     )

@@ -127,6 +127,10 @@ class CutoverRunner:
         step = cutover.next
         assert step is not None, "else it was refused"
         self._check_owner(cutover, instead)
+        if step is Step.COPY and not cutover.begun:  # until now, the cluster could be reconfigured
+            if self._is_reconfiguring():
+                raise ClusterError("finish `kessai reconfigure` first, then plan the cutover again")
+            check(self.cluster.topology, cutover.topology, cutover.old_site)
         if step is Step.COMPLETE and cutover.agreed in ("", self.by) and not cutover.begun:
             self._write(msgspec.structs.replace(cutover, agreed=self.by), revision)
             raise ClusterError(
@@ -213,11 +217,11 @@ class CutoverRunner:
     def _follow(self, cutover: Cutover) -> str:
         site = cutover.topology.site(cutover.new_site)
         self._await(f"site {site.name} to be in sync", lambda leader: _caught_up(leader, site.name))
-        coordinators = [each.name for each in cutover.topology.coordinators]
-        if running := [name for name in coordinators if name in self.cluster.running()]:
-            self.cluster.stop(running)  # they learn of the new nodes
-        if coordinators:
-            self.cluster.start(coordinators)
+        clients = [each.name for each in cutover.topology.coordinators]
+        clients += [each.name for host in cutover.topology.hosts for each in host.services]
+        if clients:
+            self.cluster.stop(clients)  # they learn of the new nodes
+            self.cluster.start(clients)
         return f"{', '.join(node.name for node in site.nodes)} are in sync"
 
     def _dry_run(self, to: str) -> str:
@@ -321,6 +325,11 @@ class CutoverRunner:
         except ClusterError:  # no leader
             return len(cutover.taken) > STEPS.index(Step.ANNOUNCE)
         return any(each.end_ms > now_ms for each in _scheduled(windows, cutover.window))
+
+    def _is_reconfiguring(self) -> bool:
+        topology = self.cluster.topology
+        get = Get(Keys(topology.cluster).reconfiguration)
+        return bool(cluster_status.with_etcd(topology, lambda etcd: etcd.transact((), [get])).found)
 
     def _check_owner(self, cutover: Cutover, instead: bool) -> None:
         if cutover.begun not in ("", self.by) and not instead:

@@ -46,7 +46,7 @@ def test_every_command_block_has_a_test():
         for page in PAGES.glob("*.md")
         if page.stem not in ("backup", "certificates")  # run by their own tests
     }
-    blocks["cutover"].remove(4)  # needs hosts: hosts/test_cutover.py runs it, except the rehearsal
+    blocks["cutover"].remove(4)  # needs hosts: hosts/test_cutover.py runs its commands
     assert blocks == {page: set() for page in blocks} | COVERED
 
 

@@ -15,11 +15,14 @@ from typing import Final
 from deploy.hosts.agent import fault
 from deploy.hosts.agent.configure import configure
 from deploy.hosts.agent.system import (
+    CONFIG,
     DATA,
+    MANIFEST,
     USER,
     AgentError,
     Manifest,
-    journal,
+    command_line,
+    observe,
     print_result,
     run,
     states,
@@ -34,39 +37,34 @@ _JOINING: Final = Path("/run/kessai-join")
 
 def main() -> None:
     """The entry point of /usr/lib/kessai/bin/admin."""
-    parser = argparse.ArgumentParser(prog="admin", description=__doc__)
-    parser.add_argument("cluster")
-    actions = parser.add_subparsers(dest="action", required=True)
-    actions.add_parser("configure", help="apply a host archive from standard input")
-    actions.add_parser("status", help="show the state of each process")
+    parser, add_action = command_line(__doc__)
+    add_action("identify", help="show the machine's identity, unless it has another cluster")
+    add_action("configure", help="apply a host archive from standard input").add_argument(
+        "--force", action="store_true", help="stop the running programs that the archive omits"
+    )
     for action, text in (
         ("start", "start processes, now and at boot"),
         ("join", "start etcd members that were added to a running etcd cluster"),
         ("stop", "stop processes until they are started again"),
     ):
-        actions.add_parser(action, help=text).add_argument("names", nargs="+")
+        add_action(action, help=text).add_argument("names", nargs="+")
     for action, text in (
         ("has-data", "show whether a node or etcd member has data"),
         ("new-disk", "archive the data of a stopped node or etcd member"),
-        ("put-data", "give an empty, stopped node the tar archive on standard input"),
+        ("put-data", "give an empty, stopped server the tar archive on standard input"),
     ):
-        actions.add_parser(action, help=text).add_argument("name")
-    log = actions.add_parser("journal", help="show a process's output")
-    log.add_argument("name")
-    log.add_argument("cursor")
+        add_action(action, help=text).add_argument("name")
     os.umask(0o022)
     print_result(lambda: _dispatch(parser.parse_args()))
 
 
 def _dispatch(arguments: argparse.Namespace) -> object:
     if arguments.action == "configure":
-        return configure(arguments.cluster, sys.stdin.buffer.read())
+        return configure(arguments.cluster, sys.stdin.buffer.read(), force=arguments.force)
+    if arguments.action == "identify":
+        return _identify(arguments.cluster)
     manifest = Manifest.installed(arguments.cluster)
     match arguments.action:
-        case "status":
-            return states(manifest)
-        case "journal":
-            return journal(manifest, arguments.name, arguments.cursor)
         case "has-data":
             return _has_data(manifest, arguments.name)
         case "start" | "join":
@@ -79,7 +77,16 @@ def _dispatch(arguments: argparse.Namespace) -> object:
             _archive_data(manifest, arguments.name)
         case "put-data":
             _put_data(manifest, arguments.name)
+        case _:
+            return observe(manifest, arguments)
     return None
+
+
+def _identify(cluster: str) -> str:
+    if (CONFIG / MANIFEST).exists():
+        Manifest.installed(cluster)
+    # Machines that were cloned from one image may share the ID.
+    return f"{Path('/etc/machine-id').read_text().strip()} {os.uname().nodename}"
 
 
 def _start(manifest: Manifest, names: list[str], *, join: bool) -> None:

@@ -9,7 +9,16 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from deploy.hosts.agent.system import CONFIG, MANIFEST, USER, AgentError, Manifest, run, systemctl
+from deploy.hosts.agent.system import (
+    CONFIG,
+    MANIFEST,
+    USER,
+    AgentError,
+    Manifest,
+    run,
+    states,
+    systemctl,
+)
 
 _UNITS: Final = Path("/etc/systemd/system")
 _DROP_IN: Final = "50-kessai-bundle.conf"
@@ -42,16 +51,20 @@ def read_archive(archive: bytes) -> tuple[Manifest, dict[Path, bytes]]:
     return Manifest.decode(files[CONFIG / MANIFEST]), files
 
 
-def configure(cluster: str, archive: bytes) -> list[str]:
+def configure(cluster: str, archive: bytes, *, force: bool = False) -> list[str]:
     """Installs the files, and returns the paths that changed. Starts nothing.
 
     A process that the host no longer runs is stopped and loses its keys, but keeps its data.
+    Stopping anything but a service needs `force`: a playbook would do it on all hosts at once.
     """
     manifest, files = read_archive(archive)
     if manifest.cluster != cluster:
         raise AgentError(f"the archive is for cluster {manifest.cluster}, not {cluster}")
     if (CONFIG / MANIFEST).exists():
-        _retire(Manifest.installed(cluster), manifest)
+        _retire(Manifest.installed(cluster), manifest, force=force)
+    copy = CONFIG / "host.tar"  # left by install.yml; an outdated one may hold retired keys
+    if copy.exists() and copy.read_bytes() != archive:
+        copy.unlink()
     files = dict(_drop_ins(manifest)) | files
     changed = [path for path, content in files.items() if write_file(path, content)]
     changed += _remove_stale(manifest, files)
@@ -77,8 +90,14 @@ def write_file(path: Path, content: bytes) -> bool:
     return True
 
 
-def _retire(before: Manifest, after: Manifest) -> None:
+def _retire(before: Manifest, after: Manifest, *, force: bool) -> None:
     gone = [name for name, kind in before.kinds.items() if after.kinds.get(name) != kind]
+    for name in () if force else gone:
+        if before.kinds[name] != "service" and states(before)[name] != "stopped":
+            raise AgentError(
+                f"{name} is running here, but not in this bundle: build the bundle from the "
+                f"running topology, and move or remove {name} with `kessai reconfigure`"
+            )
     systemctl("disable --now --no-reload", map(before.unit, gone))
     for name in gone:
         shutil.rmtree(CONFIG / name, ignore_errors=True)

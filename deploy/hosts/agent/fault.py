@@ -6,7 +6,8 @@ import argparse
 import fcntl
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -16,7 +17,8 @@ from deploy.hosts.agent.system import (
     CONFIG,
     AgentError,
     Manifest,
-    journal,
+    command_line,
+    observe,
     print_result,
     run,
     states,
@@ -27,6 +29,7 @@ MAX_FAULT_S: Final = 6 * 3600
 NETWORK: Final = "NETWORK"
 """The name of the network fault. No process name has capitals."""
 
+_ALIVE: Final = ("running", "paused")
 _ALLOWED: Final = CONFIG / "drills-allowed"
 _ACTIVE: Final = Path("/run/kessai-fault")
 """One file per active fault. A unit does not start while its name is here."""
@@ -34,21 +37,15 @@ _ACTIVE: Final = Path("/run/kessai-fault")
 
 def main() -> None:
     """The entry point of /usr/lib/kessai/bin/fault."""
-    parser = argparse.ArgumentParser(prog="fault", description=__doc__)
-    parser.add_argument("cluster")
-    actions = parser.add_subparsers(dest="action", required=True)
+    parser, add_action = command_line(__doc__)
     for action in ("kill", "stop", "pause"):
-        process = actions.add_parser(action, help=f"{action} processes for some seconds")
+        process = add_action(action, help=f"{action} processes for some seconds")
         process.add_argument("seconds", type=int)
         process.add_argument("names", nargs="+")
-    network = actions.add_parser("network", help="apply the drop rules on standard input")
+    network = add_action("network", help="apply the drop rules on standard input")
     network.add_argument("seconds", type=int)
-    actions.add_parser("repair", help="end some or all faults").add_argument("names", nargs="*")
-    actions.add_parser("status", help="show the state of each process")
-    actions.add_parser("dropped", help="show which drop rules have matched")
-    log = actions.add_parser("journal", help="show a process's output")
-    log.add_argument("name")
-    log.add_argument("cursor")
+    add_action("repair", help="end some or all faults").add_argument("names", nargs="*")
+    add_action("dropped", help="show which drop rules have matched")
     print_result(lambda: _dispatch(parser.parse_args()))
 
 
@@ -57,24 +54,25 @@ def _dispatch(arguments: argparse.Namespace) -> object:
     if action != "repair":  # withdrawing the permission must not make a fault permanent
         _require_allowed(manifest.cluster)
     match action:
-        case "status":
-            return states(manifest)
-        case "journal":
-            return journal(manifest, arguments.name, arguments.cursor)
         case "dropped" if _active([NETWORK]):
             return firewall.counters_hit(run("nft", "--json", f"list table {firewall.TABLE}"))
         case "dropped":
             return []
-    # Read before locking: a caller that hangs must not block the repair timers.
-    rules = sys.stdin.buffer.read() if action == "network" else b""
+        case "repair":
+            return repair(manifest, arguments.names)
+        case "network":  # read before locking: a caller that hangs must not block the timers
+            return _filter_packets(manifest, sys.stdin.buffer.read(), arguments.seconds)
+        case "kill" | "stop" | "pause":
+            return _interrupt(manifest, action, arguments.names, arguments.seconds)
+    return observe(manifest, arguments)
+
+
+@contextmanager
+def _locked() -> Iterator[None]:
     _ACTIVE.mkdir(mode=0o700, exist_ok=True)
     with (_ACTIVE / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if action == "repair":
-            return repair(manifest, arguments.names)
-        if action == "network":
-            return _filter_packets(manifest, rules, arguments.seconds)
-        return _interrupt(manifest, action, arguments.names, arguments.seconds)
+        yield
 
 
 def _require_allowed(cluster: str) -> None:
@@ -85,10 +83,11 @@ def _require_allowed(cluster: str) -> None:
         )
 
 
+@_locked()
 def _interrupt(manifest: Manifest, action: str, names: Sequence[str], seconds: int) -> list[str]:
     """Returns the processes that were running. No other is started by the repair."""
     units, state = {name: manifest.unit(name) for name in names}, states(manifest)
-    units = {name: unit for name, unit in units.items() if state[name] in ("running", "paused")}
+    units = {name: unit for name, unit in units.items() if state[name] in _ALIVE}
     for name in units:
         _schedule_repair(manifest, name, seconds)
     if action == "pause":
@@ -100,6 +99,7 @@ def _interrupt(manifest: Manifest, action: str, names: Sequence[str], seconds: i
     return list(units)
 
 
+@_locked()
 def _filter_packets(manifest: Manifest, rules: bytes, seconds: int) -> list[str]:
     script = firewall.ruleset(rules, [port for each in manifest.ports.values() for port in each])
     run("nft", "--check", "--file", "-", stdin=script)
@@ -125,6 +125,7 @@ def _schedule_repair(manifest: Manifest, name: str, seconds: int) -> None:
     (_ACTIVE / name).write_text(timer)
 
 
+@_locked()
 def repair(manifest: Manifest, names: Sequence[str]) -> list[str]:
     """Ends the named faults, or all of them, and returns those that were active."""
     active = _active(each for each in (NETWORK, *manifest.kinds) if not names or each in names)
@@ -132,26 +133,35 @@ def repair(manifest: Manifest, names: Sequence[str]) -> list[str]:
         run("nft", "--file", "-", stdin=firewall.DELETE_TABLE)
     processes = [name for name in active if name != NETWORK]
     state = states(manifest) if processes else {}
-    paused = [name for name in processes if state[name] == "paused"]
-    systemctl("kill --signal=CONT", map(manifest.unit, paused))
-    release(active)
-    systemctl("start --no-block", map(manifest.unit, processes))
-    return active
+    # Not only the paused ones: a process acts on SIGSTOP only after its disk I/O returns.
+    alive = [name for name in processes if state[name] in _ALIVE]
+    systemctl("kill --signal=CONT", map(manifest.unit, alive))
+    for name in active:
+        (_ACTIVE / name).unlink()
+    try:
+        systemctl("start --no-block", map(manifest.unit, processes))
+    except (AgentError, OSError):
+        for name, timer in active.items():  # or the next attempt would find nothing to repair
+            (_ACTIVE / name).write_text(timer)
+        raise
+    _cancel_timers(active)
+    return list(active)
 
 
+@_locked()
 def release(names: Iterable[str]) -> None:
     """Forgets the named faults without repairing them."""
     active = _active(names)
     _cancel_timers(active)
     for name in active:
-        (_ACTIVE / name).unlink(missing_ok=True)
+        (_ACTIVE / name).unlink()
 
 
-def _active(names: Iterable[str]) -> list[str]:
-    return [name for name in names if (_ACTIVE / name).exists()]
+def _active(names: Iterable[str]) -> dict[str, str]:
+    """The timer of each named fault that is active."""
+    return {name: (_ACTIVE / name).read_text() for name in names if (_ACTIVE / name).exists()}
 
 
-def _cancel_timers(names: Iterable[str]) -> None:
+def _cancel_timers(active: dict[str, str]) -> None:
     # Unlike a unit's name, a pattern may match nothing, as when the timer has elapsed.
-    timers = [(_ACTIVE / name).read_text() for name in names]
-    systemctl("stop", (f"{timer}*.timer" for timer in timers if timer))
+    systemctl("stop", (f"{timer}*.timer" for timer in active.values() if timer))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import subprocess
 import sys
@@ -103,7 +104,7 @@ def states(manifest: Manifest) -> dict[str, str]:
     return found
 
 
-def journal(manifest: Manifest, name: str, cursor: str) -> dict[str, str]:
+def _journal(manifest: Manifest, name: str, cursor: str) -> dict[str, str]:
     """A process's output after `cursor` (empty: its recent output), and the next cursor."""
     start = f"--after-cursor={cursor}" if cursor else f"--lines={_FIRST_JOURNAL_LINES}"
     match = f"_SYSTEMD_UNIT={manifest.unit(name)}"
@@ -112,9 +113,30 @@ def journal(manifest: Manifest, name: str, cursor: str) -> dict[str, str]:
     return {"text": text, "cursor": end.strip() if text else cursor}
 
 
+def command_line(
+    description: str | None,
+) -> tuple[argparse.ArgumentParser, Callable[..., argparse.ArgumentParser]]:
+    """A parser with the actions of `observe`, and the function that adds another action."""
+    parser = argparse.ArgumentParser(description=description)
+    parser.add_argument("cluster")
+    add_action = parser.add_subparsers(dest="action", required=True).add_parser
+    add_action("status", help="show the state of each process")
+    log = add_action("journal", help="show a process's output")
+    log.add_argument("name")
+    log.add_argument("cursor")
+    return parser, add_action
+
+
+def observe(manifest: Manifest, arguments: argparse.Namespace) -> dict[str, str]:
+    """Runs one of the read-only actions that both programs have."""
+    if arguments.action == "status":
+        return states(manifest)
+    return _journal(manifest, arguments.name, arguments.cursor)
+
+
 def print_result(action: Callable[[], object]) -> None:
     """Prints the result as JSON, or exits with status 1 and a one-line error."""
     try:
         print(json.dumps(action()))
     except (AgentError, OSError) as problem:
-        sys.exit(str(problem))
+        sys.exit(" ".join(str(problem).split()))

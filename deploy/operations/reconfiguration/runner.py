@@ -86,6 +86,8 @@ class Reconfiguration:
             cutover = msgspec.json.decode(found.value, type=Cutover)
             if cutover.next and (cutover.taken or cutover.begun):
                 _refuse(["a cutover is in progress: see `kessai cutover status`"])
+        if self._get(self._keys.drill):
+            _refuse(["a drill is running: wait for it, or run `kessai drill stop`"])
         if self.unfinished is None:
             etcd = etcd_client.admin(plan.old)
             _refuse(

@@ -36,7 +36,7 @@ class StepRunner:
         """Raises `ClusterError`, `CertificateError` or `EtcdRequestError`."""
         if step.action in (Action.STOP, Action.LEAVE, Action.RESTART):
             self._await(lambda: self._hazard(step))
-            self._stop(step.name)
+            self._stop(step.name, leaving=step.action is not Action.RESTART)
         match step.action:
             case Action.CONFIGURE:
                 assert step.topology is not None
@@ -57,9 +57,13 @@ class StepRunner:
             return "no node is serving"
         return next(safety.hazards([step], status, allow_downtime=self.allow_downtime), "")
 
-    def _stop(self, name: str) -> None:
-        if name in self.cluster.running():  # its host may be gone
-            self.cluster.stop([name])
+    def _stop(self, name: str, *, leaving: bool = False) -> None:
+        try:
+            self.cluster.stop([name])  # even if it is not running, or systemd would restart it
+        except ClusterError as problem:
+            if not (leaving and self.cluster.topology.hosts):  # its host may be gone or broken
+                raise
+            self.say(f"warning: {name} could not be stopped: {problem}")
 
     def _still_counted(self, name: str) -> str:
         topology = self.cluster.topology

@@ -90,6 +90,7 @@ class Lab:
     def __enter__(self) -> Lab:
         image = root_image()
         etcd.find()  # nothing can be downloaded from inside
+        etcd.admin_tool("etcdctl").find()
         package.libraries(package.OWN_PYTHON, print)
         self._write_configuration()
         script = [Path(__file__).with_name("lab.sh"), image, self.private, STATE, *self.addresses]

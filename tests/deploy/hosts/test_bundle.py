@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import subprocess
 from dataclasses import replace
 from pathlib import Path
 
@@ -26,6 +27,7 @@ from deploy.inputs.values import InputError
 from deploy.local.ports import without_hosts
 from deploy.local.tools import wheels
 from deploy.operations import cutover
+from deploy.state import PROJECT
 from deploy.tls import certificates
 from deploy.topology.values import Address
 from node.settings import Settings
@@ -150,6 +152,28 @@ def test_a_bundle_never_overwrites_another_directory(staging, tmp_path):
     archives(staging())
     with pytest.raises(ClusterError, match="is not a bundle"):
         write_bundle(staging(), tmp_path, package.OWN_PYTHON, print)
+
+
+def test_an_interrupted_bundle_can_be_written_again(staging, tmp_path, monkeypatch):
+    archives(staging())
+    (tmp_path / "out").mkdir()
+    (tmp_path / "out/kessai.part").touch()
+    monkeypatch.setattr(package, "build", lambda *_: package.Package("1", 4))
+    assert write_bundle(staging(), tmp_path / "out", package.OWN_PYTHON, print).version == "1"
+
+
+def test_keys_beside_a_topology_in_the_source_tree_stay_out_of_the_package(staging, tmp_path):
+    archives(staging())
+    for name in ("secrets.env", "pgpass", "host.tar", "age-key.txt"):
+        (tmp_path / name).touch()
+    assert [path.name for path, _ in package._tree(tmp_path, Path())] == ["t.toml"]
+
+
+@pytest.mark.soak
+def test_the_package_has_every_committed_file():
+    command = ["git", "ls-files", "coordinator", "deploy", "loadtest", "node", "proto/kessai_wire"]
+    committed = subprocess.check_output(command, cwd=PROJECT, text=True).split()
+    assert {PROJECT / name for name in committed} <= {file for _, file in package._own_files()}
 
 
 def test_manifest_format_1_opens_and_a_newer_one_is_refused():

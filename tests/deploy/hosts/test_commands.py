@@ -17,6 +17,8 @@ certificates = ["operator"]
 files = ["trail.env"]
 """
 FAULT = "/usr/lib/kessai/bin/fault lab"
+ADMIN = "/usr/lib/kessai/bin/admin lab"
+LEFTOVERS = "nft list ruleset; ls /run/kessai-fault; systemctl list-timers -q 'kessai-*'"
 MAIN_PID = "$(systemctl show --value -pMainPID kessai-{})"
 DRILL = """
 import os, pathlib, socket, sys
@@ -119,6 +121,25 @@ def test_data_can_be_put_only_on_a_stopped_and_empty_node(lab):
     control(lab, script, "topology.toml")
 
 
+def test_an_etcd_member_gets_its_data_back_or_is_replaced(lab):
+    lab.kessai("stop", "e2")
+    copy = f"tar -czf /run/e2.tgz -C /var/lib/kessai/e2 member && {ADMIN} new-disk e2"
+    lab.on("h2", f"{copy} && {ADMIN} put-data e2 </run/e2.tgz")
+    lab.kessai("restart", "e2")
+    lab.await_healthy()
+    script = f"""
+        member="kessai etcdctl -t topology.toml --member e1 member"
+        kessai stop e2 -t topology.toml
+        id=$($member list | awk -F', ' '$3 == "e2" {{print $1}}')
+        until $member remove $id; do sleep 1; done
+        ssh h2 sudo {ADMIN} new-disk e2
+        until $member add e2 --peer-urls https://h2:7501; do sleep 1; done
+    """
+    lab.run("sh", "-ec", script)
+    assert lab.json("up")["started"] == ["e2"]
+    lab.await_healthy()
+
+
 def test_another_ssh_user_does_not_retire_a_host(lab):
     (lab.folder / "root.toml").write_text(lab.topology_file.read_text().replace("admin@", "root@"))
     script = 'cluster.become(find("root.toml")); assert len(cluster.running()) == 7'
@@ -194,8 +215,7 @@ def test_the_drill_group_can_inject_and_confirm_every_fault(lab):
         assert cluster.repair() == {"h3": ["network", "a3"]}
     """
     control(lab, script)
-    leftovers = "nft list ruleset; ls /run/kessai-fault; systemctl list-timers -q 'kessai-*'"
-    assert [lab.on(host, leftovers).stdout for host in lab.addresses] == ["", "", ""]
+    assert [lab.on(host, LEFTOVERS).stdout for host in lab.addresses] == ["", "", ""]
 
 
 def test_hosts_repair_faults_without_the_operator(lab):
@@ -222,7 +242,9 @@ def test_the_fault_program_checks_the_opt_in_and_its_arguments(lab):
 
 
 def test_purging_the_package_removes_keys_and_keeps_the_ledger(lab):
+    control(lab, 'cluster.set_network([Cut("a1", "a2")]); cluster.pause(["a2"])')
     lab.on("h2", "dpkg --purge kessai")
+    assert not lab.on("h2", LEFTOVERS).stdout
     lab.on("h2", "test ! -e /etc/kessai -a ! -e /usr/lib/kessai -a -d /var/lib/kessai/a2/disk")
     assert "is Kessai installed there?" in error_of(lab.kessai("logs", "a2", check=False))
     lab.playbook("install.yml", "--limit", "h2", "-e", "allow_drills=true")

@@ -1,15 +1,23 @@
 """`kessai cutover` on hosts: the old standby's machine is replaced by a new one."""
 
 import json
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.deploy.hosts.lab import RELAXED_TIMINGS, Lab
+from tests.deploy.hosts.lab import RELAXED_TIMINGS, STAGING, Lab
 from tests.deploy.hosts.payer import paying
+from tests.deploy.runbooks import Checkout
 
 pytestmark = pytest.mark.soak
 
+EXPORTER = """
+[[hosts.services]]
+name = "exporter"
+command = ["exporter", "-t", "topology.toml"]
+certificates = ["watcher"]
+"""
 SKIP_THE_TRIAL_PERIOD = """
 from deploy.cli.options import cluster_of
 from deploy.operations.cutover_steps import CutoverRunner
@@ -42,11 +50,20 @@ def system(programs, copies_min, standby=""):
     return text
 
 
+def test_a_topology_with_hosts_and_its_own_names_is_rehearsed_locally(tmp_path):
+    text = STAGING.read_text().replace('"a', '"east').replace('"b', '"west')
+    (tmp_path / "new.toml").write_text(text + EXPORTER)
+    with closing(Checkout(tmp_path)) as checkout:
+        checkout.shell("./kessai cutover rehearse --to new.toml --rate 10 --phase 20")
+    assert json.loads((tmp_path / ".kessai/rehearsed.json").read_text())["topology"] == "staging"
+    assert not (tmp_path / "certificates").exists()
+
+
 def test_cutover_rollback_and_completion_on_hosts_under_load(tmp_path):
     old = system({"h1": "a1 ea", "h2": "a2 ew", "h3": "b1 eb"}, 1, "batch_every_ms = 1000")
     new = system({"h1": "a1 ea ca", "h2": "a2 ew cw", "h3": "eb cb", "h4": "b1"}, 2)
     now = datetime.now(UTC).replace(microsecond=0)
-    (tmp_path / "new.toml").write_text(new)
+    (tmp_path / "new.toml").write_text(new + EXPORTER)
 
     def plan(window, check=True):
         (tmp_path / "windows.toml").write_text(
@@ -72,6 +89,7 @@ def test_cutover_rollback_and_completion_on_hosts_under_load(tmp_path):
             plan("first")
             assert advance_through("verify") == "b"
             lab.on("h3", "! systemctl is-active kessai-node@b1 && test ! -e /etc/kessai/b1")
+            lab.on("h4", "systemctl is-active kessai-service@exporter")
             lab.kessai("cutover", "back")
             assert lab.json("status", "-t", "new.toml", "--wait", "5m")["active_site"] == "a"
             plan("second")

@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from coordinator.external_etcd import ExternalEtcd
 from deploy.cli.windows import line
 from deploy.clusters import ClusterError
 from deploy.local.folder import Folder
@@ -21,7 +22,8 @@ from deploy.operations.cutover import STEPS, Cutover, Step, StepRecord, old_syst
 from deploy.operations.cutover_steps import CutoverRunner
 from deploy.operations.service_windows import local, notice, postponed, read
 from deploy.state import PROJECT
-from deploy.topology import Site, Topology, find
+from deploy.topology import Site, Topology, find, rules
+from deploy.topology.postgres import Postgres
 from node.ledger.commands import Service
 from node.ledger.windows import Window, Windows
 from node.settings import Gateway
@@ -114,6 +116,8 @@ class Desk(CutoverRunner):
     def __init__(self, paper: list[Cutover], by: str, now_ms: int) -> None:
         self.paper, self.by, self.now_ms = paper, by, now_ms
         self.say = lambda line: None
+        self.cluster = Mock(topology=find("legacy-2node"))
+        self.reconfiguring = False
         self.ordered = [paper[-1].window]
 
     def _read(self) -> tuple[Cutover | None, int]:
@@ -127,6 +131,9 @@ class Desk(CutoverRunner):
 
     def _clock(self) -> tuple[int, Windows]:
         return self.now_ms, Windows(1, tuple(self.ordered))
+
+    def _is_reconfiguring(self) -> bool:
+        return self.reconfiguring
 
     def _wrong_site(self, cutover: Cutover) -> str:
         return ""
@@ -224,6 +231,8 @@ def test_what_a_system_cannot_become_is_said_before_anything_starts() -> None:
     cutover.check(old, new, "a")
     for wrong, why in (
         (replace(new, etcd=new.etcd[:1]), "other etcd members"),
+        (replace(new, external_etcd=ExternalEtcd(("127.0.0.1:2379",))), "external_etcd"),
+        (replace(new, postgres=Postgres()), "kessai database import"),
         (find("one-site-3node"), "same two sites|other etcd members"),
         (
             replace(new, sites=(Site("a", new.nodes[1:3]), new.sites[1])),
@@ -232,6 +241,30 @@ def test_what_a_system_cannot_become_is_said_before_anything_starts() -> None:
     ):
         with pytest.raises(ClusterError, match=why):
             cutover.check(old, wrong, "a")
+
+
+def test_a_plan_that_a_reconfiguration_has_outdated_is_not_started(night):
+    desk = Desk([standing(night, Step.COPY)], "mori", 0)
+    desk.cluster.topology = replace(desk.cluster.topology, etcd=())
+    with pytest.raises(ClusterError, match="other etcd members"):
+        desk.next()
+    desk.reconfiguring = True
+    with pytest.raises(ClusterError, match="finish `kessai reconfigure`"):
+        desk.next()
+    assert len(desk.paper) == 1
+
+
+@pytest.mark.parametrize("active", ["east", "west"])
+def test_a_system_with_any_names_can_be_rehearsed(active, tmp_path):
+    text = (PROJECT / "deploy/hosts/staging.toml").read_text()
+    (tmp_path / "t.toml").write_text(text.replace('"a', '"east').replace('"b', '"west'))
+    new = replace(find(str(tmp_path / "t.toml")), active_site=active, hosts=())
+    old = old_system_within(new, find("legacy-2node"))
+    assert list(rules.broken(old)) == []
+    assert (old.site(active).nodes, len(old.nodes)) == (new.site(active).nodes[:2], 3)
+    cutover.check(old, new, active)
+    with pytest.raises(ClusterError, match="two sites"):
+        old_system_within(find("one-site-3node"), find("legacy-2node"))
 
 
 def planned(old, new, window):

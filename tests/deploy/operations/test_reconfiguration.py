@@ -11,10 +11,12 @@ from msgspec.structs import replace
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import PeerStatus
+from deploy.operations.cutover_steps import CutoverRunner
 from deploy.operations.reconfiguration.plan import Action, Plan, Step
 from deploy.operations.reconfiguration.runner import Reconfiguration, make_plan
 from deploy.operations.reconfiguration.steps import StepRunner
 from deploy.topology import EtcdMember, Host, Node, Site, Topology
+from loadtest.drills.attached.lock import DrillLock
 from node.settings import Postgres
 from tests.deploy import small
 
@@ -153,6 +155,17 @@ def test_a_change_resumes_at_the_interrupted_step_and_fences_its_first_command(e
         first.run(plan, ran.append, print)
     assert ran == list(plan.steps[1:])
     assert Reconfiguration(own).unfinished is None
+
+
+def test_a_change_waits_for_a_drill_and_a_cutover_for_the_change(etcd):
+    own = topology(cluster=f"c{secrets.token_hex(4)}", etcd=etcd.members)
+    plan = Plan(own, own, (Step(Action.RESTART, "a1"),), "me")
+    DrillLock(own).acquire("site-loss", 600)
+    with pytest.raises(ClusterError, match="a drill is running"):
+        Reconfiguration(own).check(plan)
+    cutover, during = CutoverRunner(Mock(topology=own), "me", sell=list), []
+    Reconfiguration(own).run(plan, lambda step: during.append(cutover._is_reconfiguring()), print)
+    assert (during, cutover._is_reconfiguring()) == ([True], False)
 
 
 def test_a_record_of_format_1_is_read():

@@ -1,0 +1,94 @@
+"""The programs that run as root on a host, in a temporary directory and with a fake systemd."""
+
+import io
+import json
+import os
+import shutil
+import subprocess
+import tarfile
+
+import pytest
+
+from deploy.hosts.agent import configure, fault, system
+from deploy.hosts.agent.system import AgentError, Manifest
+
+
+class Systemd:
+    """Reports every unit as running, and fails each command that contains `failing`."""
+
+    def __init__(self):
+        self.commands, self.failing = [], None
+
+    def __call__(self, command, **options):
+        self.commands.append(" ".join(map(str, command)))
+        shown = "\n".join(f"MainPID={os.getpid()}\nSubState=running\n" for _ in command[3:])
+        error = "Job failed.\nSee the journal.\n"
+        return subprocess.CompletedProcess(command, self.failing in command, shown, error)
+
+    def ran(self, text):
+        return any(text in each for each in self.commands)
+
+
+def archive(**kinds):
+    manifest = {"cluster": "c", "host": "h", "kinds": kinds, "ports": {}, "format": 1}
+    files = {f"{name}/key": f"key of {name}" for name in kinds}
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as tar:
+        for name, text in (files | {"host.json": json.dumps(manifest)}).items():
+            entry = tarfile.TarInfo(name)
+            entry.size = len(text)
+            tar.addfile(entry, io.BytesIO(text.encode()))
+    return buffer.getvalue()
+
+
+@pytest.fixture
+def systemd(tmp_path, monkeypatch):
+    monkeypatch.setattr(subprocess, "run", Systemd())
+    monkeypatch.setattr(shutil, "chown", lambda *path, **owner: None)
+    for module in (system, configure):
+        monkeypatch.setattr(module, "CONFIG", tmp_path / "etc")
+    monkeypatch.setattr(configure, "_UNITS", tmp_path / "units")
+    monkeypatch.setattr(fault, "_ACTIVE", tmp_path)
+    configure.configure("c", archive(a1="node", extra="service"))
+    return subprocess.run
+
+
+def test_a_process_that_has_yet_to_act_on_its_pause_is_resumed(systemd):
+    fault._interrupt(Manifest.installed("c"), "pause", ["a1"], 5)  # it may be inside fsync
+    fault.repair(Manifest.installed("c"), [])
+    assert systemd.ran("--signal=CONT kessai-node@a1")
+
+
+def test_a_failed_repair_keeps_its_timer_and_can_be_repeated(systemd):
+    manifest = Manifest.installed("c")
+    fault._interrupt(manifest, "kill", ["a1"], 5)
+    systemd.failing = "start"
+    with pytest.raises(AgentError):
+        fault.repair(manifest, [])
+    assert not systemd.ran("stop kessai-repair")
+    systemd.failing = None
+    assert [fault.repair(manifest, []) for _ in range(2)] == [["a1"], []]
+    assert systemd.ran("stop kessai-repair")
+
+
+def test_an_error_fits_on_the_one_line_that_the_operator_sees(systemd):
+    systemd.failing = "start"
+    with pytest.raises(SystemExit, match=r"^systemctl failed: Job failed\. See the journal\.$"):
+        system.print_result(lambda: system.systemctl("start", ["unit"]))
+
+
+def test_an_outdated_bundle_cannot_stop_a_running_node(systemd, tmp_path):
+    with pytest.raises(AgentError, match=r"a1 is running.*kessai reconfigure"):
+        configure.configure("c", archive(a2="node"))
+    assert not systemd.ran("disable")
+    assert (tmp_path / "etc/a1/key").exists()
+    configure.configure("c", archive(a2="node"), force=True)
+    assert systemd.ran("disable --now --no-reload kessai-node@a1")
+
+
+def test_no_copy_of_a_retired_key_stays_on_the_host(systemd, tmp_path):
+    (tmp_path / "etc/host.tar").write_bytes(archive(a1="node", extra="service"))  # by install.yml
+    configure.configure("c", archive(a1="node"))
+    left = b"".join(each.read_bytes() for each in tmp_path.rglob("*") if each.is_file())
+    assert b"key of a1" in left
+    assert b"key of extra" not in left

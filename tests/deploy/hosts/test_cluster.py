@@ -1,0 +1,124 @@
+"""`SshCluster` and its callers when a host or process is broken, with scripted hosts."""
+
+import json
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+from deploy import topology
+from deploy.clusters import ClusterError, etcd_health
+from deploy.hosts import cluster as module
+from deploy.hosts.cluster import SshCluster
+from deploy.operations.cutover_steps import CutoverRunner
+from deploy.operations.reconfiguration.steps import StepRunner
+from deploy.tls import certificates
+from tests.deploy.hosts.lab import STAGING
+from tests.deploy.small import status
+
+SERVICE = '[[hosts.services]]\nname = "extra"\ncommand = ["exporter"]\nfiles = ["extra.env"]\n'
+
+
+class Hosts(SshCluster):
+    """`crashes` has the time at which a process exits, and `errors` the message of a host."""
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.time_s, self.calls, self.empty = 0.0, [], ()
+        self.crashes, self.errors, self.machines = {}, {}, {}
+        self._ssh = Mock(run=self.respond)
+
+    def respond(self, host, words, stdin=b"", root=False):
+        if root and host.name in self.errors:
+            raise ClusterError(f"{host.name}: {self.errors[host.name]}")
+        action, *names = words[2:] or [""]
+        self.calls += [f"{action} {name}" for name in names]
+        crashed = {name: "crashed" for name, at_s in self.crashes.items() if at_s <= self.time_s}
+        responses = {
+            "status": dict.fromkeys(host.processes, "running") | crashed,
+            "has-data": words[-1] not in self.empty,
+            "journal": {"text": "its last words\n", "cursor": ""},
+        }
+        return json.dumps(responses.get(action, self.machines.get(host.name, host.name))).encode()
+
+    def now_ms(self):
+        return self.time_s * 1000
+
+    def sleep(self, seconds):
+        self.time_s += seconds
+
+    def _poll_statuses(self, timeout_s, names=()):
+        nodes = {n: status(n, "follower") for n in self.topology.terminal_endpoints}
+        return nodes | {"a1": status("a1", "leader")} | dict.fromkeys(self.crashes)
+
+
+@pytest.fixture
+def hosts(tmp_path, monkeypatch):
+    (tmp_path / "t.toml").write_text(STAGING.read_text() + SERVICE)
+    (tmp_path / "extra.env").touch()
+    loaded = topology.load(tmp_path / "t.toml")
+    certificates.create(Path(loaded.tls), loaded)
+    monkeypatch.setattr(etcd_health, "health", lambda *_: etcd_health.Health())
+    for name in ("etcd", "etcd_auth", "cluster_status", "first_configuration"):
+        monkeypatch.setattr(module, name, Mock())
+    monkeypatch.setattr(Hosts, "_await_reports", Mock())
+    return Hosts(loaded, tmp_path)
+
+
+def test_one_broken_node_does_not_leave_the_cluster_without_failover(hosts):
+    hosts.crashes["b3"] = 0
+    with pytest.raises(ClusterError, match="b3 exited on osaka-3"):
+        hosts.start()
+    assert {"start ca", "start cb", "start cw", "start extra"} <= set(hosts.calls)
+
+
+@pytest.mark.parametrize("names", [[], ["extra"]])
+def test_a_service_that_exits_soon_after_its_start_is_reported(hosts, names):
+    hosts.crashes["extra"] = 2
+    with pytest.raises(ClusterError, match=r"extra exited on nagoya-1.*\nits last words"):
+        hosts.start(names)
+
+
+def test_members_that_lost_their_data_do_not_form_a_new_etcd(hosts):
+    hosts.empty = ("e2", "e3")
+    with pytest.raises(ClusterError, match=r"e2, e3.*etcd-restored"):
+        hosts.start()
+    assert "start e2" not in hosts.calls
+    hosts.empty += tuple(hosts.topology.terminal_endpoints)  # an interrupted first start
+    hosts.start()
+    assert "start e2" in hosts.calls
+
+
+def test_what_would_interrupt_a_change_is_found_before_it(hosts, tmp_path):
+    hosts.connect()
+    hosts.machines["tokyo-2"] = "tokyo-1"
+    with pytest.raises(ClusterError, match="tokyo-1 and tokyo-2 are the same machine"):
+        hosts.connect()
+    hosts.errors["osaka-1"] = "sudo: a password is required"
+    with pytest.raises(ClusterError, match="osaka-1: sudo"):
+        hosts.connect()
+    (tmp_path / "extra.env").unlink()
+    with pytest.raises(ClusterError, match=r"nagoya-1 needs .*extra\.env"):
+        hosts.connect()
+
+
+def test_a_process_in_a_crash_loop_is_stopped_before_it_is_replaced(hosts):
+    hosts.crashes["e2"] = 0
+    StepRunner(hosts, 0)._stop("e2", leaving=True)
+    assert "stop e2" in hosts.calls
+
+
+def test_a_broken_host_that_still_accepts_ssh_can_be_replaced(hosts):
+    hosts.errors["tokyo-1"] = "Read-only file system"
+    with pytest.raises(ClusterError, match="Read-only"):
+        StepRunner(hosts, 0)._stop("a1")
+    StepRunner(hosts, 0)._stop("a1", leaving=True)
+    broken, *others = hosts.topology.hosts
+    hosts.become(replace(hosts.topology, hosts=(replace(broken, name="new", ssh="new"), *others)))
+    assert hosts.topology.host_of("a1").name == "new"
+
+
+def test_a_cutover_tells_the_services_of_the_new_site(hosts):
+    CutoverRunner(hosts, "me", sell=list)._follow(Mock(topology=hosts.topology, new_site="b"))
+    assert [each for each in hosts.calls if "extra" in each] == ["stop extra", "start extra"]
