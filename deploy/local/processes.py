@@ -37,7 +37,7 @@ from deploy.state import PROJECT
 from deploy.topology import Topology, with_certificates
 from node.storage import StoreRefused, set_aside
 from node.storage.faults import DiskFault
-from node.storage.recovery import DISK
+from node.storage.recovery import DISK, IMPORTED
 
 _POLL_INTERVAL_S: Final = 0.05
 
@@ -212,10 +212,16 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         self._close_poll()
 
     def _prepare(self, *, in_use: bool) -> None:
+        imported = any(any(self._folder.data(node).glob(f"{IMPORTED}*")) for node in self._nodes)
+        if imported and not self.topology.postgres and all(map(self.has_empty_disk, self._nodes)):
+            raise ClusterError(
+                f"the ledger of {self.topology.cluster} was moved to PostgreSQL: "
+                "start the new topology, or move the ledger back (docs/postgres.md)"
+            )
         faulty_disks = Ability.DISK_FAULTS in self.abilities
         self._folder.prepare(self.topology, in_use=in_use, faulty_disks=faulty_disks)
 
-    # Status ------ ------------------------------------------------------------------------------
+    # Status -------------------------------------------------------------------------------------
 
     def running(self) -> tuple[str, ...]:
         return tuple(name for name, program in self._programs.items() if program.running())

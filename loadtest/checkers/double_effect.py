@@ -80,7 +80,7 @@ def _unseen(evidence: Evidence) -> tuple[str, ...]:
     records = sum(0 < record.index <= gone for record in ledgers[0].records)
     if not records:
         return ()
-    return (f"entries 1 to {gone} are pruned everywhere: {records} records checked without them",)
+    return (f"entries 1 to {gone} are in no log: {records} records checked without them",)
 
 
 def _twice(ledger: Ledger) -> Iterator[str]:

@@ -7,7 +7,6 @@ import tempfile
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Final
 
 import msgspec
 
@@ -19,9 +18,7 @@ from node.postgres.snapshot import open_snapshot
 from node.replication.log import Entry
 from node.storage import offline
 from node.storage.errors import StoreRefused, refusing
-from node.storage.recovery import DISK, Lock, sync_folder
-
-_IMPORTED: Final = "imported-"
+from node.storage.recovery import DISK, IMPORTED, Lock, sync_folder
 
 
 class Moved(msgspec.Struct, frozen=True):
@@ -58,7 +55,7 @@ def import_ledger(
 
 def _find_disk(folder: Path, replica: ReplicaId, resuming: bool) -> tuple[Path, Entry]:
     """A disk that was set aside is stale, unless the import that did so never finished."""
-    for disk in (*folder.glob(DISK), *(folder.glob(f"{_IMPORTED}*") if resuming else ())):
+    for disk in (*folder.glob(DISK), *(folder.glob(f"{IMPORTED}*") if resuming else ())):
         recovered = offline.inspect_disk(disk)
         if recovered.meta.disk_id == replica.disk:
             return disk, recovered.end
@@ -68,7 +65,7 @@ def _find_disk(folder: Path, replica: ReplicaId, resuming: bool) -> tuple[Path, 
 def _set_aside(folder: Path) -> None:
     with refusing(folder, "cannot set the disk aside"):
         if (folder / DISK).exists():
-            (folder / DISK).rename(folder / f"{_IMPORTED}{secrets.token_hex(4)}")
+            (folder / DISK).rename(folder / f"{IMPORTED}{secrets.token_hex(4)}")
             sync_folder(folder)
 
 

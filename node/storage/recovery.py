@@ -23,6 +23,8 @@ from node.storage.rounds import Disk
 from node.storage.schema import FORMAT_VERSION, Meta
 
 DISK: Final = "disk"
+IMPORTED: Final = "imported-"
+"""The prefix of a disk whose ledger was moved to PostgreSQL."""
 _ASIDE: Final = re.compile(r"aside-(\d+)")
 _LOST: Final = "recent writes were lost, or an older copy was restored"
 

@@ -404,7 +404,7 @@ def test_pruned_logs_are_judged_by_their_records_and_it_is_said(folder: Path) ->
     findings = judged(bundle.read(folder))
     assert {found.verdict for found in findings.values()} == {Verdict.PASS}
     (note,) = findings["double_effect"].notes
-    assert note.startswith("entries 1 to 200 are pruned everywhere: ")
+    assert note.startswith("entries 1 to 200 are in no log: ")
 
 
 def test_a_fork_below_what_is_left_of_the_logs_shows_in_their_ends(folder: Path) -> None:

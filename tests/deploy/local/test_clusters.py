@@ -412,3 +412,12 @@ def test_an_interrupt_while_starting_leaves_no_unknown_process(tmp_path: Path) -
         assert program.pid() is not None
     finally:
         assert program.kill()
+
+
+def test_a_cluster_whose_ledger_was_imported_does_not_start(tmp_path):
+    topology = small.topology()
+    (Folder(tmp_path).data(topology.nodes[0].name) / "imported-0a1b2c3d").mkdir(parents=True)
+    cluster = ProcessCluster(topology, tmp_path, owned=True)
+    with pytest.raises(ClusterError, match="was moved to PostgreSQL"):
+        cluster.start()
+    assert not cluster.running()
