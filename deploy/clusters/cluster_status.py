@@ -52,7 +52,7 @@ def with_etcd(
     """Runs `request` on a temporary etcd connection and returns its result."""
 
     async def asked() -> _Result:
-        asyncio.get_running_loop().set_exception_handler(_ignore_late_completion)
+        asyncio.get_running_loop().set_exception_handler(ignore_late_completion)
         registry = etcd_client.connect(topology, role)
         try:
             return await request(registry)
@@ -62,7 +62,7 @@ def with_etcd(
     return asyncio.run(asked())
 
 
-def _ignore_late_completion(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+def ignore_late_completion(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     """gRPC's completion queue is global, so this loop also gets what an earlier one cancelled."""
     from_grpc = "PollerCompletionQueue" in context["message"]
     if not (from_grpc and str(context.get("exception")) == "Event loop is closed"):

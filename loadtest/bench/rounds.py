@@ -22,6 +22,7 @@ import psutil
 import uvloop
 
 from coordinator.tls import Credentials, dial
+from deploy.clusters.cluster_status import ignore_late_completion
 from deploy.clusters.interface import Cluster
 from loadtest.bench.usage import Parts, cpu_time, peak_memory_mib
 from loadtest.evidence.metrics import Spread, quantile
@@ -263,6 +264,7 @@ async def measure(
     source: Callable[[int], Requests] = lambda node: requests(),
 ) -> Measurement:
     """One measurement on new channels, with `source(n)` for the nth node. Raises `BenchError`."""
+    asyncio.get_running_loop().set_exception_handler(ignore_late_completion)
     async with AsyncExitStack() as stack:
         channels = []
         for address in (server.address, *server.also_send_to):

@@ -16,6 +16,7 @@ from node.api.control import SERVICE, Context
 from node.api.errors import UNREADABLE, refuse
 from node.api.server import deserializer
 from node.storage import SnapshotFailed, Store, StoreClosed, StoreFailed
+from node.storage.snapshot import release
 
 LOG_BYTES: Final = 2 * 1024 * 1024
 """Maximum payload bytes per call; the service calls again for more."""
@@ -91,7 +92,7 @@ class BackupHandler:
                     due = max(clock(), due + len(data) / self._bytes_s)
                     await asyncio.sleep(due - clock())
             finally:
-                await asyncio.to_thread(file.close)  # frees gigabytes, which takes time
+                await asyncio.to_thread(release, file)
 
     def _header(self, index: int) -> pb.BackupChunk:
         status = self._status()

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 import apsw
 import msgspec
@@ -34,6 +35,7 @@ FOLDER: Final = "snapshots"
 
 _PART: Final = re.compile(r"(\d+)-[0-9a-f]{64}\.part")
 _ROWS: Final = 20_000
+_FREE_BYTES: Final = 8 * 1024 * 1024
 _LOOK_STEPS: Final = 100_000
 """SQLite VM steps between checks for shutdown."""
 _COPY: Final = (
@@ -140,13 +142,23 @@ def _fill(view: ReadView, file: Path, check_open: Callable[[], None]) -> None:
     connection.execute("ATTACH ? AS copy", (str(file),)).fetchall()
     connection.execute(snapshot_tables("copy")).fetchall()
     ((last,),) = connection.execute("SELECT max(rowid) FROM main.ledger").fetchall()
-    for start in range(0, last if isinstance(last, int) else 0, _ROWS):
-        check_open()
-        connection.execute(_COPY, (start, start + _ROWS)).fetchall()
+    with file.open("rb") as written:
+        for start in range(0, last if isinstance(last, int) else 0, _ROWS):
+            check_open()
+            connection.execute(_COPY, (start, start + _ROWS)).fetchall()
+            os.fdatasync(written)  # one large sync at the end would stall the log's syncs
     meta = view.snapshot_meta(log_table.stamp_at(connection, view.meta, view.last.index))
     connection.execute("INSERT INTO copy.meta VALUES (1, ?, ?)", pack_meta(meta)).fetchall()
     connection.execute("COMMIT").fetchall()
     connection.execute("DETACH copy").fetchall()
+
+
+def release(file: IO[bytes]) -> None:
+    """Closes an unlinked, writable file. Freeing it all at once would stall the log's syncs."""
+    with file, contextlib.suppress(OSError):
+        for size in reversed(range(0, file.seek(0, os.SEEK_END), _FREE_BYTES)):
+            file.truncate(size)
+            os.fsync(file)
 
 
 def part(disk: Path, index: int, chain: bytes) -> Path:

@@ -166,13 +166,13 @@ class Store(Storage):
         return committed, (Entry(base.index, base.epoch, b"", base.hash), *rest)
 
     def open_snapshot(self) -> Future[tuple[SnapshotFile, IO[bytes]]]:
-        """A new snapshot whose disk space is freed when it is closed. Fails as `make_snapshot`."""
+        """A new, unlinked snapshot, to be freed by `snapshot.release`. Fails as `make_snapshot`."""
 
         def read(view: snapshot.ReadView) -> tuple[SnapshotFile, IO[bytes]]:
             with closing(view):
                 made = snapshot.copy(view, self._check, f"backup-{secrets.token_hex(4)}")
             try:
-                return made, made.path.open("rb")
+                return made, made.path.open("r+b")
             except OSError as problem:
                 raise errors.SnapshotFailed(f"cannot open a snapshot: {problem}") from problem
             finally:

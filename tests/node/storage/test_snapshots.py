@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import apsw
@@ -247,3 +249,22 @@ def test_a_file_that_is_not_the_one_offered_is_refused(
     part.write_bytes(content)
     with pytest.raises(SnapshotDamaged, match=what):
         store.check_snapshot(part, with_fields(offer, **fields))
+
+
+def test_a_snapshot_is_synced_and_freed_in_steps(tmp_path, monkeypatch):
+    """A single large operation on the file system would stall the log's syncs."""
+    store, _, _ = settled_and_flushed(tmp_path, 4)
+    syncs, sizes = [], []
+    recorder = SimpleNamespace(
+        SEEK_END=os.SEEK_END,
+        fdatasync=syncs.append,
+        fsync=lambda file: sizes.append(os.fstat(file.fileno()).st_size),
+    )
+    monkeypatch.setattr(snapshot, "os", recorder)
+    monkeypatch.setattr(snapshot, "_ROWS", 1)
+    monkeypatch.setattr(snapshot, "_FREE_BYTES", 4096)
+    made, file = store.open_snapshot().result(20)
+    assert len(syncs) >= 4
+    snapshot.release(file)
+    assert sizes == list(range(made.size - 4096, -1, -4096))
+    assert file.closed
