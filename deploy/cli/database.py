@@ -55,8 +55,8 @@ def import_(old: Topology, data: Path | None, topology: Topology, yes: bool, as_
     dsn, say = _dsn_of(topology), progress_printer(as_json)
     from node.postgres import move, transfer
 
-    _require_own_addresses(old, topology)
     folders = _data_directories(old, data)
+    _require_own_addresses(old, topology)
     _confirm(f"Stop {old.cluster} and move its ledger to PostgreSQL?", yes or as_json)
     with _errors():
         transfer.reserve(dsn, topology.cluster)  # fail before anything is stopped

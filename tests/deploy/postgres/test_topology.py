@@ -134,6 +134,8 @@ def test_init_needs_a_running_cluster_only_for_a_local_database(tmp_path, empty_
 
 def test_an_import_into_patroni_at_the_old_addresses_is_refused(tmp_path):
     new = str(edited(tmp_path, ""))
-    result = kessai("database", "import", "--from", "renewed-3node", "-t", new)
+    (tmp_path / "a1").mkdir()
+    old = ("--from", "renewed-3node", "--data", str(tmp_path))
+    result = kessai("database", "import", *old, "-t", new)
     assert result.exit_code == 2
     assert "both use 127.0.0.1:7201" in result.output

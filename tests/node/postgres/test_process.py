@@ -140,6 +140,7 @@ def test_without_psycopg_everything_loads_and_only_this_engine_is_refused(tmp_pa
     [
         ("dump file -t one-site-3node", "no [postgres] table"),
         ("import --from postgres-3node -t postgres-3node", "without a [postgres] table"),
+        ("import --from postgres-two-sites -t postgres-3node", "without a [postgres] table"),
         ("import --from one-site-3node -t postgres-3node", "has no data"),
     ],
 )
