@@ -62,7 +62,6 @@ def exit_status(comparison: Comparison) -> int:
     return ALL_GOOD
 
 
-RESULT: Final = Markers("<!-- result: made by `kessai compare --write` -->", "<!-- result: end -->")
 TABLE: Final = Markers(
     "<!-- before and after: made by `kessai compare --write` -->",
     "<!-- before and after: end -->",
@@ -81,7 +80,7 @@ _HEADS: Final = (
 
 
 def sentence(comparison: Comparison) -> str:
-    """The verdict in one line, as the README has it."""
+    """The verdict in one line."""
     assert comparison.renewal is not None, "a comparison of before and after"
     return f"**{comparison.renewal.sentence.en}**"
 
@@ -146,7 +145,6 @@ def _cell(cell: ComparisonCell) -> tuple[str, ...]:
     )
 
 
-README: Final = PROJECT / "README.md"
 PAGE: Final = PROJECT / "docs" / "comparison.md"
 
 
@@ -177,7 +175,7 @@ PAGE: Final = PROJECT / "docs" / "comparison.md"
     type=PagePath(),
     help="The HTML report; JSON is written beside it. Default: comparison-TIME.html.",
 )
-@click.option("--write", is_flag=True, hidden=True, help="Update README.md and docs/comparison.md.")
+@click.option("--write", is_flag=True, hidden=True, help="Update docs/comparison.md.")
 @watch_option
 @json_option
 def compare(
@@ -266,11 +264,10 @@ def _take_lock() -> None:
 def _publish(comparison: Comparison, today: datetime.date) -> None:
     """Updates this checkout's docs with the results."""
     try:
-        RESULT.update(README, [sentence(comparison)])
         TABLE.update(PAGE, lines(comparison, today))
     except (OSError, ValueError) as problem:
         raise click.ClickException(str(problem)) from problem
-    click.echo(f"Updated {README} and {PAGE}", err=True)
+    click.echo(f"Updated {PAGE}", err=True)
 
 
 def _plan(

@@ -36,6 +36,7 @@ from loadtest.review.store import ReviewStore
 from loadtest.review.summary import Review, summarise
 
 MAX_NODES: Final = 9
+README: Final = PROJECT / "README.md"
 DOCS: Final = PROJECT / "docs" / "review.md"
 TABLES: Final = Markers("<!-- review: made by `kessai review --write` -->", "<!-- review: end -->")
 
@@ -93,7 +94,7 @@ def parse_counts(text: str) -> tuple[int, ...]:
     help="The review directory.",
 )
 @click.option("--no-run", is_flag=True, help="Only write the page from the stored results.")
-@click.option("--write", is_flag=True, hidden=True, help="Update docs/review.md.")
+@click.option("--write", is_flag=True, hidden=True, help="Update README.md and docs/review.md.")
 @json_option
 def review(
     assumptions: Path | None, out: Path, no_run: bool, write: bool, as_json: bool, **settings: Any
@@ -166,7 +167,8 @@ def _report(
 ) -> None:
     from loadtest.review import page, tables  # they need the `review` extra
 
-    lines = tables.as_markdown(results, page.write(results, assumed, store.folder))
+    estimates = page.write(results, assumed, store.folder)
+    lines = tables.as_markdown(results, estimates)
     html, document = store.folder / page.PAGE, store.folder / page.DOCUMENT
     if show and as_json:
         click.echo(document.read_bytes())
@@ -175,14 +177,15 @@ def _report(
     if write and (results.missing or results.violated):
         click.echo(f"{DOCS} was not updated: the review is incomplete or failed", err=True)
     elif write:
-        _publish(lines, html, store.plan)
+        _publish(tables.headline(results, estimates), lines, html, store.plan)
     click.echo(f"Open the review: {html} (data: {document})", err=as_json)
 
 
-def _publish(lines: Sequence[str], html: Path, plan: Plan) -> None:
+def _publish(headline: Sequence[str], lines: Sequence[str], html: Path, plan: Plan) -> None:
     """Updates this checkout's docs and the measurements that `kessai availability` uses."""
     save_screenshot(html.resolve().as_uri(), DOCS.with_suffix(".png"), "1200,1680")
     picture = f"![The top of the review page]({DOCS.stem}.png)"
     TABLES.update(DOCS, ["", picture, "", *lines, "```sh", f"./{plan.command()}", "```", ""])
+    TABLES.update(README, ["", *headline, ""])
     shutil.copyfile(html.with_name(FILE_NAME), SHIPPED)
-    click.echo(f"Updated {DOCS} and {SHIPPED}", err=True)
+    click.echo(f"Updated {README}, {DOCS} and {SHIPPED}", err=True)

@@ -13,7 +13,17 @@ from loadtest.reports.markdown import escape_markdown, markdown
 from loadtest.reports.model import DowntimeEnd
 from loadtest.reports.words import BilingualText, same
 from loadtest.review import words
-from loadtest.review.scenarios import CAPACITY, SCENARIOS, STEADY, Scenario
+from loadtest.review.scenarios import (
+    CAPACITY,
+    DURING_MAINTENANCE,
+    DURING_OUTAGE,
+    LEADER,
+    SCENARIOS,
+    SITE,
+    STEADY,
+    SWITCH,
+    Scenario,
+)
 from loadtest.review.summary import Attribution, Benefit, Outcome, Review, System
 from loadtest.review.words import text
 from loadtest.review.yearly import anchor
@@ -29,6 +39,7 @@ _SUMMARY: Final = (
     "p99_ms",
     "capacity",
 )
+_HEADLINE: Final = (LEADER, SWITCH, SITE, DURING_MAINTENANCE, DURING_OUTAGE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +104,19 @@ def as_markdown(review: Review, estimates: Mapping[str, Estimate]) -> list[str]:
         ]
         lines += [*markdown(heads, body), ""]
     return [*lines, words.conditions(review).en, ""] if review.runs else lines
+
+
+def headline(review: Review, estimates: Mapping[str, Estimate]) -> list[str]:
+    """The README's table: the first column, the design without its third node, and the design."""
+    pairs = (each.without for each in review.attribution if each.change == "third_node")
+    names = list(dict.fromkeys((review.columns[0], *pairs, review.design)))
+    systems = [review.systems[name] for name in names]
+    rows = [Row(s.title, [_failure(each, s.name) for each in systems]) for s in _HEADLINE]
+    rows += [
+        Row(text("yearly"), [replace(_yearly(estimates[name]), details=()) for name in names]),
+        Row(text("p50_ms"), [_cost(each, STEADY, each.p50_ms, " ms") for each in systems]),
+    ]
+    return markdown([text("failures").en, *map(escape_markdown, names)], list(map(_plain, rows)))
 
 
 def _plain(row: Row) -> list[str]:

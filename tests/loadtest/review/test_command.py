@@ -123,11 +123,28 @@ def test_a_violation_fails_the_review(small):
     assert "A consistency check failed" in result.output
 
 
-def test_only_a_complete_review_is_published(small, monkeypatch):
-    docs = Path(shutil.copy(command.DOCS, small.folder))
-    monkeypatch.setattr(command, "DOCS", docs)
-    monkeypatch.setattr(command, "SHIPPED", shipped := small.folder / "shipped.json")
+@pytest.fixture
+def published(tmp_path, monkeypatch):
+    """Makes `--write` update copies of the project's files."""
+    for name in ("README", "DOCS"):
+        monkeypatch.setattr(command, name, Path(shutil.copy(getattr(command, name), tmp_path)))
+    monkeypatch.setattr(command, "SHIPPED", tmp_path / "shipped.json")
     monkeypatch.setattr(command, "save_screenshot", lambda *_: None)
+
+
+def test_the_readme_shows_the_old_system_the_pair_and_the_design(tmp_path, published):
+    plan = plan_of("legacy-2node", "renewed-3node", nodes=(2, 3, 5))
+    stored(tmp_path, plan, completed(plan))
+    assert review(tmp_path, "--no-run", "--write").exit_code == 0
+    readme = command.README.read_text()
+    assert "(RPO) | legacy-2node | renewed-2node | renewed-3node |\n" in readme
+    assert re.search(
+        r"Active site is lost \| 10.40 s[^|]* 117 lost[^|]*(\|[^|]* 0 lost[^|]*){2}", readme
+    )
+
+
+def test_only_a_complete_review_is_published(small, published):
+    docs, shipped = command.DOCS, command.SHIPPED
     assert "not updated" in review(small.folder, "--no-run", "--write", "--repeat=2").output
     assert not shipped.exists()
     review(small.folder, "--no-run", "--write")
