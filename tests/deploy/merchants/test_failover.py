@@ -14,14 +14,17 @@ from msgspec.structs import replace
 from coordinator.clocks import wall_ms
 from deploy.clusters.node_client import Control
 from deploy.hosts.archive import topology_toml
+from deploy.local import open as local
 from deploy.local.processes import ProcessCluster
 from deploy.merchants import registry
 from deploy.merchants.leader import LeaderConnection
 from deploy.merchants.notices.events import Kind
+from deploy.merchants.notices.outbox import open_outbox
 from deploy.merchants.registry import Registry
 from deploy.operations import service_windows
 from deploy.operations.audit import audit
 from deploy.state import PROJECT
+from deploy.topology import find
 from kessai import Client
 from kessai_client.exceptions import RejectedError
 from loadtest.bench.merchants import generate
@@ -36,11 +39,25 @@ KESSAI = [sys.executable, "-m", "kessai"]
 
 
 @pytest.fixture
-def cluster(tmp_path):
+def cluster(request, tmp_path):
+    if getattr(request, "param", "") == "postgres":
+        topology = find("postgres-3node")
+        with local.opened(local.Kind.PROCESSES, topology, tmp_path / "cluster") as started:
+            started.start(wait_s=LIMIT_S)
+            small.leading(started, lambda node: node.database_standbys)
+            yield started
+        return
     with ProcessCluster(small.topology(), tmp_path / "cluster", owned=True) as started:
         started.start()
         small.leading(started, lambda leader: len(leader.in_sync) == 3)
         yield started
+
+
+def leading_host(cluster):
+    """The leader, or the node beside the PostgreSQL primary."""
+    if cluster.topology.postgres:
+        return until(lambda: cluster.view().database.primary)
+    return small.leading(cluster).node
 
 
 @pytest.fixture
@@ -70,6 +87,7 @@ def sender(cluster, receiver, folder):
             process.kill()
 
 
+@pytest.mark.parametrize("cluster", ["embedded", "postgres"], indirect=True)
 def test_every_contact_gets_the_start_and_the_end_when_the_leader_is_killed(
     cluster, leader, tmp_path
 ):
@@ -95,7 +113,7 @@ def test_every_contact_gets_the_start_and_the_end_when_the_leader_is_killed(
             window = compress(FIRST, wall_ms() + 15_000, 1)
             order(window)
             until(lambda: have(process, Kind.ANNOUNCED) or wall_ms() >= window.start_ms)
-            victim = small.leading(cluster).node
+            victim = leading_host(cluster)
             until(lambda: wall_ms() >= window.start_ms)
             cluster.kill([victim])
             until(lambda: have(process, Kind.ANNOUNCED, Kind.STARTED))
@@ -106,6 +124,9 @@ def test_every_contact_gets_the_start_and_the_end_when_the_leader_is_killed(
             assert process.wait(LIMIT_S) == 0
     assert len({each.id for each in receiver.received}) == len(set(receiver.received)) == 5 * 3
     assert len(receiver.received) >= 5 * 3 + 2
+    with open_outbox(tmp_path / "outbox") as outbox:
+        hanging = [(m.merchant, m.attempts) for each in outbox.broadcasts() for m in each.messages]
+    assert hanging.count(("DEAD", 0)) == 2 * 3  # no attempt of theirs ever ended
 
 
 def test_100000_terminals_are_imported_atomically_across_a_failover(

@@ -5,23 +5,31 @@ from datetime import date
 import httpx
 import pytest
 
-from deploy.local.processes import ProcessCluster
+from deploy.local.open import Kind, opened
 from deploy.sales.certificates import client_context
 from deploy.sales.server import serving
-from deploy.topology import DEFAULT, load
+from deploy.topology import find
 from kessai import Client
 from tests.deploy.sales.shop import DAY, csv_rows
-from tests.deploy.small import leading, on_free_ports
+from tests.deploy.small import leading
 from tests.waiting import LIMIT_S, until
 
 
+def spans_both_sites(node):
+    return len(node.standby_in_sync) == 3 or {name[0] for name in node.database_standbys} == {*"ab"}
+
+
+def relies_on(node, site):
+    return any(name.startswith(site) for name in node.database_standbys)
+
+
 @pytest.mark.soak
+@pytest.mark.parametrize("name", ["renewed-3node", "postgres-two-sites"])
 @pytest.mark.parametrize(("fault", "lost"), [("kill", "a"), ("kill", "b"), ("pause", "b")])
-def test_the_site_survives_the_loss_of_either_site(tmp_path, fault, lost):
-    (file := tmp_path / "topology.toml").write_text(on_free_ports(DEFAULT))
-    with ProcessCluster(load(file), tmp_path / "cluster", owned=True) as cluster:
-        cluster.start()
-        leading(cluster, lambda leader: len(leader.standby_in_sync) == 3)
+def test_the_site_survives_the_loss_of_either_site(tmp_path, name, fault, lost):
+    with opened(Kind.PROCESSES, find(name), tmp_path / "cluster") as cluster:
+        cluster.start(wait_s=LIMIT_S)
+        leading(cluster, spans_both_sites)
         topology = cluster.topology
         nodes, tls = list(topology.terminal_endpoints.values()), topology.certificate("gateway")
         with (
@@ -38,6 +46,6 @@ def test_the_site_survives_the_loss_of_either_site(tmp_path, fault, lost):
             until(lambda: amounts() == ["100"], "the sale is shown")
             getattr(cluster, fault)([f"site:{lost}"])
             until(lambda: amounts() == ["100"], "the sale is shown, without an error meanwhile")
-            leading(cluster, lambda leader: not leader.standby_in_sync)
+            leading(cluster, lambda node: not (node.standby_in_sync or relies_on(node, lost)))
             till.sale(200, "tok-1", business_date=date.fromisoformat(DAY))
             until(lambda: amounts() == ["100", "200"], "both sales are shown")

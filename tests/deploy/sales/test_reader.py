@@ -6,7 +6,7 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from node.ledger.tables import business_date_of
-from node.postgres import schema
+from node.postgres import move, schema
 from node.postgres.sales import open_day
 from node.storage import sales
 from tests.deploy.local.test_migrations import FIRST, SECOND, unpack
@@ -14,6 +14,7 @@ from tests.deploy.sales.shop import open_shop
 from tests.node.driver import alone
 from tests.node.driver.test_windows import put
 from tests.node.postgres.nodes import CLUSTER
+from tests.node.postgres.test_move import replicas
 from tests.node.storage.parts import STAMP_MS, fetched, opened, settled_and_flushed
 from tests.postgres_server import PostgresServer
 from tests.waiting import LIMIT_S, until
@@ -39,22 +40,38 @@ def test_terminals_are_found_as_they_appear_and_change_hands(tmp_path, discovery
         assert len(shop.rows()) == 604
 
 
-@pytest.mark.parametrize("release", [FIRST, SECOND])
-def test_the_sales_of_a_release_appear_on_the_site(tmp_path, monkeypatch, discovery, release):
-    found = [each["reply"] for each in unpack(release, tmp_path) if each["reply"].get("found")]
-    store, _, recovered = opened(tmp_path / "data/a1")
+def booked_by(release, folder):
+    """Unpacks a release's data, and returns its cluster id and the records that moved value."""
+    found = [each["reply"] for each in unpack(release, folder) if each["reply"].get("found")]
+    store, _, recovered = opened(folder / "data/a1")
     records = [store.inquire(each["reply"]["idempotency_key"]) for each in found]
     store.close()
-    monkeypatch.setattr(alone, "CLUSTER", recovered.meta.cluster_id)
-    booked = [each for each in records if each.close_number]
-    with open_shop(tmp_path / "data") as shop:
-        shown = {
-            row["key"]: int(row["amount"])
-            for merchant, day in {(r.merchant, business_date_of(r.receipt.key)) for r in booked}
-            for row in shop.rows(f"day={day}", merchant)
-        }
+    return recovered.meta.cluster_id, [each for each in records if each.close_number]
+
+
+def assert_shown(shop, booked):
+    shown = {
+        row["key"]: int(row["amount"])
+        for merchant, day in {(r.merchant, business_date_of(r.receipt.key)) for r in booked}
+        for row in shop.rows(f"day={day}", merchant)
+    }
     assert len(booked) >= 20
     assert [shown[each.receipt.key] for each in booked] == [each.amount_minor for each in booked]
+
+
+@pytest.mark.parametrize("release", [FIRST, SECOND])
+def test_the_sales_of_a_release_appear_on_the_site(tmp_path, monkeypatch, discovery, release):
+    cluster_id, booked = booked_by(release, tmp_path)
+    monkeypatch.setattr(alone, "CLUSTER", cluster_id)
+    with open_shop(tmp_path / "data") as shop:
+        assert_shown(shop, booked)
+
+
+def test_the_sales_of_a_release_appear_after_a_move_to_postgres(tmp_path, empty_database):
+    _, booked = booked_by(SECOND, tmp_path)
+    move.import_ledger(*replicas(tmp_path / "data"), empty_database, CLUSTER)
+    with open_shop(tmp_path, empty_database) as shop:
+        assert_shown(shop, booked)
 
 
 def test_a_replica_that_installs_a_snapshot_is_as_of_that_snapshot(tmp_path):

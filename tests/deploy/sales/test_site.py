@@ -16,8 +16,9 @@ from deploy.local.folder import Folder
 from deploy.sales import certificates, source, transactions
 from deploy.sales.source import rank_nodes
 from node.ledger.commands import CardWrite, Service, Type
-from tests.deploy.merchants.samples import SECOND
-from tests.deploy.sales.shop import open_shop
+from node.timestamps import MAX_CLOCK_AHEAD_MS
+from tests.deploy.merchants.samples import HOUR_MS, SECOND
+from tests.deploy.sales.shop import DAY, open_shop
 from tests.deploy.small import status, topology
 from tests.node.driver.test_windows import code, put
 
@@ -164,17 +165,35 @@ def at(clock):
     return round(parse_datetime(f"2017-06-12 {clock}").timestamp() * 1000)
 
 
-@pytest.mark.parametrize(
-    ("now_ms", "site", "payment"),
-    [
-        (at("00:00") - 1, 200, "00"),
-        (at("00:00"), 503, "00"),
-        (at("01:30") - 1, 503, "00"),
-        (at("01:30"), 503, "91"),
-        (at("04:30") - 1, 503, "91"),
-        (at("04:30"), 200, "00"),
-    ],
-)
+SECOND_NIGHT = [
+    (at("00:00") - 1, 200, "00"),
+    (at("00:00"), 503, "00"),
+    (at("01:30") - 1, 503, "00"),
+    (at("01:30"), 503, "91"),
+    (at("04:30") - 1, 503, "91"),
+    (at("04:30"), 200, "00"),
+]
+
+
+@pytest.mark.parametrize("engine", ["embedded", "postgres"])
+def test_a_running_site_and_payments_stop_and_resume_in_the_second_night(
+    request, tmp_path, monkeypatch, engine
+):
+    dsn = request.getfixturevalue("database") if engine == "postgres" else ""
+    clock = [at("00:00") - 1]
+    monkeypatch.setattr("node.timestamps.MAX_CLOCK_AHEAD_MS", 24 * HOUR_MS)  # trust the jumps
+    # The database's own time is later, so the node's limit on it becomes the timestamp.
+    monkeypatch.setattr("node.postgres.writer.wall_ms", lambda: clock[0] - MAX_CLOCK_AHEAD_MS)
+    with open_shop(tmp_path, dsn, clock[0]) as shop:
+        assert shop.run(put(shop.engine, SECOND)) == ""
+        for now_ms, site, payment in SECOND_NIGHT:
+            shop.now_ms = clock[0] = now_ms
+            statuses = {shop.get(path).status_code for path in ("/", "/week", "/sales.csv")}
+            assert (now_ms, statuses, code(shop.pay(100))) == (now_ms, {site}, payment)
+        assert len(shop.rows(f"day={DAY}")) == 4
+
+
+@pytest.mark.parametrize(("now_ms", "site", "payment"), SECOND_NIGHT)
 def test_the_second_night_stops_the_site_before_payments(tmp_path, now_ms, site, payment):
     with open_shop(tmp_path, now_ms=now_ms) as shop:
         assert shop.run(put(shop.engine, SECOND)) == ""
