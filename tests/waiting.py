@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable
 from typing import Final, TypeVar
@@ -10,6 +11,9 @@ T = TypeVar("T")
 
 LIMIT_S: Final = 300.0
 """Long enough for a busy machine."""
+
+TIMED: Final = os.environ.get("KESSAI_TIMED") == "1"
+"""On an idle machine: use the shipped timings, and check the documented time limits too."""
 
 
 def until(look: Callable[[], T | None], what: str = "it happens") -> T:

@@ -1,6 +1,7 @@
 """`kessai drill run --on ssh` against seven hosts with systemd and sshd."""
 
 import json
+import time
 from contextlib import contextmanager
 
 import pytest
@@ -11,7 +12,7 @@ from tests.deploy.hosts.lab import RELAXED_TIMINGS, STAGING, STAGING_HOSTS, Lab
 from tests.deploy.hosts.payer import paying
 from tests.loadtest.test_load_results import running
 from tests.loadtest.test_traffic_files import EXAMPLES
-from tests.waiting import LIMIT_S, until
+from tests.waiting import LIMIT_S, TIMED, until
 
 pytestmark = pytest.mark.soak
 RUN = ("drill", "run", "--on=ssh", "-t", "topology.toml", "--rate=10")
@@ -22,7 +23,7 @@ PARTITION = '{ do = "cut-off", target = "leader", others = "peers" }'
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory):
     with Lab(tmp_path_factory.mktemp("hosts")) as lab:
-        lab.install(STAGING.read_text() + RELAXED_TIMINGS)
+        lab.install(STAGING.read_text() + ("" if TIMED else RELAXED_TIMINGS))
         yield lab
 
 
@@ -57,7 +58,8 @@ def holding(lab, fault, *options):
 @pytest.mark.parametrize("name", ["leader-crash", "site-loss"])
 def test_a_drill_passes_twice_beside_other_load(lab, name):
     drill = tomlkit.parse(path_of(name).read_text())
-    drill["thresholds"] = {"new_leader": True, "unserved": 0, "services": 7}  # none for speed
+    if not TIMED:
+        del drill["thresholds"]["longest_gap_ms"], drill["thresholds"]["failed"]
     (lab.folder / f"{name}.toml").write_text(tomlkit.dumps(drill))
     with paying(lab):
         for options in ([], ["--junit=drills.xml", f"--mix={EXAMPLES / 'mix.toml'}"]):
@@ -72,9 +74,11 @@ def test_a_drill_passes_twice_beside_other_load(lab, name):
 def test_the_hosts_repair_a_partition_after_the_drill_is_killed(lab):
     with holding(lab, PARTITION, "--repair-after=30") as process:
         process.kill()
+        killed = time.monotonic()
     assert "NETWORK" in faults(lab)
     for host in STAGING_HOSTS:
         lab.await_success(host, "test ! -e /run/kessai-fault/NETWORK")
+    assert not TIMED or time.monotonic() - killed < 30 + 10  # polling seven hosts takes a while
     assert not faults(lab)
     lab.await_healthy()
     assert f"pid {process.pid}" in lab.json("drill", "stop")["stopped"]

@@ -20,7 +20,7 @@ from deploy.state import PROJECT
 from tests.deploy.monitoring import tools
 from tests.deploy.runbooks import Checkout
 from tests.ports import free_addresses, free_port
-from tests.waiting import LIMIT_S, until
+from tests.waiting import LIMIT_S, TIMED, until
 
 pytestmark = pytest.mark.soak
 
@@ -133,7 +133,9 @@ def test_the_dashboard_has_data_and_an_outage_sends_an_email(tmp_path, name):
         checkout.shell("./kessai stop a2 a1")
         while "KessaiDown" not in (message := stack.mail.get(timeout=LIMIT_S))["Subject"]:
             pass
-        print(f"the email arrived {time.monotonic() - stopped:.0f} s after the stop command")
+        delay_s = time.monotonic() - stopped
+        print(f"the email arrived {delay_s:.0f} s after the stop command")
+        assert not TIMED or delay_s < 120
         assert message["To"] == "on-call@example.com"
         assert "docs/monitoring.md#payments-are-down" in message.get_body().get_content()
         exporter.terminate()
