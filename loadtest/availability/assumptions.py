@@ -110,4 +110,6 @@ def load_assumptions(path: Path | None = None) -> Assumptions:
             defaulted += (f"{name}.{key}" for key in defaults.keys() - given.keys())
     with files.naming(path or DEFAULTS):
         checked = schema.convert(tables, _File)
+        if checked.planned_stop.per_year * checked.planned_stop.duration_s >= YEAR_S:
+            raise InputError("planned_stop: per_year times duration_s must be less than a year")
     return Assumptions(**msgspec.structs.asdict(checked), defaulted=frozenset(defaulted))

@@ -71,9 +71,7 @@ class Chain:
         """The long-run share of time in each state, and each transition's count per year."""
         if not self.transitions:
             return np.ones(1), np.zeros(0)
-        per_year = np.array(
-            [values[key] if "per_year" in key else YEAR_S / values[key] for key in self._drivers]
-        )
+        per_year = np.array([_rate(key, values) for key in self._drivers])
         rates = self._weights * per_year[self._driver_of]
         leaving = np.bincount(self._sources, rates)
         shares = self._visits(rates / leaving[self._sources]) / leaving
@@ -104,8 +102,16 @@ class Chain:
         return np.asarray(np.linalg.solve(balance, np.eye(1, size)[0]).clip(0), dtype=np.float64)
 
 
+def _rate(driver: str, values: Values) -> float:
+    """Events per year spent in a state from which they can occur."""
+    if driver == "planned_stop.per_year":  # a calendar: all of them start between the stops
+        between = 1 - values[driver] * values["planned_stop.duration_s"] / YEAR_S
+        return values[driver] / max(between, _NEGLIGIBLE)
+    return values[driver] if "per_year" in driver else YEAR_S / values[driver]
+
+
 def _odds(failure: Failure, values: Values) -> float:
     """Time with this failure in addition, relative to the time without it."""
     repair = "node" if failure.kind == "rack" else failure.kind
-    per_year = failure.weight * values[f"{failure.kind}.per_year"]
+    per_year = failure.weight * _rate(f"{failure.kind}.per_year", values)
     return per_year * values[f"{repair}.duration_s"] / YEAR_S

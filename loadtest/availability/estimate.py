@@ -65,7 +65,8 @@ def estimate(
     """Solve the model. Each kind of failover takes its mean measured time, or the assumed one."""
     rules, inputs = rules_for(topology), assumptions.inputs()
     for kind, timeout_s in rules.timeouts_s().items():
-        if inputs[f"failover.{kind}_s"].value < timeout_s:
+        given = inputs[f"failover.{kind}_s"]
+        if not given.measured and given.value < timeout_s:
             inputs[f"failover.{kind}_s"] = Input(timeout_s)
     for kind, each in measured.items():
         if each.downtime_s and f"failover.{kind}_s" in inputs:

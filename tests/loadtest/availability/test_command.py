@@ -43,6 +43,7 @@ def test_a_review_supplies_the_topologies_and_failover_times(tmp_path):
         ("[nodes]\nper_year = 1", "did you mean 'node'"),
         ("[node]\nper_year = -1", "node.per_year: expected at least 0"),
         ("[site]\nduration_s = 0", "site.duration_s: expected at least 1"),
+        ('[planned_stop]\nper_year = 366\nduration_s = "1d"', "planned_stop: per_year times"),
         ("node = 3", "node: expected a table"),
         ("", "holds no assumptions"),
     ],
@@ -63,6 +64,13 @@ def test_results_without_measurements_are_refused(tmp_path, text):
 def test_an_assumed_patroni_failover_takes_at_least_the_ttl():
     found = inputs("-t", "postgres-3node")["failover.leader_s"]
     assert (found["value"], found["measured"]) == (20, False)
+
+
+def test_a_failover_time_that_the_user_measured_is_not_raised_to_the_ttl(tmp_path):
+    (file := tmp_path / "ours.toml").write_text('[failover]\nleader_s = 9\nmeasured = "staging"')
+    found = inputs(file, "-t", "postgres-3node")
+    assert found["failover.leader_s"] == {"value": 9, "measured": True, "source": "staging"}
+    assert found["failover.site_s"]["value"] == 20
 
 
 def test_a_users_own_database_is_not_estimated_with_patronis_rules(tmp_path):

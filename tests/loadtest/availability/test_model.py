@@ -85,6 +85,15 @@ def test_server_failures_do_not_cancel_planned_stops(per_year):
     assert downtime_s(find("renewed-3node"), values) == pytest.approx(6 * HOUR, rel=0.005)
 
 
+@pytest.mark.parametrize("per_year", [12, 365, 2000])
+def test_planned_stops_take_their_number_times_their_duration(per_year):
+    values = only(planned_stop__per_year=per_year, planned_stop__duration_s=3 * HOUR)
+    model = Model(QuorumLogRules(find("one-site-3node")), values)
+    assert model.downtime_s(values) == pytest.approx(per_year * 3 * HOUR)
+    for each in model.sensitivity(values):
+        assert each.doubled_s == pytest.approx(min(YEAR_S, per_year * 6 * HOUR))
+
+
 def test_an_assumptions_file_takes_only_the_documented_tables(tmp_path):
     path = tmp_path / "ours.toml"
     path.write_text("defaulted = []")
