@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from deploy.cli.params import Duration
-from loadtest.cli.load_options import FILE_OPTIONS
+from loadtest.cli.load_options import FILE_OPTIONS, warn
 from loadtest.cli.params import option_group, refuse_options
 from loadtest.drills.drill import Drill, DrillError
 from loadtest.drills.file_traffic import FileTraffic
@@ -40,7 +40,7 @@ class TrafficFiles:
         self, rate: float | None, fault_at_s: float | None
     ) -> tuple[Mix | None, FileTraffic | None]:
         """The mix, and the file to follow. By default, the first fault is at its peak."""
-        file, mix = self._timed(rate), read_mix(self.mix) if self.mix else None
+        file, mix = self._timed(rate), read_mix(self.mix, warn) if self.mix else None
         if file is None:
             return mix, None
         at_s = max(_WARM_UP_S, file.peak_at_s) if fault_at_s is None else fault_at_s
@@ -60,7 +60,7 @@ class TrafficFiles:
             peak = file.peak_rate
             click.echo(f"peak of {file.path}: {peak:,g} requests/s", err=True)
         source = self.mix or self.replay
-        return read_mix(source, replay=bool(self.replay)) if source else None, peak
+        return read_mix(source, warn, replay=bool(self.replay)) if source else None, peak
 
     def _timed(self, rate: float | None) -> TimedFile | None:
         if self.replay:

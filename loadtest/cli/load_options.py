@@ -34,6 +34,11 @@ _FILE: Final = click.Path(path_type=Path, dir_okay=False)
 _LOCUST_PORT: Final = 5557
 
 
+def warn(text: str) -> None:
+    """Print a warning about an input file."""
+    click.echo(f"Warning: {text}", err=True)
+
+
 @dataclass(frozen=True, slots=True)
 class Traffic:
     """The traffic options, with their files read."""
@@ -76,7 +81,7 @@ class TrafficOptions:
     def read(self, script: Path) -> Traffic:
         """Read the files; a replay is compiled to `script`. Raises `InputError`."""
         if not self.replay:
-            mix = read_mix(self.mix) if self.mix else None
+            mix = read_mix(self.mix, warn) if self.mix else None
             return Traffic(self.schedule(), mix, constant=self.pattern == "constant")
         scheduling = {"profile", "rate", "peak", "duration", "pattern", "rate_table"}
         refuse_options({"mix", *scheduling}, "cannot be used with --replay")
@@ -88,11 +93,12 @@ class TrafficOptions:
         """The rate over time, without a replay. Raises `InputError`."""
         if self.rate_table:
             refuse_options({"profile"}, "cannot be used with --rate-table")
+            usual = read_rate_table(self.rate_table, self.rate or self.peak)
         else:
             refuse_options({"speed"}, "needs --replay or --rate-table")
+            usual = _PROFILES[self.profile]
         if self.duration:
             refuse_options({"speed"}, "cannot be used with --duration")
-        usual = read_rate_table(self.rate_table) if self.rate_table else _PROFILES[self.profile]
         duration_s = self.duration or usual.duration_s / self.speed
         return self._with_rates(
             replace(usual, duration_s=duration_s, terminals=self.terminals or usual.terminals)

@@ -25,7 +25,7 @@ from loadtest.drills import drill
 from loadtest.load.mix_file import CSV_SUFFIXES, read_mix
 from loadtest.load.rate_table import RATE, read_rate_table
 from loadtest.load.replay.compiler import compile_replay
-from loadtest.load.replay.rows import AMOUNT
+from loadtest.load.replay.rows import AMOUNT, describe_ignored
 
 _IDENTIFYING_KEYS: Final = {
     "drill": {"method", "steps", "title", "title_ja"},
@@ -86,19 +86,24 @@ def _detect_kind(file: Path) -> str:
     raise InputError("not recognised as a topology, drill or window file; use --kind for details")
 
 
+def _warn(text: str) -> None:
+    click.echo(f"Warning: {text}", err=True)
+
+
 def _check(file: Path, kind: str) -> None:
     if kind == "topology":
         topology.load(file)
     elif kind == "assumptions":
         assumptions.load_assumptions(file)
     elif kind == "mix":
-        read_mix(file)
+        read_mix(file, _warn)
     elif kind == "replay":
-        compile_replay(file, None)
+        if ignored := compile_replay(file, None).ignored_columns:
+            _warn(f"{file}: {describe_ignored(ignored)}")
     elif kind == "rate-table":
         read_rate_table(file)
     elif kind == "merchants":
-        registry_file.read(file, lambda text: click.echo(f"Warning: {text}", err=True))
+        registry_file.read(file, _warn)
     elif kind == "notices":
         notice_settings.load(file)
     elif kind == "windows":

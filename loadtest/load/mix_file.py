@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Final
@@ -16,7 +17,7 @@ from deploy.inputs.values import InputError, parse_amount
 from loadtest.client.request import Call, Type
 from loadtest.client.services import Service
 from loadtest.load.mix import Mix, Share
-from loadtest.load.replay.rows import MAX_AMOUNT, ReplayFile, parse_type
+from loadtest.load.replay.rows import MAX_AMOUNT, ReplayFile, describe_ignored, parse_type
 from loadtest.load.traffic import AMOUNT_SPREAD
 from node.ledger.services import BEGINS, PAIRS
 
@@ -49,10 +50,15 @@ class _MixFile(msgspec.Struct, forbid_unknown_fields=True):
     repeated_percent: _Percent = 0.0
 
 
-def read_mix(path: Path, *, replay: bool = False) -> Mix:
+def read_mix(
+    path: Path, warn: Callable[[str], None] = lambda text: None, *, replay: bool = False
+) -> Mix:
     """Read a mix file or, by its suffix or with `replay`, a replay file. Raises `InputError`."""
     if replay or path.suffix.lower() in CSV_SUFFIXES:
-        return _fit(ReplayFile(path))
+        file = ReplayFile(path)
+        if file.ignored:
+            warn(f"{path}: {describe_ignored(file.ignored)}")
+        return _fit(file)
     written = files.load(path, _MixFile)
     shares: dict[tuple[int, int], Share] = {}
     for index, payment in enumerate(written.payment):

@@ -17,8 +17,8 @@ _RATE_PER_TERMINAL: Final = 4
 _MIN_TERMINALS: Final = 100
 
 
-def read_rate_table(path: Path) -> Profile:
-    """Each rate lasts until the next row. Raises `InputError`."""
+def read_rate_table(path: Path, peak_rate: float | None = None) -> Profile:
+    """Each rate lasts until the next row. `peak_rate` scales them. Raises `InputError`."""
     table = CsvTable(path, (*TIME_COLUMNS, RATE))
     reader = TimeReader(table)
     times: list[float] = []
@@ -41,12 +41,14 @@ def read_rate_table(path: Path) -> Profile:
         end_s = times.pop()
         rates.pop()
     peak, duration_s = max(rates), end_s - times[0]
+    peak_rate = peak_rate or peak
+    terminals = max(_MIN_TERMINALS, math.ceil(peak_rate / _RATE_PER_TERMINAL))
     return Profile(
         name="table",
         about=f"the rates of {path.name}",
-        rate=peak,
+        rate=peak_rate,
         duration_s=duration_s,
-        terminals=min(MAX_TERMINALS, max(_MIN_TERMINALS, math.ceil(peak / _RATE_PER_TERMINAL))),
+        terminals=min(MAX_TERMINALS, terminals),
         shape=tuple(rate / peak for rate in rates),
         starts=tuple((at_s - times[0]) / duration_s for at_s in times),
     )

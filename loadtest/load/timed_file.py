@@ -8,6 +8,7 @@ from typing import Final
 
 from loadtest.load.rate_table import read_rate_table
 from loadtest.load.replay.compiler import Replay, compile_replay
+from loadtest.load.replay.rows import describe_ignored
 from loadtest.load.schedule import NEAR_PEAK, Profile
 
 _REPLAY_TAIL_S: Final = 0.1  # the last row must be due before the load ends
@@ -36,7 +37,7 @@ class TimedFile:
             f"and {replay.setup:,} setup requests"
         )
         if replay.ignored_columns:
-            about += f"; ignored columns: {', '.join(map(repr, replay.ignored_columns))}"
+            about += f"; {describe_ignored(replay.ignored_columns)}"
         rate = (replay.rows + replay.setup) / duration_s
         profile = Profile("replay", about, rate, duration_s, replay.terminals)
         return cls(path, speed, profile, replay.peak_rate, replay.peak_at_s, replay)
@@ -44,7 +45,7 @@ class TimedFile:
     @classmethod
     def of_rate_table(cls, path: Path, speed: float, peak_rate: float | None = None) -> TimedFile:
         """`peak_rate` scales the table. Raises `InputError`."""
-        table = read_rate_table(path)
-        profile = replace(table, rate=peak_rate or table.rate, duration_s=table.duration_s / speed)
+        table = read_rate_table(path, peak_rate)
+        profile = replace(table, duration_s=table.duration_s / speed)
         peak_at_s = next(start for start, _, share in profile.intervals if share >= NEAR_PEAK)
         return cls(path, speed, profile, profile.rate, peak_at_s)

@@ -28,6 +28,7 @@ TIME_COLUMNS: Final = (
 )
 _MAX_FIRST_OFFSET_S: Final = 3600
 _CLOCK: Final = re.compile(r"(\d\d?)[:時]\d\d(?:[:分](\d\d)(\.\d+)?)?")
+_FRACTION: Final = re.compile(r"\.|e-|ms|milli|ミリ", re.I)
 
 
 class TimeReader:
@@ -64,7 +65,10 @@ class TimeReader:
         if self._kind not in ("", kind):
             raise InputError(f"expected {self._kind} as in the first row, not {values.quote(text)}")
         self._kind = kind
-        resolution_s = 0 if not clock or clock[3] else 1 if clock[2] else 60
+        if clock:
+            resolution_s = 0 if clock[3] else 1 if clock[2] else 60
+        else:
+            resolution_s = 0 if _FRACTION.search(text) else 1
         self.resolution_s = min(self.resolution_s, resolution_s)
         return seconds
 

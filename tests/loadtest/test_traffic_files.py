@@ -1,14 +1,20 @@
 """Replays, mixes and rate tables, checked against the real ledger in memory."""
 
 import random
+import subprocess
+import sys
 from collections import Counter
 from contextlib import suppress
 
+import click
 import pytest
 from click.testing import CliRunner
 
 from deploy.inputs.values import InputError
 from deploy.state import PROJECT
+from kessai import main
+from loadtest.cli.load import load
+from loadtest.cli.load_options import TrafficOptions
 from loadtest.cli.validate import validate
 from loadtest.client.history import Result, gathered
 from loadtest.client.request import Type
@@ -20,12 +26,27 @@ from loadtest.load.rate_table import read_rate_table
 from loadtest.load.replay.compiler import compile_replay
 from loadtest.load.replay.script import ReplayedTraffic, Script
 from loadtest.load.schedule import ScheduleClock
+from loadtest.load.timed_file import TimedFile
 from node.ledger.services import PAIRS
 from tests.loadtest import small_town
 
 EXAMPLES = PROJECT / "loadtest/load/examples"
 TERMINAL = {"seed": 1, "tag": "RUN", "business_date": 20261123}
 HEADER = "time,service,type,amount,id,original,card\n"
+READ_REPLAY = """
+import re, sys
+from pathlib import Path
+from loadtest.load.replay.script import Script
+from loadtest.load.timed_file import TimedFile
+
+path, compiled = map(Path, sys.argv[1:])
+terminals, script = TimedFile.of_replay(path, 1, compiled).profile.terminals, Script(compiled)
+count = amount = 0
+for step in (s for number in range(terminals) for s in script.steps(number) if not s.setup):
+    count, amount = count + 1, amount + step.amount
+# Not ru_maxrss, which includes the parent's memory before exec.
+print(re.search(r"VmHWM:\\s*(\\d+)", Path("/proc/self/status").read_text())[1], count, amount)
+"""
 
 
 @pytest.fixture
@@ -93,7 +114,9 @@ def test_the_ledger_approves_every_row_that_the_compiler_accepts(write, tmp_path
     [
         ("9:01 9:00 9:00", [0, 3000, 6000]),
         ("9:00:00 9:00:00 9:00:02", [0, 50, 200]),
+        ("0 0 2", [0, 50, 200]),
         ("0 0 1.5", [0, 0, 150]),
+        ("0ms 0ms 2000ms", [0, 0, 200]),
     ],
 )
 def test_rows_are_sorted_spread_and_sped_up(write, tmp_path, times, expected_ms):
@@ -205,6 +228,51 @@ def test_a_rate_table_has_uneven_steps_and_pauses(write):
         clock.change(at_s * 1000, times)
     assert clock.when(601_000) == pytest.approx(1_802_000)
     assert read_rate_table(write("time,rate\n0,1\n1m,2")).duration_s == 120
+
+
+@pytest.mark.parametrize(("peak", "rate", "terminals"), [(40, 4000, 1000), (8000, 40, 100)])
+def test_a_scaled_rate_table_has_the_terminals_for_its_new_peak(write, peak, rate, terminals):
+    path = write(f"time,rate\n0,{peak}\n9,0")
+    assert TimedFile.of_rate_table(path, 1, rate).profile.terminals == terminals
+    options = TrafficOptions("steady", rate, None, None, None, "poisson", 1, None, path, None, 1)
+    with click.Context(load):
+        assert options.schedule().terminals == terminals
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "load --topology {} --baseline absent --mix",
+        "drill run absent --mix",
+        "capacity --topology absent --mix",
+        "capacity --topology absent --replay",
+        "validate",
+    ],
+)
+def test_every_reader_of_transactions_names_the_columns_that_it_ignores(shop, write, command):
+    path = write("time,amount,支払方法\n0,5,電子マネー")
+    done = CliRunner().invoke(main, [*command.format(shop.topology).split(), str(path)])
+    assert "in.csv: ignored columns: '支払方法'" in done.stderr
+
+
+@pytest.mark.soak
+def test_a_million_rows_take_at_most_1_2_times_the_memory_of_100_000(tmp_path):
+    def peak_kib(rows):
+        path = tmp_path / f"{rows}.csv"
+        with path.open("w", encoding="cp932") as file:
+            file.write("売上明細\n取引日時,端末ID,決済種別,金額,取引ID,元取引ID\n")
+            for n in range(rows):  # unsorted; unique ids; every fourth row refunds the one before
+                second = n // 4 * 7919 % 86_400
+                time = f"2017/5/29 {second // 3600}:{second // 60 % 60:02}:{second % 60:02}"
+                service = "電子マネー" if n % 4 == 0 else "クレジット"
+                amount, original = ("▲80", n - 1) if n % 4 == 3 else ('"\\1,080"', "")
+                file.write(f"{time},店{n % 20_000},{service},{amount},{n},{original}\n")
+        command = [sys.executable, "-c", READ_REPLAY, path, path.with_suffix(".sqlite")]
+        kib, steps, amount = map(int, subprocess.check_output(command, cwd=PROJECT).split())
+        assert (steps, amount) == (rows, rows // 4 * (3 * 1080 + 80))
+        return kib
+
+    assert peak_kib(1_000_000) <= 1.2 * peak_kib(100_000)
 
 
 @pytest.mark.parametrize(

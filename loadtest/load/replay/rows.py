@@ -91,6 +91,11 @@ class ReplayFile:
         return Transaction(row.line, self.times.read(row), service, kind, abs(amount), *ids)
 
 
+def describe_ignored(headings: list[str]) -> str:
+    """Names the columns that have no effect: one may hold the service under an unknown heading."""
+    return f"ignored columns: {', '.join(map(repr, headings))}"
+
+
 @lru_cache(maxsize=256)
 def parse_type(text: str, service: Service, *, negative: bool = False) -> Type:
     """Parse one of a service's transaction types. Empty means a purchase, or its `negative`."""
