@@ -137,10 +137,12 @@ class Repository:
         folder = f"{timeline.path}/revocations"
         return [f"{folder}/{each}" for each in self.target.children(folder) if each.endswith("age")]
 
-    def put_revocations(self, timeline: Timeline, content: bytes, keys: Encryptor) -> str:
-        """Stores the list unless this version exists, and returns its object name."""
+    def put_revocations(
+        self, timeline: Timeline, content: bytes, keys: Encryptor, *, overwrite: bool = False
+    ) -> str:
+        """Stores the list if this version is new or `overwrite` is set, and returns its name."""
         name = f"{timeline.path}/revocations/{hashlib.sha256(content).hexdigest()[:16]}.gz.age"
-        if self.target.get(name) is None:
+        if overwrite or self.target.get(name) is None:
             self.target.put(name, keys.encrypt(content))
         return name
 

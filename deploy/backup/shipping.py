@@ -94,7 +94,11 @@ class LogShipper:
         repository, keys, last = self._repository, self._keys, batch.entries[-1]
         if len(batch.entries) > 1:
             repository.put_segment(timeline, batch.entries, keys)
-        revocations = repository.put_revocations(timeline, batch.revocations, keys)
+        # No snapshot supersedes a corrupt list, and the service cannot read it to check.
+        is_first = not self._has_uploaded
+        revocations = repository.put_revocations(
+            timeline, batch.revocations, keys, overwrite=is_first
+        )
         at_ms = newest_stamp(reversed(batch.entries), at_ms)
         if source.leader is not None and last.index >= source.leader.commit_index:
             # An idle ledger's backup stays current. A time in the future would never be corrected.

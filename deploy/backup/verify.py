@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
@@ -12,6 +13,8 @@ from deploy.backup.keys import Decryptor
 from deploy.backup.layout import Segment, Snapshot
 from deploy.backup.repository import Repository
 from deploy.backup.restore import BackupReader
+
+_ATTEMPTS: Final = 3
 
 
 class Verification(msgspec.Struct):
@@ -38,7 +41,25 @@ class Verifier:
 
     def run(self, number: int | None, folder: Path) -> Verification:
         """Verifies one timeline or all. Raises `BackupError` if there is nothing to restore."""
-        reader, result = self._reader, self._result
+        for _ in range(_ATTEMPTS - 1):
+            oldest = self._oldest_objects()
+            result = self._attempt(number, folder)
+            if not result.problems or self._oldest_objects() == oldest:
+                return result
+            self._say("old objects expired during the check: starting again")
+        return self._attempt(number, folder)
+
+    def _oldest_objects(self) -> list[tuple[list[Snapshot], list[Segment]]]:
+        """What retention deletes first. To a check that has listed them, they look lost."""
+        repository = self._repository
+        return [
+            (repository.snapshots(each)[:1], repository.segments(each)[:1])
+            for each in repository.timelines()
+        ]
+
+    def _attempt(self, number: int | None, folder: Path) -> Verification:
+        reader = self._reader
+        result = self._result = Verification()
         newest = reader.choose(number, None)[0]
         if number is None:
             reader.check_no_later_log(newest.timeline)

@@ -15,6 +15,7 @@ import pytest
 from coordinator.clocks import wall_ms
 from deploy.backup import BackupError, keys, retention
 from deploy.backup.layout import Snapshot
+from deploy.backup.repository import Repository
 from deploy.backup.restore import format_time
 from deploy.backup.shipping import LogShipper
 from node.ledger import registry, windows
@@ -359,3 +360,28 @@ def test_failed_retention_is_retried_often_enough_to_alert(scene, monkeypatch):
     monkeypatch.setattr(retention, "prune", denied)
     with running(scene.service()) as metric:
         until(lambda: metric("errors_total") > 3)
+
+
+def test_a_single_run_replaces_a_corrupt_revocation_list(scene):
+    scene.revoke("terminal/M1/T1")
+    (scene.folder / scene.ship()[1].revocations).write_bytes(b"rotten")
+    assert scene.command("verify")[0] == 1
+    scene.service().run_once()
+    assert scene.command("restore")[1].get("revocations") == 1
+
+
+@pytest.mark.parametrize("read", ["read_segment", "manifest"])
+def test_verify_does_not_report_what_expires_while_it_runs(scene, monkeypatch, read):
+    for _ in range(2):
+        scene.pay()
+        scene.service().run_once()
+    original = getattr(Repository, read)
+
+    def expire_first(*arguments):
+        monkeypatch.setattr(Repository, read, original)
+        assert retention.prune(scene.repository, wall_ms() + 1, 1)
+        return original(*arguments)
+
+    monkeypatch.setattr(Repository, read, expire_first)
+    status, result = scene.command("verify")
+    assert (status, result["problems"], result["snapshots"]) == (0, [], 1)
