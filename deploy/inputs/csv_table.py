@@ -100,6 +100,10 @@ class CsvTable:
                 named = {name: cells[at] for name, at in self.found.items() if at < len(cells)}
                 yield Row(self.path, line, named)
 
+    def heading(self, column: str) -> str:
+        """The file's name for a column, normalised; empty if it lacks the column."""
+        return _fold(self._header[self.found[column]]) if column in self.found else ""
+
     def _splits_number(self, cells: list[str]) -> bool:
         """Whether an extra empty cell comes from an unquoted `1,080`, not a trailing separator."""
         wider = len(cells) > len(self._header)

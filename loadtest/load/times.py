@@ -28,6 +28,7 @@ TIME_COLUMNS: Final = (
 )
 _MAX_FIRST_OFFSET_S: Final = 3600
 _CLOCK: Final = re.compile(r"(\d\d?)[:時]\d\d(?:[:分](\d\d)(\.\d+)?)?")
+_CLOCK_HEADING: Final = re.compile("時刻|日時|datetime")
 _FRACTION: Final = re.compile(r"\.|e-|ms|milli|ミリ", re.I)
 
 
@@ -42,6 +43,7 @@ class TimeReader:
             names = ", ".join(("time", *TIME_COLUMNS[0].aliases))
             raise InputError(f"{table.path}: has no time column; expected one of {names}")
         self.resolution_s = 60.0
+        self._clock_only = bool(_CLOCK_HEADING.search(table.heading("time")))
         self._kind = ""
         self._last: tuple[str, float] | None = None
 
@@ -73,6 +75,11 @@ class TimeReader:
         return seconds
 
     def _elapsed(self, text: str) -> float:
+        if self._clock_only:  # Excel turns 000005 into 5, and an unformatted 12:00 into 0.5
+            raise InputError(
+                f"expected a time such as 2017/5/29 12:00:05 or 12:00:05, not {values.quote(text)}"
+                "; for seconds from the start, name the column 'seconds'"
+            )
         try:
             seconds = values.parse_duration(text)
         except InputError:

@@ -165,6 +165,16 @@ def test_terminal_ids_that_excel_rounded_are_not_merged(write):
         compile_replay(write("time,amount,端末番号\n0,5,4.97E+12\n1,5,4.97E+12"), None)
 
 
+@pytest.mark.parametrize("heading", ["時刻", "取引日時", "ＤａｔｅＴｉｍｅ"])
+@pytest.mark.parametrize("times", ["5 10000 235959", "900 930 1730", "0.375 0.5 0.75"])
+def test_a_time_of_day_that_excel_made_a_number_is_not_read_as_seconds(write, heading, times):
+    rows = "".join(f"{each},1,1\n" for each in times.split())
+    for read in (read_rate_table, lambda path: compile_replay(path, None)):
+        with pytest.raises(InputError, match=r"line 2: time: .*name the column 'seconds'"):
+            read(write(f"{heading},amount,rate\n{rows}"))
+        read(write(f"seconds,amount,rate\n{rows}"))
+
+
 def test_a_date_column_may_accompany_full_timestamps(write):
     text = "取引日,取引日時,金額\n2017/5/29,2017/5/29 23:59,5\n2017/5/29,2017/5/30 0:01,5"
     assert compile_replay(write(text), None).duration_s == 120
