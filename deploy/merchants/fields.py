@@ -18,6 +18,7 @@ _MAX_EMAIL_CHARS: Final = 254
 _MAX_URL_CHARS: Final = 500
 _ATOM: Final = r"[A-Za-z0-9#$&'*+/=^_`{}~-]+"
 _EMAIL: Final = re.compile(rf"{_ATOM}(?:\.{_ATOM})*@[A-Za-z0-9-]+(?:\.[A-Za-z0-9-]+)+")
+_DECOMPOSED: Final = re.compile(".[\u0300-\u036f\u3099\u309a]+")
 _LOOPBACK: Final = frozenset({"127.0.0.1", "::1", "localhost"})
 _LANGUAGES: Final[Mapping[str, Literal["", "ja", "en"]]] = {
     "ja": "ja",
@@ -58,7 +59,9 @@ def _parse_id(text: str, max_chars: int) -> str:
 
 def parse_name(text: str) -> str:
     """Parse a display name. Line breaks become spaces, and other control characters are refused."""
-    name = " ".join(text.replace("\t", " ").splitlines()).strip()
+    name = " ".join(re.sub("[\t\xa0]", " ", text).splitlines()).strip()
+    # Only where needed, because NFC also replaces the variant kanji of some names.
+    name = _DECOMPOSED.sub(lambda found: unicodedata.normalize("NFC", found[0]), name)
     if len(name) > _MAX_NAME_CHARS or any(unicodedata.category(each) == "Cc" for each in name):
         raise InputError(f"expected up to {_MAX_NAME_CHARS} printable characters: {quote(text)}")
     return name

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import re
+import unicodedata
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,6 +14,7 @@ import msgspec
 
 from deploy.inputs import files, schema, toml_text
 from deploy.inputs.csv_table import Column, CsvTable
+from deploy.inputs.spreadsheet import as_text
 from deploy.inputs.values import InputError, did_you_mean, quote
 from deploy.merchants import fields
 from deploy.merchants.registry import Registry
@@ -34,6 +36,8 @@ COLUMNS: Final = (
 
 _MAX_TOML_BYTES: Final = 64 * 1024 * 1024
 _FORMULA: Final = re.compile(r"'*[-=+@＝＋－＠]")
+_IDENTIFIERS: Final = frozenset({"merchant", "terminals", "fax"})
+"""The columns that a spreadsheet would turn into numbers or dates. They hold no apostrophe."""
 _SINGLE_VALUED: Final[Mapping[str, Callable[[str], object]]] = {
     "name": fields.parse_name,
     "contracts": fields.parse_contracts,
@@ -69,6 +73,7 @@ class _Draft:
 
     where: str
     values: dict[str, Any] = field(default_factory=dict)
+    sources: dict[str, tuple[str, str]] = field(default_factory=dict)  # each value's text and row
     contacts: set[Contact] = field(default_factory=set)
 
 
@@ -81,7 +86,7 @@ def read(path: Path, warn: Callable[[str], None] = lambda warning: None) -> Regi
         with files.naming(f"{path}: {where}"):
             with files.naming("id" if is_toml else "merchant"):
                 merchant = fields.parse_merchant_id(cells["merchant"])
-            _merge(drafts.setdefault(merchant, _Draft(where)), cells)
+            _merge(drafts.setdefault(merchant, _Draft(where)), where, cells)
             _add_terminals(found.terminals, merchant, cells.get("terminals", ""))
     if not drafts and not is_toml:
         raise InputError(f"{path}: has no merchants; to remove all, apply `merchant = []` in TOML")
@@ -90,21 +95,45 @@ def read(path: Path, warn: Callable[[str], None] = lambda warning: None) -> Regi
             raise InputError(f"{path}: {draft.where}: contracts: {merchant} needs at least one")
         contacts = tuple(sorted(draft.contacts))
         found.merchants[merchant] = Merchant(**{"name": "", **draft.values}, contacts=contacts)
+    for warning in _likely_mistakes(drafts):
+        warn(f"{path}: {warning}")
     return found
 
 
-def _merge(draft: _Draft, cells: Mapping[str, str]) -> None:
+def _likely_mistakes(drafts: Mapping[str, _Draft]) -> Iterator[str]:
+    spellings: dict[str, str] = {}
+    for name, draft in drafts.items():
+        if (other := spellings.setdefault(name.upper(), name)) != name:
+            yield f"{draft.where}: {name} and {other} are different merchants: case matters"
+    unreachable = [name for name, draft in drafts.items() if not draft.contacts]
+    if 0 < len(unreachable) < len(drafts):  # without any contact, notices are not in use
+        more = f" and {len(unreachable) - 5:,} more" if len(unreachable) > 5 else ""
+        yield f"no contact, and so no notices, for {', '.join(unreachable[:5])}{more}"
+
+
+def _merge(draft: _Draft, where: str, cells: Mapping[str, str]) -> None:
     for column, parse in _SINGLE_VALUED.items():
         if text := cells.get(column):
             with files.naming(column):
                 value = parse(text)
-                if draft.values.setdefault(column, value) != value:
-                    raise InputError(f"{quote(text)} conflicts with the merchant at {draft.where}")
+                if column not in draft.values:
+                    draft.values[column], draft.sources[column] = value, (text, where)
+                elif not _is_same(draft.values[column], value):
+                    first, row = draft.sources[column]
+                    raise InputError(f"{quote(text)} conflicts with {quote(first)} at {row}")
     for channel in Channel:
         if text := cells.get(channel):
             with files.naming(channel):
                 addresses = fields.parse_addresses(channel, text)
             draft.contacts.update(Contact(channel, each) for each in addresses)
+
+
+def _is_same(first: object, second: object) -> bool:
+    """Equality that ignores the width of characters and spaces, which an error could not show."""
+    return first == second or (
+        unicodedata.normalize("NFKC", str(first)).split()
+        == unicodedata.normalize("NFKC", str(second)).split()
+    )
 
 
 def _add_terminals(terminals: dict[str, str], merchant: str, text: str) -> None:
@@ -124,7 +153,7 @@ def _csv_rows(path: Path, warn: Callable[[str], None]) -> _Rows:
     for heading in table.ignored:
         warn(f"{path}: ignoring the column {quote(heading)}{did_you_mean(heading, absent)}")
     for row in table:
-        yield f"line {row.line}", {name: _unescape(text) for name, text in row.cells.items()}
+        yield f"line {row.line}", {name: _unescape(name, text) for name, text in row.cells.items()}
 
 
 def _toml_rows(path: Path) -> _Rows:
@@ -140,7 +169,10 @@ def _toml_rows(path: Path) -> _Rows:
 
 
 def write_csv(registry: Registry, file: TextIO) -> None:
-    """Write a row per terminal, which `read` accepts and a spreadsheet does not evaluate."""
+    """Write a row per terminal, which `read` accepts and a spreadsheet does not alter.
+
+    Only a merchant's first row has its details, so that one edit changes them.
+    """
     writer = csv.DictWriter(file, [each.name for each in COLUMNS])
     writer.writeheader()
     for name, terminals in registry.terminals_by_merchant().items():
@@ -154,13 +186,17 @@ def write_csv(registry: Registry, file: TextIO) -> None:
         for channel in Channel:
             addresses = (each.address for each in merchant.contacts if each.channel is channel)
             cells[channel] = "; ".join(addresses)
-        escaped = {column: _escape(text) for column, text in cells.items()}
-        writer.writerows({**escaped, "terminals": _escape(each)} for each in terminals or [""])
+        escaped = {column: _escape(column, text) for column, text in cells.items()}
+        first, *others = map(as_text, terminals or [""])
+        writer.writerow({**escaped, "terminals": first})
+        writer.writerows({"merchant": escaped["merchant"], "terminals": each} for each in others)
 
 
-def _escape(text: str) -> str:
+def _escape(column: str, text: str) -> str:
+    if column in _IDENTIFIERS:
+        return as_text(text)
     return f"'{text}" if _FORMULA.match(text) else text
 
 
-def _unescape(text: str) -> str:
-    return text.removeprefix("'") if _FORMULA.match(text) else text
+def _unescape(column: str, text: str) -> str:
+    return text.removeprefix("'") if column in _IDENTIFIERS or _FORMULA.match(text) else text

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import csv
-import re
 from collections.abc import Iterable
 from datetime import datetime
 from typing import IO, Final
 
+from deploy.inputs.spreadsheet import as_text
 from deploy.inputs.values import JST
 from deploy.sales.transactions import Transaction
 from node.ledger.commands import Service, State, Type
@@ -44,10 +44,6 @@ _COLUMNS: Final = (
     "time_jst terminal service brand type state response_code amount net closed "
     "reference approval_code key original_key"
 )
-_DATE_OR_BOOLEAN: Final = re.compile(
-    r"(?i)(jan(uary)?|feb(ruary)?|mar(ch)?|apr(il)?|may|june?|july?|aug(ust)?|sep(t|tember)?"
-    r"|oct(ober)?|(nov|dec)(ember)?)[-\d]+|true|false"
-)
 _LAST_MS: Final = 253_402_268_399_000  # the end of the year 9999 in Japan
 
 
@@ -72,21 +68,17 @@ def write_csv(file: IO[str], transactions: Iterable[Transaction]) -> None:
         writer.writerow(
             (
                 format_time(receipt.settled_at_ms),
-                _text(each.terminal),
+                as_text(each.terminal),
                 Service(record.service).name,
-                _text(record.brand),
+                as_text(record.brand),
                 Type(record.type).name,
                 State(record.state).name,
-                _text(receipt.response_code),
+                as_text(receipt.response_code),
                 record.amount_minor,
                 each.net_minor,
                 "yes" if each.closed else "no",
-                *map(_text, (receipt.rrn, receipt.approval_code, receipt.key, record.original_key)),
+                *map(
+                    as_text, (receipt.rrn, receipt.approval_code, receipt.key, record.original_key)
+                ),
             )
         )
-
-
-def _text(value: str) -> str:
-    """Keep a spreadsheet from reading `-A1`, `01E005` or `DEC-01` as a formula, number or date."""
-    is_safe = not value or (value[0].isalpha() and not _DATE_OR_BOOLEAN.fullmatch(value))
-    return value if is_safe else f"'{value}"

@@ -15,7 +15,7 @@ from deploy.merchants.notices.settings import load
 from deploy.merchants.registry import Registry
 from node.ledger.registry import Channel, Contact, Contract, Merchant
 from tests.compatibility.command_line import kessai
-from tests.deploy.merchants.samples import SECOND
+from tests.deploy.merchants.samples import SECOND, TOWN
 
 SEEDED = settings(derandomize=True, max_examples=40, database=None)
 HEADER = "merchant,terminal,contracts,email,fax,webhook\n"
@@ -46,7 +46,7 @@ def test_excel_csv_and_toml_give_the_same_registry(tmp_path):
     [
         ("", "has no merchants"),
         ("A,T1,credit\nB,T1,credit", "line 3: terminals: T1 is listed for both A and B"),
-        ("A,T1,credit\nA,T2,dcc", "line 3: contracts: 'dcc' conflicts with .* line 2"),
+        ("A,T1,credit\nA,T2,dcc", "line 3: contracts: 'dcc' conflicts with 'credit' at line 2"),
         ("A,T1,", "A needs at least one"),
         (",T1,credit", "line 2: merchant: expected"),
         ("A,T1,credt", "did you mean 'credit'"),
@@ -62,6 +62,53 @@ def test_a_mistake_is_reported_with_its_place(tmp_path, rows, error):
     (tmp_path / "m.csv").write_text(HEADER + rows)
     with pytest.raises(InputError, match=error):
         registry_file.read(tmp_path / "m.csv")
+
+
+def test_spellings_of_a_name_that_look_the_same_do_not_conflict(tmp_path):
+    # U+FA10 is a variant of 塚 that Unicode normalisation would replace.
+    name = "大\ufa10スーパー\u3000本店"
+    others = [name.replace("\u3000", each) for each in (" ", "\xa0", "  ")] + ["大塚ｽｰﾊﾟｰ 本店"]
+    rows = [f"A,{each},credit" for each in (name.replace("パ", "ハ\u309a"), *others)]
+    (tmp_path / "m.csv").write_text("\n".join(["merchant,name,contracts", *rows]))
+    assert registry_file.read(tmp_path / "m.csv").merchants["A"].name == name
+
+
+@pytest.mark.parametrize(
+    ("rows", "warning"),
+    [
+        ("Shop,T1,credit\nSHOP,T2,credit", "line 3: SHOP and Shop are different merchants"),
+        ("A,T1,credit,a@b.example\nB,T2,credit", "no contact, and so no notices, for B"),
+        ("A,T1,credit\nB,T2,credit", ""),
+    ],
+)
+def test_a_likely_mistake_gets_a_warning(tmp_path, rows, warning):
+    (tmp_path / "m.csv").write_text(HEADER + rows)
+    registry_file.read(tmp_path / "m.csv", (warnings := []).append)
+    assert [warning in each for each in warnings] == [True] * bool(warning)
+
+
+@pytest.mark.parametrize("name", ["004711", "1234567890123", "12E3", "1-2", "MAR-01", "TRUE"])
+def test_an_export_keeps_a_spreadsheet_from_converting_ids_and_fax_numbers(tmp_path, name):
+    merchant = Merchant("'77 Diner", (Contract.DCC,), (Contact(Channel.FAX, "0300000001"),))
+    wanted = Registry({name: merchant}, {name: name})
+    with (path := tmp_path / "m.csv").open("w", newline="") as file:
+        registry_file.write_csv(wanted, file)
+    [row] = csv.DictReader(path.read_text().splitlines())
+    assert (row["merchant"], row["terminals"], row["fax"]) == (
+        f"'{name}",
+        f"'{name}",
+        "'0300000001",
+    )
+    assert registry_file.read(path) == wanted
+
+
+def test_one_edit_of_an_export_replaces_a_contact_of_a_merchant_with_several_terminals(tmp_path):
+    with (path := tmp_path / "m.csv").open("w", newline="") as file:
+        registry_file.write_csv(TOWN, file)
+    assert registry_file.read(path) == TOWN
+    path.write_text(path.read_text().replace("night@", "day@", 1))
+    contacts = registry_file.read(path).merchants["MARKET"].contacts
+    assert [each.address[:4] for each in contacts] == ["day@", "offi", "0300"]
 
 
 @SEEDED

@@ -1,0 +1,17 @@
+"""Protects the identifiers in a CSV file from the spreadsheet that opens it."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+_DATE_OR_BOOLEAN: Final = re.compile(
+    r"(?i)(jan(uary)?|feb(ruary)?|mar(ch)?|apr(il)?|may|june?|july?|aug(ust)?|sep(t|tember)?"
+    r"|oct(ober)?|(nov|dec)(ember)?)[-\d]+|true|false"
+)
+
+
+def as_text(value: str) -> str:
+    """Keep a spreadsheet from reading `-A1`, `01E005` or `DEC-01` as a formula, number or date."""
+    is_safe = not value or (value[0].isalpha() and not _DATE_OR_BOOLEAN.fullmatch(value))
+    return value if is_safe else f"'{value}"
