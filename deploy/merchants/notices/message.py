@@ -43,8 +43,8 @@ _OPENINGS: Final = {
         "システム作業に伴う利用制限を、下記のとおり延長いたします。",
     ),
     Kind.ENDED: Text(
-        "Maintenance has ended, and its restrictions are lifted. Thank you for your patience.",
-        "システム作業は終了し、本作業に伴う利用制限を解除いたしました。ご協力ありがとうございました。",
+        "Maintenance has ended, and these restrictions are lifted. Thank you for your patience.",
+        "システム作業は終了し、下記の利用制限を解除いたしました。ご協力ありがとうございました。",
     ),
     Kind.ROLLED_BACK: Text(
         "The system change was rolled back. Service continues on the current system.",
@@ -103,8 +103,8 @@ def _details(event: Event) -> Iterator[Text]:
         )
     elif event.kind is Kind.ROLLED_BACK:
         yield Text("We will announce a new date.", "新しい日程は改めてお知らせいたします。")
-    elif event.kind is not Kind.ENDED:
-        applies = event.kind is not Kind.CANCELLED
+    else:
+        applies = event.kind not in (Kind.CANCELLED, Kind.ENDED)
         for stop in (each for each in window.stops if each.start_ms < window.end_ms):
             yield Text(*(f"\n{hours(stop.start_ms, window.end_ms)}\n{t}" for t in stopped(stop)))
             for line in instructions(stop) if applies else ():

@@ -25,6 +25,8 @@ from node.ledger.registry import Channel, Contact, Merchant
 
 FORMAT: Final = 1
 FILE: Final = "outbox.db"
+_RESEND_MS: Final = 7 * 24 * 3600 * 1000
+"""For this long after a window, a corrected contact gets the notice that the old one missed."""
 
 # Only a contact's oldest pending message has a `due_ms`, so that each is notified in order.
 _SCHEMA: Final = f"""
@@ -151,7 +153,10 @@ class Outbox:
                 self._run(_INSERT, key, number, *who, *where, now_ms)
 
     def update_contacts(self, merchants: Mapping[str, Merchant], now_ms: int) -> None:
-        """Drop removed contacts, and send new ones the latest notice of each unfinished window."""
+        """Drop removed contacts, and send new ones the latest notice of each unfinished window.
+
+        That of a recent window goes only to the merchants with a removed contact that missed it.
+        """
         cursor = self.cursor()
         unfinished = {w.id for w in cursor.schedule.windows if w.end_ms > cursor.through_ms}
         latest = [(n, msgspec.json.decode(text, type=Event)) for n, text in self._run(_LATEST)]
@@ -159,11 +164,16 @@ class Outbox:
         select = "SELECT id, merchant, address FROM messages WHERE state IN ('pending', 'failed')"
         gone = [(key,) for key, name, address in self._run(select) if (name, address) not in known]
         update = "UPDATE messages SET state = 'dropped', due_ms = NULL WHERE id = ?"
+        dropped = "SELECT merchant FROM messages WHERE event = ? AND state = 'dropped'"
         with self._connection:
             self._connection.executemany(update, gone)
             for number, event in latest:
                 if event.window.id in unfinished:
                     self._add_messages(number, event, merchants, now_ms)
+                elif cursor.through_ms < event.window.end_ms + _RESEND_MS:
+                    names = {name for (name,) in self._run(dropped, number)} & merchants.keys()
+                    missed = {name: merchants[name] for name in names}
+                    self._add_messages(number, event, missed, now_ms)
             self._run(_RELEASE)
 
     def next_due(

@@ -6,6 +6,7 @@ import asyncio
 import random
 from collections import Counter
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -71,7 +72,10 @@ class Dispatcher:
         self._finished = {channel: asyncio.Event() for channel in Channel}
 
     def start(self, tasks: asyncio.TaskGroup) -> None:
-        """Run in `tasks` until they are cancelled."""
+        """Run in `tasks` until they are cancelled. Replaces the loop's default executor."""
+        # A DNS lookup holds a thread of the default executor, even after its attempt has timed out.
+        attempts = 2 * sum(map(self._channels.connections, Channel))
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2 * attempts))
         # Separately, because each search passes over the whole backlog of a busy destination.
         for channel in Channel:
             tasks.create_task(self._dispatch(channel, tasks))

@@ -5,7 +5,9 @@ import base64
 import hmac
 import json
 import lzma
+import socket
 import sqlite3
+import threading
 from contextlib import asynccontextmanager, closing
 from email import message_from_bytes
 from email.header import decode_header, make_header
@@ -29,7 +31,7 @@ from deploy.merchants.notices.signing import signature
 from loadtest.drills.renewal.expectations import missing_notices
 from node.ledger.registry import Channel, Contact, Contract, Merchant
 from tests.compatibility.command_line import kessai
-from tests.deploy.merchants.samples import FIRST, SCHEDULE, SECOND, TOWN, FaultyReceiver
+from tests.deploy.merchants.samples import FIRST, HOUR_MS, SCHEDULE, SECOND, TOWN, FaultyReceiver
 from tests.node.postgres.nodes import eventually
 
 KINDS = [Kind.STARTED, Kind.ENDED]
@@ -92,6 +94,33 @@ async def test_everyone_else_is_reached_in_order_while_dead_recipients_hang(tmp_
     assert list(missing_notices([], {}, FIRST.id, KINDS))
 
 
+async def test_a_webhook_host_whose_name_server_hangs_delays_no_other(
+    tmp_path, receiver, monkeypatch
+):
+    released, resolve, lookups = threading.Event(), socket.getaddrinfo, []
+
+    def getaddrinfo(host, *arguments, **options):
+        if host not in ("dead.example", b"dead.example"):
+            return resolve(host, *arguments, **options)
+        lookups.append(host)
+        released.wait()
+        raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    settings = receiver.channels().settings
+    settings = replace(settings, retry=Retry(timeout_s=86_400), webhooks=Webhooks(connections=256))
+    chain = {f"SHOP-{number}": merchant("https://dead.example/") for number in range(64)}
+    with open_outbox(tmp_path, sender_of="c") as outbox:
+        outbox.enqueue(Cursor(), EVENTS, chain, wall_ms())
+        try:
+            async with dispatching(outbox, Channels(settings)):
+                await eventually(lambda: len(lookups) == len(chain))
+                # Polling the cluster and every other lookup need a thread too.
+                await eventually(asyncio.create_task(asyncio.to_thread(int)).done)
+        finally:
+            released.set()
+
+
 async def test_a_message_is_given_up_and_can_be_retried(tmp_path, receiver):
     channels = receiver.channels()
     working, channels.settings = channels.settings, replace(channels.settings, smtp=None)
@@ -137,10 +166,27 @@ def attempt(outbox, state):
 def test_a_new_or_restored_contact_gets_the_latest_notice_of_each_coming_window(tmp_path):
     coming = [Event(kind, FIRST.end_ms, 1, SECOND) for kind in (Kind.ANNOUNCED, Kind.CHANGED)]
     with open_outbox(tmp_path, sender_of="c") as outbox:
-        outbox.enqueue(Cursor(SCHEDULE, FIRST.end_ms), EVENTS + coming, {"M": merchant("a@x")}, 0)
+        outbox.enqueue(Cursor(), EVENTS, {"M": merchant("a@x")}, 0)
+        assert len(list(attempt(outbox, State.DELIVERED))) == len(EVENTS)
+        outbox.enqueue(Cursor(SCHEDULE, FIRST.end_ms), coming, {"M": merchant("a@x")}, 0)
         for addresses, new in ((["b@x"], ["b@x"]), (["a@x", "b@x"], ["a@x"]), (["a@x"], [])):
             outbox.update_contacts({"M": merchant(*addresses)}, 0)
             assert list(attempt(outbox, State.DELIVERED)) == [(each, coming[1]) for each in new]
+
+
+@pytest.mark.parametrize("kind", [Kind.ENDED, Kind.ROLLED_BACK, Kind.CANCELLED])
+@pytest.mark.parametrize(("days", "resent"), [(6, True), (8, False)])
+def test_a_corrected_contact_gets_the_last_notice_that_its_predecessor_missed(
+    tmp_path, kind, days, resent
+):
+    last = Event(kind, FIRST.end_ms, 2, FIRST)
+    cursor = Cursor(through_ms=FIRST.end_ms + days * 24 * HOUR_MS)
+    with open_outbox(tmp_path, sender_of="c") as outbox:
+        before = {"M": merchant("typo@x"), "LEFT": merchant("left@x")}
+        outbox.enqueue(cursor, [EVENTS[0], last], before, 0)
+        assert len(list(attempt(outbox, State.FAILED))) == 4
+        outbox.update_contacts({"M": merchant("right@x"), "NEW": merchant("new@x")}, 0)
+        assert list(attempt(outbox, State.DELIVERED)) == [("right@x", last)] * resent
 
 
 def test_a_start_is_not_retried_after_its_end_was_delivered(tmp_path):

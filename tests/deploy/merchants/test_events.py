@@ -61,6 +61,8 @@ def test_a_window_in_the_past_is_not_announced():
         (Kind.STARTED, "ja", "01:30 – 04:30 JST\n決済・日計・中間計（全サービス）", "cash"),
         (Kind.EXTENDED, "", "手書売上票", "PHONE"),
         (Kind.CANCELLED, "", "will not apply", "cash"),
+        (Kind.ENDED, "en", "2017-06-12 00:00 – 04:30 JST\nSales site\n", "Reserve date"),
+        (Kind.ENDED, "ja", "決済・日計・中間計（全サービス）", "現金"),
         (Kind.ROLLED_BACK, "", "reserve date, starting at 2017-06-26 00:00 JST", "01:30"),
     ],
 )
