@@ -38,6 +38,9 @@ T = TypeVar("T")
 CLIENT_CERTIFICATE: Final = "kessai.client_certificate"
 """The key in the ASGI scope of the client's certificate, in PEM; empty if it sent none."""
 
+_EXPIRY_WARNING_MS: Final = 21 * 24 * 3600 * 1000
+"""An expired certificate fails the TLS handshake, so no page can explain that afterwards."""
+
 _log: Final = logging.getLogger(__name__)
 
 
@@ -139,6 +142,7 @@ class SalesSite:
         client = self._tls.identify(certificate)
         if client.role is not Role.MERCHANT:
             raise CertificateError(f"{client} is not a merchant's certificate")
+        request.state.expires_ms = round(client.until.timestamp() * 1000)
 
         def checked(day: Day) -> T:
             if is_revoked(client, day.revoked):
@@ -185,12 +189,15 @@ class SalesSite:
             return "?" + urlencode({key: value for key, value in merged.items() if value})
 
         variables = {"day": day, "here": request.url.path, "now": self._now_ms(), "query": query}
+        if day and request.state.expires_ms - self._now_ms() < _EXPIRY_WARNING_MS:
+            more["expires"] = request.state.expires_ms
         return web.render(request, self._templates.get_template(f"{name}.html"), variables | more)
 
 
 def _filter(request: Request) -> Filter:
     terminal, service, state, text = (
-        clean(request.query_params.get(key, "")) for key in ("terminal", "service", "state", "find")
+        clean(request.query_params.get(key, "")).removeprefix("'")  # as copied from the CSV
+        for key in ("terminal", "service", "state", "find")
     )
     return Filter(
         terminal,

@@ -107,8 +107,9 @@ class Filter:
 
     @cached_property
     def _amount_minor(self) -> int | None:
+        digits = self.text.strip("()").lstrip("-").removesuffix("pt")  # as the site shows it
         with suppress(InputError):
-            return abs(parse_amount(self.text))
+            return abs(parse_amount(digits))
         return None
 
     def matches(self, transaction: Transaction) -> bool:

@@ -8,6 +8,7 @@ import pytest
 from cryptography.hazmat.primitives.serialization import pkcs12
 from msgspec.structs import replace
 
+from coordinator.clocks import wall_ms
 from coordinator.identity import Role, read_identity
 from coordinator.tls import CERTIFICATE
 from deploy.cli.console import current_topology
@@ -139,6 +140,36 @@ def test_text_stays_text_and_errors_are_explained(tmp_path):
             assert (page.status_code, "<script>" in page.text) == (expected, False)
         shop.run(shop.server.stop(0))
         assert shop.get("/").status_code == 503
+
+
+def test_whatever_the_site_shows_or_exports_can_be_pasted_into_its_search(tmp_path):
+    with open_shop(tmp_path) as shop:
+        sale = shop.pay(5000, terminal_id="0001A")
+        shop.pay(1200, Type.REFUND, original_key=sale.key)
+        shop.pay(900, Type.AUTHORISE)
+        shop.pay(30, Type.EARN, service=Service.POINT)
+        rows = shop.rows()
+        amounts = re.findall(r">([^<>]+)(?:</span>)?</td></tr>", shop.get("/").text)[:4]
+        assert amounts == ["30 pt", "(¥900)", "−¥1,200", "¥5,000"]
+        assert [shop.rows(f"find={each}") for each in amounts[::-1]] == [[row] for row in rows]
+        for column in ("reference", "approval_code", "key"):
+            assert shop.rows(f"find={rows[0][column]}") == rows[:1]
+        assert shop.rows(f"terminal={rows[0]['terminal']}") == rows[:1]
+
+
+def test_a_merchant_is_warned_before_its_certificate_expires(tmp_path):
+    with open_shop(tmp_path) as shop:
+        for days, warned in ((1, False), (80, True)):
+            shop.now_ms = wall_ms() + days * 24 * HOUR_MS
+            for path in ("/", "/week"):
+                assert ("certificate expires" in shop.get(path).text) == warned
+
+
+def test_a_stop_that_a_shortened_window_will_not_reach_is_not_announced(tmp_path):
+    with open_shop(tmp_path, now_ms=at("00:00") - 1) as shop:
+        assert shop.run(put(shop.engine, replace(SECOND, end_ms=at("01:00")))) == ""
+        page = shop.get("/").text
+        assert ("2017-06-12 00:00" in page, "2017-06-12 01:30" in page) == (True, False)
 
 
 def test_connections_are_reused_until_the_sites_certificate_is_renewed(tmp_path, monkeypatch):
