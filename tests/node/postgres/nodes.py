@@ -28,10 +28,11 @@ def writer(dsn: str, node: str = "a1", **options: Any) -> Writer:
     return Writer(Postgres(dsn, **DEFAULTS | options), CLUSTER, node)
 
 
-async def eventually(condition: Callable[[], object]) -> None:
+async def eventually(condition: Callable[[], object]) -> object:
     async with asyncio.timeout(LIMIT_S):
-        while not condition():  # noqa: ASYNC110 (the state is in another process)
+        while not (found := condition()):  # noqa: ASYNC110 (the state is in another process)
             await asyncio.sleep(0.02)
+    return found
 
 
 @asynccontextmanager

@@ -5,6 +5,7 @@ import itertools
 from contextlib import closing
 
 import pytest
+from msgspec.structs import replace
 
 from node.ledger import windows
 from node.ledger.audit import digest
@@ -19,6 +20,7 @@ from tests.node.ledger.days import day
 from tests.node.ledger.desk import START_MS, Desk, approved
 from tests.node.postgres.nodes import eventually, serving, sql, writer
 
+BLOCKED = "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
 NO_CREDIT = windows.Window("w", 0, 2**42, (windows.Stop(0, (windows.Act.PAY,), (Service.CREDIT,)),))
 
 
@@ -87,10 +89,11 @@ def pause_before_commit(node):
     """Returns two events: the writer sets the first, then waits for the second."""
     paused, resume, commit = asyncio.Event(), asyncio.Event(), node._make_durable
 
-    async def pausing(*arguments):
-        paused.set()
-        await resume.wait()
-        await commit(*arguments)
+    async def pausing(session, transaction):
+        if transaction.answers:  # not a heartbeat
+            paused.set()
+            await resume.wait()
+        await commit(session, transaction)
 
     node._make_durable = pausing
     return paused, resume
@@ -113,19 +116,29 @@ async def test_a_conflict_is_serialized_only_by_its_lock(database, monkeypatch, 
         first = asyncio.create_task(one.commit(works[1]))
         await paused.wait()
         second = asyncio.create_task(other.commit(works[2]))
-        blocked = "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
-        await eventually(lambda: second.done() or sql(database, blocked))
+        await eventually(lambda: second.done() or sql(database, BLOCKED))
         resume.set()
         history = zip(works, (prepared, await first, await second), strict=True)
     assert equals_serial_replay(database, history) == locking
 
 
+async def overlapping(dsn, one, first, other, second):
+    """The answers when `other` receives its command between the reads and writes of `one`."""
+    paused, resume = pause_before_commit(one._writer)
+    early = one.submit(first)
+    await paused.wait()
+    late = other.submit(second)
+    await eventually(lambda: late.done() or sql(dsn, BLOCKED))
+    resume.set()
+    return await early, await late
+
+
 async def test_one_key_at_two_nodes_settles_once(database):
     sale = Desk().command(Service.CREDIT, Type.SALE)
     async with serving(database, "a1") as one, serving(database, "a2") as other:
-        first, second = await asyncio.gather(one.submit(sale), other.submit(sale))
-    assert approved(first).rrn == approved(second).rrn
-    assert first.replayed != second.replayed
+        first, second = await overlapping(database, one, sale, other, sale)
+    assert not approved(first).replayed
+    assert second == replace(first, replayed=True)
     assert sql(database, "SELECT key, rrn FROM kessai.payments") == [(sale.key, first.rrn)]
 
 
@@ -134,7 +147,7 @@ async def test_one_balance_is_not_spent_twice_at_two_nodes(database):
     (top_up,), here, there = same_card(desk)
     async with serving(database, "a1") as one, serving(database, "a2") as other:
         await one.submit(top_up)
-        receipts = await asyncio.gather(one.submit(here), other.submit(there))
+        receipts = await overlapping(database, one, here, other, there)
         balance = await other.submit(desk.command(Service.E_MONEY, Type.BALANCE))
     assert sorted(each.response_code for each in receipts) == ["00", "51"]
     assert balance.balance_minor == 400
