@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import re
+import socket
+import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final, TypeAlias
@@ -13,7 +15,7 @@ from typing import Any, Final, TypeAlias
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
-from node.postgres.errors import DatabaseError
+from node.postgres.errors import CommitInDoubt, DatabaseError
 
 Connection: TypeAlias = psycopg.Connection[tuple[Any, ...]]
 
@@ -38,6 +40,10 @@ _ATTEMPT: Final = re.compile(
     r"(?m)^- host: '?(.*?)'?, port: (?:None|'(.*?)'), hostaddr: \S+: "
     r"(?:.*?to server .*? failed: )?(.*)"
 )
+_STANDBYS: Final = """
+SELECT current_setting('synchronous_standby_names'), string_agg(application_name, ', ' ORDER BY pid)
+FROM pg_stat_replication
+"""
 _MALFORMED: Final = (
     "the DSN is not a valid libpq connection string: "
     "expected `host=HOST port=PORT dbname=NAME user=ROLE`, `service=NAME` or a postgresql:// URI"
@@ -82,6 +88,12 @@ def check_encryption(info: psycopg.ConnectionInfo) -> None:
         )
 
 
+def route_of(info: psycopg.ConnectionInfo) -> dict[str, str]:
+    """The options that narrow a DSN to this connection's server, with the same protection."""
+    mode = info.get_parameters().get("sslmode", "prefer")
+    return {"host": info.host, "hostaddr": info.hostaddr, "port": str(info.port), "sslmode": mode}
+
+
 def _is_local(host: str) -> bool:
     try:
         return ip_address(host).is_loopback
@@ -108,13 +120,20 @@ def _password_problem(dsn: str) -> str:
     return f"the password file {file} has no line for this host, port, database and user"
 
 
+def describe(diagnostic: psycopg.errors.Diagnostic) -> str:
+    """A server's message without its details, or "" if the error is not the server's."""
+    if diagnostic.sqlstate == psycopg.errors.LockNotAvailable.sqlstate:
+        return "lock timeout: an earlier commit may be waiting for a synchronous standby"
+    return diagnostic.message_primary or ""
+
+
 @contextmanager
 def database_errors(dsn: str = "") -> Iterator[None]:
     """Convert psycopg's errors to `DatabaseError`, without the details that quote row data."""
     try:
         yield
     except psycopg.Error as problem:
-        message = problem.diag.message_primary or _summarise(str(problem))
+        message = describe(problem.diag) or _summarise(str(problem))
         if dsn and "no password supplied" in message:
             message = f"{_password_problem(dsn)}: {message}"
         raise DatabaseError(f"PostgreSQL: {message}") from problem
@@ -128,3 +147,36 @@ def connect(dsn: str, *, primary: bool = True) -> Iterator[Connection]:
         check_encryption(connection.info)
         connection.execute(SESSION_SETUP)
         yield connection
+
+
+@contextmanager
+def confirmed_commit(connection: Connection, timeout_s: float) -> Iterator[None]:
+    """A block that commits. Raises `CommitInDoubt` if the standbys do not acknowledge in time.
+
+    No server timeout ends the wait for a standby, and cancelling it would publish the transaction.
+    The connection is therefore shut down, and the server keeps waiting.
+    """
+    ((awaited, connected),) = connection.execute(_STANDBYS)
+    warnings: list[str] = []
+    connection.add_notice_handler(lambda notice: warnings.append(describe(notice)))
+    with socket.socket(fileno=os.dup(connection.fileno())) as line:
+
+        def abandon() -> None:
+            warnings.append(
+                f"no acknowledgement within {timeout_s} s: synchronous_standby_names = "
+                f"'{awaited}', and the connected standbys are: {connected or 'none'}"
+            )
+            with suppress(OSError):
+                line.shutdown(socket.SHUT_RDWR)
+
+        timer = threading.Timer(timeout_s, abandon)
+        timer.start()
+        try:
+            yield
+        except psycopg.OperationalError as problem:
+            warnings.append(describe(problem.diag) or "the connection was lost")
+        finally:
+            timer.cancel()
+            timer.join()
+    if warnings:  # a cancelled wait for the standbys is a success with a warning
+        raise CommitInDoubt(f"a commit was not confirmed: PostgreSQL: {warnings[0]}")

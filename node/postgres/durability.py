@@ -43,15 +43,10 @@ def check_durability(server: ServerSettings, wanted: Postgres) -> None:
         raise DatabaseError(f"unsafe setting {setting}: {problem}")
 
 
-def check_replicated(server: ServerSettings, reached: Iterable[str]) -> None:
-    """Raise `DatabaseError` unless a commit has `reached` every synchronous standby.
-
-    Sessions report a new setting at once, but commits wait only after the checkpointer has read it,
-    which a checkpoint in progress can delay.
-    """
+def missing_standbys(server: ServerSettings, reached: Iterable[str]) -> set[str]:
+    """The synchronous standbys that a commit has not `reached`."""
     _, names = parse_standbys(server.synchronous_standby_names)
-    if missing := set(map(str.lower, names)).difference(map(str.lower, reached)):
-        raise DatabaseError(f"synchronous standby {min(missing)} has not acknowledged it")
+    return set(map(str.lower, names)).difference(map(str.lower, reached))
 
 
 def _replication_problem(setting: str, copies_min: int) -> str:

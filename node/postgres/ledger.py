@@ -34,7 +34,7 @@ from node.ledger.contracts import interim_refusal
 from node.ledger.tables import LedgerStorage, Table
 from node.postgres import schema, snapshot_worker
 from node.postgres.committer import Committer
-from node.postgres.connection import with_defaults
+from node.postgres.connection import check_dsn
 from node.postgres.durability import parse_standbys
 from node.postgres.errors import DatabaseError
 from node.postgres.metrics import DatabaseMetrics
@@ -51,7 +51,7 @@ class PostgresLedger:
         """`record(kind, detail)` logs an event. Raises `DatabaseError` for a malformed DSN."""
         self._settings = settings
         self._database = database
-        self._primary_dsn = with_defaults(database.dsn)
+        check_dsn(database.dsn)
         self._record = record
         self._writer = Writer(database, settings.cluster, settings.node)
         self.committer = Committer(settings, self._writer)
@@ -116,7 +116,8 @@ class PostgresLedger:
         nodes, behind = [peer.node for peer in self._settings.others], []
         if await self._log_format() < newest_format():
             try:
-                behind = await asyncio.to_thread(schema.raise_log_format, self._primary_dsn, nodes)
+                dsn = self._writer.primary_dsn
+                behind = await asyncio.to_thread(schema.raise_log_format, dsn, nodes)
             except DatabaseError as problem:
                 raise StorageDown(str(problem)) from problem
         refused = "; ".join(f"{node} has not run this release yet: upgrade it" for node in behind)
@@ -132,7 +133,7 @@ class PostgresLedger:
         """Always a full audit, since there is no log that lists the recent changes."""
         _require_current(at_index)
         node = self._settings.node
-        job = snapshot_worker.run("audit", self._primary_dsn, node)
+        job = snapshot_worker.run("audit", self._writer.primary_dsn, node)
         self._audits[job] = 0
         try:
             async for message in job:
@@ -147,7 +148,7 @@ class PostgresLedger:
 
     async def export(self, at_index: int) -> AsyncIterator[list[str]]:
         _require_current(at_index)
-        job = snapshot_worker.run("export", self._primary_dsn, self._settings.node)
+        job = snapshot_worker.run("export", self._writer.primary_dsn, self._settings.node)
         async with aclosing(job):
             async for message in job:
                 yield message.lines

@@ -13,8 +13,8 @@ import msgspec
 from coordinator.configuration import Configuration, ReplicaId
 from node.ledger.audit import digest
 from node.postgres import schema, transfer
-from node.postgres.connection import with_defaults
-from node.postgres.snapshot import open_snapshot
+from node.postgres.connection import Connection, connect
+from node.postgres.snapshot import snapshot_on
 from node.replication.log import Entry
 from node.storage import offline
 from node.storage.errors import StoreRefused, refusing
@@ -80,16 +80,18 @@ def dump_ledger(dsn: str, cluster: str, file: Path, *, retire: bool = False) -> 
         with tempfile.TemporaryDirectory(prefix=".dump-", dir=file.parent) as scratch:
             part = Path(scratch) / file.name
             part.touch(0o600)
-            if retire:
-                schema.retire(dsn, cluster)
-            moved = _write(dsn, cluster, part)
+            # One connection: a second one could reach a deposed primary, whose ledger is stale.
+            with connect(dsn) as connection:
+                if retire:
+                    schema.retire(connection, cluster)
+                moved = _write(connection, cluster, part)
             part.rename(file)
         sync_folder(file.parent)
     return moved
 
 
-def _write(dsn: str, cluster: str, file: Path) -> Moved:
-    with open_snapshot(with_defaults(dsn)) as snapshot:  # of the primary: a standby may lag
+def _write(connection: Connection, cluster: str, file: Path) -> Moved:
+    with snapshot_on(connection) as snapshot:
         snapshot.meta.check_owner(cluster)
         if snapshot.meta.state != "retired":
             snapshot.meta.check_ready()

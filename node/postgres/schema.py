@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final, Literal
 
 import msgspec
 
 from node.ledger.commands import newest_format
-from node.postgres.connection import Connection, connect
-from node.postgres.errors import CommitInDoubt, DatabaseError
+from node.postgres.connection import Connection, confirmed_commit, connect
+from node.postgres.errors import DatabaseError
 from node.postgres.locks import LEDGER_LOCK
 
 MIGRATIONS: Final = sorted((Path(__file__).parent / "migrations").glob("*.sql"))
 """The Nth file produces schema version N. A released file never changes."""
+
+IDLE_S: Final = 10
+WAIT_S: Final = 30
+"""How long a command waits for the ledger lock, and for the standbys at its commit."""
 
 MAX_INDEX: Final = 16**9 - 1
 HAS_META: Final = b"SELECT to_regclass('kessai.meta') IS NOT NULL"
@@ -102,20 +106,25 @@ def read_meta(connection: Connection) -> DatabaseMeta:
 
 
 @contextmanager
-def exclusive_transaction(dsn: str, idle_s: int = 10) -> Iterator[Connection]:
+def exclusive_transaction(dsn: str, patience_s: int = 0) -> Iterator[Connection]:
     """A transaction that waits for the batches in flight, and holds back new ones.
 
-    The server ends it if the caller is silent for `idle_s`, so that payments can resume.
+    The server ends it if the caller is silent for `IDLE_S`, so that payments can resume. A bulk
+    load passes a longer `patience_s`, which also gives the standbys time to receive it.
     """
-    warnings: list[str | None] = []
-    with connect(dsn) as connection, connection.transaction():
-        connection.execute("SET LOCAL lock_timeout = '30s'")
+    with connect(dsn) as connection, _exclusively(connection, patience_s):
+        yield connection
+
+
+@contextmanager
+def _exclusively(connection: Connection, patience_s: int = 0) -> Iterator[None]:
+    with ExitStack() as around_commit, connection.transaction():
+        connection.execute(b"SET LOCAL lock_timeout = '%ds'" % WAIT_S)
+        idle_s = max(IDLE_S, patience_s)
         connection.execute(b"SET LOCAL idle_in_transaction_session_timeout = '%ds'" % idle_s)
         connection.execute("SELECT pg_advisory_xact_lock(%s)", (LEDGER_LOCK,))
-        yield connection
-        connection.add_notice_handler(lambda notice: warnings.append(notice.message_primary))
-    if warnings:  # a cancelled wait for the standbys is a success with a warning
-        raise CommitInDoubt(f"a commit was not confirmed: PostgreSQL: {warnings[0]}")
+        yield
+        around_commit.enter_context(confirmed_commit(connection, max(WAIT_S, patience_s)))
 
 
 def initialise(dsn: str, cluster: str) -> str:
@@ -149,9 +158,9 @@ def migrate(connection: Connection, cluster: str) -> DatabaseMeta:
     return meta
 
 
-def retire(dsn: str, cluster: str) -> None:
+def retire(connection: Connection, cluster: str) -> None:
     """Stop the payments of `cluster` on all nodes. Raises `DatabaseError`."""
-    with exclusive_transaction(dsn) as connection:
+    with _exclusively(connection):
         read_meta(connection).check_owner(cluster)
         # A repetition writes too, so that it also waits for the standbys.
         connection.execute("UPDATE meta SET state = 'retired' WHERE state <> 'importing'")

@@ -14,7 +14,13 @@ import psycopg
 from psycopg import pq
 
 from coordinator.addresses import join_address
-from node.postgres.connection import check_encryption, database_errors, with_defaults
+from node.postgres.connection import (
+    check_encryption,
+    database_errors,
+    describe,
+    route_of,
+    with_defaults,
+)
 from node.postgres.errors import DatabaseError
 
 
@@ -23,6 +29,7 @@ class Session:
 
     def __init__(self, connection: psycopg.AsyncConnection[Any], timeout_ms: int) -> None:
         self.server = join_address(connection.info.host, connection.info.port)
+        self.route = route_of(connection.info)
         self.warnings: list[str] = []
         """What the server warned of during the last `execute`."""
         self._connection = connection
@@ -99,6 +106,4 @@ class Session:
 
 
 def _text(diagnostic: psycopg.errors.Diagnostic) -> str:
-    if diagnostic.sqlstate == psycopg.errors.LockNotAvailable.sqlstate:
-        return "lock timeout: an earlier commit may be waiting for a synchronous standby"
-    return diagnostic.message_primary or "the connection was lost"
+    return describe(diagnostic) or "the connection was lost"

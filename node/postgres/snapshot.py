@@ -115,7 +115,14 @@ class Snapshot:
 @contextmanager
 def open_snapshot(dsn: str) -> Iterator[Snapshot]:
     """A snapshot of whichever server `dsn` selects. Raises `DatabaseError`."""
-    with connect(dsn, primary=False) as connection, connection.transaction():
+    with connect(dsn, primary=False) as connection, snapshot_on(connection) as snapshot:
+        yield snapshot
+
+
+@contextmanager
+def snapshot_on(connection: Connection) -> Iterator[Snapshot]:
+    """A snapshot in a new transaction of an open connection."""
+    with connection.transaction():
         connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
         # An abandoned snapshot would keep vacuum from removing old row versions.
         connection.execute("SET LOCAL idle_in_transaction_session_timeout = '5min'")

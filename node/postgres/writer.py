@@ -9,12 +9,14 @@ the standbys, so a deposed primary cannot report state that only it holds.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 import msgspec
+from psycopg.conninfo import make_conninfo
 
 from coordinator.clocks import wall_ms
 from node.ledger.admission import Refusal
@@ -22,8 +24,8 @@ from node.ledger.commands import Receipt, newest_format
 from node.ledger.tables import Table
 from node.postgres import schema
 from node.postgres.batch import Work
-from node.postgres.connection import SESSION_SETUP
-from node.postgres.durability import ServerSettings, check_durability, check_replicated
+from node.postgres.connection import SESSION_SETUP, with_defaults
+from node.postgres.durability import ServerSettings, check_durability, missing_standbys
 from node.postgres.errors import CommitInDoubt, DatabaseError
 from node.postgres.locks import LEDGER_LOCK, node_lock, row_locks
 from node.postgres.payments import Payment, is_payment, to_payment
@@ -33,7 +35,13 @@ from node.postgres.session import Session
 from node.settings import Postgres
 from node.timestamps import MAX_CLOCK_AHEAD_MS
 
+CONFIRM_DELAYS_S: Final = tuple(2**doublings / 1000 for doublings in range(10))
+"""Pauses between the checks for a standby that may lack a commit: about a second in all."""
+
 _STATEMENTS: Final = (Path(__file__).parent / "statements.sql").read_bytes()
+_LOCATED_COMMIT: Final = (
+    b"SELECT pg_current_wal_insert_lsn(); COMMIT; SELECT pg_current_wal_flush_lsn()"
+)
 _WRITES: Final = {b"insert_payments": b"'[]'", b"update_payments": b"'[]'", b"write_rows": b"'{}'"}
 
 
@@ -86,6 +94,12 @@ class Writer:
     def server(self) -> str:
         """The primary's address, or "" while not connected."""
         return self._session.server if self._session else ""
+
+    @property
+    def primary_dsn(self) -> str:
+        """A DSN of only the connected server, if any: another one may be a deposed primary."""
+        route = self._session.route if self._session else {}
+        return make_conninfo(with_defaults(self._settings.dsn), **route)
 
     def close(self) -> None:
         """Disconnect. Must not be called while `commit` is waiting."""
@@ -195,23 +209,34 @@ class Writer:
     async def _commit_without_reload(self, session: Session, transaction: Transaction) -> bool:
         row = (session.literal(self._node), transaction.index, transaction.stamp_ms)
         checked = self._settings.durability == "checked"
-        (written_lsn,) = await session.execute(
+        bounds = await session.execute(
             *_write(session, transaction.rows),
             b"EXECUTE advance(%b, %d, %d, %d)" % (*row, newest_format()),
-            b"SELECT pg_current_wal_insert_lsn()" if checked else b"SELECT NULL",
-            b"COMMIT",
+            _LOCATED_COMMIT if checked else b"COMMIT",
         )
         if session.warnings:  # a cancelled wait for the standbys is a success with a warning
             raise DatabaseError(f"PostgreSQL: {session.warnings[0]}")
-        if not checked:
-            return True
+        return not checked or await _confirm(session, transaction.position, *bounds)
+
+
+async def _confirm(session: Session, position: Position, before: bytes, after: bytes) -> bool:
+    """Wait until the standbys have the commit between two WAL positions. False after a reload.
+
+    Sessions report a new setting at once, but COMMIT waits only after the checkpointer has read it,
+    which a checkpoint in progress can delay. Raises `DatabaseError`.
+    """
+    delays = iter(CONFIRM_DELAYS_S)
+    while True:
         # In its own round trip, because a session notices a reload only between messages.
-        (confirmation,) = await session.execute(b"EXECUTE confirm('%b')" % written_lsn)
+        (confirmation,) = await session.execute(b"EXECUTE confirm('%b', '%b')" % (before, after))
         configured_at, reached = _decode_confirmation(confirmation)
-        if configured_at != transaction.position.configured_at:
+        if configured_at != position.configured_at:
             return False
-        check_replicated(transaction.position, reached)
-        return True
+        if not (missing := missing_standbys(position, reached)):
+            return True
+        if (delay_s := next(delays, None)) is None:
+            raise DatabaseError(f"synchronous standby {min(missing)} has not acknowledged it")
+        await asyncio.sleep(delay_s)
 
 
 def _read(session: Session, footprint: Footprint) -> bytes:

@@ -1,6 +1,8 @@
 """No answer may rest on a commit that a failover could lose."""
 
 import asyncio
+import itertools
+import json
 from contextlib import closing, contextmanager
 
 import psutil
@@ -11,8 +13,9 @@ from hypothesis import strategies as st
 from node.api.errors import of_engine
 from node.engine import EngineError, OutcomeUnknown, StorageDown
 from node.ledger.commands import Service, Type
-from node.postgres import move, schema, snapshot
+from node.postgres import move, schema, snapshot, transfer
 from node.postgres.batch import Work
+from node.postgres.connection import connect
 from node.postgres.durability import ServerSettings, check_durability, parse_standbys
 from node.postgres.errors import CommitInDoubt, DatabaseError
 from node.postgres.writer import Position
@@ -121,6 +124,15 @@ async def test_a_retirement_that_no_standby_has_gives_no_dump(postgres, database
     assert not file.exists()
 
 
+@pytest.mark.usefixtures("absent_standby")
+def test_a_command_names_the_standby_that_its_commit_waits_for(postgres, database, monkeypatch):
+    monkeypatch.setattr(schema, "WAIT_S", 1)
+    for named in ("synchronous_standby_names = 'absent'", "lock timeout: an earlier commit"):
+        with pytest.raises(DatabaseError, match=named):
+            transfer.reserve(database, CLUSTER)
+    assert postgres.execute(f"SELECT count(*) {WAITING}") == [(1,)], "it is never cancelled"
+
+
 @pytest.fixture(scope="module")
 def primary(tmp_path_factory):
     with PostgresServer(tmp_path_factory.mktemp("replicated")) as server:
@@ -147,14 +159,84 @@ def stalled(server, backend_type):
         process.resume()
 
 
-async def test_a_standby_that_is_named_but_not_yet_awaited_confirms_nothing(primary, standby):
+@contextmanager
+def commit_gate(server):
+    """A session whose lock holds each batch after its last write, before its commit record."""
+    server.execute(
+        "CREATE FUNCTION kessai.gate() RETURNS trigger LANGUAGE plpgsql "
+        "AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END';"
+        "CREATE CONSTRAINT TRIGGER gate AFTER INSERT OR UPDATE ON kessai.writer "
+        "INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION kessai.gate()"
+    )
+    try:
+        with connect(server.dsn()) as gate:
+            gate.execute("SELECT pg_advisory_lock(1)")
+            yield gate
+    finally:
+        server.execute("DROP FUNCTION kessai.gate CASCADE")
+
+
+async def test_a_standby_that_is_named_but_not_yet_awaited_confirms_nothing(
+    primary, standby, monkeypatch
+):
     """Sessions report the new setting at once, but wait only after the checkpointer has read it."""
+    monkeypatch.setattr("node.postgres.writer.CONFIRM_DELAYS_S", (0.01,))
     require_standby(primary, "")
     with stalled(primary, "checkpointer"), stalled(standby, "walreceiver"):
         for name in ("absent", standby.name):
             primary.configure(synchronous_standby_names=name)
             with pytest.raises(CommitInDoubt, match=name):
                 await writer(primary.dsn(), copies_min=2).commit(Work())
+
+
+async def test_an_answer_waits_for_a_standby_that_lacks_only_the_commit_record(
+    primary, standby, monkeypatch
+):
+    """Another session's WAL can take the standby beyond a batch's writes, short of its commit."""
+    monkeypatch.setattr("node.postgres.writer.CONFIRM_DELAYS_S", itertools.repeat(0.01))
+    gated = "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
+    checks = "SELECT query_start FROM pg_stat_activity WHERE query ^@ 'EXECUTE confirm'"
+    require_standby(primary, "")
+    node = writer(primary.dsn(), copies_min=2)
+    with stalled(primary, "checkpointer"), commit_gate(primary) as gate, closing(node):
+        primary.configure(synchronous_standby_names=standby.name)
+        commit = asyncio.create_task(node.commit(Work()))
+        await eventually(lambda: primary.execute(gated))
+        ((lsn,),) = primary.execute("SELECT pg_logical_emit_message(true, 'other', '')::text")
+        flushed = f"SELECT 1 FROM pg_stat_replication WHERE flush_lsn >= '{lsn}'"
+        await eventually(lambda: primary.execute(flushed))
+        with stalled(standby, "walreceiver"):
+            gate.execute("SELECT pg_advisory_unlock_all()")
+            first = await eventually(lambda: commit.done() or primary.execute(checks))
+            await eventually(lambda: commit.done() or primary.execute(checks) != first)
+            assert not commit.done()
+        await commit
+
+
+async def test_other_sessions_wal_is_not_awaited_once_commits_are_known_to_wait(primary, standby):
+    reloaded = "SELECT now() > pg_conf_load_time() + '2 s'"
+    with closing(writer(primary.dsn(), copies_min=2)) as node:
+        await node.commit(Work())
+        await eventually(lambda: primary.execute(reloaded) == [(True,)])
+        ((early,),) = primary.execute("SELECT (pg_current_wal_flush_lsn() - 1)::text")
+        primary.execute("CHECKPOINT")
+        ((late,),) = primary.execute("SELECT pg_current_wal_flush_lsn()::text")
+        await node.commit(Work())
+        for before, reached in ((early, []), (late, [standby.name])):
+            (found,) = await node._session.execute(f"EXECUTE confirm('{before}', 'F/0')".encode())
+            assert json.loads(found)[1] == reached
+
+
+async def test_an_audit_and_an_export_read_the_server_that_the_node_commits_to(primary, standby):
+    """Two servers accept writes after a promotion, and one of them is stale."""
+    require_standby(primary, "")
+    both = f"host=127.0.0.1,127.0.0.1 port={standby.port},{primary.port}"
+    dsn = f"{primary.dsn()} {both} load_balance_hosts=disable"
+    async with serving(dsn) as node:
+        standby.promote()
+        sale = approved(await node.submit(Desk().command(Service.CREDIT, Type.SALE, terminal="C")))
+        assert (await node.audit(0)).index == sale.index
+        assert sale.key in "".join([line async for chunk in node.export(0) for line in chunk])
 
 
 async def test_a_role_that_cannot_see_replication_progress_still_commits(primary, standby):
@@ -202,6 +284,12 @@ async def test_a_deposed_primary_answers_nothing_even_if_its_commit_is_cancelled
         assert of_engine(caught.value).outcome_unknown
         # The payment is now visible on the old primary, and only there.
         assert (lost.key,) in primary.execute("SELECT key FROM kessai.payments")
+        with closing(writer(primary.dsn(), "a3")) as third:  # a retry only reads, yet it must wait
+            retry = asyncio.create_task(third.commit(Work([lost])))
+            cancel = f"SELECT pg_cancel_backend(pid) {WAITING} AND query LIKE '%''a3''%'"
+            await eventually(lambda: retry.done() or primary.execute(cancel))
+            with pytest.raises(CommitInDoubt):
+                await retry
         other._writer._session._timeout_ms = 300
         answers = await asyncio.gather(
             other.inquire(lost.key), other.interim("B", 0), return_exceptions=True

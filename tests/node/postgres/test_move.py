@@ -11,7 +11,7 @@ from node.ledger.admission import RefusalKind
 from node.ledger.audit import digest
 from node.ledger.commands import Service, Type, newest_format
 from node.ledger.tables import Table
-from node.postgres import move, snapshot, transfer
+from node.postgres import connection, move, schema, snapshot, transfer
 from node.postgres.batch import Work
 from node.postgres.errors import DatabaseError
 from node.storage import StoreRefused, offline
@@ -170,3 +170,16 @@ async def test_a_dump_restores_as_the_same_embedded_ledger(database, old, tmp_pa
     restore_disks(file, [tmp_path / "restored"])
     assert digest_of(tmp_path / "restored") == imported.digest
     assert not list(tmp_path.glob(".dump-*"))
+
+
+@pytest.mark.parametrize("stale_state", ["ready", "retired"])
+def test_a_final_dump_comes_from_the_server_that_was_retired(
+    postgres, database, old, tmp_path, monkeypatch, stale_state
+):
+    """Any further connection may reach a deposed primary that is still listed in the DSN."""
+    imported, deposed = move.import_ledger(*old, database, CLUSTER), postgres.create_database()
+    schema.initialise(deposed, CLUSTER)
+    sql(deposed, f"UPDATE kessai.meta SET state = '{stale_state}'")
+    servers = iter([database])
+    monkeypatch.setattr(connection, "with_defaults", lambda *_, **__: next(servers, deposed))
+    assert move.dump_ledger(database, CLUSTER, tmp_path / "dump", retire=True) == imported
