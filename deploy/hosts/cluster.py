@@ -68,6 +68,8 @@ class SshCluster(LiveCluster):
         self._ssh = Ssh(topology.ssh_config)
         self._drilling = False
         self._unreachable: dict[str, tuple[float, str]] = {}  # by host: when, and why
+        self._unobserved: dict[Host, str] = {}  # why a host did not report its processes
+        self._failures: list[str] = []  # those that a full start or stop reports at its end
         self._faulted: set[Host] = set()
         self._addresses: dict[Host, list[str]] = {}
         self._counters: dict[Impairment, int] = {}
@@ -138,10 +140,10 @@ class SshCluster(LiveCluster):
             self._for_names("admin", ["stop"], names)
         else:
             with self._reachable() as of_kind:
-                self._for_names("admin", ["stop"], [*of_kind("service"), *of_kind("coordinator")])
-                self._for_names("admin", ["stop"], of_kind("node"))
+                self._where_possible("stop", [*of_kind("service"), *of_kind("coordinator")])
+                self._where_possible("stop", of_kind("node"))
                 for name in of_kind("etcd"):  # a stopping leader waits to transfer its leadership
-                    self.stop([name])
+                    self._where_possible("stop", [name])
 
     def become(self, topology: Topology) -> None:
         """Sends every host its settings and keys. New hosts must have the package already.
@@ -169,7 +171,7 @@ class SshCluster(LiveCluster):
 
         on_each(topology.hosts, lambda host: configure(host, archives[host.name]))
         on_each((host for host in self.topology.hosts if host.ssh not in staying), retire)
-        self.topology, self._addresses = topology, {}
+        self.topology, self._addresses, self._unobserved = topology, {}, {}
         self._close_poll()
 
     def _start(self, names: Sequence[str], wait_s: float) -> None:
@@ -224,7 +226,7 @@ class SshCluster(LiveCluster):
                 f"etcd has no data on {', '.join(empty)}, and no quorum without it: "
                 "see docs/operations/etcd-restored.md"
             )
-        self._for_names("admin", ["start"], first)
+        self._where_possible("start", first)
         self._await(
             f"etcd at {', '.join(self.topology.etcd_endpoints)}", (), wait_s, has_quorum, first
         )
@@ -265,20 +267,32 @@ class SshCluster(LiveCluster):
 
     @contextmanager
     def _reachable(self) -> Iterator[Callable[[str], list[str]]]:
-        """Yields the processes on reachable hosts, by kind. Raises for the others afterwards."""
+        """Yields the processes on responding hosts, by kind. Raises for the others afterwards."""
         names = self._states(self.topology.hosts)
-        lost = [why for _, why in self._unreachable.values()]
+        self._failures = list(self._unobserved.values())
+
+        def failure(last: str) -> ClusterError:
+            new = [line for line in last.splitlines() if line not in self._failures]
+            return ClusterError("\n".join([*dict.fromkeys(self._failures), *new]))
+
         try:
             yield lambda kind: [name for name in names if kind_of(self.topology, name) == kind]
         except (ClusterError, InitialiseError) as problem:
-            raise ClusterError("\n".join([*lost, str(problem)])) from problem
-        if lost:
-            raise ClusterError("\n".join([*lost, "The command succeeded on the other hosts."]))
+            raise failure(str(problem)) from problem
+        if self._failures:
+            raise failure("The command succeeded on the other hosts.")
+
+    def _where_possible(self, action: str, names: Sequence[str]) -> None:
+        """For use within `_reachable`: one broken host must not hold up the others."""
+        try:
+            self._for_names("admin", [action], names)
+        except ClusterError as problem:
+            self._failures += str(problem).splitlines()
 
     # Status -------------------------------------------------------------------------------------
 
     def running(self) -> tuple[str, ...]:
-        """Outside a drill, the processes of an unreachable host count as not running."""
+        """Outside a drill, the processes of an unreachable or broken host count as not running."""
         states = self._states(self.topology.hosts)
         return tuple(name for name, state in states.items() if state in ("running", "paused"))
 
@@ -319,15 +333,17 @@ class SshCluster(LiveCluster):
         def fetch(host: Host) -> dict[str, str]:
             try:
                 found = self._call(host, self._observer, "status")
-            except HostUnreachable:
+            except ClusterError as problem:
                 if self._drilling:
                     raise
+                self._unobserved[host] = str(problem)
                 return {}
+            self._unobserved.pop(host, None)
             return {name: found.get(name, "stopped") for name in host.processes}
 
         results = on_each(hosts, fetch)
-        if all(host.ssh in self._unreachable for host in self.topology.hosts):
-            raise HostUnreachable("\n".join(sorted(why for _, why in self._unreachable.values())))
+        if all(host in self._unobserved for host in self.topology.hosts):
+            raise ClusterError("\n".join(sorted(self._unobserved.values())))
         return {name: state for each in results.values() for name, state in each.items()}
 
     # Data ---------------------------------------------------------------------------------------

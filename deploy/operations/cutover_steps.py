@@ -220,8 +220,10 @@ class CutoverRunner:
         clients = [each.name for each in cutover.topology.coordinators]
         clients += [each.name for host in cutover.topology.hosts for each in host.services]
         if clients:
-            self.cluster.stop(clients)  # they learn of the new nodes
-            self.cluster.start(clients)
+            try:
+                self.cluster.stop(clients)  # they learn of the new nodes
+            finally:  # one failed host must not leave the others without failover and backups
+                self.cluster.start(clients)
         return f"{', '.join(node.name for node in site.nodes)} are in sync"
 
     def _dry_run(self, to: str) -> str:
