@@ -8,21 +8,33 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, Protocol
 
-from coordinator.bootstrap import existing
-from coordinator.keyvalue import KeyValueStore, Put
+from coordinator.bootstrap import InitialiseError, existing
+from coordinator.identity import CertificateError
+from coordinator.keyvalue import EtcdRequestError, KeyValueStore, Put
 from coordinator.records import Keys
 from coordinator.revocations import REVOKED_FILE, RevocationList, parse_time, save_revocations
 from deploy.backup import BackupError
+from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import with_etcd
 from deploy.hosts.cluster import SshCluster
 from deploy.local import etcd, started
 from deploy.local.folder import Folder
 from deploy.local.processes import ProcessCluster
+from deploy.operations import etcd_auth
 from deploy.topology import Topology
 from node.storage import StoreRefused
 from node.storage.restore import check_unused, install_disk
 
 _ADVICE: Final = "after `kessai down`, --replace archives the data and restores in its place"
+_START_ERRORS: Final = (CertificateError, ClusterError, EtcdRequestError, InitialiseError)
+
+
+class StartFailed(BackupError):
+    """Every node has the restored ledger, and some may serve. `remedy` completes the restore."""
+
+    def __init__(self, problem: Exception, remedy: str) -> None:
+        super().__init__(str(problem))
+        self.remedy = remedy
 
 
 class Destination(Protocol):
@@ -84,9 +96,7 @@ class LocalNodes:
                 archive = self._data.rename(next(each for each in names if not each.exists()))
                 self._say(f"archived the previous data in {archive}")
             self._directories.install(image, revoked)
-        self._cluster.start()
-        started.mark_up(self._cluster.root)
-        publish_revocations(self._cluster.topology, revoked)
+        _start(self._cluster, revoked, self._say)
 
 
 class HostNodes:
@@ -114,13 +124,33 @@ class HostNodes:
             with tempfile.TemporaryDirectory(dir=image.parent) as folder:
                 _write_node(image, revoked, Path(folder))
                 cluster.put_data(node.name, Path(folder))
-        cluster.start()
-        publish_revocations(cluster.topology, revoked)
+        _start(cluster, revoked, self._say)
 
     def _with_data(self) -> list[str]:
         topology = self._cluster.topology
         names = [each.name for each in topology.nodes] + [each.name for each in topology.etcd]
         return [name for name in names if not self._cluster.has_empty_disk(name)]
+
+
+def _start(
+    cluster: ProcessCluster | SshCluster, revoked: RevocationList, say: Callable[[str], None]
+) -> None:
+    """Raises `StartFailed`. The revocations reach etcd even if some process does not start."""
+    say("every node has the ledger; starting the cluster")
+    failure, remedy = None, "run `kessai up`"
+    try:
+        cluster.start()
+        if isinstance(cluster, ProcessCluster):
+            started.mark_up(cluster.root)
+    except _START_ERRORS as problem:
+        failure = problem
+    try:
+        publish_revocations(cluster.topology, revoked)
+    except _START_ERRORS as problem:
+        failure = failure or problem
+        remedy += ", then `kessai backup restore --revocations-only`"
+    if failure:
+        raise StartFailed(failure, remedy) from failure
 
 
 def _require_stopped(cluster: ProcessCluster | SshCluster) -> None:
@@ -145,6 +175,7 @@ def publish_revocations(topology: Topology, revoked: RevocationList) -> None:
                 await registry.transact((), [Put(key, cutoff.isoformat().encode())])
 
     with_etcd(topology, merge)
+    etcd_auth.remove_revoked_users(topology)  # etcd itself ignores the list
 
 
 def _write_node(image: Path, revoked: RevocationList, folder: Path) -> None:

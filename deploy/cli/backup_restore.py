@@ -82,7 +82,13 @@ def restore(
         destination = _destination(topology, out, replace, as_json)
         destination.check()
         restored = rebuild(folder)
-        destination.install(restored.image, restored.revoked)
+        try:
+            destination.install(restored.image, restored.revoked)
+        except install.StartFailed as problem:
+            raise BackupError(
+                f"{problem}\n{_summary(restored)}\nDo not restore again: {topology.cluster} may "
+                f"have accepted payments since. Fix the error above and {problem.remedy}."
+            ) from problem
     if out is None:
         record_action(topology, "restored", f"up to entry {restored.index} of {target}")
     _report(restored, topology, out, as_json)
@@ -117,6 +123,14 @@ def _warn(damage: ObjectDamaged) -> None:
     click.echo(f"Warning: {damage}; restoring without it", err=True)
 
 
+def _summary(restored: Restored) -> str:
+    until = f" up to {format_time(restored.last_entry_ms)}" if restored.last_entry_ms else ""
+    return (
+        f"Restored {restored.records:,} records{until} (entry {restored.index}), and "
+        f"{len(restored.revoked):,} revocations. Any later payment is lost."
+    )
+
+
 def _report(restored: Restored, topology: Topology, out: Path | None, as_json: bool) -> None:
     result = {
         "cluster": topology.cluster,
@@ -126,11 +140,9 @@ def _report(restored: Restored, topology: Topology, out: Path | None, as_json: b
         "records": restored.records,
         "revocations": len(restored.revoked),
     }
-    until = f" up to {format_time(restored.last_entry_ms)}" if restored.last_entry_ms else ""
     print_result(
         as_json,
         result,
-        f"Restored {restored.records:,} records{until} (entry {restored.index}), and "
-        f"{len(restored.revoked):,} revocations. Any later payment is lost.",
+        _summary(restored),
         f"The data directories are in {out}." if out else f"{topology.cluster} is serving.",
     )

@@ -83,6 +83,16 @@ def remove_user(topology: Topology, holder: Holder) -> bool:
     return True
 
 
+def remove_revoked_users(topology: Topology) -> None:
+    """Delete the users that were created before etcd had their certificates' revocations."""
+    if not is_enabled(topology):
+        return
+    folder, revoked = Path(topology.tls), _revoked(topology)
+    for holder in inventory(folder, topology):
+        if _uses_etcd(holder) and _is_revoked(holder.file(folder), revoked):
+            remove_user(topology, holder)
+
+
 def users(
     topology: Topology, revoked: RevocationList, without: Holder | None = None
 ) -> dict[str, str]:
@@ -93,11 +103,10 @@ def users(
     folder = Path(topology.tls)
     found = {ROOT: ROOT}
     for holder in inventory(folder, topology):
-        if holder.role in MERCHANT_ROLES or holder.role is Role.ETCD:
+        if not _uses_etcd(holder):
             continue
         file = holder.file(folder)
-        identity = read_identity(read_certificates(file)[0])
-        excluded = str(holder) == str(without) or is_revoked(identity, revoked)
+        excluded = str(holder) == str(without) or _is_revoked(file, revoked)
         if excluded and not (holder.role is Role.OPERATOR and holder.required):
             continue
         user, role = _common_name(file), _ROLES.get(holder.role, _READER)
@@ -107,6 +116,14 @@ def users(
                 "certificates of different roles need different common names"
             )
     return found
+
+
+def _uses_etcd(holder: Holder) -> bool:
+    return holder.role not in MERCHANT_ROLES and holder.role is not Role.ETCD
+
+
+def _is_revoked(file: Path, revoked: RevocationList) -> bool:
+    return is_revoked(read_identity(read_certificates(file)[0]), revoked)
 
 
 def _revoked(topology: Topology) -> RevocationList:

@@ -1,12 +1,14 @@
 """`SshCluster` and its callers when a host or process is broken, with scripted hosts."""
 
 import json
+import re
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
+from coordinator.keyvalue import Unavailable
 from deploy import topology
 from deploy.clusters import ClusterError, etcd_health
 from deploy.hosts import cluster as module
@@ -14,6 +16,8 @@ from deploy.hosts.cluster import SshCluster
 from deploy.operations.cutover_steps import CutoverRunner
 from deploy.operations.reconfiguration.steps import StepRunner
 from deploy.tls import certificates
+from tests.compatibility.command_line import kessai
+from tests.deploy.backup.test_format import FIXTURE, KEY
 from tests.deploy.hosts.lab import STAGING
 from tests.deploy.small import status
 
@@ -27,12 +31,13 @@ class Hosts(SshCluster):
         super().__init__(*arguments)
         self.time_s, self.calls, self.empty = 0.0, [], ()
         self.crashes, self.errors, self.machines = {}, {}, {}
+        self.failing = None  # the actions to which `errors` apply, if not to all
         self._ssh = Mock(run=self.respond)
 
     def respond(self, host, words, stdin=b"", root=False):
-        if root and host.name in self.errors:
-            raise ClusterError(f"{host.name}: {self.errors[host.name]}")
         action, *names = words[2:] or [""]
+        if root and host.name in self.errors and action in (self.failing or [action]):
+            raise ClusterError(f"{host.name}: {self.errors[host.name]}")
         self.calls += [f"{action} {name}" for name in names]
         crashed = {name: "crashed" for name, at_s in self.crashes.items() if at_s <= self.time_s}
         responses = {
@@ -122,3 +127,43 @@ def test_a_broken_host_that_still_accepts_ssh_can_be_replaced(hosts):
 def test_a_cutover_tells_the_services_of_the_new_site(hosts):
     CutoverRunner(hosts, "me", sell=list)._follow(Mock(topology=hosts.topology, new_site="b"))
     assert [each for each in hosts.calls if "extra" in each] == ["stop extra", "start extra"]
+
+
+def test_a_broken_witness_does_not_leave_a_cutover_without_coordinators(hosts):
+    hosts.errors["nagoya-1"] = "Read-only file system"
+    with pytest.raises(ClusterError, match="nagoya-1"):
+        CutoverRunner(hosts, "me", sell=list)._follow(Mock(topology=hosts.topology, new_site="b"))
+    assert {"start ca", "start cb"} <= set(hosts.calls)
+
+
+@pytest.mark.parametrize("command", ["start", "stop"])
+@pytest.mark.parametrize("actions", [None, ("start", "stop")], ids=["always", "on a write"])
+def test_up_and_down_name_a_broken_host_and_act_on_the_others(hosts, command, actions):
+    hosts.errors["nagoya-1"], hosts.failing = "Read-only file system", actions
+    assert "a1" in hosts.running()
+    with pytest.raises(ClusterError) as raised:
+        getattr(hosts, command)()
+    assert str(raised.value).count("nagoya-1: Read-only") == 1
+    others = set(hosts.topology.programs) - {"e3", "cw"}
+    assert {f"{command} {name}" for name in others} <= set(hosts.calls)
+
+
+def test_a_drill_needs_every_host(hosts):
+    hosts.errors["nagoya-1"] = "drills are not allowed"
+    with pytest.raises(ClusterError, match="nagoya-1: drills"):
+        hosts.require_drills_allowed()
+
+
+@pytest.mark.parametrize("etcd_error", [None, Unavailable("no quorum")])
+def test_a_restore_whose_start_fails_is_not_taken_for_a_failed_one(hosts, monkeypatch, etcd_error):
+    hosts.crashes["extra"] = 0
+    publish = Mock(side_effect=etcd_error)
+    monkeypatch.setattr("deploy.backup.install.publish_revocations", publish)
+    monkeypatch.setattr("deploy.cli.backup_restore.cluster_of", lambda *_: hosts)
+    monkeypatch.setattr(hosts, "running", tuple)
+    source = (FIXTURE, "-i", KEY, "--read-only", "--scratch", hosts.root)
+    result = kessai("backup", "restore", *source, "--replace", "-t", hosts.root / "t.toml")
+    assert result.exit_code == 1
+    assert re.search(r"extra exited.*4 records up to 20.*Do not restore again", result.stderr, re.S)
+    assert len(publish.call_args.args[1]) == 1
+    assert ("--revocations-only" in result.stderr) == bool(etcd_error)

@@ -2,6 +2,7 @@
 
 import asyncio
 import subprocess
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -105,6 +106,16 @@ def test_a_new_certificate_has_access_from_its_addition_until_its_revocation(top
     assert allowed(topology, "operator", Put(KEYS.revoked + "watcher/noc", b"2999-01-01"))
     etcd_auth.add_users(topology)
     assert not allowed(topology, "watcher/noc", Get(KEYS.leader))
+
+
+def test_a_restore_takes_etcd_access_from_a_revoked_operator(topology):
+    certificates.issue(Path(topology.tls), "small", Role.OPERATOR, "former")
+    etcd_auth.add_users(topology)  # as at the first start, from an older copy of the directory
+    revoked = dict.fromkeys(("operator/former", "terminal/M1/T1"), datetime.now(UTC))
+    install.publish_revocations(topology, revoked)
+    # etcd may accept a deleted user for a moment.
+    until(lambda: not allowed(topology, "operator/former", Put(KEYS.pause, b"")))
+    assert allowed(topology, "watcher", Get(KEYS.leader))
 
 
 def test_the_default_operator_cannot_be_locked_out(topology):
