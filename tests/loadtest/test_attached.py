@@ -8,7 +8,10 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from coordinator.keyvalue import Put
+from coordinator.records import Keys
 from deploy.clusters import ClusterError
+from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.interface import Cluster, NotAble
 from deploy.topology import PLAIN, EtcdMember
 from deploy.topology import find as find_topology
@@ -30,14 +33,18 @@ from tests.waiting import LIMIT_S, until
 RENEWED = find_topology("renewed-3node")
 
 
-def test_the_lock_names_its_owner_and_a_stopped_drill_cannot_release_the_next(etcd):
-    topology = msgspec.structs.replace(
+@pytest.fixture
+def topology(etcd):
+    return msgspec.structs.replace(
         RENEWED,
         cluster=uuid.uuid4().hex,
         tls=PLAIN,
         etcd=tuple(EtcdMember("e", "a", each, each) for each in etcd.endpoints),
         timings=msgspec.structs.replace(RENEWED.timings, etcd_deadline_ms=int(1000 * LIMIT_S)),
     )
+
+
+def test_the_lock_names_its_owner_and_a_stopped_drill_cannot_release_the_next(topology):
     first, second = DrillLock(topology), DrillLock(topology)
     first.acquire("first", 600)
     with pytest.raises(ClusterError, match=": first, locked until"):
@@ -52,6 +59,15 @@ def test_the_lock_names_its_owner_and_a_stopped_drill_cannot_release_the_next(et
         first.require_free()
     second.release()
     assert first.break_open() is None
+
+
+def test_no_drill_starts_during_a_reconfiguration(topology):
+    lock, put = DrillLock(topology), Put(Keys(topology.cluster).reconfiguration, b"{}")
+    with_etcd(topology, lambda etcd: etcd.transact((), [put]))
+    for attempt in (lock.require_free, lambda: lock.acquire("drill", 600)):
+        with pytest.raises(ClusterError, match="kessai reconfigure"):
+            attempt()
+    assert lock.break_open() is None
 
 
 def guarded(lock_lost=False):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import datetime
 import math
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -37,23 +38,27 @@ class DrillLock:
     def __init__(self, topology: Topology) -> None:
         self._topology = topology
         self._key = Keys(topology.cluster).drill
+        self._blockers = (self._key, Keys(topology.cluster).reconfiguration)
         self._lease = 0
 
     def require_free(self) -> None:
-        """Raises `ClusterError`, naming the owner, if the lock is held."""
-        self._refuse_if(with_etcd(self._topology, self._read))
+        """Raises `ClusterError` during another drill, naming its owner, or a reconfiguration."""
+        reads = list(map(Get, self._blockers))
+        self._refuse_if(with_etcd(self._topology, lambda etcd: etcd.transact((), reads)).found)
 
     def acquire(self, owner: str, ttl_s: float) -> None:
         """Raises as `require_free`. Call `release` even after an error, which may be ambiguous."""
         expires = datetime.datetime.now(JST) + datetime.timedelta(seconds=ttl_s)
         value = f"{owner}, locked until about {expires:%Y-%m-%d %H:%M:%S} JST".encode()
 
-        async def put(etcd: KeyValueStore) -> KeyValue | None:
+        async def put(etcd: KeyValueStore) -> Mapping[str, KeyValue]:
             self._lease, _ = await etcd.grant(math.ceil(ttl_s))
             outcome = await etcd.transact(
-                [Unchanged(self._key, 0)], [Put(self._key, value, self._lease)], [Get(self._key)]
+                [Unchanged(key, 0) for key in self._blockers],
+                [Put(self._key, value, self._lease)],
+                list(map(Get, self._blockers)),
             )
-            return outcome.found.get(self._key)
+            return outcome.found
 
         self._refuse_if(with_etcd(self._topology, put))
 
@@ -83,11 +88,15 @@ class DrillLock:
     async def _read(self, etcd: KeyValueStore) -> KeyValue | None:
         return (await etcd.transact((), [Get(self._key)])).found.get(self._key)
 
-    def _refuse_if(self, held: KeyValue | None) -> None:
-        if held:
+    def _refuse_if(self, found: Mapping[str, KeyValue]) -> None:
+        if held := found.get(self._key):
             raise ClusterError(
                 f"another drill is running on {self._topology.cluster}: {_owner(held)}; "
                 "`kessai drill stop` ends it"
+            )
+        if found:  # the cluster has no alarm between two steps, but the next one stops a process
+            raise ClusterError(
+                f"{self._topology.cluster} has an unfinished change: complete `kessai reconfigure`"
             )
 
 
