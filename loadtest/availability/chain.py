@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from typing import Final
 
 import numpy as np
@@ -22,6 +22,8 @@ _NEGLIGIBLE: Final = 1e-10
 _MAX_STATES: Final = 1500
 """Beyond this number, only recoveries and first faults add states."""
 _MAX_ITERATIONS: Final = 1000
+_AGGREGATE_EVERY: Final = 20
+_SQUARINGS: Final = 40
 
 
 class Chain:
@@ -39,6 +41,7 @@ class Chain:
         self._drivers, self._driver_of = np.unique(
             [each.driver for each in self.transitions], return_inverse=True
         )
+        self._group_of = np.array(_group_by_longest_fault(self.states, values))
 
     def _explore(self, rules: Rules, values: Values) -> list[int]:
         """Visit the most likely states first. Returns the source of each transition."""
@@ -86,20 +89,50 @@ class Chain:
         """The stationary distribution of the jump chain.
 
         Power iteration is fast and, having no subtraction, accurate for rare states. It is damped
-        because failures and repairs alternate. Stiff chains get a dense solution instead.
+        because failures and repairs alternate. If it does not converge, a dense solution is used.
         """
         size = len(self.states)
         visits = np.zeros(size)
         visits[0] = 1
-        for _ in range(_MAX_ITERATIONS):
+        for iteration in range(1, _MAX_ITERATIONS + 1):
             moved = np.bincount(self._targets, visits[self._sources] * probabilities, size)
             if (abs(moved - visits) <= 1e-10 * visits + 1e-24).all():
                 return visits
             visits = 0.3 * visits + 0.7 * moved
+            if iteration % _AGGREGATE_EVERY == 0 and self._group_of.any():
+                visits = self._aggregate(visits, probabilities)
         balance = -np.eye(size)
         np.add.at(balance, (self._targets, self._sources), probabilities)
         balance[0] = 1
         return np.asarray(np.linalg.solve(balance, np.eye(1, size)[0]).clip(0), dtype=np.float64)
+
+    def _aggregate(self, visits: Vector, probabilities: Vector) -> Vector:
+        """Balance the groups, which single steps do only slowly (aggregation-disaggregation)."""
+        group_of, count = self._group_of, self._group_of.max() + 1
+        cells = group_of[self._sources] * count + group_of[self._targets]
+        flows = np.bincount(cells, visits[self._sources] * probabilities, count * count)
+        totals = np.bincount(group_of, visits)
+        if not totals.all():
+            return visits
+        step = flows.reshape(count, count) / totals[:, None] + np.eye(count)
+        for _ in range(_SQUARINGS):
+            step = step @ step
+            step /= step.sum(axis=1, keepdims=True)
+        return np.asarray(visits * (step[0] / totals)[group_of])
+
+
+def _group_by_longest_fault(states: list[State], values: Values) -> list[int]:
+    """Number the groups of states that the chain seldom leaves, such as during a site's rebuild."""
+    kinds = sorted({fault.kind for state in states for fault in state.faults})
+    longest = max(kinds, key=lambda kind: values[f"{kind}.duration_s"], default="")
+
+    def key(state: State) -> Hashable:
+        faults = tuple(each for each in state.faults if each.kind == longest)
+        awaited = () if state.serving else tuple(s.site for s in state.servers if s.in_sync)
+        return faults and (faults, state.active, awaited)
+
+    numbers: dict[Hashable, int] = {}
+    return [numbers.setdefault(key(state), len(numbers)) for state in states]
 
 
 def _rate(driver: str, values: Values) -> float:

@@ -70,6 +70,17 @@ def test_the_dense_solution_equals_the_iterative_one(monkeypatch):
     assert 0 < iterative == pytest.approx(downtime_s(sized("renewed-3node", 2), values))
 
 
+def test_a_long_rebuild_needs_no_dense_solution(monkeypatch):
+    values = {key: each.value for key, each in DEFAULTS.inputs().items()}
+    values |= {"disaster.duration_s": YEAR_S, "node.per_year": 6}
+    model = Model(QuorumLogRules(find("renewed-3node")), values)
+    with monkeypatch.context() as patch:
+        patch.setattr("numpy.linalg.solve", None)  # the sensitivities would take over 10 s
+        iterative = model.downtime_s(values)
+    monkeypatch.setattr(chain, "_MAX_ITERATIONS", 0)
+    assert iterative == pytest.approx(model.downtime_s(values))
+
+
 def test_omitted_states_account_for_the_truncation_error(monkeypatch):
     values, q = server_failures(2, 4 * HOUR)
     monkeypatch.setattr(chain, "_NEGLIGIBLE", 1e-4)
