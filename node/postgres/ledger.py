@@ -6,6 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import aclosing, suppress
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -33,6 +34,7 @@ from node.ledger.commands import Command, Receipt, newest_format
 from node.ledger.contracts import interim_refusal
 from node.ledger.tables import LedgerStorage, Table
 from node.postgres import schema, snapshot_worker
+from node.postgres.binding import LedgerBinding
 from node.postgres.committer import Committer
 from node.postgres.connection import check_dsn
 from node.postgres.durability import parse_standbys
@@ -53,7 +55,8 @@ class PostgresLedger:
         self._database = database
         check_dsn(database.dsn)
         self._record = record
-        self._writer = Writer(database, settings.cluster, settings.node)
+        binding = LedgerBinding(Path(settings.folder)) if settings.folder else None
+        self._writer = Writer(database, settings.cluster, settings.node, binding)
         self.committer = Committer(settings, self._writer)
         self.committer.on_commit = self._on_commit
         self.committer.on_failure = self._on_failure

@@ -13,6 +13,7 @@ import msgspec
 from coordinator.configuration import Configuration, ReplicaId
 from node.ledger.audit import digest
 from node.postgres import schema, transfer
+from node.postgres.binding import LEDGER_ID_FILE
 from node.postgres.connection import Connection, connect
 from node.postgres.snapshot import snapshot_on
 from node.replication.log import Entry
@@ -64,6 +65,7 @@ def _find_disk(folder: Path, replica: ReplicaId, resuming: bool) -> tuple[Path, 
 
 def _set_aside(folder: Path) -> None:
     with refusing(folder, "cannot set the disk aside"):
+        (folder / LEDGER_ID_FILE).unlink(missing_ok=True)  # left by an earlier time on PostgreSQL
         if (folder / DISK).exists():
             (folder / DISK).rename(folder / f"{IMPORTED}{secrets.token_hex(4)}")
             sync_folder(folder)

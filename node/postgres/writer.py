@@ -24,6 +24,7 @@ from node.ledger.commands import Receipt, newest_format
 from node.ledger.tables import Table
 from node.postgres import schema
 from node.postgres.batch import Work
+from node.postgres.binding import LedgerBinding
 from node.postgres.connection import SESSION_SETUP, with_defaults
 from node.postgres.durability import ServerSettings, check_durability, missing_standbys
 from node.postgres.errors import CommitInDoubt, DatabaseError
@@ -83,10 +84,13 @@ _decode_rows: Final = msgspec.json.Decoder(list[tuple[Table, str, str]]).decode
 class Writer:
     """Runs a node's transactions, one at a time. It connects on demand and after any failure."""
 
-    def __init__(self, settings: Postgres, cluster: str, node: str) -> None:
+    def __init__(
+        self, settings: Postgres, cluster: str, node: str, binding: LedgerBinding | None = None
+    ) -> None:
         self._settings = settings
         self._cluster = cluster
         self._node = node
+        self._binding = binding
         self._session: Session | None = None
         self._registry = RegistryCache()
 
@@ -119,6 +123,8 @@ class Writer:
         except BaseException:
             self.close()
             raise
+        if self._binding and transaction.index:
+            self._binding.save()
         return transaction
 
     async def _connect(self) -> Session:
@@ -182,6 +188,8 @@ class Writer:
         meta = schema.decode_meta(text)
         meta.check_owner(self._cluster)
         meta.check_ready()
+        if self._binding:
+            self._binding.check(meta.cluster_id)
         return meta
 
     def _check_position(self, text: bytes) -> Position:

@@ -29,6 +29,7 @@ from deploy.operations.database_schema import initialise_schema, require_psycopg
 from deploy.topology import Topology
 from deploy.topology.postgres import LOCAL_ROLE
 from kessai_wire.control_pb2 import MoveReply
+from node.storage.recovery import DISK
 
 _POLL_INTERVAL_S: Final = 0.25
 _REGISTRATION_S: Final = 15.0
@@ -163,6 +164,10 @@ class PatroniCluster(PostgresCluster):
         super()._start_storage(wait_s)
 
     def _await_serving(self, wait_s: float) -> None:
+        if any((self._folder.data(name) / DISK).exists() for name in self._nodes):
+            # The import needs these servers, so this start must not fail.
+            self._say("the nodes have an embedded ledger: `kessai database import` moves it")
+            return
         super()._await_serving(wait_s)
         # The user may have lowered the count with patronictl, so only a drill waits for it.
         count = patroni.synchronous_count(self.topology) if self._owned else 0

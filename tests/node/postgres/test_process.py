@@ -6,8 +6,10 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, contextmanager
+from functools import partial
 from http.client import HTTPConnection
+from pathlib import Path
 
 import grpc
 import pytest
@@ -31,6 +33,7 @@ from node.postgres.batch import Work
 from node.postgres.connection import connect
 from node.postgres.locks import row_locks
 from node.settings import Postgres
+from node.storage.recovery import make_disk
 from tests.compatibility.command_line import kessai
 from tests.deploy.local.test_migrations import SECOND, only, send, unpack
 from tests.deploy.runbooks import Checkout
@@ -89,6 +92,57 @@ def test_a_node_waits_for_its_schema_then_serves(postgres, empty_database, tmp_p
     assert '"stopped"' in log
     assert "Traceback" not in log
     assert postgres.password not in log
+
+
+@contextmanager
+def running_node(folder, dsn):
+    """Yields functions that return the node's status, and send it a sale."""
+    settings, file = write_settings(folder, dsn)
+    node = Program("a1", folder)
+    node.log.unlink(missing_ok=True)
+    node.start([sys.executable, "-m", "node", file], PROJECT, os.environ)
+    try:
+        until(lambda: '"started"' in node.log.read_text() or not node.running())
+        with (
+            grpc.insecure_channel(settings.peers) as control,
+            grpc.insecure_channel(settings.terminals) as terminals,
+        ):
+            yield (
+                partial(ControlStub(control).Status, StatusRequest()),
+                partial(SettlementStub(terminals).Settle, sale()),
+            )
+    finally:
+        node.kill()
+
+
+def assert_refuses(status, settle, reason):
+    until(lambda: status().serving or "connecting" not in status().reason)
+    assert reason in status().reason
+    with pytest.raises(grpc.RpcError, match="the database is unavailable"):
+        settle()
+
+
+def test_a_node_does_not_charge_again_in_another_database(postgres, database, tmp_path):
+    """`kessai up` creates an empty ledger in whichever database a mistaken DSN names."""
+    other = postgres.create_database()
+    schema.initialise(other, CLUSTER)
+    with running_node(tmp_path, database) as (status, settle):
+        until(lambda: status().serving)
+        assert settle().response_code == "00"
+    with running_node(tmp_path, other) as (status, settle):
+        assert_refuses(status, settle, "check the DSN")
+        Path(status().reason.rpartition("delete ")[2]).unlink()
+        until(lambda: status().serving)
+
+
+def test_a_node_does_not_abandon_its_embedded_ledger(database, tmp_path):
+    """A topology that gains a [postgres] table keeps its data directories."""
+    (tmp_path / "a1").mkdir()
+    disk = make_disk(tmp_path / "a1")
+    with running_node(tmp_path, database) as (status, settle):
+        assert_refuses(status, settle, "kessai database import")
+        disk.rename(disk.with_name("imported-0"))
+        until(lambda: status().serving)
 
 
 @pytest.mark.soak
