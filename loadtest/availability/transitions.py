@@ -74,7 +74,8 @@ def fail(rules: Rules, state: State, failure: Failure) -> Transition:
     """The transition that `failure` causes."""
     target = rules.react(failure.after)
     pause = _pause(state, failure, target) if target.serving else ""
-    stale = "backup" if failure.kind == "disaster" and not rules.standby(state) else ""
+    no_copy = all(Fault("disaster", site.name) in target.faults for site in rules.topology.sites)
+    stale = "backup" if failure.kind == "disaster" and no_copy else ""
     return Transition(target, f"{failure.kind}.per_year", failure.weight, pause, stale=stale)
 
 
@@ -121,5 +122,7 @@ def _manual_failover(rules: Rules, state: State) -> Transition | None:
     lag_s = topology.site(standby).batch_every_ms / 1000 / 2
     acceptable = (lag_s and not state.stale) or Fault("disaster", state.active) in state.faults
     if acceptable and (target := rules.switch(state, force=True)):
+        if state.stale == "disaster":  # restored from the backup, whose lag `fail` has counted
+            return Transition(target, "operator.response_s")
         return Transition(target, "operator.response_s", lag_s=lag_s, stale=state.stale)
     return None

@@ -137,6 +137,15 @@ def test_a_synchronous_standby_loses_payments_only_to_a_disaster_while_it_is_out
     assert lost(disaster__per_year=1e-4, link__per_year=1) == pytest.approx(expected, rel=0.01)
 
 
+@pytest.mark.parametrize("rebuild_s", [7 * 24 * HOUR, YEAR_S])
+def test_the_destruction_of_both_sites_loses_what_the_backup_lacks(rebuild_s):
+    values = only(disaster__per_year=0.002, disaster__duration_s=rebuild_s)
+    model = Model(QuorumLogRules(find("renewed-3node")), values)
+    both_per_year = 2 * 0.002 * (0.002 * rebuild_s / YEAR_S)
+    lost = model.lost_payments(model.chain.solve(values)[1], values)
+    assert lost == pytest.approx(both_per_year * 10 * 150, rel=0.01)
+
+
 def test_an_etcd_member_fails_with_the_node_on_its_host():
     apart, values = find("renewed-3node"), only(node__per_year=2, site__per_year=1)
     shared = replace(apart, hosts=(Host(name="h", ssh="h", programs=("b1", "e2")),))
