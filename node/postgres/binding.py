@@ -10,7 +10,7 @@ from typing import Final
 from node.postgres.errors import DatabaseError
 from node.storage.recovery import DISK, sync_folder
 
-LEDGER_ID_FILE: Final = "postgres-ledger-id"
+_LEDGER_ID_FILE: Final = "postgres-ledger-id"
 
 
 class LedgerBinding:
@@ -21,7 +21,7 @@ class LedgerBinding:
 
     def __init__(self, folder: Path) -> None:
         self._disk = folder / DISK
-        self._file = folder / LEDGER_ID_FILE
+        self._file = folder / _LEDGER_ID_FILE
         self._accepted = ""
         self._saved = False
 
@@ -48,12 +48,17 @@ class LedgerBinding:
 
     def save(self) -> None:
         """Bind the directory to the ledger that `check` accepted last."""
-        if self._saved:
-            return
-        self._saved, part = True, self._file.with_suffix(".part")
-        with suppress(OSError):  # the ledger is elsewhere, so a full disk must not stop payments
-            with part.open("w") as file:
-                print(self._accepted, file=file, flush=True)
-                os.fsync(file.fileno())
-            part.replace(self._file)
-            sync_folder(self._file.parent)
+        if not self._saved:
+            self._saved = True
+            with suppress(OSError):  # a full disk must not stop payments
+                bind(self._file.parent, self._accepted)
+
+
+def bind(folder: Path, cluster_id: str) -> None:
+    """Let the node of this data directory serve only that ledger. Raises `OSError`."""
+    part = folder / f"{_LEDGER_ID_FILE}.part"
+    with part.open("w") as file:
+        print(cluster_id, file=file, flush=True)
+        os.fsync(file.fileno())
+    part.replace(folder / _LEDGER_ID_FILE)
+    sync_folder(folder)

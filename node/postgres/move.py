@@ -13,7 +13,7 @@ import msgspec
 from coordinator.configuration import Configuration, ReplicaId
 from node.ledger.audit import digest
 from node.postgres import schema, transfer
-from node.postgres.binding import LEDGER_ID_FILE
+from node.postgres.binding import bind
 from node.postgres.connection import Connection, connect
 from node.postgres.snapshot import snapshot_on
 from node.replication.log import Entry
@@ -49,7 +49,7 @@ def import_ledger(
             stamp_ms = ledger.meta.prune_stamp_ms
             copied = transfer.load(dsn, cluster, ledger, configuration.log_format, stamp_ms)
         for folder in folders.values():
-            _set_aside(folder)
+            _set_aside(folder, ledger.meta.cluster_id)
     transfer.finish(dsn, ledger.meta.cluster_id, ledger.last.index)
     return Moved(ledger.last.index, copied.hex())
 
@@ -63,10 +63,10 @@ def _find_disk(folder: Path, replica: ReplicaId, resuming: bool) -> tuple[Path, 
     raise StoreRefused(folder, f"the in-sync disk {replica} is missing, or was already imported")
 
 
-def _set_aside(folder: Path) -> None:
+def _set_aside(folder: Path, cluster_id: str) -> None:
     with refusing(folder, "cannot set the disk aside"):
-        (folder / LEDGER_ID_FILE).unlink(missing_ok=True)  # left by an earlier time on PostgreSQL
         if (folder / DISK).exists():
+            bind(folder, cluster_id)
             (folder / DISK).rename(folder / f"{IMPORTED}{secrets.token_hex(4)}")
             sync_folder(folder)
 

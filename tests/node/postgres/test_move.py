@@ -13,7 +13,7 @@ from node.ledger.commands import Service, Type, newest_format
 from node.ledger.tables import Table
 from node.postgres import connection, move, schema, snapshot, transfer
 from node.postgres.batch import Work
-from node.postgres.binding import LEDGER_ID_FILE, LedgerBinding
+from node.postgres.binding import LedgerBinding, bind
 from node.postgres.errors import DatabaseError
 from node.storage import StoreRefused, offline
 from node.storage.recovery import Lock
@@ -89,12 +89,14 @@ async def test_the_most_recent_log_is_imported(empty_database, tmp_path):
     assert snapshot.audit(empty_database).records == 3
 
 
-def test_an_import_lets_the_same_directories_serve_the_database(empty_database, old):
+def test_after_an_import_the_same_directories_serve_only_that_ledger(empty_database, old):
     binding = LedgerBinding(old[0]["a1"])
     with pytest.raises(DatabaseError, match="embedded ledger"):
         binding.check(old[1].cluster_id)
-    (old[0]["a1"] / LEDGER_ID_FILE).write_text("a ledger that was dumped and restored")
+    bind(old[0]["a1"], "a ledger that was dumped and restored")
     move.import_ledger(*old, empty_database, CLUSTER)
+    with pytest.raises(DatabaseError, match="check the DSN"):
+        binding.check("an empty ledger")
     binding.check(old[1].cluster_id)
 
 
