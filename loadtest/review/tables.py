@@ -44,12 +44,19 @@ _HEADLINE: Final = (LEADER, SWITCH, SITE, DURING_MAINTENANCE, DURING_OUTAGE)
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """A figure, and the id of its evidence or assumption. `bad` highlights it."""
+    """A figure, and the id of its evidence or assumption. `bad` highlights it.
+
+    `extent` is the range around `value`.
+    """
 
     value: BilingualText
     source: str
     details: tuple[BilingualText, ...] = ()
     bad: bool = False
+    extent: str = ""
+
+    def __str__(self) -> str:
+        return ", ".join([self.value.en + self.extent, *(each.en for each in self.details)])
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +127,7 @@ def headline(review: Review, estimates: Mapping[str, Estimate]) -> list[str]:
 
 
 def _plain(row: Row) -> list[str]:
-    return [row.title.en, *(words.joined([cell.value, *cell.details]).en for cell in row.cells)]
+    return [row.title.en, *map(str, row.cells)]
 
 
 def _summary_cells(system: System, estimate: Estimate) -> Iterator[Cell]:
@@ -145,7 +152,7 @@ def worst_cases(system: System) -> list[Cell]:
     lost, lossiest = max((each.lost.greatest, name) for name, each in found.items())
     lag_s = max(site.batch_every_ms for site in system.topology.sites) / 1000
     worst = found[slowest]
-    worst = replace(worst, runs=1, downtime_ms=Spread.of([worst.downtime_ms.greatest]))
+    worst = replace(worst, downtime_ms=Spread.of([worst.downtime_ms.greatest]))
     cells = [
         Cell(text("count_of", system.tolerated, system.applicable), everything),
         Cell(
@@ -177,13 +184,15 @@ def _failure(system: System, name: str) -> Cell:
     if (outcome := system.failures.get(name)) is None:
         return Cell(text("not_measured"), anchor(system.name, "evidence"))
     details = (*_assumed(system, outcome), *words.consequences(outcome))
-    return Cell(words.downtime(outcome), anchor(system.name, name), details, not outcome.tolerated)
+    value, extent = words.downtime(outcome), words.downtime_extent(outcome)
+    return Cell(value, anchor(system.name, name), details, not outcome.tolerated, extent)
 
 
 def _cost(system: System, scenario: Scenario, spread: Spread | None, unit: str) -> Cell:
     if spread is None:
         return Cell(text("not_measured"), anchor(system.name, "evidence"))
-    return Cell(same(words.with_range(spread, unit)), anchor(system.name, scenario.name))
+    value = same(f"{spread.median:,.0f}{unit}")
+    return Cell(value, anchor(system.name, scenario.name), extent=words.extent(spread))
 
 
 def _yearly(estimate: Estimate) -> Cell:

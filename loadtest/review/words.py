@@ -30,24 +30,27 @@ def joined(parts: Iterable[BilingualText]) -> BilingualText:
     return BilingualText(", ".join(p.en for p in parts), "、".join(p.ja for p in parts))
 
 
-def with_range(spread: Spread, unit: str = "") -> str:
-    """The median as a whole number, followed by the range if runs differ."""
-    low, high = f"{spread.least:,.0f}", f"{spread.greatest:,.0f}"
-    return f"{spread.median:,.0f}{unit}" + (f" ({low}–{high})" if low != high else "")
+def extent(spread: Spread, unit: float = 1, digits: int = 0) -> str:
+    """The range as a suffix for the median; empty if all runs round to the same value."""
+    low, high = (f"{each / unit:,.{digits}f}" for each in (spread.least, spread.greatest))
+    return f" ({low}–{high})" if low != high else ""
 
 
 def downtime(outcome: Outcome) -> BilingualText:
     """The median downtime. One that lasts until the repair has no meaningful duration."""
     if outcome.ended_by is DowntimeEnd.REPAIR:
         return text("until_repair")
-    spread = outcome.downtime_ms
-    extent = f" ({spread.least / 1000:.2f}–{spread.greatest / 1000:.2f})"
-    return same(seconds(spread.median) + (extent if outcome.runs > 1 else ""))
+    return same(seconds(outcome.downtime_ms.median))
+
+
+def downtime_extent(outcome: Outcome) -> str:
+    """The range that goes with `downtime`."""
+    return "" if outcome.ended_by is DowntimeEnd.REPAIR else extent(outcome.downtime_ms, 1000, 2)
 
 
 def consequences(outcome: Outcome) -> Iterator[BilingualText]:
     """What a failure costs besides downtime."""
-    yield text("lost", with_range(outcome.lost))
+    yield text("lost", f"{outcome.lost.median:,.0f}{extent(outcome.lost)}")
     if outcome.duplicates:
         yield text("duplicates", outcome.duplicates)
     if outcome.ended_by is DowntimeEnd.REPAIR:
@@ -67,7 +70,8 @@ def describe(result: Observation | Outcome) -> BilingualText:
     if isinstance(result, Capacity):
         return text("requests_s", result.rate)
     outcome = result if isinstance(result, Outcome) else Outcome.of([result])
-    return joined([downtime(outcome), *consequences(outcome)])
+    median, spread = downtime(outcome), downtime_extent(outcome)
+    return joined([BilingualText(median.en + spread, median.ja + spread), *consequences(outcome)])
 
 
 def headline(system: System) -> BilingualText:
