@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import difflib
 import re
+import unicodedata
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone
@@ -100,8 +101,11 @@ def parse_enum(text: str, members: Iterable[_E]) -> _E:
 
 def parse_service(text: str) -> Service:
     """Parse a service name: `e-money`, `E_MONEY`, `SERVICE_E_MONEY` or `電子マネー`."""
+    name = _fold(unicodedata.normalize("NFKC", text))  # half-width katakana
+    if name == "クレジット":
+        return Service.CREDIT
     for service, wording in WORDINGS.items():
-        if _fold(text) in (_fold(wording.name_ja), _fold(f"service {service.name}")):
+        if name in (_fold(wording.name_ja), _fold(f"service {service.name}")):
             return service
     return parse_enum(text, WORDINGS)
 

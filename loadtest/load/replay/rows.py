@@ -112,8 +112,7 @@ def parse_type(text: str, service: Service, *, negative: bool = False) -> Type:
 
 @lru_cache(maxsize=256)
 def _parse_service(text: str) -> Service:
-    text = unicodedata.normalize("NFKC", text)  # half-width katakana
-    return Service.CREDIT if text == "クレジット" else Service[values.parse_service(text).name]
+    return Service[values.parse_service(text).name]
 
 
 def _parse_id(text: str) -> str:

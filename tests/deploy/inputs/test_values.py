@@ -16,6 +16,7 @@ from node.ledger.commands import Service
 # For each parser: a value, its spellings, and text to refuse.
 CASES = [
     (values.parse_service, Service.E_MONEY, "e-money|E_MONEY|電子マネー|ｅーｍｏｎｅｙ", "4|cash"),
+    (values.parse_service, Service.CREDIT, "credit|クレジットカード|クレジット|ｸﾚｼﾞｯﾄ", "カード"),
     (values.parse_amount, 1080, "1,080|¥1,080|1080円|￥１，０８０", f"1.080|10,80|$5|{2**63}"),
     (values.parse_integer, 1000, "1,000|1_000|+1000|1e3", "1.000|1e-1|0,100|10³"),
     (values.parse_number, 1000.5, "1,000.5|1000.50", "1,5|nan|inf|1e999"),
