@@ -196,6 +196,8 @@ def verify(
     until = format_time(found.until_ms)
     if max_age is not None and found.until_ms < started_ms - max_age * 1000:
         found.problems.append(f"the backup ends at {until}, more than {max_age:g} s ago")
+    if max_age is not None and found.until_ms > wall_ms() + max_age * 1000:
+        found.problems.append(f"the backup ends in the future, at {until}: check the clocks")
     lines = [f"FAILED: {problem}" for problem in found.problems] or [
         f"OK: restores {found.records:,} records up to {until} (snapshots: {found.snapshots}, "
         f"log segments: {found.segments:,}, revocations: {found.revocations:,})"

@@ -90,6 +90,14 @@ def test_an_old_empty_or_newer_backup_fails(backup, monkeypatch):
         assert (result.exit_code, message in result.output) == (1, True)
 
 
+@pytest.mark.parametrize(("ahead_s", "exit_code"), [(-59, 0), (59, 0), (61, 1), (86_400, 1)])
+def test_a_backup_dated_far_in_the_future_is_not_fresh(backup, monkeypatch, ahead_s, exit_code):
+    until_ms = json.loads(verify(backup, "--json").stdout)["until_ms"]
+    monkeypatch.setattr("deploy.cli.backup.wall_ms", lambda: until_ms - ahead_s * 1000)
+    result = verify(backup, "--max-age", "1m")
+    assert (result.exit_code, "in the future" in result.output) == (exit_code, bool(exit_code))
+
+
 def test_a_wrong_key_is_named_and_keygen_overwrites_nothing(backup, tmp_path):
     key = tmp_path / "other.txt"
     recipient = kessai("backup", "keygen", key).stdout.strip()
