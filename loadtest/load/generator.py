@@ -74,6 +74,9 @@ def _locust(file: str) -> list[str]:
 _SPARE_S: Final = 20.0
 """How long a run may exceed its planned duration."""
 
+_COUNT_UNSENT_S: Final = 1e-4
+"""Extra time per scheduled request: after an overload, Locust counts each one that is left."""
+
 WORKER_WAIT_S: Final = 120
 """How long the master waits for its workers to connect."""
 
@@ -109,7 +112,7 @@ class Generator:
         self._on_progress = on_progress
         self._log = folder / f"{prefix}locust.log"
         self._day_s = plan.duration_s
-        self._evening_s = plan.drain_s + _SPARE_S
+        self._evening_s = plan.drain_s + _SPARE_S + _COUNT_UNSENT_S * plan.rate * plan.duration_s
         users = str(plan.terminals)
         if plan.workers:
             # Equal shares, since Locust chooses who gets a remainder. Spare users exit at once.

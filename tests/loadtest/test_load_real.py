@@ -1,7 +1,10 @@
 """`kessai load` against real nodes, and with real Locust workers."""
 
+import csv
 import datetime
 import json
+import sys
+from collections import Counter
 from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
@@ -17,7 +20,9 @@ from deploy.clusters.node_client import leader_of
 from deploy.local.open import Kind, opened
 from deploy.topology import find
 from loadtest.cli.report import verify
-from loadtest.client.request import JST, date_of
+from loadtest.client.history import Result
+from loadtest.client.request import JST, Type, date_of
+from loadtest.client.services import Service
 from loadtest.evidence import bundle
 from loadtest.load.generator import Generator, worker_command
 from loadtest.load.plan import LoadPlan, Workers
@@ -32,6 +37,20 @@ from tests.waiting import LIMIT_S, until
 pytestmark = pytest.mark.soak
 LIGHT = ("--rate", "20", "--terminals", "7")
 REPLAY = ("--replay", str(EXAMPLES / "sales.csv"), "--speed", "4")
+NODE_THAT_LOSES_ONE_SALE = """
+import sys
+from node.__main__ import main
+from node.ledger.tables import WorkingSet
+
+def write(sheet, storage, original=WorkingSet.write):
+    for key in list(sheet._changed_records):
+        if "OTHER" not in key and sheet.records[key].amount_minor == 4980:
+            sheet._changed_records.remove(key)
+    original(sheet, storage)
+
+WorkingSet.write = write
+sys.exit(main())
+"""
 
 
 def without_unset(table):
@@ -73,14 +92,49 @@ def verified_load(folder, *options, fault=None):
 
 def test_verify_passes_beside_other_traffic_with_the_leader_killed(tmp_path):
     with started(tmp_path) as cluster, other_traffic(cluster.topology, tmp_path):
-        leader = psutil.Process(cluster.pid(leader_of(cluster.statuses()).node))
-        code, result = verified_load(tmp_path, *LIGHT, "--duration", "15", fault=leader.kill)
+        killed_ms = []
+
+        def kill():
+            psutil.Process(cluster.pid(leader_of(cluster.statuses()).node)).kill()
+            killed_ms.append(cluster.now_ms())
+
+        code, result = verified_load(tmp_path, *LIGHT, "--duration", "15", fault=kill)
         assert code == 0
         assert [each["verdict"] for each in result["findings"]] == 6 * ["pass"]
+        evidence = bundle.read(Path(result["evidence"]))
+        approved = [each for each in evidence.history.heard if each.result is Result.OK]
+        assert approved[0].heard_ms < killed_ms[0] < max(each.intended_ms for each in approved)
+        assert len(evidence.counting()) == 2
+        for ledger in evidence.counting():
+            keys = {each.key for each in ledger.records}
+            assert keys >= {each.key for each in approved}
+            assert not any("OTHER" in key for key in keys)
+
+
+def test_a_replay_settles_exactly_the_totals_of_its_file_in_every_ledger(tmp_path):
+    with started(tmp_path) as cluster, other_traffic(cluster.topology, tmp_path):
         code, result = verified_load(tmp_path, *REPLAY, "--processes", "2")
     assert code == 0
-    for ledger in bundle.read(Path(result["evidence"])).counting():
-        assert ledger_totals(ledger) == [46_410, 10_100, 0]
+    rows = list(csv.DictReader((EXAMPLES / "sales.csv").read_text().splitlines()))
+    expected = Counter((e["service"], e["type"], int(e["amount"])) for e in rows)
+    ledgers = bundle.read(Path(result["evidence"])).counting()
+    assert [ledger_totals(each) for each in ledgers] == 3 * [[46_410, 10_100, 0]]
+    for ledger in ledgers:
+        own = [each for each in ledger.records if each.terminal.startswith("T")]
+        names = ((Service(e.service).name, Type(e.type).name, e.amount_minor) for e in own)
+        assert Counter((s.lower().replace("_", "-"), t.lower(), n) for s, t, n in names) == expected
+
+
+def test_verify_finds_a_single_lost_payment_beside_other_traffic(tmp_path):
+    def command(settings):
+        return [sys.executable, "-c", NODE_THAT_LOSES_ONE_SALE, str(settings)]
+
+    with started(tmp_path, command=command) as cluster, other_traffic(cluster.topology, tmp_path):
+        code, result = verified_load(tmp_path, *REPLAY)
+    assert code == 1
+    assert result["totals"]["CREDIT SALE"] == [2, 1080 + 4980]  # the terminal saw an approval
+    (lost,) = (each for each in result["findings"] if each["checker"] == "lost_approval")
+    assert (lost["verdict"], lost["affected"]) == ("fail", 1)
 
 
 def test_verify_fails_on_a_node_that_loses_payments(tmp_path):
@@ -126,3 +180,9 @@ def test_a_ramp_stops_at_saturation(shop):
     done = shop.run("load", *LIGHT, *ramp, "--max-p99-ms=0", "--json")
     assert done.exit_code == 1
     assert 0 < len(json.loads(done.stdout)["steps"]) < 100
+
+
+def test_a_rate_far_too_high_still_gets_a_verdict(shop):
+    done = shop.run("load", "--rate=1000000", "--duration=8", "--terminals=2", "--json")
+    assert done.exit_code in (1, 2)
+    assert json.loads(done.stdout)["outcomes"]["never sent"] > 7_900_000
