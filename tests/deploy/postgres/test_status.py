@@ -122,3 +122,11 @@ def test_up_says_once_why_it_waits_for_the_users_database(tmp_path):
 def test_an_outage_does_not_make_a_standby_look_asynchronous():
     assert cluster().database.role_of("a3") == "sync standby"
     assert UNSAFE.database.role_of("a3") == "standby"
+
+
+def test_up_leaves_patroni_running_for_the_import_of_an_embedded_ledger(tmp_path):
+    said = []
+    cluster = PatroniCluster(find("postgres-3node"), tmp_path, say=said.append)
+    (cluster._folder.data("a2") / "disk").mkdir(parents=True)
+    cluster._await_serving(0)
+    assert "kessai database import" in said[-1]
