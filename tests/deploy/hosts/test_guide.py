@@ -9,6 +9,8 @@ from loadtest.drills.drill import path_of
 from tests.deploy.hosts.lab import RELAXED_TIMINGS, Lab
 from tests.waiting import TIMED
 
+GUIDE = "From empty hosts to a site-loss drill"
+
 
 def commands(heading):
     section = (PROJECT / "docs/install.md").read_text().split(f"## {heading}\n")[1]
@@ -22,41 +24,42 @@ def checkout(tmp_path):
     return tmp_path
 
 
-@pytest.mark.soak
-@pytest.mark.skipif(not TIMED, reason="needs an idle machine: set KESSAI_TIMED=1")
-def test_six_unchanged_commands_pass_the_site_loss_drill(checkout):
-    lines = commands("From empty hosts to a site-loss drill")
-    assert len(lines) <= 6
-    with Lab(checkout) as lab:
-        output = lab.run("sh", "-ec", "\n".join(lines)).stdout
-    print(output)
-    assert "PASS" in output
+def shell(lab, *lines):
+    return lab.run("sh", "-ec", "\n".join(lines)).stdout
+
+
+def relax_timings(topology_file):
+    topology_file.write_text(topology_file.read_text() + RELAXED_TIMINGS)
 
 
 @pytest.mark.soak
-def test_the_guide_leads_from_empty_hosts_to_a_site_loss_drill(checkout):
-    copy, certificates, bundle, playbook, up, drill = commands(
-        "From empty hosts to a site-loss drill"
-    )
+def test_six_commands_lead_from_empty_hosts_to_a_passed_site_loss_drill(checkout):
+    copy, *install, drill = commands(GUIDE)
+    assert len([copy, *install, drill]) <= 6
     with Lab(checkout) as lab:
+        shell(lab, copy)
+        if not TIMED:
+            relax_timings(checkout / "staging.toml")
+            text = re.sub(r"(longest_gap_ms|failed) = \d+, ", "", path_of("site-loss").read_text())
+            (checkout / "untimed.toml").write_text(text)
+            drill = drill.replace("site-loss", "untimed.toml") + " --rate 10"
+        assert "PASS" in shell(lab, *install, drill)
 
-        def shell(*lines):
-            return lab.run("sh", "-ec", "\n".join(lines)).stdout
 
-        shell(copy)
+@pytest.mark.soak
+def test_a_manual_installation_equals_the_playbooks_and_survives_a_reboot(checkout):
+    copy, certificates, bundle, playbook, up, _ = commands(GUIDE)
+    with Lab(checkout) as lab:
+        shell(lab, copy)
         lab.topology_file = checkout / "staging.toml"
-        lab.topology_file.write_text(lab.topology_file.read_text() + RELAXED_TIMINGS)
-        shell(certificates, bundle, *commands("Without Ansible"))
-        assert re.search(r"tokyo-1 +: ok=\d+ +changed=1 ", shell(playbook))  # the archive's copy
-        shell(up)
+        relax_timings(lab.topology_file)
+        shell(lab, certificates, bundle, *commands("Without Ansible"))
+        assert re.search(r"tokyo-1 +: ok=\d+ +changed=1 ", shell(lab, playbook))  # the archive
+        shell(lab, up)
         key = lab.json("pay", "--deadline", "120")["key"]
-        assert re.findall(r"changed=(\d+)", shell(bundle, playbook)) == ["0"] * 7
+        assert re.findall(r"changed=(\d+)", shell(lab, bundle, playbook)) == ["0"] * 7
 
         lab.reboot("tokyo-3")
-        lab.await_healthy()
-        untimed = re.sub(r"(longest_gap_ms|failed) = \d+, ", "", path_of("site-loss").read_text())
-        (checkout / "untimed.toml").write_text(untimed)
-        assert "PASS" in shell(drill.replace("site-loss", "untimed.toml") + " --rate 10")
         lab.await_healthy()
         lab.kessai("inquire", key)
         lab.kessai("audit", "--full")
