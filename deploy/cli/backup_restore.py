@@ -65,7 +65,10 @@ def restore(
         raise click.UsageError(f"{target} is a snapshot file: it has no log and no revocations")
     if sum((replace, out is not None, revocations_only)) > 1:
         raise click.UsageError("--replace, --out and --revocations-only exclude each other")
-    if click.get_current_context().get_parameter_source("topology") is ParameterSource.DEFAULT:
+    is_default = (
+        click.get_current_context().get_parameter_source("topology") is ParameterSource.DEFAULT
+    )
+    if is_default:
         with cli_errors():
             topology = started.current(topology)
     with options.scratch_folder(scratch) as folder:
@@ -74,6 +77,11 @@ def restore(
             repository = options.open_repository(target, instance_credentials)
             keys = options.read_identities(identities)
             reader = BackupReader(repository, keys, _warn if skip_damaged else _refuse, say)
+            if is_default and (owner := repository.label().cluster) != topology.cluster:
+                raise BackupError(
+                    f"{repository.url} holds backups of {owner}, but the default cluster is "
+                    f"{topology.cluster}: name the cluster to restore with --topology"
+                )
             if revocations_only:
                 _restore_revocations(reader, topology, timeline, as_json)
                 return

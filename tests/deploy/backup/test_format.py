@@ -67,6 +67,16 @@ def test_a_damaged_object_is_named_and_stops_a_restore(backup, name, damage):
     assert list(backup.parent.iterdir()) == [backup]
 
 
+@pytest.mark.parametrize("mode", ["--out=out", "--replace", "--revocations-only"])
+def test_another_clusters_backup_is_not_restored_to_the_default_cluster(backup, monkeypatch, mode):
+    monkeypatch.chdir(backup.parent)
+    for step in ("_destination", "_restore_revocations"):  # spares the checkout's own cluster
+        monkeypatch.setattr(f"deploy.cli.backup_restore.{step}", None)
+    result = kessai("backup", "restore", backup, "-i", KEY, "--scratch", backup.parent, mode)
+    assert result.exit_code == 1
+    assert "holds backups of test, but the default cluster is" in result.output
+
+
 def test_a_segment_under_another_name_is_detected(backup):
     shutil.copy(backup / SEGMENTS[0], backup / SEGMENTS[1])
     assert f"{SEGMENTS[1]} is corrupt" in verify(backup).output
