@@ -12,10 +12,10 @@ from pathlib import Path
 import click
 
 from deploy.cli import params
-from deploy.cli.certificates import parse_holder
 from deploy.cli.console import current_topology
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, topology_or_default
+from deploy.merchants.fields import parse_merchant_id
 from deploy.sales import certificates
 from deploy.sales.server import serving
 from deploy.topology import Topology
@@ -54,9 +54,7 @@ def serve(topology: Topology, listen: str, certificate: Path | None) -> None:
 
 
 @sales.command()
-@click.argument(
-    "merchant", type=params.Parsed("id", lambda text: parse_holder(f"merchant/{text.strip()}").name)
-)
+@click.argument("merchant", type=params.Parsed("id", parse_merchant_id))
 @topology_or_default
 @json_option
 def enrol(topology: Topology, merchant: str, as_json: bool) -> None:

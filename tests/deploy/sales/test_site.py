@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 from unittest.mock import Mock
 
 import pytest
+from click.testing import CliRunner
 from cryptography.hazmat.primitives.serialization import pkcs12
 from msgspec.structs import replace
 
@@ -12,6 +13,7 @@ from coordinator.clocks import wall_ms
 from coordinator.identity import Role, read_identity
 from coordinator.tls import CERTIFICATE
 from deploy.cli.console import current_topology
+from deploy.cli.sales import enrol
 from deploy.inputs.values import parse_datetime
 from deploy.local.folder import Folder
 from deploy.sales import certificates, source, transactions
@@ -238,6 +240,14 @@ def test_in_sync_standbys_are_read_first_and_a_halted_replica_never():
     statuses |= {"a1": status("a1", "leader", standby_in_sync=("b2/d",)), "a3": None}
     assert rank_nodes(statuses | {"b3": status("b3", "halted")}) == ["b2", "a2", "a1", "b1"]
     assert rank_nodes({"b1": status("b1", applied_index=1), "b2": status("b2")}) == ["b2", "b1"]
+
+
+@pytest.mark.parametrize("merchant", ["髙橋商店", "M" * 16, "M42/T7"])
+def test_enrol_refuses_an_id_that_no_merchant_can_have(merchant, monkeypatch):
+    monkeypatch.setattr(certificates, "enrol", Mock(side_effect=AssertionError))
+    result = CliRunner().invoke(enrol, [merchant, "-t", "one-site-3node"])
+    assert result.exit_code == 2
+    assert "expected 1 to 15 ASCII letters, digits and hyphens" in result.output
 
 
 def test_the_browser_bundle_holds_the_merchants_certificate(tmp_path):
