@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Final
 
@@ -61,7 +61,8 @@ def import_(old: Topology, data: Path | None, topology: Topology, yes: bool, as_
     with _errors():
         transfer.reserve(dsn, topology.cluster)  # fail before anything is stopped
         say(f"stopping {old.cluster}")
-        configuration = _stop(options.cluster_of(old, as_json))
+        in_place = bool(topology.patroni) and old.cluster == topology.cluster
+        configuration = _stop(options.cluster_of(old, as_json), keep_etcd=in_place)
         if unknown := {each.node for each in configuration.members} - folders.keys():
             raise ClusterError(f"--from lacks the in-sync nodes {', '.join(sorted(unknown))}")
         say("copying the ledger")
@@ -138,15 +139,18 @@ def _errors() -> Iterator[None]:
         raise click.ClickException(str(problem)) from problem
 
 
-def _stop(cluster: Cluster) -> Configuration:
-    """Stop the cluster, and return the configuration that it had when its last node stopped."""
+def _stop(cluster: Cluster, *, keep_etcd: bool) -> Configuration:
+    """Stop the cluster, and return the configuration that it had when its last node stopped.
+
+    `keep_etcd` is for a cluster that has gained Patroni, whose primary depends on that etcd.
+    """
     topology = cluster.topology
     for processes in (topology.coordinators, topology.nodes):
         if processes:
             cluster.stop([each.name for each in processes])
     if running := [name for name, status in cluster.statuses().items() if status]:
         raise ClusterError(f"these nodes are still running: {', '.join(running)}")
-    with cluster:
+    with nullcontext() if keep_etcd else cluster:
         if topology.etcd and not _read_configuration(topology):
             cluster.start([member.name for member in topology.etcd])
         found = cluster.wait(lambda: _read_configuration(topology), _ETCD_WAIT_S, 0.2)

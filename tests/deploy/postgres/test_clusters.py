@@ -100,6 +100,17 @@ def test_a_standby_is_recloned_and_the_cluster_survives_restarts(checkout):
     assert " 1 records" in checkout.shell("./kessai up -t postgres-3node; ./kessai audit")
 
 
+def test_a_cluster_that_gains_patroni_serves_only_after_the_import(checkout):
+    text = (FOLDER / "one-site-3node.toml").read_text().replace("127.0.0.1", checkout.host)
+    (checkout.root / "old.toml").write_text(text)
+    (checkout.root / "new.toml").write_text(f"{text}\n[postgres]\n")
+    checkout.shell("./kessai up -t old.toml; ./kessai pay; ./kessai down")
+    assert "embedded ledger" in checkout.shell("./kessai up -t new.toml")
+    assert "embedded ledger" in checkout.shell("./kessai status", status=1)
+    checkout.shell("./kessai database import --from old.toml -t new.toml")
+    assert " 1 records" in checkout.shell("./kessai up -t new.toml; ./kessai audit")
+
+
 def test_a_load_test_is_verified_on_the_users_database(checkout, tmp_path):
     text = (FOLDER / "postgres-3node.toml").read_text().replace("127.0.0.1", checkout.host)
     with PostgresServer(tmp_path / "database") as server:
