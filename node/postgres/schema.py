@@ -25,7 +25,9 @@ WAIT_S: Final = 30
 MAX_INDEX: Final = 16**9 - 1
 HAS_META: Final = b"SELECT to_regclass('kessai.meta') IS NOT NULL"
 READ_META: Final = b"SELECT to_json(meta)::text FROM kessai.meta"
-NOT_INITIALISED: Final = "the database has no Kessai schema: run `kessai init`"
+NOT_INITIALISED: Final = (
+    "the database has no Kessai schema: check the DSN or, for a new ledger, run `kessai init`"
+)
 
 LedgerState = Literal["ready", "importing", "retired"]
 
