@@ -14,7 +14,7 @@ from deploy.clusters.cluster_status import fetch_status
 from deploy.hosts.cluster import SshCluster
 from deploy.local import started
 from deploy.local.folder import Folder
-from deploy.local.ports import check_free
+from deploy.local.ports import check_free, check_local
 from deploy.operations.reconfiguration.plan import Difference, Plan
 from deploy.operations.reconfiguration.runner import Reconfiguration, make_plan
 from deploy.operations.reconfiguration.steps import StepRunner
@@ -109,6 +109,7 @@ def _check_destination(old: Topology, new: Topology) -> None:
         cluster.connect()
         return
     Folder(cluster.root).topology()  # raises unless `kessai up` started the cluster
+    check_local(new)
     ours = _labels(old)
     check_free((label, address) for address, label in _labels(new).items() if address not in ours)
 

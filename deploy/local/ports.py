@@ -13,7 +13,7 @@ import psutil
 
 from coordinator.addresses import split_address
 from deploy.clusters import ClusterError
-from deploy.topology import EtcdMember, Node, Topology
+from deploy.topology import EtcdMember, Node, Topology, listen_host
 
 _SHOWN: Final = 3
 _Server = TypeVar("_Server", Node, EtcdMember)
@@ -31,21 +31,35 @@ def check_free(addresses: Iterable[tuple[str, str]]) -> None:
     busy = []
     for whose, address in addresses:
         host, port = split_address(address)
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        with socket.socket(family) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind((host, port))
-            except OSError as problem:
-                if problem.errno == errno.EADDRNOTAVAIL:
-                    continue  # the address belongs to another network namespace
-                busy.append(f"{address} ({whose}): {_holder(host, port) or problem.strerror}")
+        problem = _bind_error(host, port)
+        if problem and problem.errno != errno.EADDRNOTAVAIL:  # that is in another network namespace
+            busy.append(f"{address} ({whose}): {_holder(host, port) or problem.strerror}")
     if busy:
         more = f"; and {len(busy) - _SHOWN} more" if len(busy) > _SHOWN else ""
         raise PortBusy(
             f"in use: {'; '.join(busy[:_SHOWN])}{more}. Stop that process, or choose other ports "
             "in a copy of the topology file"
         )
+
+
+def check_local(topology: Topology) -> None:
+    """Raises `ClusterError` if a server would bind an IP address that this machine lacks."""
+    servers: list[Node | EtcdMember] = [*topology.nodes, *topology.etcd]
+    for server in servers:
+        for _, address in server.addresses():
+            host = listen_host(server) or split_address(address)[0]
+            if problem := _bind_error(host, 0):
+                raise ClusterError(f"{server.name} cannot listen on {host}: {problem.strerror}")
+
+
+def _bind_error(host: str, port: int) -> OSError | None:
+    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind((host, port))
+        except OSError as problem:
+            return problem
+    return None
 
 
 def without_hosts(topology: Topology) -> Topology:

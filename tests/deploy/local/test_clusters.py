@@ -15,6 +15,7 @@ from urllib.error import HTTPError
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from deploy.clusters import ClusterError, etcd_health
 from deploy.clusters.etcd_health import leader
@@ -24,9 +25,10 @@ from deploy.local.etcd_startup import EtcdDegraded, EtcdStartup
 from deploy.local.folder import Folder
 from deploy.local.network import namespaces
 from deploy.local.open import Kind, choose, enter
-from deploy.local.ports import PortBusy, check_free
+from deploy.local.ports import PortBusy, check_free, check_local
 from deploy.local.processes import ProcessCluster
 from deploy.local.program import ProcessRecord, Program, ProgramFailed
+from deploy.topology import find
 from deploy.topology.rules import split
 from node.storage.faults import DiskFault
 from tests.deploy import small
@@ -421,3 +423,12 @@ def test_a_cluster_whose_ledger_was_imported_does_not_start(tmp_path):
     with pytest.raises(ClusterError, match="was moved to PostgreSQL"):
         cluster.start()
     assert not cluster.running()
+
+
+def test_an_address_of_another_machine_is_refused_unless_the_server_binds_another():
+    topology = find("one-site-3node")
+    check_local(topology)
+    moved = replace(topology.etcd[0], client="198.18.0.9:7401")
+    with pytest.raises(ClusterError, match=r"e1 cannot listen on 198\.18\.0\.9"):
+        check_local(replace(topology, etcd=(moved,)))
+    check_local(replace(topology, etcd=(replace(moved, listen="127.0.0.1"),)))
