@@ -40,6 +40,7 @@ from loadtest.cli.output import print_summary, show
 from loadtest.drills import record, targets
 from loadtest.drills.drill import FOLDER, STEPS, Drill, DrillError, catalogue, find, path_of
 from loadtest.drills.faults import FAULTS
+from loadtest.drills.faults.process import Kill
 from loadtest.drills.file_traffic import FileTraffic
 from loadtest.drills.runner import CurrentStep, DrillResult, ProgressReporter, RunOptions, run_drill
 from loadtest.drills.verdict import Ruling, worst
@@ -206,6 +207,10 @@ def capacity(
     mix, peak = files.for_capacity(peak)
     # Not an exact rate: a system that cannot carry the peak is measured, and fails.
     planned = _with_load(find("capacity", topology), rate=peak, mix=mix)
+    if len(find_topology(planned.topology).sites) == 1:
+        console.print(f"{planned.topology} has one site, so the loss of a site is not measured.")
+        before_site_loss = planned.steps[: planned.steps.index(Kill("active-site"))]
+        planned = msgspec.structs.replace(planned, steps=(*before_site_loss, planned.steps[-1]))
     played = run_and_print(planned, console, rate=None, seed=seed)
     page.write(compare([build(record.read(played.folder), ())]), out)
     click.echo(f"Open the report: {out}", err=as_json)

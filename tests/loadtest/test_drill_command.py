@@ -26,7 +26,9 @@ from loadtest.cli.drill import progress_display
 from loadtest.cli.output import show_markdown
 from loadtest.drills.drill import STEPS, catalogue, load
 from loadtest.drills.faults import FAULTS
+from loadtest.drills.faults.process import Kill
 from loadtest.drills.runner import CurrentStep, DrillResult, ProgressReporter, RunOptions
+from loadtest.drills.steps import MeasureCapacity
 from loadtest.drills.verdict import DrillVerdict, Row, Ruling
 from loadtest.evidence import bundle
 from loadtest.evidence.metrics import measure
@@ -79,6 +81,7 @@ class Pretended:
         self, drill: Any, topology: Any, root: Path, wanted: RunOptions, teller: ProgressReporter
     ) -> DrillResult:
         self.exact, self.traffic, self.load = wanted.exact, wanted.traffic, drill.load
+        self.steps = drill.steps
         self.seeds.append(wanted.seed)
         teller.say("-- kill a1 (leader)")
         teller.progress(SECOND)
@@ -198,6 +201,13 @@ def test_only_an_explicit_rate_must_be_reached(pretended, options, exact):
 def test_capacity_measures_a_system_that_cannot_reach_the_peak(pretended, tmp_path):
     CliRunner().invoke(main, ["capacity", "--peak", "9000", "--out", str(tmp_path / "c.html")])
     assert pretended.exact is False
+
+
+@pytest.mark.parametrize(("topology", "states"), [("one-site-3node", 2), ("renewed-3node", 3)])
+def test_capacity_loses_a_site_only_if_there_are_two(pretended, tmp_path, topology, states):
+    CliRunner().invoke(main, ["capacity", "--topology", topology, "--out", f"{tmp_path}/c.html"])
+    assert sum(isinstance(each, MeasureCapacity) for each in pretended.steps) == states
+    assert (Kill("active-site") in pretended.steps) == (states == 3)
 
 
 def test_users_text_is_printed_as_written(pretended, tmp_path):
