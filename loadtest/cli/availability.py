@@ -96,7 +96,9 @@ def _describe(found: Estimate) -> Iterator[str]:
     if found.reduced_service_s:
         yield f"  plus {format_duration(found.reduced_service_s)} with only some services"
     if found.omitted_s > found.downtime_s / 20:
-        yield f"  warning: {format_duration(found.omitted_s)} in states that are not modelled"
+        advice = "; do not use this estimate" * (found.omitted_s > found.downtime_s)
+        omitted = format_duration(found.omitted_s)
+        yield f"  warning: {omitted} in states that are not modelled{advice}"
     failovers = [each for key, each in found.inputs.items() if key.startswith("failover.")]
     yield f"  {sum(e.measured for e in failovers)} of {len(failovers)} failover times are measured"
     yield "  largest contributors:"

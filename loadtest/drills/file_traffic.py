@@ -47,7 +47,7 @@ class FileTraffic:
         for step in drill.steps:
             if isinstance(step, MeasureCapacity | Rate | RollOver):
                 raise DrillError(
-                    f"{drill.name}: the step `{describe_step(step)}` controls the load, so the "
+                    f"{drill.name}: the step `{describe_step(step).split()[0]}` controls the load, so the "
                     "drill cannot follow a file's times; use --mix"
                 )
         load = replace(drill.load, rate=min(drill.load.rate, drill.load.min_rate))

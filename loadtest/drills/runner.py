@@ -230,7 +230,8 @@ class DrillRunner:
             self._under_load(cluster, observer, nemesis)
             self._gather()
         except BaseException as problem:
-            self._log.add(Stopped(f"{type(problem).__name__}: {problem}"))
+            why = f"{type(problem).__name__}: {problem}"
+            self._log.add(Stopped("interrupted" if isinstance(problem, KeyboardInterrupt) else why))
             nemesis.heal_whatever_happened()  # in case a second Ctrl-C interrupted the healing
             raise
         finally:

@@ -29,6 +29,12 @@ def test_the_template_gives_the_default_result(tmp_path):
     assert inputs(file, "-t", "one-site-3node") == inputs("-t", "one-site-3node")
 
 
+def test_an_estimate_that_omits_most_of_the_year_is_marked_as_unusable(tmp_path):
+    (file := tmp_path / "ours.toml").write_text('[node]\nper_year = 100\nduration_s = "3d"\n')
+    assert "do not use" in run(file, "-t", "renewed-3node").stdout
+    assert "do not use" not in run("-t", "renewed-3node").stdout
+
+
 def test_a_review_supplies_the_topologies_and_failover_times(tmp_path):
     stored = MeasuredTopology("mine", find("one-site-3node"), {"leader": Measurement((7,))})
     save_measurements(tmp_path / "measurements.json", [stored])
