@@ -46,8 +46,9 @@ class FileTraffic:
         """The drill at its minimum rate, with time for the file. Raises `DrillError`."""
         for step in drill.steps:
             if isinstance(step, MeasureCapacity | Rate | RollOver):
+                kind = describe_step(step).split()[0]
                 raise DrillError(
-                    f"{drill.name}: the step `{describe_step(step).split()[0]}` controls the load, so the "
+                    f"{drill.name}: the step `{kind}` controls the load, so the "
                     "drill cannot follow a file's times; use --mix"
                 )
         load = replace(drill.load, rate=min(drill.load.rate, drill.load.min_rate))
