@@ -230,8 +230,7 @@ class DrillRunner:
             self._under_load(cluster, observer, nemesis)
             self._gather()
         except BaseException as problem:
-            why = f"{type(problem).__name__}: {problem}"
-            self._log.add(Stopped("interrupted" if isinstance(problem, KeyboardInterrupt) else why))
+            self._log.add(Stopped(f"{type(problem).__name__}: {problem}"))
             nemesis.heal_whatever_happened()  # in case a second Ctrl-C interrupted the healing
             raise
         finally:
