@@ -21,6 +21,7 @@ from deploy.merchants import registry_file
 from deploy.merchants.notices import settings as notice_settings
 from deploy.operations import service_windows
 from loadtest.availability import assumptions
+from loadtest.cli.load_options import warn
 from loadtest.drills import drill
 from loadtest.load.mix_file import CSV_SUFFIXES, read_mix
 from loadtest.load.rate_table import RATE, read_rate_table
@@ -86,24 +87,20 @@ def _detect_kind(file: Path) -> str:
     raise InputError("not recognised as a topology, drill or window file; use --kind for details")
 
 
-def _warn(text: str) -> None:
-    click.echo(f"Warning: {text}", err=True)
-
-
 def _check(file: Path, kind: str) -> None:
     if kind == "topology":
         topology.load(file)
     elif kind == "assumptions":
         assumptions.load_assumptions(file)
     elif kind == "mix":
-        read_mix(file, _warn)
+        read_mix(file, warn)
     elif kind == "replay":
         if ignored := compile_replay(file, None).ignored_columns:
-            _warn(f"{file}: {describe_ignored(ignored)}")
+            warn(f"{file}: {describe_ignored(ignored)}")
     elif kind == "rate-table":
         read_rate_table(file)
     elif kind == "merchants":
-        registry_file.read(file, _warn)
+        registry_file.read(file, warn)
     elif kind == "notices":
         notice_settings.load(file)
     elif kind == "windows":
