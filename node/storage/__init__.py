@@ -13,12 +13,14 @@ from __future__ import annotations
 from node.storage.audit import AuditReport
 from node.storage.audit_job import AuditJob
 from node.storage.errors import (
+    DAMAGED,
     FULL,
     AuditFailed,
     IndexPassed,
     SnapshotDamaged,
     SnapshotFailed,
     StoreClosed,
+    StoreCorrupt,
     StoreFailed,
     StoreFull,
     StoreRefused,
@@ -30,6 +32,7 @@ from node.storage.snapshot import SnapshotFile
 from node.storage.store import Store
 
 __all__ = [
+    "DAMAGED",
     "FULL",
     "AuditFailed",
     "AuditJob",
@@ -43,6 +46,7 @@ __all__ = [
     "Storage",
     "Store",
     "StoreClosed",
+    "StoreCorrupt",
     "StoreFailed",
     "StoreFull",
     "StoreRefused",

@@ -28,12 +28,20 @@ class StoreFull(StoreRefused):
     """The store cannot open because the disk is full. Its data is intact; retry later."""
 
 
+class StoreCorrupt(StoreRefused):
+    """The store cannot open because its files are damaged or incomplete. It needs a rebuild."""
+
+
 class StoreFailed(Exception):
     """The store stopped after a runtime error and accepts no more requests."""
 
 
 class StoreDamaged(Exception):
     """Stored data is corrupt. This stops the store (`StoreFailed`)."""
+
+
+class UnknownFormat(StoreDamaged):
+    """A file was written by a version of Kessai with another format, and may be intact."""
 
 
 class StoreClosed(Exception):
@@ -69,15 +77,16 @@ class IndexPassed(Exception):
 
 
 def check_format(found: int, known: int) -> None:
-    """Raises `StoreDamaged` for a file that another version has written: none is converted."""
+    """Raises `UnknownFormat` for a file that another version has written."""
     if found != known:
-        raise StoreDamaged(
+        raise UnknownFormat(
             f"is in format {found}, and this node reads format {known}: run the version of Kessai "
             "that wrote it, or start over with `kessai new-disk NODE` or with a fresh cluster"
         )
 
 
 FULL: Final = "the disk is full"
+DAMAGED: Final = "stored data is damaged"
 
 _NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 _LEAST_BYTES: Final = 64 * 1024
@@ -111,20 +120,50 @@ def is_full(problem: BaseException, folder: Path) -> bool:
     return False
 
 
+def is_damage(problem: BaseException) -> bool:
+    """Whether `problem` shows that stored bytes are wrong, as opposed to an I/O error."""
+    if isinstance(problem, apsw.IOError):
+        return getattr(problem, "extendedresult", 0) == apsw.SQLITE_IOERR_DATA
+    is_corrupt = isinstance(problem, StoreDamaged | apsw.CorruptError | apsw.NotADBError)
+    return is_corrupt and not isinstance(problem, UnknownFormat)
+
+
+def describe(problem: BaseException) -> str:
+    """The error's message. SQLite itself reports a page checksum mismatch as an I/O error."""
+    if isinstance(problem, apsw.IOError) and is_damage(problem):
+        return "the checksum of a page does not match"
+    return str(problem)
+
+
+def read_failure(problem: BaseException, file: Path) -> str:
+    """Describes an error in reading `file` for an operator; starts with `DAMAGED` for damage."""
+    if is_damage(problem):
+        return f"{DAMAGED}: {file}: {describe(problem)}"
+    return f"{file}: {type(problem).__name__}: {problem}"
+
+
 def reason(problem: BaseException, folder: Path) -> str:
-    """Describes `problem` for an operator; starts with `FULL` for a full disk."""
+    """Describes `problem` for an operator; starts with `FULL` or `DAMAGED` where they apply."""
+    if isinstance(problem, StoreFailed):
+        return str(problem)
+    if is_damage(problem):
+        return read_failure(problem, folder)
     words = f"{type(problem).__name__}: {problem}"
     return f"{FULL}: {folder} has no space left ({words})" if is_full(problem, folder) else words
 
 
 @contextmanager
 def refusing(file: Path, what: str) -> Iterator[None]:
-    """Converts errors about `file` to `StoreRefused`, or `StoreFull` for a full disk."""
+    """Converts errors about `file` to `StoreRefused`, `StoreCorrupt` or `StoreFull`."""
     try:
         yield
-    except StoreDamaged as problem:
+    except UnknownFormat as problem:
         raise StoreRefused(file, str(problem)) from problem
+    except StoreDamaged as problem:
+        raise StoreCorrupt(file, str(problem)) from problem
     except (apsw.Error, OSError) as problem:
+        if is_damage(problem):
+            raise StoreCorrupt(file, f"{what}: {describe(problem)}") from problem
         words = (problem.strerror if isinstance(problem, OSError) else "") or str(problem)
         if not is_full(problem, file if file.is_dir() else file.parent):
             raise StoreRefused(file, f"{what}: {words}") from problem

@@ -25,7 +25,7 @@ from node.replication.log import Entry
 from node.replication.messages import Offer
 from node.storage.audit import AuditReport, add_up
 from node.storage.audit_job import AuditJob
-from node.storage.errors import StoreClosed, StoreDamaged, StoreFailed, StoreRefused
+from node.storage.errors import StoreClosed, StoreDamaged, StoreFailed, StoreRefused, read_failure
 from node.storage.export import lines
 from node.storage.rounds import (
     Apply,
@@ -269,7 +269,7 @@ class Storage(ABC):
         try:
             yield
         except (apsw.Error, StoreDamaged, OSError) as problem:
-            reason = f"{self._file}: {type(problem).__name__}: {problem}"
+            reason = read_failure(problem, self._file)
             self._ask(Fail(reason))
             raise StoreFailed(reason) from problem
 

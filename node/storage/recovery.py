@@ -47,8 +47,9 @@ class Lock:
                 holder = os.pread(self._descriptor, 32, 0).decode(errors="replace")
                 os.close(self._descriptor)
                 if isinstance(problem, BlockingIOError):
-                    raise StoreDamaged(
-                        f"the directory is in use by another process (pid {holder or 'unknown'})"
+                    raise StoreRefused(
+                        folder,
+                        f"the directory is in use by another process (pid {holder or 'unknown'})",
                     ) from problem
                 raise
 

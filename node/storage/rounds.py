@@ -69,7 +69,7 @@ class Listener(Protocol):
     def failed(self, reason: str) -> None:
         """The store met an error and has stopped; called once, and nothing is called after it.
 
-        The reason begins with `node.storage.errors.FULL` where the disk is full.
+        The reason begins with `node.storage.FULL` for a full disk, and `DAMAGED` for corrupt data.
         """
         ...
 

@@ -11,7 +11,7 @@ from typing import Final
 import apsw
 
 from node.storage import ledger_tables
-from node.storage.errors import StoreClosed, StoreDamaged
+from node.storage.errors import StoreClosed, StoreDamaged, read_failure
 from node.storage.log_table import entry_at, follow, log_after
 from node.storage.schema import WAL_BYTES_KEPT, check_pages, connect, read_meta
 
@@ -50,7 +50,7 @@ class Scrubber(threading.Thread):
         try:
             read_all(connection, self._rest)
         except (StoreDamaged, apsw.CorruptError, apsw.NotADBError, apsw.IOError) as problem:
-            self._broken(f"{type(problem).__name__}: {problem}")
+            self._broken(read_failure(problem, self._file))
         except StoreClosed:
             pass
         finally:
