@@ -140,9 +140,17 @@ def sites(cluster: ClusterStatus) -> Table:
             _term(site.role) or "?",
             _replication(cluster, site),
             f"{len(site.in_sync)} of {len(site.nodes)}",
-            " ".join(replica.partition("/")[0] for replica in site.in_sync) or "-",
+            " ".join(_member(cluster, replica) for replica in site.in_sync) or "-",
         )
     return result
+
+
+def _member(cluster: ClusterStatus, replica: str) -> str:
+    """A member's node name, marked if that node has had its disk replaced."""
+    name, _, disk_id = replica.partition("/")
+    node = cluster.statuses.get(name)
+    replaced = node and disk_id and node.disk_id not in ("", disk_id)
+    return name + tr("(old disk)", "(旧ディスク)") if replaced else name
 
 
 def _replication(cluster: ClusterStatus, site: SiteStatus) -> str | Text:

@@ -94,6 +94,16 @@ class NodeStatus:
         """The in-sync replicas of both sites, as `node/disk`."""
         return (*self.in_sync, *self.standby_in_sync)
 
+    @property
+    def in_sync_nodes(self) -> frozenset[str]:
+        """The nodes whose current disk is in sync, as far as this leader knows their disks.
+
+        After a disk is replaced, the in-sync set names the old one until it is evicted.
+        """
+        current = {peer.node: peer.replica for peer in self.peers if peer.disk_id}
+        members = ((replica.partition("/")[0], replica) for replica in self.counted)
+        return frozenset(node for node, replica in members if current.get(node, replica) == replica)
+
 
 @dataclass(frozen=True, slots=True)
 class NodeAudit:
@@ -110,6 +120,12 @@ class NodeAudit:
     prune_index: int = 0
     incremental: bool = False
     since_index: int = 0
+
+
+def is_in_sync(statuses: Mapping[str, NodeStatus | None], name: str) -> bool:
+    """Whether the serving leader's in-sync sets contain the disk that node `name` reports."""
+    leader, node = leader_of(statuses), statuses.get(name)
+    return leader is not None and node is not None and node.replica in leader.counted
 
 
 def node_status(reply: control_pb2.NodeStatus) -> NodeStatus:

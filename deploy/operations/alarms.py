@@ -245,10 +245,13 @@ def _nodes(cluster: ClusterStatus) -> Iterator[Alarm]:
     """One alarm for each node that is down or out of sync, then those that lag."""
     leader, given_up = cluster.leader, cluster.given_up()
     silent_s = {peer.node: peer.silent_ms / 1000 for peer in leader.peers} if leader else {}
-    counted = {replica.partition("/")[0] for site in cluster.sites() for replica in site.in_sync}
     for name, each in cluster.statuses.items():
         by_design = cluster.batch_every_ms(cluster.topology.site_of(name)) > 0
-        out = leader is not None and name not in counted and not by_design
+        # Only a node that responds reports its disk id.
+        in_sync = leader and (
+            each.replica in leader.counted if each else name in leader.in_sync_nodes
+        )
+        out = leader is not None and not in_sync and not by_design
         if each is None:
             since = (
                 f" (no heartbeat for {silent_s[name]:.0f} s)" if silent_s.get(name, 0) >= 1 else ""

@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
 
 import msgspec
@@ -16,7 +15,7 @@ from coordinator.keyvalue import Get, KeyValueStore, Put, Unchanged
 from coordinator.records import Keys
 from deploy.clusters import ClusterError, cluster_status
 from deploy.clusters.interface import Cluster
-from deploy.clusters.node_client import Control, NodeStatus, leader_of
+from deploy.clusters.node_client import Control, NodeStatus, is_in_sync, leader_of
 from deploy.operations import service_windows, site_switch
 from deploy.operations.audit import ClusterAudit, audit
 from deploy.operations.cutover import (
@@ -84,7 +83,7 @@ class CutoverRunner:
             raise ClusterError(f"{before.begun} is running a step: finish it or roll back first")
         check(now, new, leader.active_site)
         check_window(window)
-        if missing := set(active_nodes) - set(_nodes(leader.in_sync)):
+        if missing := set(active_nodes) - leader.in_sync_nodes:
             raise ClusterError(f"{', '.join(sorted(missing))} not in sync: repair that first")
         cutover = Cutover(
             carry_over(now, new),
@@ -268,7 +267,7 @@ class CutoverRunner:
                 cluster.stop([name])
                 cluster.replace_disk(name)
                 cluster.start([name])
-            self._await(f"{name} to be in sync", partial(_is_in_sync, name))
+            self._await_in_sync(name)
         with self._control() as control:
             reply = control.finish_upgrade(new.copies_min)
         if reply.refused:
@@ -343,7 +342,7 @@ class CutoverRunner:
     def _restart(self, name: str) -> None:
         self.cluster.stop([name])
         self.cluster.start([name])
-        self._await(f"{name} to be in sync", partial(_is_in_sync, name))
+        self._await_in_sync(name)
 
     def _leader(self) -> NodeStatus:
         found = self.cluster.wait(
@@ -363,6 +362,9 @@ class CutoverRunner:
 
         if not self.cluster.wait(reached, _WAIT_S, _POLL_INTERVAL_S):
             raise ClusterError(f"timed out after {_WAIT_S:.0f} s waiting for {what}")
+
+    def _await_in_sync(self, name: str) -> None:
+        self._await(f"{name} to be in sync", lambda _: is_in_sync(self.cluster.statuses(), name))
 
     def _clock(self) -> tuple[int, Windows]:
         """The leader's time and the scheduled service windows."""
@@ -431,10 +433,6 @@ def _nodes(replicas: Iterable[str]) -> list[str]:
 def _scheduled(windows: Windows, window: Window) -> list[Window]:
     """The scheduled version of `window`, as a list that is empty if there is none."""
     return [each for each in windows.windows if each.id == window.id]
-
-
-def _is_in_sync(name: str, leader: NodeStatus) -> bool:
-    return name in _nodes(leader.counted)
 
 
 def _caught_up(leader: NodeStatus, site: str) -> bool:

@@ -77,7 +77,6 @@ def rank_nodes(statuses: Mapping[str, NodeStatus | None]) -> list[str]:
     """
     leader = leader_of(statuses)
     in_sync = (*leader.standby_in_sync, *leader.in_sync) if leader else ()
-    preferred = [replica.partition("/")[0] for replica in in_sync]
     usable = {
         name: status
         for name, status in statuses.items()
@@ -85,8 +84,8 @@ def rank_nodes(statuses: Mapping[str, NodeStatus | None]) -> list[str]:
     }
 
     def preference(name: str) -> tuple[int, int]:
-        if name in preferred:
-            return int(usable[name] is leader), preferred.index(name)
+        if usable[name].replica in in_sync:
+            return int(usable[name] is leader), in_sync.index(usable[name].replica)
         return 2, -usable[name].applied_index
 
     return sorted(usable, key=preference)

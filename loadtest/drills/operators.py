@@ -15,7 +15,7 @@ from coordinator.keyvalue import EtcdRequestError
 from coordinator.monitor.settings import Mode
 from deploy.clusters import ClusterError, cluster_status
 from deploy.clusters.interface import NETWORK, Cluster
-from deploy.clusters.node_client import ControlError
+from deploy.clusters.node_client import ControlError, is_in_sync
 from deploy.operations import site_switch
 from deploy.operations.cutover import Step, old_system_within
 from deploy.operations.cutover_steps import CutoverRunner
@@ -199,8 +199,7 @@ class ScriptedOperator:
                 self._note(f"{name} is not in sync after {_RESYNC_TIMEOUT_S:.0f} s; continuing")
 
     def _is_in_sync(self, name: str) -> bool:
-        leader = self._observer.leader()
-        return leader is not None and name in {each.partition("/")[0] for each in leader.counted}
+        return is_in_sync(self._observer.statuses(), name)
 
 
 BACK: Final = "back"

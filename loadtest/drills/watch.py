@@ -115,11 +115,12 @@ def replication_gaps(leader: NodeStatus, topology: Topology, down: Collection[st
     standby. No node in `down` may be in an in-sync set.
     """
     counted = {replica.partition("/")[0] for replica in leader.counted}
+    in_sync = set(leader.in_sync_nodes)
     connected = {peer.node for peer in leader.peers if peer.connected}
     found = []
     for site in topology.sites:
         in_batches = site.batch_every_ms > 0 and site.name != leader.active_site
-        there, wish = (connected, "connected") if in_batches else (counted, "in sync")
+        there, wish = (connected, "connected") if in_batches else (in_sync, "in sync")
         wanted = {node.name for node in site.nodes if node.name not in down}
         absent = [node.name for node in site.nodes if node.name in wanted - there]
         if absent:

@@ -78,9 +78,8 @@ def read(folder: Path) -> Evidence:
     try:
         told = history_file.read(sorted(folder.glob("history-*.ndjson")))
         replicas = _read_replicas(folder / REPLICAS)
-        in_sync = {replica.partition("/")[0] for replica in replicas.counted}
         ledgers = tuple(
-            read_ledger(path, in_sync) for path in sorted(folder.glob("ledger-*.ndjson"))
+            read_ledger(path, replicas.counted) for path in sorted(folder.glob("ledger-*.ndjson"))
         )
     except (OSError, history_file.HistoryError, msgspec.MsgspecError) as problem:
         raise EvidenceError(f"{folder}: {problem}") from problem
@@ -104,7 +103,10 @@ def read_ledger(path: Path, in_sync: Iterable[str]) -> Ledger:
 
 
 def to_ledger(lines: Iterable[bytes | str], in_sync: Iterable[str], where: str) -> Ledger:
-    """Parse a complete ledger export. Raises `EvidenceError`, naming `where` as the source."""
+    """Parse a complete ledger export. Raises `EvidenceError`, naming `where` as the source.
+
+    `in_sync` lists replicas as `node/disk`. A node's name alone stands for any of its disks.
+    """
     decode = msgspec.json.Decoder(LedgerLine).decode
     rows: list[LedgerLine] = []
     for number, line in enumerate(lines, start=1):
@@ -124,7 +126,7 @@ def to_ledger(lines: Iterable[bytes | str], in_sync: Iterable[str], where: str) 
         balances=tuple(row for row in rows if isinstance(row, Balance)),
         totals=tuple(row for row in rows if isinstance(row, Total)),
         closings=tuple(row for row in rows if isinstance(row, Closing)),
-        in_sync=meta.node in set(in_sync),
+        in_sync=not {meta.node, f"{meta.node}/{meta.disk_id}"}.isdisjoint(in_sync),
     )
 
 

@@ -21,11 +21,13 @@ from deploy.cli import view
 from deploy.clusters import ClusterError, cluster_status
 from deploy.clusters.cluster_status import ClusterStatus, EtcdRecords
 from deploy.clusters.etcd_health import Health
-from deploy.clusters.node_client import NodeStatus, PeerStatus, leader_of
+from deploy.clusters.node_client import NodeStatus, PeerStatus, is_in_sync, leader_of
 from deploy.operations.alarms import alarms as raised_by
+from deploy.operations.alarms import faults
 from deploy.operations.rolling_restart import restart_order
 from deploy.topology import DEFAULT, FOLDER, Topology, load
 from loadtest.drills.old_drill_files import alarm_contains
+from loadtest.drills.watch import replication_gaps
 from node.ledger.windows import Window
 from tests.compatibility.command_line import kessai
 from tests.coordinator.monitor.test_failover_policy import report as what_is_seen_from
@@ -111,6 +113,21 @@ BEHIND = PeerStatus("a3", "da3", True, 1000, 3)
 )
 def test_the_alarms_of_one_site(changed: dict[str, NodeStatus | None], raised: list[str]) -> None:
     assert alarms(seen({**cluster(), **changed}, topology=ONE)) == raised
+
+
+def test_replaced_disk_is_not_in_sync_while_the_old_disk_is_a_member() -> None:
+    current = seen({**cluster(), "a3": status("a3", disk_id="new")}, topology=ONE)
+    assert [(each.kind, each.about) for each in faults(current)] == [("not-in-sync", "a3")]
+    assert [name for name in cluster() if is_in_sync(current.statuses, name)] == ["a1", "a2"]
+    assert view._member(current, "a3/da3") != "a3"
+    assert view._member(current, "a2/da2") == "a2"
+
+
+@pytest.mark.parametrize(("disk_id", "in_sync"), [("da3", True), ("", True), ("new", False)])
+def test_leader_excludes_a_node_that_it_knows_to_have_another_disk(disk_id, in_sync) -> None:
+    leader = status("a1", "leader", peers=(PeerStatus("a3", disk_id, True, 0, 3),))
+    assert ("a3" in leader.in_sync_nodes) is in_sync
+    assert replication_gaps(leader, ONE) == ("" if in_sync else "a3 in sync")
 
 
 def text(part: Table) -> list[list[str]]:

@@ -237,7 +237,7 @@ def test_the_second_night_stops_the_site_before_payments(tmp_path, now_ms, site,
 
 def test_in_sync_standbys_are_read_first_and_a_halted_replica_never():
     statuses = {name: status(name) for name in ("a2", "b1", "b2")}
-    statuses |= {"a1": status("a1", "leader", standby_in_sync=("b2/d",)), "a3": None}
+    statuses |= {"a1": status("a1", "leader", standby_in_sync=("b1/old", "b2/db2")), "a3": None}
     assert rank_nodes(statuses | {"b3": status("b3", "halted")}) == ["b2", "a2", "a1", "b1"]
     assert rank_nodes({"b1": status("b1", applied_index=1), "b2": status("b2")}) == ["b2", "b1"]
 
