@@ -34,6 +34,8 @@ class Keys:
         """The leader key (E2)."""
         self.nodes = f"{self.prefix}nodes/"
         """The prefix of node registrations."""
+        self.rebuild = f"{self.nodes}rebuild/lock"
+        """The lock of an automatic rebuild. It is under `nodes`, which a node may write."""
         self.revoked = f"{self.prefix}revoked/"
         """The prefix of the certificate revocation list."""
         self.cutover = f"{self.prefix}cutover"
@@ -150,6 +152,13 @@ class EventRecord(Record, frozen=True):
     epoch: int
     index: int
     why: str
+
+
+class RebuildRecord(Record, frozen=True):
+    """The value of the rebuild lock: the node that holds it, and the id of its damaged disk."""
+
+    holder: str
+    damaged_disk: str
 
 
 class PauseRecord(Record, frozen=True):

@@ -59,6 +59,18 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     queue_delay_ms: Positive = 100  # under overload, calls that wait longer are rejected
 
 
+class Rebuild(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Whether and when a node replaces its damaged data with a copy from its peers.
+
+    `delay_s` is how long it stays halted first. It does not rebuild while it keeps the damaged
+    files of `max_archives` earlier rebuilds.
+    """
+
+    automatic: bool = False
+    delay_s: Annotated[float, msgspec.Meta(ge=0, le=86_400)] = 30.0
+    max_archives: Positive = 2
+
+
 class Gateway(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The terminals that a gateway may act for, and its rate limit.
 
@@ -94,7 +106,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `batch_every_ms`, see `Peer`.
     """
 
-    OMIT_IF_DEFAULT: ClassVar = ("listen", "external_etcd")
+    OMIT_IF_DEFAULT: ClassVar = ("listen", "external_etcd", "rebuild")
 
     cluster: str
     node: str
@@ -117,6 +129,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     postgres: Postgres | msgspec.UnsetType = msgspec.UNSET  # unset: the embedded engine
     listen: str = ""  # the IP address to bind, if it differs from the advertised host
     external_etcd: ExternalEtcd | None = None
+    rebuild: Rebuild = Rebuild()
 
     def bound(self, address: str) -> tuple[str, ...]:
         """The local addresses at which the node serves one of its advertised addresses."""

@@ -20,7 +20,7 @@ from deploy.inputs import schema
 from deploy.topology.hosts import Host
 from deploy.topology.postgres import LOCAL_ROLE, DatabaseServer, Patroni, Postgres, format_dsn
 from deploy.topology.values import TLS_OFF, Address, IpAddress, Name, Tls, is_host_name
-from node.settings import Gateway, Limits, Peer, Settings, Timings
+from node.settings import Gateway, Limits, Peer, Rebuild, Settings, Timings
 from node.settings import Postgres as PostgresSettings
 
 REPLICATION_ABOVE: Final = 400
@@ -141,7 +141,14 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     a local cluster generates its own certificates.
     """
 
-    OMIT_IF_DEFAULT: ClassVar = ("external_etcd", "postgres", "rtt_ms", "hosts", "ssh_config")
+    OMIT_IF_DEFAULT: ClassVar = (
+        "external_etcd",
+        "postgres",
+        "rtt_ms",
+        "hosts",
+        "ssh_config",
+        "rebuild",
+    )
 
     cluster: Name
     active_site: Name
@@ -160,6 +167,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rtt_ms: Annotated[float, msgspec.Meta(ge=0, le=1000)] = 0.0
     external_etcd: ExternalEtcd | None = None
     postgres: Postgres | None = None
+    rebuild: Rebuild = Rebuild()
 
     @property
     def programs(self) -> tuple[str, ...]:
@@ -318,6 +326,7 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             external_etcd=self.external_etcd,
             listen=listen_host(own),
             postgres=self._postgres_settings(),
+            rebuild=self.rebuild if self.rebuild.automatic else Rebuild(),
         )
 
     def _postgres_settings(self) -> PostgresSettings | msgspec.UnsetType:

@@ -33,6 +33,8 @@ def broken(topology: Topology) -> Iterator[str]:
     yield from _standby(topology)
     yield from postgres(topology) if topology.postgres else _copies(topology)
     yield from _timings(topology)
+    if topology.postgres and topology.rebuild.automatic:
+        yield "rebuild.automatic: expected false with [postgres], whose nodes store no ledger"
 
 
 def _names(topology: Topology) -> Iterator[str]:
