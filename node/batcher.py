@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 
 from node.command_queue import Batch, CommandQueue, Pending
 from node.engine import EngineError, NotProposed, OutcomeUnknown, StorageDown
-from node.ledger.admission import MAY_CHANGE, Refusal
+from node.ledger.admission import Refusal
 from node.ledger.commands import Receipt, encode_batch
 from node.ledger.windows import AdmitAt
 from node.replication.interface import NotProposed as CoreNotProposed
@@ -58,7 +58,7 @@ class Batcher(CommandQueue):
     def _may_change(self, pending: Pending, answer: Refusal) -> bool:
         """Whether a command in flight could invalidate this rejection (C5)."""
         original = pending.command.original_key
-        return answer.kind in MAY_CHANGE and (original in self._by_key or self._acts[original] > 1)
+        return answer.may_change and (original in self._by_key or self._acts[original] > 1)
 
     # -- the way in -----------------------------------------------------------------------------
 

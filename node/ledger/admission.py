@@ -102,12 +102,19 @@ class Refusal(msgspec.Struct, frozen=True):
     """A request's rejection, which unlike a decline is not stored in the ledger.
 
     `field` is named as in proto/settlement.proto. `facts` holds machine-readable details.
+    `final` keeps the request out of the log even while other commands act on its original.
     """
 
     kind: RefusalKind
     field: str
     message: str
     facts: tuple[tuple[str, str], ...] = ()
+    final: bool = False
+
+    @property
+    def may_change(self) -> bool:
+        """Whether to leave the decision to apply while a command acts on the same original."""
+        return self.kind in MAY_CHANGE and not self.final
 
     @property
     def response_code(self) -> str:
@@ -327,8 +334,25 @@ def _admit(command: Command, records: dict[str, bytes]) -> Receipt | Refusal | N
             withdrawn = f"{command.dcc.card_currency} has been withdrawn from ISO 4217"
             return Refusal(RefusalKind.NOT_ALLOWED, "dcc.card_currency", withdrawn)
         return None
-    original = records.get(command.original_key)
-    return examine_original(command, None if original is None else decode_record(original))
+    row = records.get(command.original_key)
+    original = None if row is None else decode_record(row)
+    if command.type == Type.ADVICE and _is_hidden_from_advice(command, original):
+        # Final, because the decline that apply stores would describe the original.
+        return msgspec.structs.replace(_not_found(command), final=True)
+    return examine_original(command, original)
+
+
+def _is_hidden_from_advice(command: Command, original: Record | None) -> bool:
+    """Whether an advice must not learn if its original exists.
+
+    Another merchant may only resolve an unknown card write, and must present the card. An absent
+    key of another terminal gets the same response as a hidden one.
+    """
+    if original is None:
+        return terminal_of(command.original_key) != command.terminal
+    return original.merchant != command.merchant and not (
+        original.state == State.UNKNOWN and original.card_token == command.card_token
+    )
 
 
 _WITHOUT_SERVICE: Final = frozenset({Type.CLOSE, Type.ORDER})

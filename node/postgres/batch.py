@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from node.ledger.admission import MAY_CHANGE, Answer, Refusal, admit, offered_only, supported_only
+from node.ledger.admission import Answer, Refusal, admit, offered_only, supported_only
 from node.ledger.apply import apply_payload
 from node.ledger.commands import Batch, Command, Receipt, Type, encode_batch, newest_format
 from node.ledger.contracts import RegistryView, contracted_only
@@ -73,7 +73,7 @@ class Work:
         doubtful = [
             position
             for position, answer in enumerate(answers)
-            if isinstance(answer, Refusal) and answer.kind in MAY_CHANGE
+            if isinstance(answer, Refusal) and answer.may_change
         ]
         if doubtful:
             uses = Counter(key for each in self.commands for key in (each.key, each.original_key))

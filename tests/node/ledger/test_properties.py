@@ -214,7 +214,7 @@ def test_admission_and_apply_agree(batches: Batches) -> None:
                 assert digest(storage) == before
             elif isinstance(answer, Refusal):
                 assert receipt.outcome == Outcome.DECLINED
-                assert receipt.response_code == DECLINE_CODE[answer.kind]
+                assert answer.final or receipt.response_code == DECLINE_CODE[answer.kind]
                 assert _money(storage) == money
             elif command.type != Type.EARN:  # only apply checks receipts
                 # What is left to apply: funds, coupons, expiry; never what admission could see.

@@ -115,6 +115,7 @@ Said = tuple[RefusalKind, str, str]
 
 MUCH = (RefusalKind.EXCEEDS_REMAINING, "amount_minor", "61")
 AMOUNT = (RefusalKind.AMOUNT_DIFFERS, "amount_minor", "13")
+HIDDEN = (RefusalKind.ORIGINAL_NOT_FOUND, "original_key", "21")
 STATE, WRITE = ((RefusalKind.WRONG_STATE, field, "21") for field in ("original_key", "card_write"))
 NOT_FOUND = (RefusalKind.ORIGINAL_NOT_FOUND, "original_key", "25")
 KIND, CARD, SERVICE = (
@@ -130,7 +131,7 @@ def refused(desk: Desk, command: Command, said: Said) -> None:
     answer = desk.admit(command)
     assert isinstance(answer, Refusal), answer
     assert (answer.kind, answer.field) == said[:2], answer
-    assert answer.response_code == ("25" if said == NOT_FOUND else "30")
+    assert answer.response_code == ("25" if said in (NOT_FOUND, HIDDEN) else "30")
     before = desk.open()
     declined(desk.apply(command)[0], said[2])
     assert desk.open() == before
@@ -174,9 +175,13 @@ def refused(desk: Desk, command: Command, said: Said) -> None:
         *((E_MONEY, [SALE, NOT_WRITTEN], write, {}, STATE) for write in (UNKNOWN, WRITTEN)),
         # Nor may another call it unknown first, and take it back then.
         *(
-            (E_MONEY, [SALE], write, {"terminal": terminal, "merchant": merchant}, STATE)
+            (E_MONEY, [SALE], write, {"terminal": terminal, "merchant": merchant}, expected)
             for write in (UNKNOWN, WRITTEN, NOT_WRITTEN)
-            for terminal, merchant in (("T9", "SHOP-9"), ("T2", "SHOP-1"), ("T1", "SHOP-9"))
+            for terminal, merchant, expected in (
+                ("T9", "SHOP-9", HIDDEN),
+                ("T2", "SHOP-1", STATE),
+                ("T1", "SHOP-9", HIDDEN),
+            )
         ),
         *((E_MONEY, [SALE], Type.ADVICE, {"write": write}, MEANING) for write in (0, 4, 99)),
     ],
