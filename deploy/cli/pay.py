@@ -390,9 +390,14 @@ def _send(
     topology: Topology, journal: TerminalJournal, intent: Intent, deadline_s: float
 ) -> tuple[ResultRecord, RecordedCall]:
     """Send a journaled request, and retry until it gets a response or the deadline passes."""
+    results: list[ResultRecord] = []
 
     def record(line: Intent | ResultRecord) -> None:
         try:
+            if isinstance(line, ResultRecord):
+                results.append(line)
+                if _may_still_settle(journal, intent, call):
+                    line = results[-1] = replace(line, result=Result.UNKNOWN)
             journal.record(line)
         except JournalError as problem:  # must not hide an approval from the operator
             click.echo(f"Warning: the result was not journaled: {problem}", err=True)
@@ -408,8 +413,15 @@ def _send(
     )
     with ChannelPool(nodes.tls) as lines:
         run_call(call, lines, within_ms=deadline_s * 1000.0)
-    assert call.last is not None, "every call ends with a result"
-    return call.last, call
+    return results[-1], call
+
+
+def _may_still_settle(journal: TerminalJournal, intent: Intent, call: RecordedCall) -> bool:
+    """Whether the call was refused for its original's state, but a delayed attempt may succeed."""
+    if not call.attempt.depends_on_state:
+        return False
+    earlier_unknown = journal.requests().count((intent.request, Result.UNKNOWN)) > 1
+    return (call.in_doubt or earlier_unknown) and journal.may_become_valid(intent)
 
 
 def _retry_advice(request: Request) -> str:

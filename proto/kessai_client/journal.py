@@ -31,6 +31,7 @@ _LINE_START: Final = b'{"kind":'
 ROTATE_AFTER_LINES: Final = 4000
 RECENT_KEYS: Final = 200
 _FAILED: Final = (Result.DECLINED, Result.REFUSED)
+_ENABLING: Final = (Type.CAPTURE, Type.ADVICE)
 
 
 class _Checkpoint(msgspec.Struct, tag="checkpoint", tag_field="kind"):
@@ -50,6 +51,14 @@ class _Checkpoint(msgspec.Struct, tag="checkpoint", tag_field="kind"):
             first = ranges.pop()[0] if ranges and ranges[-1][1] == stan - 1 else stan
             ranges.append((first, stan))
             self.last_stan = stan
+
+    def succeeds(self, earlier: _Checkpoint) -> bool:
+        """Whether this is a later rotation of the journal that `earlier` describes."""
+        return self.archives > earlier.archives and all(
+            any(start <= first and last <= end for start, end in self.used.get(date, ()))
+            for date, ranges in earlier.used.items()
+            for first, last in ranges
+        )
 
 
 class _KeyHistory(NamedTuple):
@@ -72,7 +81,7 @@ class TerminalJournal:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._reset(b"")
+        self._reset()
 
     def begin(self, request: Request) -> Intent:
         """Journal a request as it is: a retry, a read, or one whose STAN the caller chose."""
@@ -143,6 +152,20 @@ class TerminalJournal:
         """The last refusal of `key`, if every call under it was refused."""
         return self._search(key).refusal
 
+    def may_become_valid(self, intent: Intent) -> bool:
+        """Whether another request could let a delayed attempt of a refused call succeed.
+
+        Such a request is pending, or has ended since the call began. Call this before recording
+        the call's result.
+        """
+        with self._locked():
+            began = self._latest_line.get(intent.ask, 0)
+            return any(
+                self._is_unresolved(other.key) or self._latest_line[other.ask] > began
+                for other in self._intents.values()
+                if _enables(other.request, intent.request)
+            )
+
     def reversible(self, key: str) -> list[Request]:
         """The payments that the ledger may hold under `key`, the most likely first.
 
@@ -185,6 +208,9 @@ class TerminalJournal:
         results = [self._result(intent) for intent in self._by_key[key]]
         return results[-1] is Result.UNKNOWN and SETTLED.isdisjoint(results)
 
+    def _is_unresolved(self, key: str) -> bool:
+        return self._is_unknown(key) and Result.OK not in self._reversal_results(key)
+
     def _reversal_results(self, key: str) -> set[Result]:
         """The latest results of the reversals of `key` that have not failed."""
         return set(dict(self._calls(self._by_original, key)).values()).difference(_FAILED)
@@ -207,12 +233,14 @@ class TerminalJournal:
         if not self._bytes_read:  # the file and its directory may be new
             for folder in self.path.absolute().parents[:2]:
                 _sync_directory(folder)
-        append_line(file, msgspec.json.encode(line))
+        data = msgspec.json.encode(line)
+        append_line(file, data)
         try:
             os.fsync(file)
         except OSError:  # a request reported as not sent must not be resumed later
             os.ftruncate(file, self._bytes_read)
             raise
+        self._consume(data + b"\n")  # now, so that the loss of this very line is detected
 
     @contextmanager
     def _locked(self) -> Iterator[int]:
@@ -245,8 +273,9 @@ class TerminalJournal:
     def _sibling(self, suffix: object) -> Path:
         return Path(f"{self.path}.{suffix}")
 
-    def _reset(self, first_line: bytes) -> None:
-        self._first_line = first_line
+    def _reset(self) -> None:
+        self._first_line = b""
+        self._tail = b""  # from the last record on; its call ID makes it unique
         self._bytes_read = 0
         self._lines_read = 0
         self._checkpoint = _Checkpoint()
@@ -254,19 +283,39 @@ class TerminalJournal:
         self._results: dict[str, ResultRecord] = {}
         self._by_key: dict[str, list[Intent]] = {}
         self._by_original: dict[str, list[Intent]] = {}  # reversals only
+        self._latest_line: dict[str, int] = {}  # by call ID
 
     def _catch_up(self, reader: BinaryIO) -> None:
+        """Read the new lines. The file must continue what was read so far, or be its rotation."""
         reader.seek(0)
-        if (first_line := reader.readline()) != self._first_line:  # new or rotated
-            if not first_line:
-                raise JournalError(f"{self.path} was deleted or emptied while in use")
-            self._reset(first_line)
-        reader.seek(self._bytes_read)
+        first_line = reader.readline()
+        if self._first_line and not first_line:
+            raise JournalError(f"{self.path} was deleted or emptied while in use")
+        if self._first_line and first_line != self._first_line:
+            successor = self._parse(first_line, 1)
+            if not (isinstance(successor, _Checkpoint) and successor.succeeds(self._checkpoint)):
+                raise self._replaced()
+            self._reset()
+        reader.seek(self._bytes_read - len(self._tail))
+        if reader.read(len(self._tail)) != self._tail:
+            raise self._replaced()
         for data in reader:
-            if data.strip():
-                self._index(self._parse(data))
-            self._bytes_read += len(data)
-            self._lines_read += 1
+            self._consume(data)
+
+    def _consume(self, data: bytes) -> None:
+        if data.strip():
+            self._index(self._parse(data, self._lines_read + 1))
+            self._tail = b""
+        self._tail += data
+        self._first_line = self._first_line or data
+        self._bytes_read += len(data)
+        self._lines_read += 1
+
+    def _replaced(self) -> JournalError:
+        return JournalError(
+            f"{self.path} was shortened, edited or replaced while in use. Put the current file "
+            "back, or use a new terminal ID until the next business date"
+        )
 
     def _rotate(self) -> None:
         """Archive the file and replace it atomically. After a crash, this simply runs again."""
@@ -293,28 +342,31 @@ class TerminalJournal:
         keys = set(list(self._by_key)[-RECENT_KEYS:])
         recent_dates = sorted(self._checkpoint.used)[-2:]
         for key, intents in self._by_key.items():
-            unresolved = self._is_unknown(key) and Result.OK not in self._reversal_results(key)
+            unresolved = self._is_unresolved(key)
             # `kessai pay --stan` recognises a retry after midnight by the call that timed out.
             timed_out = Result.UNKNOWN in map(self._result, intents)
             if unresolved or (timed_out and intents[0].request.business_date in recent_dates):
                 keys.add(key)
         return keys | {each.key for key in keys for each in self._by_original.get(key, ())}
 
-    def _parse(self, data: bytes) -> _Line:
+    def _parse(self, data: bytes, number: int) -> _Line:
         try:
             # Earlier releases appended directly after a torn line. Skip the torn part.
             line: _Line = _decode(data[max(0, data.rfind(_LINE_START)) :])
         except (msgspec.MsgspecError, UnicodeDecodeError) as problem:
             raise JournalError(
-                f"{self.path}:{self._lines_read + 1} is damaged ({problem}). Remove that line, and "
-                "send the next request with a STAN above the last one used"
+                f"{self.path}:{number} is damaged ({problem}). Stop every client of this terminal "
+                "before you remove that line. It may have recorded used STANs, so use a new "
+                "terminal ID until the next business date"
             ) from problem
         return line
 
     def _index(self, line: _Line) -> None:
         if isinstance(line, _Checkpoint):
             self._checkpoint = line
-        elif isinstance(line, ResultRecord):
+            return
+        self._latest_line[line.ask] = self._lines_read
+        if isinstance(line, ResultRecord):
             self._results[line.ask] = line
         else:
             self._intents[line.ask] = line
@@ -323,6 +375,22 @@ class TerminalJournal:
                 self._checkpoint.use(line.request.business_date, line.request.stan)
             if line.request.type == Type.REVERSAL:
                 self._by_original.setdefault(line.request.original_key, []).append(line)
+
+
+def _enables(other: Request, request: Request) -> bool:
+    """Whether `other` can put the original of `request` in a state that allows `request`.
+
+    The relation has no cycles, so two refused requests never keep each other pending.
+    """
+    if not request.original_key:
+        return False
+    if other.key == request.original_key:
+        return request.type != Type.REVERSAL  # which does not need its original
+    return (
+        other.original_key == request.original_key
+        and other.type in _ENABLING
+        and request.type not in _ENABLING
+    )
 
 
 def _sync_directory(path: Path) -> None:

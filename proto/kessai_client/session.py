@@ -28,7 +28,7 @@ from kessai_client.results import Receipt, Transaction
 from kessai_client.retry import RetryPolicy
 from kessai_client.transport import monotonic_ms
 from kessai_client.validation import validate
-from kessai_client.wire import Response
+from kessai_client.wire import AttemptResult, Response
 from kessai_wire import settlement_pb2 as pb
 
 T = TypeVar("T")
@@ -39,8 +39,9 @@ Operation = Generator[Step, None, T]
 REFRESH_INTERVAL_MS: Final = 60_000.0
 _MAX_CLOCK_SKEW_MS: Final = 10_000.0
 
-# These refusals apply to earlier attempts too. Access errors and service windows do not.
-_CONCLUSIVE: Final = frozenset({"INVALID_ARGUMENT", "ALREADY_EXISTS"})
+# These refusals apply to earlier attempts too. Access errors and service windows do not, and
+# neither does a refusal that depends on an original whose state may change.
+_CONCLUSIVE: Final = frozenset({"INVALID_ARGUMENT", "ALREADY_EXISTS", "NOT_FOUND"})
 _log = logging.getLogger("kessai.client")
 
 
@@ -199,7 +200,7 @@ class Session:
             record = replace(
                 record, result=Result.REFUSED, reply=None, code="ALREADY_EXISTS", detail=detail
             )
-        result = self._record(intent.request, record, in_doubt)
+        result = self._record(intent, record, call.attempt, in_doubt)
         if result is Result.UNKNOWN:
             raise exceptions.OutcomeUnknownError(
                 f"the outcome of {intent.key} is unknown ({call.last_error})", intent.key
@@ -212,13 +213,18 @@ class Session:
             _log.warning("%s was already settled: has this terminal another journal?", intent.key)
         return _require_approval(receipt, result)
 
-    def _record(self, request: Request, record: ResultRecord, in_doubt: bool) -> Result:
+    def _record(
+        self, intent: Intent, record: ResultRecord, attempt: AttemptResult, in_doubt: bool
+    ) -> Result:
         """Journal and return the result. A refusal is UNKNOWN if the request may still settle."""
         try:
             if record.result is Result.REFUSED:
                 if not in_doubt and self._journal.record_if_only_call(record):
                     return Result.REFUSED
-                if not (in_doubt and self._refuses_every_attempt(request, record.code)):
+                conclusive = in_doubt and record.code in _CONCLUSIVE
+                if not conclusive or (
+                    attempt.depends_on_state and self._journal.may_become_valid(intent)
+                ):
                     record = replace(record, result=Result.UNKNOWN)
             self._journal.record(record)
         except exceptions.JournalError as error:  # must not hide an approval from the caller
@@ -226,11 +232,6 @@ class Session:
             if record.result is Result.REFUSED:  # it stays pending, and will be resumed
                 return Result.UNKNOWN
         return record.result
-
-    def _refuses_every_attempt(self, request: Request, code: str) -> bool:
-        if code == "NOT_FOUND":  # the original may yet arrive, followed by a delayed attempt
-            return all(each.key != request.original_key for each in self.pending())
-        return code in _CONCLUSIVE
 
     def _unavailable(self, call: RecordedCall) -> exceptions.UnavailableError:
         advice = "" if self._connected else "; check the address and the `tls` certificate"

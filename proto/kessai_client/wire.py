@@ -15,6 +15,7 @@ from kessai_client.records import Reply, Result
 from kessai_client.request import Call, Request
 from kessai_client.retry import AttemptFailed, Event, Refused, Responded, Send
 from kessai_wire import settlement_pb2 as pb
+from node.ledger.admission import MAY_CHANGE
 
 CHANNEL_OPTIONS: Final = (
     # The default waits up to seconds before it tries a restarted node again.
@@ -42,6 +43,7 @@ _DEFINITE: Final = frozenset(
         grpc.StatusCode.UNIMPLEMENTED,
     }
 )
+_STATE_DEPENDENT: Final = frozenset(kind.name for kind in MAY_CHANGE)
 # HTTP/2 REFUSED_STREAM: an overloaded node dropped the call without processing it.
 _REFUSED_STREAM: Final = "RST_STREAM with error code 7"
 
@@ -106,6 +108,11 @@ class AttemptResult:
     detail: str = ""
     response: Response | None = None
     reason: str = ""
+
+    @property
+    def depends_on_state(self) -> bool:
+        """Whether this is a refusal that a change of the request's original could invalidate."""
+        return self.code == "NOT_FOUND" or self.reason in _STATE_DEPENDENT
 
 
 def encode(request: Request) -> Message:

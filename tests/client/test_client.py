@@ -239,8 +239,8 @@ async def test_a_cancelled_payment_stays_pending(centre, tmp_path):
         assert [each.memo for each in await client.pending()] == ["order-7"]
 
 
-def refusal(code):
-    return errors.Refused(errors.Rejection(grpc.StatusCode[code], "WHY", "no"))
+def refusal(code, reason="WHY"):
+    return errors.Refused(errors.Rejection(grpc.StatusCode[code], reason, "no"))
 
 
 def failing_disk(*_):
@@ -344,6 +344,26 @@ async def test_a_refund_in_doubt_is_not_rejected_while_its_sale_is_pending(conne
         await connect().refund(key, 500)
     with pytest.raises(kessai.RejectedError):
         await connect().refund("T1.20261123.000099.0200", 500)
+
+
+async def test_refund_in_doubt_stays_unknown_until_its_capture_is_resolved(connect, centre):
+    client = connect()
+    key = (await client.authorise(500, CARD)).key
+    lost, wrong_state = ConnectionResetError(), refusal("INVALID_ARGUMENT", "WRONG_STATE")
+    refuse(centre, lost, refusal("PERMISSION_DENIED"))
+    with pytest.raises(kessai.OutcomeUnknownError) as capture:
+        await client.capture(key, 500)
+    refuse(centre, lost, wrong_state, wrong_state, lost, refusal("INVALID_ARGUMENT", "BAD_INPUT"))
+    with pytest.raises(kessai.OutcomeUnknownError) as refund:
+        await client.refund(key, 500)
+    for _ in ("without an attempt in doubt", "whatever the state"):
+        with pytest.raises(kessai.InvalidRequestError):
+            await client.refund(key, 500)
+    refuse(centre, wrong_state, wrong_state)
+    for error in (capture, refund):
+        with pytest.raises(kessai.InvalidRequestError):
+            await client.resume(error.value.key)
+    assert await client.pending() == []
 
 
 async def test_nothing_is_journaled_after_a_cancelled_task_ends(centre, tmp_path, monkeypatch):

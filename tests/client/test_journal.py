@@ -156,3 +156,94 @@ def test_a_reversal_keeps_its_key_until_it_fails(journal):
     assert first.key == second.key
     finish(journal, second, Result.DECLINED)
     assert journal.begin_reversal(payment).key != first.key
+
+
+def drop_last_line(lines):
+    return lines[:-1]
+
+
+def drop_middle_line(lines):
+    return lines[:1] + lines[2:]
+
+
+def drop_first_line(lines):
+    return lines[1:]
+
+
+def regrow_to_same_length(lines):
+    return [*lines[:-1], lines[-1].replace(b'"ask":"T1/', b'"ask":"T2/')]
+
+
+def regrow_to_greater_length(lines):
+    return lines[:1] * 10
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        drop_last_line,
+        drop_middle_line,
+        drop_first_line,
+        regrow_to_same_length,
+        regrow_to_greater_length,
+    ],
+)
+def test_journal_changed_while_in_use_is_refused_until_it_is_put_back(journal, change):
+    for _ in range(3):
+        journal.begin_new(SALE)
+    current = journal.path.read_bytes()
+    changed = b"".join(change(current.splitlines(keepends=True)))
+    journal.path.write_bytes(changed)
+    for operation in (lambda: journal.begin_new(SALE), journal.pending):
+        with pytest.raises(JournalError, match="replaced while in use"):
+            operation()
+    assert journal.path.read_bytes() == changed
+    journal.path.write_bytes(current)
+    assert journal.begin_new(SALE).request.stan == 4
+
+
+def test_archive_put_back_is_not_taken_for_a_rotation(journal, fill):
+    fill(31)
+    journal.path.write_bytes(journal.path.with_suffix(".ndjson.2").read_bytes())
+    with pytest.raises(JournalError, match="replaced"):
+        journal.begin_new(SALE)
+
+
+def test_rotated_journal_that_lacks_used_stans_is_refused(journal, fill, tmp_path):
+    fill(11)
+    other = TerminalJournal(tmp_path / "other.ndjson")
+    other.begin(replace(SALE, stan=500))
+    other.path.write_bytes(journal.path.read_bytes())
+    with pytest.raises(JournalError, match="replaced"):
+        other.begin_new(SALE)
+
+
+HOLD = replace(SALE, stan=1, type=Type.AUTHORISE)
+
+
+def follow_up(kind):
+    return replace(SALE, type=kind, original_key=HOLD.key)
+
+
+@pytest.mark.parametrize(
+    ("pending", "refused", "expected"),
+    [
+        (HOLD, Type.CAPTURE, True),
+        (HOLD, Type.REVERSAL, False),
+        (follow_up(Type.CAPTURE), Type.REFUND, True),
+        (follow_up(Type.ADVICE), Type.VOID, True),
+        (follow_up(Type.CAPTURE), Type.CAPTURE, False),
+        (follow_up(Type.REFUND), Type.REFUND, False),
+        (replace(follow_up(Type.CAPTURE), original_key="other"), Type.REFUND, False),
+    ],
+)
+def test_refusal_may_change_only_through_an_enabling_request(journal, pending, refused, expected):
+    journal.begin_new(pending)
+    assert journal.may_become_valid(journal.begin_new(follow_up(refused))) is expected
+
+
+def test_refusal_may_change_through_a_capture_that_ended_during_the_call(journal):
+    capture, refund = (journal.begin_new(follow_up(each)) for each in (Type.CAPTURE, Type.REFUND))
+    finish(journal, capture, Result.OK)
+    assert journal.may_become_valid(refund)
+    assert not journal.may_become_valid(journal.begin(refund.request))

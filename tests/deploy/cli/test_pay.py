@@ -16,6 +16,8 @@ from kessai_client.journal import TerminalJournal
 from kessai_wire import settlement_pb2 as pb
 from loadtest.client import history_file
 from loadtest.client.request import JST, Request, Type
+from node.api import errors
+from node.ledger.admission import Refusal, RefusalKind
 from tests.loadtest.fake_centre import FakeCentre, Shop
 
 
@@ -279,3 +281,19 @@ def test_an_approval_is_shown_even_if_it_cannot_be_journaled(shop, monkeypatch):
     done = shop.run("pay")
     assert done.exit_code == 0
     assert "not journaled: disk full" in done.output
+
+
+def test_refund_in_doubt_stays_unknown_while_its_capture_is_pending(shop: Shop) -> None:
+    hold = "T0001.20261123.000001.0100"
+    journal = TerminalJournal(shop.home / "terminals" / "T0001.ndjson")
+    journal.begin(Request("SHOP-0001", "T0001", 20261123, 2, type=Type.CAPTURE, original_key=hold))
+    failures = [ConnectionResetError()]
+
+    def settle(*_):
+        wrong_state = Refusal(RefusalKind.WRONG_STATE, "original_key", "the original is AUTHORISED")
+        raise failures.pop() if failures else errors.Refused(errors.of_refusal(wrong_state))
+
+    shop.centre.settle = settle
+    refund = ("pay", "--type", "refund", "--original", hold, "--date", "20261123", "--stan")
+    assert [shop.run(*refund, stan).exit_code for stan in "334"] == [3, 3, 2]
+    assert [each.stan for each in journal.pending()] == [2, 3]
