@@ -39,6 +39,14 @@ class PeerStatus:
 
 
 @dataclass(frozen=True, slots=True)
+class DatabaseAlarm:
+    """A condition that a node of the PostgreSQL engine has found in its database."""
+
+    code: str
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
 class NodeStatus:
     """One node's view of itself and the cluster; the fields of control.proto's NodeStatus."""
 
@@ -82,6 +90,7 @@ class NodeStatus:
     database_standbys: tuple[str, ...] = ()
     schema_version: int = 0
     index_used: float = 0.0
+    database_alarms: tuple[DatabaseAlarm, ...] = ()
     clock_skew_ms: int = 0  # not in the message: `StatusPoll` measures it
 
     @property
@@ -147,6 +156,8 @@ def _plain(value: Any) -> Any:
             return value.hex()
         case control_pb2.PeerStatus():
             return PeerStatus(**_field_values(PeerStatus, value))
+        case control_pb2.DatabaseAlarm():
+            return DatabaseAlarm(value.code, value.message)
     return tuple(map(_plain, value))
 
 

@@ -16,6 +16,7 @@ from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.database_alarms import (
+    NODE_REPORTED,
     database_conditions,
     outage_conditions,
     revocation_conditions,
@@ -70,11 +71,18 @@ ALARM_TYPES: Final = {
     "database-degraded": AlarmType("warning", "database", "縮退運転：保存先はサイト {} のみ"),
     "database-server-down": AlarmType("warning", "database", "DB サーバー {} に異常"),
     "database-index-low": AlarmType("warning", "database", "バッチ番号の残りが僅少"),
+    "database-damaged": AlarmType("critical", "database", "DB のデータが破損、一部の決済を拒否"),
+    "database-rolled-back": AlarmType("critical", "database", "DB が巻き戻り、取引欠落のおそれ"),
+    "database-checksums-off": AlarmType("warning", "database", "DB が破損を検出できません"),
+    "database-standby-unsafe": AlarmType("warning", "database", "DB の同期スタンバイが不適切"),
+    "database-grant-missing": AlarmType("warning", "database", "DB の権限不足で番号重複のおそれ"),
+    "database-warning": AlarmType("warning", "database", "DB サーバーが警告を出力"),
     "revocation-unavailable": AlarmType("warning", "database", "etcd 停止中、証明書を失効不可"),
 }
 """By code. Codes are public: `kessai status --json` prints them."""
 
 _ADVISORY: Final = {
+    *NODE_REPORTED,
     "database-index-low",
     "certificate-expiring",
     "clock-skew",

@@ -12,7 +12,17 @@ from deploy.clusters.database import DatabaseStatus
 INDEX_ALARM: Final = 0.8
 """The used fraction of the batch index range."""
 
-_REASON_WIDTH: Final = 300  # libpq reports a failure for every host of the DSN
+NODE_REPORTED: Final = (
+    "database-damaged",
+    "database-rolled-back",
+    "database-checksums-off",
+    "database-standby-unsafe",
+    "database-grant-missing",
+    "database-warning",
+)
+"""The codes that nodes report in their status, most urgent first."""
+
+_REASON_WIDTH: Final = 1000  # a reason has one cause for every server of the DSN
 
 Condition = tuple[str, str, str]
 
@@ -26,7 +36,10 @@ def outage_conditions(cluster: ClusterStatus) -> Iterator[Condition]:
 
 
 def database_conditions(cluster: ClusterStatus, database: DatabaseStatus) -> Iterator[Condition]:
-    """Most urgent first."""
+    """Most urgent first. The nodes share one database, so each code is reported once."""
+    nodes = filter(None, cluster.statuses.values())
+    reported = {alarm.code: alarm.message for node in nodes for alarm in node.database_alarms}
+    yield from ((code, reported[code], "") for code in NODE_REPORTED if code in reported)
     if database.mode == "degraded":
         text = f"degraded: no synchronous standby is outside site {database.site}"
         yield "database-degraded", f"{text}, so new payments are stored only there", database.site

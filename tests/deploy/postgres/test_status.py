@@ -13,14 +13,15 @@ from deploy.clusters.database import PatroniMember, WalSender
 from deploy.clusters.node_client import leader_of, node_status
 from deploy.local.postgres.cluster import PatroniCluster, PostgresCluster
 from deploy.local.postgres.roles import with_database_roles
-from deploy.operations.alarms import alarms
+from deploy.operations.alarms import alarms, faults
+from deploy.operations.database_alarms import NODE_REPORTED
 from deploy.operations.rolling_restart import restart_order
 from deploy.topology import find
 from deploy.topology.postgres import Postgres
 from deploy.web.charts import TrafficHistory
 from deploy.web.console import page
 from deploy.web.observer import ConsoleSnapshot
-from kessai_wire.control_pb2 import NodeStatus
+from kessai_wire.control_pb2 import DatabaseAlarm, NodeStatus
 
 TOPOLOGY = find("postgres-two-sites")
 NAMES = [node.name for node in TOPOLOGY.nodes]
@@ -68,6 +69,15 @@ OWN_DATABASE = replace(
 def test_each_condition_raises_its_alarm_and_colours_the_console(status, codes, level):
     assert [each.kind for each in alarms(status)] == codes
     assert page(ConsoleSnapshot(status), TrafficHistory())["answer"]["level"] == level
+
+
+@pytest.mark.parametrize("code", NODE_REPORTED)
+def test_alarm_that_every_node_reports_is_raised_once(code):
+    reported = [DatabaseAlarm(code=each, message="cause") for each in (code, "of-a-later-release")]
+    status = cluster(database_alarms=reported)
+    assert [(each.kind, each.sentence) for each in alarms(status)] == [(code, "cause")]
+    assert not faults(status), "a rolling restart must remain possible"
+    assert "cause" in view.document(status).decode()
 
 
 def test_status_describes_the_database_instead_of_a_leader():
