@@ -257,6 +257,8 @@ def _summary(figures: Figures) -> str:
         f"throughput {figures.payments_per_s:,.0f} payments/s, "
         f"downtime {figures.longest_gap_ms:,.0f} ms"
     )
+    if figures.downtime_ongoing:
+        lines.append("the run ended in an outage, so its downtime is only a lower bound")
     return "\n".join(lines)
 
 

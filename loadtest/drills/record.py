@@ -26,7 +26,7 @@ from loadtest.drills import old_evidence as old_layout
 from loadtest.drills import survey, verdict
 from loadtest.drills.drill import Drill, Thresholds
 from loadtest.drills.verdict import DrillVerdict, RunSummary, summarise_events
-from loadtest.evidence import bundle, events, format1, latency, metrics
+from loadtest.evidence import bundle, events, format1, format2, latency, metrics
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.events import AnyEvent, Entry
 from loadtest.evidence.ledger import Evidence
@@ -174,12 +174,13 @@ def judge_evidence(
     thresholds: Thresholds, course: RunSummary, told: Evidence, evidence_format: int = bundle.FORMAT
 ) -> DrillVerdict:
     """Compute the verdict from evidence in memory. Raises `NothingMeasured`."""
-    definitions = format1 if evidence_format == 1 else metrics
+    measure = {1: format1.measure, 2: format2.measure}.get(evidence_format, metrics.measure)
+    resumed = format1.resumed if evidence_format == 1 else metrics.resumed
     disturbed = course.disturbed
     if course.disturbed_from_ms is None and evidence_format > 1:
         disturbed = (-math.inf, math.inf)  # without a fault, the longest wait is that of the run
-    figures = definitions.measure(told.history, course.steady_ms, disturbed)
-    course = replace(course, resumed_ms=definitions.resumed(told.history, course.healed_ms))
+    figures = measure(told.history, course.steady_ms, disturbed)
+    course = replace(course, resumed_ms=resumed(told.history, course.healed_ms))
     return verdict.judge(thresholds, figures, course, ask_all(told), evidence_format)
 
 

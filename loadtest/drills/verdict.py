@@ -226,12 +226,7 @@ def _rows(
         led += f" (before: {course.leader_before}, epoch {course.epoch_before})"
     rows = [
         measured(
-            _bounded(
-                "time terminals could not settle",
-                "決済できなかった時間",
-                figures.longest_gap_ms,
-                thresholds.longest_gap_ms,
-            ),
+            _downtime_row(figures, thresholds.longest_gap_ms),
             figures.payments > 0 or figures.longest_gap_ms > 0,
         ),
         _counted("approvals lost", "失われた承認", found.get("lost_approval")),
@@ -302,6 +297,17 @@ def _rows(
             )
         )
     return (*rows, *_service_rows(thresholds, course))
+
+
+def _downtime_row(figures: Figures, limit_ms: float | None) -> Row:
+    """An outage that never ended misses any threshold."""
+    row = _bounded(
+        "time terminals could not settle", "決済できなかった時間", figures.longest_gap_ms, limit_ms
+    )
+    if not figures.downtime_ongoing:
+        return row
+    value = f"at least {row.value}; payments did not resume"
+    return replace(row, value=value, good=None if limit_ms is None else False)
 
 
 def _payment_rows(thresholds: Thresholds, figures: Figures) -> Iterator[Row]:

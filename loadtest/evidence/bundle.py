@@ -37,7 +37,7 @@ from loadtest.evidence.ledger import (
 
 MANIFEST: Final = "manifest.json"
 REPLICAS: Final = "replicas.json"
-FORMAT: Final = 2
+FORMAT: Final = 3
 """The evidence format that this release writes; docs/evidence.md lists the differences."""
 _LEDGER_FORMAT: Final = 1
 

@@ -38,6 +38,7 @@ def measure(history: History, steady_ms: float | None, disturbed: tuple[float, f
         payments_approved=0,
         payments_per_s=0.0,
         restricted=0,
+        downtime_ongoing=False,
     )
 
 

@@ -24,6 +24,9 @@ MAX_REFUSED_PERCENT: Final = 1.0
 """Default threshold for refused requests. It is above zero because a terminal that timed out may
 send a follow-up, such as a capture, before its original payment has arrived."""
 
+_COINCIDENCE: Final = 1e-5
+"""Refusals in a row that are less likely than this, at the run's refusal rate, are an outage."""
+
 _NOT_PAYMENTS: Final = frozenset({Type.REVERSAL, Type.ADVICE, Type.BALANCE})
 _RESTRICTED: Final = "FAILED_PRECONDITION"
 
@@ -66,6 +69,9 @@ class Figures:
     `generator_stall_ms`: the load generator's longest pause; shorter downtime may be its own.
     `slow`: requests that were unserved or took longer than `SLOW_MS`.
 
+    `downtime_ongoing`: the run ended in an outage, so `longest_gap_ms` is only a lower bound and
+    must not pass a threshold.
+
     Fields with a default are not stored in evidence format 1.
     """
 
@@ -97,6 +103,7 @@ class Figures:
     payments_per_s: float = 0.0
     restricted: int = 0
     slow: int = 0
+    downtime_ongoing: bool = False
 
     @property
     def refused_percent(self) -> float:
@@ -203,6 +210,62 @@ def longest_downtime(
     return longest
 
 
+def ends_in_outage(payments: Sequence[Payment], stopped_ms: float) -> bool:
+    """Whether the last payments of a run failed, and the cluster was not seen to recover.
+
+    A healthy run can end with a refusal by chance, so refusals count only if there are more in a
+    row than the run's refusal rate explains.
+    """
+    completed = [each for each in payments if each.completed]
+    if not completed:
+        return bool(payments)
+    if any(each.ended_ms > stopped_ms + SLOW_MS for each in _latest_completed(payments)):
+        return False
+    last_due_ms = max(each.due_ms for each in completed)
+    failed = [each for each in payments if not each.completed and each.due_ms >= last_due_ms]
+    if any(each.result is not Result.REFUSED for each in failed):
+        return True
+    usual_share = max(MAX_REFUSED_PERCENT / 100, 1 - len(completed) / (len(payments) - len(failed)))
+    return usual_share ** len(failed) < _COINCIDENCE
+
+
+def downtime_horizon(history: History, payments: Sequence[Payment], stopped_ms: float) -> float:
+    """The time up to which downtime is measured: until the last payments have completed.
+
+    If the run ends in an outage, that is its last result.
+    """
+    if ends_in_outage(payments, stopped_ms):
+        return max([stopped_ms, *(line.heard_ms for line in history.heard)])
+    return max([stopped_ms, *(each.ended_ms for each in _latest_completed(payments))])
+
+
+def _latest_completed(payments: Sequence[Payment]) -> list[Payment]:
+    """The completed payments that were scheduled last.
+
+    An older one that is only resolved after the load shows no outage: later payments overtook it.
+    """
+    completed = [each for each in payments if each.completed]
+    last_due_ms = max((each.due_ms for each in completed), default=0.0)
+    return [each for each in completed if each.due_ms >= last_due_ms - SLOW_MS]
+
+
+def longest_wait(history: History, from_ms: float, to_ms: float) -> float:
+    """The longest wait of a payment scheduled in a closed interval; 0.0 if there is none.
+
+    A payment whose outcome is unknown has waited until its terminal gave up. Refusals are left out.
+    """
+    final = history.final()
+    return max(
+        (
+            last.heard_ms - intent.intended_ms
+            for intent in history.intents
+            if is_new_payment(intent) and from_ms <= intent.intended_ms <= to_ms
+            if (last := final.get(intent.ask)) and last.result is not Result.REFUSED
+        ),
+        default=0.0,
+    )
+
+
 def measure(
     history: History,
     steady_ms: float | None = None,
@@ -212,7 +275,7 @@ def measure(
 
     Downtime, latency and throughput are measured from `steady_ms` (the first steady state) if it is
     given, and the longest wait over the payments scheduled while the cluster was `disturbed`.
-    Counts cover the whole run.
+    Counts cover the whole run. Downtime continues after arrivals have stopped (`downtime_horizon`).
     """
     began_ms, stopped_ms = _window(history)
     from_ms = began_ms if steady_ms is None else steady_ms
@@ -230,12 +293,12 @@ def measure(
     in_time = sum(each.completed and from_ms <= each.ended_ms <= stopped_ms for each in payments)
     # A customer who gave up and paid by another method has waited too.
     abandoned = [e for e in payments if e.result is Result.REVERSED and e.due_ms >= from_ms]
-    waits = [(each.due_ms, each.latency_ms) for each in (*completed, *abandoned) if completed]
-    lengths = [wait for _, wait in waits]
+    lengths = [each.latency_ms for each in (*completed, *abandoned) if completed]
     resolved = Counter(line.resolved for line in final.values() if line.resolved)
     unsent = sum(line.slots for line in history.unsent)
     unknown = results[Result.UNKNOWN]
-    gap_ms, gap_at_ms = longest_downtime(payments, from_ms, stopped_ms)
+    horizon_ms = downtime_horizon(history, payments, stopped_ms)
+    gap_ms, gap_at_ms = longest_downtime(payments, from_ms, horizon_ms)
     refused = [line for line in final.values() if line.result is Result.REFUSED]
     late = sum(
         line.result is not Result.UNKNOWN and line.heard_ms - line.intended_ms > SLOW_MS
@@ -261,7 +324,9 @@ def measure(
         unserved=unsent + unknown,
         longest_gap_ms=gap_ms,
         longest_gap_at_ms=gap_at_ms,
-        longest_wait_ms=max((wait for at, wait in waits if first_ms <= at <= last_ms), default=0.0),
+        longest_wait_ms=longest_wait(history, max(from_ms, first_ms), last_ms)
+        if completed
+        else 0.0,
         p50_ms=quantile(lengths, 0.50),
         p95_ms=quantile(lengths, 0.95),
         p99_ms=quantile(lengths, 0.99),
@@ -275,6 +340,7 @@ def measure(
         payments_per_s=1000.0 * in_time / (stopped_ms - from_ms) if stopped_ms > from_ms else 0.0,
         restricted=sum(line.code == _RESTRICTED for line in refused),
         slow=unsent + unknown + late,
+        downtime_ongoing=ends_in_outage(payments, stopped_ms),
     )
 
 

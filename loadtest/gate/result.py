@@ -15,7 +15,7 @@ from loadtest.client.history import History, Result
 from loadtest.drills import record
 from loadtest.drills.verdict import worst
 from loadtest.drills.verify import VerificationResult, check_seal, differing
-from loadtest.evidence import bundle
+from loadtest.evidence import bundle, format2
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.events import Stopped
 from loadtest.evidence.metrics import Figures, NothingMeasured, measure
@@ -68,13 +68,16 @@ class LoadResult:
     interrupted: bool
 
 
-def evaluate(folder: Path, criteria: Criteria) -> LoadResult:
-    """Raises `EvidenceError` if the directory has no measurable history."""
+def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FORMAT) -> LoadResult:
+    """The result by the rules of `evidence_format`.
+
+    Raises `EvidenceError` if the directory has no measurable history.
+    """
     verify = criteria.verify and not criteria.interrupted
     findings, ledger_checks = _check_ledgers(folder) if verify else ((), [])
     try:
         history = history_file.read(sorted(folder.glob("history-*.ndjson")))
-        figures = measure(history)
+        figures = format2.measure(history) if evidence_format == 2 else measure(history)
     except (NothingMeasured, history_file.HistoryError, OSError) as problem:
         raise EvidenceError(f"{folder}: {problem}") from problem
     profile, limits = criteria.profile, criteria.thresholds
@@ -166,7 +169,8 @@ def recheck(folder: Path) -> VerificationResult:
     found = check_seal(folder)
     try:
         sealed = bundle.read_json(folder / record.VERDICT, LoadResult)
-        again = evaluate(folder, bundle.read_json(folder / CRITERIA, Criteria))
+        criteria = bundle.read_json(folder / CRITERIA, Criteria)
+        again = evaluate(folder, criteria, bundle.read_manifest(folder).format)
     except EvidenceError as problem:
         if not found.altered:
             raise

@@ -100,7 +100,7 @@ def check(figures: Figures, limits: LoadThresholds, served: float | None = None)
     approved = figures.payments_approved
     rate_missed = served is not None and served < MIN_RATE_SHARE
     # Without an outage, a backlog only shows that the rate is too high for generator or cluster.
-    saturated = rate_missed and figures.longest_gap_ms <= SLOW_MS
+    saturated = rate_missed and figures.longest_gap_ms <= SLOW_MS and not figures.downtime_ongoing
     checks = [
         Check(Ruling.PASS if approved else Ruling.FAIL, f"payments approved: {approved:,}"),
         *check_thresholds(figures, limits, Ruling.INCONCLUSIVE if saturated else Ruling.FAIL),
@@ -126,10 +126,14 @@ def check_thresholds(
         ("max latency", figures.longest_wait_ms, limits.max_wait_ms),
         ("downtime", figures.longest_gap_ms, limits.max_gap_ms),
     ):
-        if limit is not None and figures.payments:
-            yield at_most(name, value, limit, " ms")
-        elif limit is not None:
+        if limit is None:
+            continue
+        if not figures.payments:
             yield Check(Ruling.FAIL, f"{name}: no payment completed")
+        elif name == "downtime" and figures.downtime_ongoing:
+            yield Check(Ruling.FAIL, f"{name}: at least {value:,.0f} ms; payments did not resume")
+        else:
+            yield at_most(name, value, limit, " ms")
     if limits.max_declined_percent is not None:
         yield at_most("declined", declined_percent(figures), limits.max_declined_percent, "%")
     defaults = defaults and limits.max_error_percent is None

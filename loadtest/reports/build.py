@@ -77,7 +77,11 @@ def gap_ended(figures: Figures, events: Sequence[AnyEvent]) -> DowntimeEnd:
     from_ms = figures.longest_gap_at_ms
     until_ms = from_ms + figures.longest_gap_ms
     lasting = [each.at_ms for each in events if isinstance(each, Injected) and each.lasts]
-    if until_ms >= max(figures.stopped_ms, min(lasting, default=math.inf)):
+    # Evidence formats 1 and 2 cut downtime off when arrivals stopped.
+    unfinished = figures.downtime_ongoing or math.isclose(
+        until_ms, figures.stopped_ms, rel_tol=1e-12
+    )
+    if unfinished and max(until_ms, figures.stopped_ms) >= min(lasting, default=math.inf):
         return DowntimeEnd.NEVER
     found = DowntimeEnd.ITSELF
     for event in events:

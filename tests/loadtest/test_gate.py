@@ -127,10 +127,12 @@ def test_an_edited_verdict_is_detected_even_with_a_new_manifest(run, tmp_path):
     assert not recheck(tmp_path).holds
 
 
-def test_stored_evidence_of_format_2_is_confirmed(tmp_path):
-    with tarfile.open(Path(__file__).with_name("load-evidence-2.tar.xz")) as archive:
+@pytest.mark.parametrize("number", [2, 3])
+def test_stored_evidence_of_each_format_is_confirmed(tmp_path, number):
+    with tarfile.open(Path(__file__).with_name(f"load-evidence-{number}.tar.xz")) as archive:
         for member in archive:
             (tmp_path / member.name).write_bytes(archive.extractfile(member).read())
+    assert bundle.read_manifest(tmp_path).format == number
     verified = recheck(tmp_path)
     assert (verified.holds, verified.now, len(verified.findings)) == (True, Ruling.PASS, 6)
 
