@@ -38,7 +38,7 @@ class Configuration(msgspec.Struct, frozen=True):
 
     `in_sync` maps each site to its set; the active site's is never empty. `copies_min` is the
     minimum number of copies per commit. `given_up` lists the replicas that a forced failover has
-    permanently discarded (X4).
+    permanently discarded (X4). It must never shrink: reference numbers depend on its size (N2).
     """
 
     cluster_id: str

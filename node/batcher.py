@@ -37,11 +37,13 @@ class Batcher(CommandQueue):
         log_format: Callable[[], int],
         stamps: TimestampSource,
         limits: Limits,
+        reference_offset: Callable[[], int] = lambda: 0,
     ) -> None:
         """`admit` reads the ledger, a batch at a time: on the loop, because a change of threads
         costs more than the read. `propose(ticket, payload)` hands a batch
         to the core; `may_propose` is false during a planned move (H1, H2); `prove` is done once
-        this node is known to have led after the call (R1); `log_format` is the cluster's (E6).
+        this node is known to have led after the call (R1); `log_format` is the cluster's (E6),
+        and so is `reference_offset` (N2).
         """
         super().__init__(limits, limits.batches_under_way, may_propose)
         self._admit = admit
@@ -49,6 +51,7 @@ class Batcher(CommandQueue):
         self._prove = prove
         self._leader_endpoint = leader_endpoint
         self._log_format = log_format
+        self._reference_offset = reference_offset
         self.stamps = stamps
         self._admitted: deque[Batch] = deque()
         self._proposing: dict[int, Batch] = {}
@@ -91,7 +94,9 @@ class Batcher(CommandQueue):
             self._under_way -= 1
             return
         commands = tuple(pending.command for pending in going)
-        batch.payload = encode_batch(stamp_ms, commands, self._log_format())
+        batch.payload = encode_batch(
+            stamp_ms, commands, self._log_format(), self._reference_offset()
+        )
         self._admitted.append(batch)
         self.propose_admitted()
 
@@ -112,13 +117,24 @@ class Batcher(CommandQueue):
 
         self._prove().add_done_callback(proven)
 
+    def pad_log(self) -> None:
+        """Queue empty entries for the indexes at which an earlier leader may have proposed (N3).
+
+        Call it before the epoch's first command, and then `propose_admitted`. The entries count as
+        batches in flight, which keeps this leader's own uncommitted entries within the same bound.
+        """
+        for _ in range(self._max_batches - 1):  # EpochStart has taken the first index
+            self._under_way += 1
+            self._admitted.append(Batch([], self._loop.time()))
+
     def propose_admitted(self) -> None:
         """Propose the encoded batches in order, unless a transfer is in progress (H1, H2)."""
         while self._admitted and self._may_propose():
             batch = self._admitted.popleft()
             self._tickets += 1
             self._proposing[self._tickets] = batch
-            self.on_batch(len(batch.pending))
+            if batch.pending:
+                self.on_batch(len(batch.pending))
             self._propose(self._tickets, batch.payload)
         if self._waiting:
             self._pump_soon()

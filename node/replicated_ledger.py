@@ -425,6 +425,14 @@ class ReplicatedLedger:
             and state.log.at(index).epoch == role.leader_epoch
         )
 
+    def _needs_padding(self) -> bool:
+        """Whether a forced failover could revive an earlier leader's uncommitted entries (N3)."""
+        role, log = self._replica.role, self._replica.state.log
+        if not isinstance(role, Leader) or role.configuration.standby_site is None:
+            return False
+        previous = role.start_index - 1
+        return not log.holds(previous) or log.at(previous).epoch > 0
+
     def _on_abandon(self) -> None:
         self._serving = False
         self.batcher.on_abandon()
@@ -443,6 +451,8 @@ class ReplicatedLedger:
             self.batcher.stamps.seen(self._store.prune_stamp_ms)
             self.windows, self._edge_ms = self._store.windows(), 0
             self.registry = RegistryView(self._store.read_rows)
+            if self._needs_padding():
+                self.batcher.pad_log()
             self.on_serving()
         if not self._serving:
             self._no_quorum = ""

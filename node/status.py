@@ -8,6 +8,7 @@ from coordinator.configuration import Configuration
 from kessai_wire.control_pb2 import NodeStatus, PeerStatus
 from node.driver import Driver
 from node.ledger.commands import newest_format
+from node.ledger.references import SERIAL_LIMIT, failover_offset
 from node.replication import Replica
 from node.replication.follower import Follower
 from node.replication.leader import Leader
@@ -30,6 +31,7 @@ def node_status(
     """Build the current status. `terminals` maps node names to payment addresses."""
     replica, state = driver.replica, driver.replica.state
     configuration, role = state.configuration, replica.role
+    serial = state.log.last_index + failover_offset(state.discarded_replicas, state.log_format)
     status = NodeStatus(
         node=state.me.node,
         disk_id=state.me.disk,
@@ -53,6 +55,7 @@ def node_status(
         audit_progress=store.audit_progress,
         snapshot=driver.snapshots.words,
         log_format_max=newest_format(),
+        index_used=serial / SERIAL_LIMIT,
     )
     if configuration is not None:
         standby = configuration.members - configuration.active_set

@@ -19,6 +19,7 @@ from node.driver import Driver, FetchFile
 from node.failover_events import FailoverReporter
 from node.ledger.admission import offered_only, supported_only
 from node.ledger.contracts import contracted_only
+from node.ledger.references import failover_offset
 from node.ledger.windows import within_hours
 from node.replicated_ledger import ReplicatedLedger
 from node.replication import Identity, Log, Replica, Timings
@@ -147,6 +148,9 @@ def make_engine(
         log_format=lambda: replica.state.log_format,
         stamps=stamps,
         limits=settings.limits,
+        reference_offset=lambda: failover_offset(
+            replica.state.discarded_replicas, replica.state.log_format
+        ),
     )
     engine = ReplicatedLedger(
         driver,

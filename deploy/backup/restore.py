@@ -10,12 +10,14 @@ from datetime import datetime
 from itertools import takewhile
 from pathlib import Path
 
+from coordinator.clocks import wall_ms
 from coordinator.revocations import UNREADABLE, RevocationList
 from deploy.backup import BackupError, ObjectDamaged
 from deploy.backup.keys import Decryptor
 from deploy.backup.layout import Head, Segment, Snapshot, Timeline
 from deploy.backup.repository import Repository
 from deploy.operations.service_windows import local
+from node.ledger.references import failover_offset
 from node.ledger.tables import Table
 from node.replication.log import Entry
 from node.storage import StoreFull, StoreRefused
@@ -40,20 +42,24 @@ class Restored:
     records: int
 
 
-def from_snapshot_file(file: Path, folder: Path) -> Restored:
-    """Restores an unencrypted snapshot in `folder`. Raises `StoreRefused`, `OSError`."""
+def from_snapshot_file(file: Path, folder: Path, used_serial: int = 0) -> Restored:
+    """Restores an unencrypted snapshot in `folder`. Raises `StoreRefused`, `OSError`.
+
+    New reference numbers are above `used_serial` (node/ledger/references.py).
+    """
     try:
         with closing(LedgerImage(shutil.copyfile(file, folder / "ledger.db"))) as image:
-            return _fork(image, 0, {})
+            return _fork(image, used_serial, image.meta.prune_stamp_ms, {})
     except StoreFull:
         raise
     except StoreRefused as problem:
         raise StoreRefused(file, problem.problem) from problem
 
 
-def _fork(image: LedgerImage, highest_index: int, revoked: RevocationList) -> Restored:
+def _fork(image: LedgerImage, used_serial: int, end_ms: int, revoked: RevocationList) -> Restored:
+    """`end_ms` is the newest time that the restore's source knows, or 0."""
     old = image.meta
-    image.fork(highest_index)
+    image.fork(used_serial, wall_ms() - end_ms if end_ms else 0)
     records = tally.rows if (tally := old.tallies.get(Table.RECORD)) else 0
     return Restored(
         image.file, revoked, image.meta.cluster_id, old.applied_index, old.prune_stamp_ms, records
@@ -81,15 +87,25 @@ class BackupReader:
         self._say = say
 
     def restore(
-        self, number: int | None, until_ms: int | None, folder: Path, *, record: bool
+        self,
+        number: int | None,
+        until_ms: int | None,
+        folder: Path,
+        *,
+        record: bool,
+        used_serial: int = 0,
     ) -> Restored:
-        """Creates a new cluster's ledger in `folder`. `record` reserves its reference numbers."""
+        """Creates a new cluster's ledger in `folder`. `record` reserves its reference numbers.
+
+        They are above all that the backup knows of, and above `used_serial`.
+        """
         snapshots = self.choose(number, until_ms)
         if number is None and until_ms is None:
             self.check_no_later_log(snapshots[0].timeline)
         revoked = self.revocations_since(snapshots[0].timeline)
         with self.rebuild(snapshots, until_ms, folder) as image:
-            restored = _fork(image, self._highest_index(), revoked)
+            serial, end_ms = self._high_water()
+            restored = _fork(image, max(serial, used_serial), end_ms, revoked)
         try:
             if record:
                 self.repository.record_restore(restored.cluster_id, image.meta.applied_index)
@@ -180,15 +196,19 @@ class BackupReader:
                 )
         return ""
 
-    def _highest_index(self) -> int:
-        """The highest index that the backup has seen or a restore has used."""
+    def _high_water(self) -> tuple[int, int]:
+        """The highest serial of any timeline or recorded restore, and the newest time of any."""
         repository = self.repository
-        found = [0, *repository.restores().values()]
+        serials, times = [0, *repository.restores().values()], [0]
         for timeline in repository.timelines():
-            found.append(timeline.start_index)
-            found += (each.last for each in repository.segments(timeline))
-            found += (each.last_index for each in repository.snapshots(timeline))
-        return max(found)
+            snapshots = repository.snapshots(timeline)
+            indexes = [timeline.start_index, *(each.last_index for each in snapshots)]
+            indexes += (each.last for each in repository.segments(timeline))
+            serials.append(max(indexes) + failover_offset(timeline.discarded))
+            times += (each.at_ms for each in snapshots)
+            with suppress(ObjectDamaged):
+                times.append(repository.head(timeline).at_ms)
+        return max(serials), max(times)
 
     @contextmanager
     def reporting(self) -> Iterator[None]:

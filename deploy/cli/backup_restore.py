@@ -18,8 +18,11 @@ from deploy.cli.actions import record_action
 from deploy.cli.json_output import json_option, print_result, progress_printer
 from deploy.cli.options import cli_errors, cluster_of, topology_or_default
 from deploy.hosts.cluster import SshCluster
+from deploy.inputs import values
 from deploy.local import started
 from deploy.topology import Topology
+from node.ledger.references import serial_of
+from node.storage.restore import highest_serial
 
 
 @click.command()
@@ -37,6 +40,11 @@ from deploy.topology import Topology
 @click.option("--revocations-only", is_flag=True, help="Only copy the revocations to etcd.")
 @click.option("--skip-damaged", is_flag=True, help="Accept the loss of damaged objects.")
 @click.option("--read-only", is_flag=True, help="Do not record the restore in TARGET.")
+@click.option(
+    "--after-reference",
+    type=params.Parsed("rrn", lambda text: serial_of(values.clean(text))),
+    help="Issue only reference numbers above this one, from the newest receipt.",
+)
 @options.scratch_option
 @options.credentials_option
 @json_option
@@ -51,6 +59,7 @@ def restore(
     revocations_only: bool,
     skip_damaged: bool,
     read_only: bool,
+    after_reference: int | None,
     scratch: Path | None,
     instance_credentials: bool,
     as_json: bool,
@@ -72,7 +81,7 @@ def restore(
         with cli_errors():
             topology = started.current(topology)
     with options.scratch_folder(scratch) as folder:
-        rebuild = partial(from_snapshot_file, Path(target))
+        rebuild, is_rehearsal = partial(from_snapshot_file, Path(target)), False
         if not is_file:
             repository = options.open_repository(target, instance_credentials)
             keys = options.read_identities(identities)
@@ -87,9 +96,12 @@ def restore(
                 return
             until_ms = round(until.timestamp() * 1000) if until else None
             rebuild = partial(reader.restore, timeline, until_ms, record=not read_only)
+            is_rehearsal = read_only and repository.label().cluster != topology.cluster
         destination = _destination(topology, out, replace, as_json)
         destination.check()
-        restored = rebuild(folder)
+        # Repeated rehearsals on one spare cluster must not use up its reference numbers.
+        replaced = _replaced_serial(topology) if replace and not is_rehearsal else 0
+        restored = rebuild(folder, used_serial=max(replaced, after_reference or 0))
         try:
             destination.install(restored.image, restored.revoked)
         except install.StartFailed as problem:
@@ -112,6 +124,14 @@ def _destination(
     if isinstance(cluster, SshCluster):
         return install.HostNodes(cluster, replace, say)
     return install.LocalNodes(cluster, replace, say)
+
+
+def _replaced_serial(topology: Topology) -> int:
+    """The highest serial on the local disks that `--replace` archives; 0 for installed hosts."""
+    cluster = cluster_of(topology)
+    if isinstance(cluster, SshCluster):
+        return 0
+    return max(map(highest_serial, (cluster.root / "data").glob("*/")), default=0)
 
 
 def _restore_revocations(

@@ -135,11 +135,11 @@ def apply_payload(storage: LedgerStorage, index: int, payload: bytes) -> tuple[R
         return ()
     batch = decode_batch(payload)
     ledger = WorkingSet(storage, batch, index)
-    # 9 + 3 hexadecimal digits: the place in the log is the centre's reference (ISO 8583 field 37).
-    place = f"{index:09X}"
+    # The reference number (ISO 8583 field 37) has 9 + 3 hexadecimal digits: see references.py.
+    serial = f"{ledger.serial:09X}"
     receipts = []
     for position, command in enumerate(batch.commands):
-        ledger.rrn = f"{place}{position:03X}"
+        ledger.rrn = f"{serial}{position:03X}"
         known = ledger.records.get(command.key)
         if known is None:
             receipts.append(_settle(ledger, command, position))
@@ -149,14 +149,14 @@ def apply_payload(storage: LedgerStorage, index: int, payload: bytes) -> tuple[R
     return tuple(receipts)
 
 
-def approval_code(index: int, position: int) -> str:
-    """Derive a random-looking six-digit code from the log position (ISO 8583 field 38)."""
-    return f"{(index * 4096 + position) * 736_339 % 1_000_000:06d}"
+def approval_code(serial: int, position: int) -> str:
+    """Derive a random-looking six-digit code from the reference number (ISO 8583 field 38)."""
+    return f"{(serial * 4096 + position) * 736_339 % 1_000_000:06d}"
 
 
 def _settle(ledger: WorkingSet, command: Command, position: int) -> Receipt:
     if command.type == _CLOSE and not ledger.is_foreign(command.terminal, command.merchant):
-        return close(ledger, command, approval_code(ledger.index, position))
+        return close(ledger, command, approval_code(ledger.serial, position))
     if command.type == _ORDER:
         return apply_control(ledger, command)
     rule = RULES.get((command.service, command.type))
@@ -178,7 +178,7 @@ def _settle(ledger: WorkingSet, command: Command, position: int) -> Receipt:
         _APPROVED if approved else _DECLINED,
         verdict.code,
         ledger.rrn,
-        approval_code(ledger.index, position) if approved else "",
+        approval_code(ledger.serial, position) if approved else "",
         verdict.state,
         verdict.balance_minor,
         ledger.stamp_ms,

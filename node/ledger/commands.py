@@ -12,15 +12,18 @@ from __future__ import annotations
 
 import enum
 import hashlib
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
+
+from node.ledger.references import OFFSET_FORMAT
 
 LOG_FORMATS: Final[dict[int, str]] = {
     1: "batches of commands, stamped by the leader",
     2: "service windows; the centre computes DCC card amounts; advices are tied to their terminal",
     3: "a reversal of what charges nothing is approved; points are given for 30 days",
     4: "points against a receipt; totals belong to one merchant; the registry; window history",
+    5: "an offset for reference numbers, which a forced failover raises",
 }
 """The formats of log entries, and what each one brought.
 
@@ -170,11 +173,15 @@ class Receipt(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The payload of one log entry."""
+    """The payload of one log entry.
+
+    Reference numbers derive from the entry's index plus `reference_offset` (references.py).
+    """
 
     log_format: int
     stamp_ms: int
     commands: tuple[Command, ...]
+    reference_offset: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
 class PayloadError(ValueError):
@@ -218,10 +225,20 @@ def control_command(key: str, text: str) -> Command:
 
 
 def encode_batch(
-    stamp_ms: int, commands: tuple[Command, ...], log_format: int = newest_format()
+    stamp_ms: int,
+    commands: tuple[Command, ...],
+    log_format: int = newest_format(),
+    reference_offset: int = 0,
 ) -> bytes:
-    """The payload of one entry. `stamp_ms` is Unix time in milliseconds, the leader's (C3)."""
-    return _encoder.encode(Batch(log_format, stamp_ms, commands))
+    """The payload of one entry. `stamp_ms` is Unix time in milliseconds, the leader's (C3).
+
+    Raises `ValueError` for an offset that the format cannot hold.
+    """
+    if log_format >= OFFSET_FORMAT:
+        return _encoder.encode(Batch(log_format, stamp_ms, commands, reference_offset))
+    if reference_offset:
+        raise ValueError(f"log format {log_format} has no reference offset")
+    return _encoder.encode((log_format, stamp_ms, commands))
 
 
 def decode_batch(payload: bytes) -> Batch:
@@ -235,4 +252,6 @@ def decode_batch(payload: bytes) -> Batch:
             f"log payload has format {batch.log_format}, this node reads up to {newest_format()}: "
             "upgrade it"
         )
+    if batch.reference_offset and batch.log_format < OFFSET_FORMAT:
+        raise PayloadError(f"log payload of format {batch.log_format} has a reference offset")
     return batch

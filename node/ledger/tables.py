@@ -200,8 +200,8 @@ def read_texts(storage: LedgerStorage, table: Table, keys: Collection[str]) -> d
 class WorkingSet:
     """Caches the ledger rows that one batch reads and changes, until `write`.
 
-    Each command sees the changes of earlier ones. `stamp_ms`, `log_format` and `index` are the
-    entry's; `rrn` is the current command's retrieval reference number.
+    Each command sees the changes of earlier ones. `stamp_ms`, `log_format`, `index` and `serial`
+    are the entry's; `rrn` is the current command's retrieval reference number.
     """
 
     def __init__(self, storage: LedgerStorage, batch: Batch, index: int) -> None:
@@ -240,6 +240,7 @@ class WorkingSet:
         self._changed_tills: set[str] = set()
         self._closings: list[tuple[str, bytes]] = []
         self.index = index
+        self.serial = index + batch.reference_offset
         self.stamp_ms = batch.stamp_ms
         self.log_format = batch.log_format
         self.rrn = ""

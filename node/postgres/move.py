@@ -12,6 +12,7 @@ import msgspec
 
 from coordinator.configuration import Configuration, ReplicaId
 from node.ledger.audit import digest
+from node.ledger.references import failover_offset
 from node.postgres import schema, transfer
 from node.postgres.binding import bind
 from node.postgres.connection import Connection, connect
@@ -45,7 +46,11 @@ def import_ledger(
             _find_disk(folders[each.node], each, resuming) for each in configuration.active_set
         )
         newest = max(ends, key=lambda disk: (ends[disk].epoch, ends[disk].index))
-        with offline.ledger_at_end_of_log(newest) as ledger:
+        with offline.ledger_at_end_of_log(newest) as source:
+            # The database adds no offset to its indexes, so they continue after the last serial.
+            index = source.last.index + failover_offset(len(configuration.given_up))
+            last = msgspec.structs.replace(source.last, index=index)
+            ledger = msgspec.structs.replace(source, last=last)
             stamp_ms = ledger.meta.prune_stamp_ms
             copied = transfer.load(dsn, cluster, ledger, configuration.log_format, stamp_ms)
         for folder in folders.values():

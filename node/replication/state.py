@@ -134,6 +134,11 @@ class State(msgspec.Struct):
         """The format in which the cluster writes log entries (E6)."""
         return self.configuration.log_format if self.configuration is not None else 1
 
+    @property
+    def discarded_replicas(self) -> int:
+        """The number of replicas that forced failovers have discarded (X4)."""
+        return len(self.configuration.given_up) if self.configuration is not None else 0
+
     def is_member(self) -> bool:
         """Is this replica in the active site's in-sync set, as far as it knows? (T1)"""
         return self.configuration is not None and self.me in self.configuration.active_set

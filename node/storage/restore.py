@@ -10,7 +10,7 @@ import os
 import secrets
 import shutil
 from collections.abc import Iterable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import IO, Final
 
@@ -18,7 +18,8 @@ import apsw
 import msgspec
 
 from node.ledger.apply import apply_payload
-from node.ledger.commands import PayloadError
+from node.ledger.commands import PayloadError, decode_batch
+from node.ledger.references import RESTORE_GAP, SERIAL_LIMIT, restore_index
 from node.replication.log import Entry, chain_hash
 from node.storage import hard_state, ledger_tables, log_table, schema, snapshot
 from node.storage.audit import AuditReport, Progress
@@ -28,12 +29,8 @@ from node.storage.ledger_tables import PendingRows, WriteRows
 from node.storage.recovery import DISK, Lock, sync_folder
 from node.storage.routine_audit import audit_changes
 
-INDEX_GAP: Final = 2**30
-"""Indices skipped by a restore. Reference numbers derive from the index, and those on the receipts
-of lost payments must not be issued again."""
-
-_INDEX_LIMIT: Final = 16**9
-"""A reference number has nine hexadecimal digits for the index."""
+INDEX_GAP: Final = RESTORE_GAP
+"""The least number of indexes that a restore skips."""
 
 _CACHE_KIB: Final = 32_768
 _FLUSH_ROWS: Final = 20_000
@@ -94,13 +91,14 @@ class LedgerImage:
             except AuditFailed as problem:
                 raise StoreRefused(self.file, str(problem)) from problem
 
-    def fork(self, highest_index: int = 0) -> None:
+    def fork(self, highest_index: int = 0, age_ms: int = 0) -> None:
         """Makes this the first state of a new cluster, ready for `install_disk`.
 
-        `highest_index` is the highest index that any cluster with this ledger is known to have had.
+        `highest_index` is the highest serial that any cluster with this ledger is known to have
+        used, and `age_ms` the age of the restore's source (node/ledger/references.py).
         """
-        index = max(highest_index, self.meta.applied_index) + INDEX_GAP
-        if index + INDEX_GAP > _INDEX_LIMIT:
+        index = restore_index(max(highest_index, self.meta.applied_index), age_ms)
+        if index + RESTORE_GAP > SERIAL_LIMIT:
             raise StoreRefused(self.file, f"no unused reference numbers are left at index {index}")
         cluster_id = secrets.token_hex(8)
         base = Entry(index, 0, b"", chain_hash(self.meta.base.hash, index, 0, cluster_id.encode()))
@@ -137,6 +135,26 @@ def check_unused(folder: Path) -> None:
             meta = schema.read_meta(connection)
             if meta.promised or meta.prune_epoch or list(log_table.log_after(connection, 0, 1)):
                 raise StoreRefused(folder, "holds a cluster's data: move it aside first")
+
+
+def highest_serial(folder: Path) -> int:
+    """The highest serial in a stopped node's log (node/ledger/references.py).
+
+    A restore often replaces damaged disks, so this reads up to the first damage and ignores it.
+    """
+    file, index, offset = folder / DISK / DATABASE, 0, 0
+    with (
+        suppress(StoreRefused, PayloadError, OSError),
+        refusing(file, "cannot be read"),
+        closing(schema.connect(file, None, _CACHE_KIB, readonly=True)) as connection,
+    ):
+        base = schema.read_meta(connection).base
+        index = base.index
+        for entry in log_table.follow(log_table.log_after(connection, index), base):
+            index = entry.index
+            if entry.payload:
+                offset = decode_batch(entry.payload).reference_offset
+    return index + offset
 
 
 def install_disk(image: IO[bytes], folder: Path) -> None:

@@ -148,7 +148,7 @@ def test_only_a_restored_cluster_may_continue_the_backup(scene):
         scene.ship()
     for options in ([], ["--read-only"], []):
         scene.command("restore", *options)
-    assert sorted(scene.repository.restores().values()) == [1 + INDEX_GAP, 1 + 2 * INDEX_GAP]
+    assert sorted(index // INDEX_GAP for index in scene.repository.restores().values()) == [1, 2]
     scene.stop("a1", "a2")
     restored = scene.start("a1", scene.out / "a1")
     scene.service().run_once()

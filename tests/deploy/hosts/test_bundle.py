@@ -203,7 +203,7 @@ def test_an_upgrade_needs_a_healthy_cluster_and_a_readable_log(staging):
         with pytest.raises(ClusterError, match="needs a healthy cluster"):
             host_order(ClusterStatus(staging(), broken))
     newer = fakes.status("a1")
-    newer.log_format = 5
+    newer.log_format = bundle.log_format + 1
     with pytest.raises(ClusterError, match="cannot roll back"):
         check_log_format(ClusterStatus(staging(), {"a1": node_status(newer)}), bundle)
 

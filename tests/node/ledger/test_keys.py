@@ -25,7 +25,9 @@ def test_the_start_of_an_epoch_settles_nothing(desk: Desk) -> None:
     [
         (b"\x00", None),
         (b"\x93", None),
-        (encode_batch(1, ())[:-1] + b"\x00", None),
+        (encode_batch(1, (), log_format=4)[:-1] + b"\x00", None),
+        (msgspec.msgpack.encode((4, 1, (), 1)), "format 4 has a reference offset"),
+        (msgspec.msgpack.encode((5, 1, (), -1)), None),
         (msgspec.msgpack.encode((99, 1, ())), "format 99"),
     ],
 )

@@ -1,7 +1,7 @@
 """Entries of each log format produce exactly the rows that the format's release produced.
 
-A fixture holds logs and the resulting rows. Release 2f9998f applied format 1, and a6be0eb formats 2
-and 3. Never regenerate one. After adding a format, record its fixture with
+A fixture holds logs and the resulting rows. Release 2f9998f applied format 1, a6be0eb formats 2
+and 3, and 9fc186a format 4. Never regenerate one. After adding a format, record its fixture with
 `python -m tests.node.ledger.test_log_formats`.
 """
 
@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from node.ledger.apply import apply_payload
 from node.ledger.audit import verify
 from node.ledger.commands import LOG_FORMATS, Dcc, Service, Type, encode_batch, newest_format
+from node.ledger.references import failover_offset
 from node.ledger.tables import MemoryStorage, Table
 from tests.node.ledger.days import day
 from tests.node.ledger.desk import OFFER
@@ -58,7 +59,10 @@ def generate_log(log_format, seed):
             return replace(command, dcc=rng.choice(offers))
         return command
 
-    return [encode_batch(ms, tuple(map(vary, batch)), log_format) for ms, batch in day(seed, 100)]
+    return [
+        encode_batch(ms, tuple(map(vary, batch)), log_format, failover_offset(n // 10, log_format))
+        for n, (ms, batch) in enumerate(day(seed, 100))
+    ]
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
 """Moving a ledger between the engines."""
 
+import msgspec
 import pytest
 from google.protobuf.json_format import ParseDict
 
@@ -10,6 +11,7 @@ from node.ledger import registry, windows
 from node.ledger.admission import RefusalKind
 from node.ledger.audit import digest
 from node.ledger.commands import Service, Type, newest_format
+from node.ledger.references import FAILOVER_GAP, serial_of
 from node.ledger.tables import Table
 from node.postgres import connection, move, schema, snapshot, transfer
 from node.postgres.batch import Work
@@ -21,6 +23,7 @@ from tests.deploy.local.test_migrations import SECOND, unpack
 from tests.node.driver.alone import leading
 from tests.node.ledger.desk import Desk, approved
 from tests.node.postgres.nodes import CLUSTER, serving, sql, writer
+from tests.node.storage.parts import sale
 from tests.node.storage.restoring import restore_disks
 
 
@@ -195,3 +198,12 @@ def test_a_final_dump_comes_from_the_server_that_was_retired(
     servers = iter([database])
     monkeypatch.setattr(connection, "with_defaults", lambda *_, **__: next(servers, deposed))
     assert move.dump_ledger(database, CLUSTER, tmp_path / "dump", retire=True) == imported
+
+
+async def test_an_import_continues_above_the_numbers_of_a_forced_failover(database, old):
+    folders, configuration = old
+    failed_over = msgspec.structs.replace(configuration, given_up=frozenset({ReplicaId("b1", "d")}))
+    move.import_ledger(folders, failed_over, database, CLUSTER)
+    async with serving(database) as node:
+        receipt = await node.submit(sale(1))
+    assert serial_of(receipt.rrn) > FAILOVER_GAP

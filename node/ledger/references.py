@@ -1,0 +1,55 @@
+"""The ranges that retrieval reference numbers (RRNs) skip, so that none is issued twice.
+
+An RRN has nine hexadecimal digits for its entry's *serial*, and three for the command's position in
+the entry. The serial is the log index plus the offset that the leader wrote into the entry.
+
+A forced failover or a restore discards the end of a log, whose numbers are already on receipts.
+A forced failover therefore raises the offset (N2), and a restore raises the index (N4).
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+SERIAL_LIMIT: Final = 16**9
+"""The first serial that does not fit into an RRN."""
+
+FAILOVER_GAP: Final = 2**27
+"""Serials skipped for each replica that a forced failover discards. It discards at least one."""
+
+RESTORE_GAP: Final = 2**30
+"""The least number of serials skipped by a restore. It also covers forced failovers that the backup
+has not seen, if they discarded up to seven replicas."""
+
+AGE_GAP_MAX: Final = 2**30
+"""The most serials that a restore skips for the age of its source, at one per millisecond."""
+
+OFFSET_FORMAT: Final = 5
+"""The first log format whose entries carry an offset."""
+
+
+def failover_offset(discarded_replicas: int, log_format: int = OFFSET_FORMAT) -> int:
+    """The offset for new entries, given the size of the configuration's `given_up` set.
+
+    That set only grows, and does so in the transaction that commits a forced failover. No crash can
+    therefore separate the failover from its skip.
+    """
+    return discarded_replicas * FAILOVER_GAP if log_format >= OFFSET_FORMAT else 0
+
+
+def restore_index(highest_serial: int, age_ms: int = 0) -> int:
+    """The first index of a restored cluster.
+
+    `highest_serial` is the highest known to be used, and `age_ms` the age of the restore's source.
+    The age separates two restores that know nothing of each other: the later one starts higher by
+    the time between them, in which the earlier one wrote less than one entry per millisecond.
+    """
+    return highest_serial + RESTORE_GAP + min(max(age_ms, 0), AGE_GAP_MAX)
+
+
+def serial_of(rrn: str) -> int:
+    """The serial in an RRN. Raises `ValueError` for any other text."""
+    if not re.fullmatch(r"[0-9A-Fa-f]{12}", rrn):
+        raise ValueError(f"a reference number has 12 hexadecimal digits, not {rrn!r}")
+    return int(rrn[:9], 16)
