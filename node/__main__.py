@@ -1,6 +1,7 @@
 """Runs a settlement node: `python -m node SETTINGS.json [--new-disk]`.
 
 If the disk fills up, the node waits for space and restarts itself. No acknowledged data is lost.
+If its data is damaged, it stays up as a halted node until it is stopped or rebuilds itself.
 """
 
 from __future__ import annotations
@@ -24,9 +25,12 @@ from coordinator.etcd_credentials import EtcdCredentials
 from coordinator.journal import print_error
 from coordinator.settings import SettingsError
 from coordinator.tls import CertificateError, Credentials, checked_credentials
-from node.process import DISK_FULL, Node
+from node.damaged_process import DamagedNode
+from node.process import DISK_FULL, REBUILD, Node
 from node.settings import Postgres, Settings, load
-from node.storage import Recovered, Store, StoreFull, StoreRefused, set_aside
+from node.storage import Recovered, Store, StoreCorrupt, StoreFull, StoreRefused, set_aside
+from node.storage.errors import refusing
+from node.storage.recovery import Lock
 
 DISK_FULL_RETRY_S = 1.0
 """Interval between attempts to open a full disk."""
@@ -60,20 +64,42 @@ def main() -> int:
                 raise SettingsError("--new-disk does not apply: the ledger is in PostgreSQL")
             return _run_on_postgres(settings, settings.postgres, tls)
         if arguments.new_disk:
-            print_error(f"old data moved to: {set_aside(Path(settings.folder))}")
-        store, recovered = _open(settings)
+            _archive(settings)
+        exit_code = _run_embedded(settings, tls, arguments.settings)
+        if exit_code == REBUILD:
+            _archive(settings)
     except (CertificateError, SettingsError, StoreRefused) as problem:
         print_error(f"refused to start: {problem}")
         return 2
-    _tune_interpreter()
-    try:
-        exit_code = uvloop.run(Node(settings, store, recovered, tls, arguments.settings).run())
-    finally:
-        store.close()
-    if exit_code == DISK_FULL:
+    if exit_code in (DISK_FULL, REBUILD):
         # Re-execute, so that no state of the failed incarnation survives.
         os.execv(sys.executable, [sys.executable, "-m", "node", str(arguments.settings)])
     return exit_code
+
+
+def _run_embedded(settings: Settings, tls: Credentials | None, settings_file: Path) -> int:
+    """Run the node and return its exit code. Raises `StoreRefused`."""
+    try:
+        store, recovered = _open(settings)
+    except StoreCorrupt as problem:
+        # Locked, as by a store, so that no other process archives or replaces the files.
+        lock = Lock(Path(settings.folder))
+        try:
+            return uvloop.run(DamagedNode(settings, problem, tls).run())
+        finally:
+            lock.release()
+    _tune_interpreter()
+    try:
+        return uvloop.run(Node(settings, store, recovered, tls, settings_file).run())
+    finally:
+        store.close()
+
+
+def _archive(settings: Settings) -> None:
+    """Move the node's data aside, so that it starts empty. Raises `StoreRefused`."""
+    folder = Path(settings.folder)
+    with refusing(folder, "the data cannot be moved aside"):
+        print_error(f"old data moved to: {set_aside(folder)}")
 
 
 def _run_on_postgres(settings: Settings, database: Postgres, tls: Credentials | None) -> int:

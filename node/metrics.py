@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from importlib import metadata
 from itertools import accumulate, product
+from pathlib import Path
 from typing import Final
 
 from prometheus_client.core import (
@@ -26,6 +27,7 @@ from prometheus_client.registry import Collector
 
 from kessai_wire.control_pb2 import NodeStatus
 from node.ledger.commands import Outcome, Service
+from node.rebuild.files import archives
 
 LATENCY_S: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 BATCH_COMMANDS: Final = (1, 2, 4, 8, 16, 32, 64, 128, 256)
@@ -65,7 +67,7 @@ class Metrics(Collector):
         status: Callable[[], NodeStatus],
         fsyncs: Callable[[], tuple[int, float]],
         *,
-        etcd_reachable: Callable[[], bool] = lambda: False,
+        etcd_reachable: Callable[[], bool] | None = lambda: False,
         reasons: Iterable[str] = (),
         queued: Callable[[], int] = lambda: 0,
         engine_metrics: Callable[[], Iterable[Metric]] = tuple,
@@ -129,11 +131,12 @@ class Metrics(Collector):
         build = GaugeMetricFamily("kessai_build_info", "Always 1", labels=("version",))
         yield _labelled(build, {self._version: 1})
         yield from self._engine_metrics()
-        yield GaugeMetricFamily(
-            "kessai_etcd_reachable",
-            "1 if etcd answered this node's last lease request",
-            value=float(self._etcd_reachable()),
-        )
+        if self._etcd_reachable is not None:  # None: the process has no lease
+            yield GaugeMetricFamily(
+                "kessai_etcd_reachable",
+                "1 if etcd answered this node's last lease request",
+                value=float(self._etcd_reachable()),
+            )
 
     def _traffic(self) -> Iterable[Metric]:
         settled = CounterMetricFamily(
@@ -190,6 +193,7 @@ class Metrics(Collector):
             ("kessai_applied_index", "Last log index applied to the ledger", now.applied_index),
             ("kessai_last_index", "Last index in the log", now.last_index),
             ("kessai_serving", "1 while this node accepts payments", now.serving),
+            ("kessai_data_damaged", "1 while this node is halted by damaged data", now.damaged),
             ("kessai_prune_index", "Last log index removed by compaction", now.prune_index),
             (
                 "kessai_manoeuvre",
@@ -218,7 +222,7 @@ class Metrics(Collector):
 
 
 class DiskMetrics(Collector):
-    """Collects the space of the file system that holds `folder`. A faulty disk can block it."""
+    """Collects the free space and the archives of `folder`. A faulty disk can block it."""
 
     def __init__(self, folder: str) -> None:
         self._folder = folder
@@ -227,10 +231,14 @@ class DiskMetrics(Collector):
         """Nothing if the file system fails, so that the other metrics are still served."""
         try:
             usage = shutil.disk_usage(self._folder)
+            kept = archives(Path(self._folder))
         except OSError:
             return
         yield GaugeMetricFamily("kessai_disk_free_bytes", "Space available for data", usage.free)
         yield GaugeMetricFamily("kessai_disk_size_bytes", "Size of the data volume", usage.total)
+        yield GaugeMetricFamily(
+            "kessai_rebuild_archives", "Damaged copies that automatic rebuilds have kept", len(kept)
+        )
 
 
 def _version() -> str:

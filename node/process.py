@@ -16,6 +16,7 @@ from pathlib import Path
 import grpc.aio
 
 from coordinator.clocks import steady_ms, wall_ms
+from coordinator.configuration import ReplicaId
 from coordinator.election_messages import ConfigurationSeen, ElectionEvent
 from coordinator.etcd import EtcdClient
 from coordinator.journal import Journal, print_error
@@ -25,6 +26,7 @@ from coordinator.revocations import REVOKED_FILE, Revocations
 from coordinator.session import Session
 from coordinator.settings import path_addresses
 from coordinator.tls import CertificateError, Credentials
+from kessai_wire.control_pb2 import NodeStatus
 from node.api import http, sales
 from node.api.access import Access
 from node.api.backup import BackupHandler
@@ -36,12 +38,16 @@ from node.driver import Progress
 from node.ledger.commands import newest_format
 from node.metrics import DiskMetrics, Metrics
 from node.peer_addresses import moved_peers
+from node.rebuild.files import save_identity
+from node.rebuild.policy import READY, DiskIdentity
+from node.rebuild.rebuilder import Rebuilder
 from node.replication.interface import Event, PeerRefused
 from node.replication.messages import Offer
 from node.replication.replica import Halted
 from node.serving import ALIVE_S, make_servers, report_overload, touch_alive
 from node.settings import Peer, Settings
-from node.storage import Recovered, Store, StoreRefused
+from node.status import add_damage
+from node.storage import DAMAGED, Recovered, Store, StoreRefused
 from node.storage.sales import READ_ERRORS, SalesReader
 from node.transport.handshake import Hello, SnapshotRequest, cannot_read
 from node.transport.listener import Listener
@@ -52,6 +58,7 @@ from node.wiring import hand_over, make_engine, make_replica
 RECORDED = frozenset(
     {"alarm", "breach", "fenced", "follower", "handover", "in-sync", "rolled-back", "serving"}
     | {"failover", "halted", "overload", "set-change", "snapshot", "switch", "window", "windows"}
+    | {"rebuild"}
 )
 """Event kinds that are written to etcd as well as to the node's log."""
 
@@ -61,6 +68,9 @@ _ALIVE_A_RECORD = 5
 
 DISK_FULL = 75
 """Exit code for a full disk (EX_TEMPFAIL in sysexits.h)."""
+
+REBUILD = 65
+"""Exit code for damaged data that must be archived now (EX_DATAERR in sysexits.h)."""
 
 
 class Node:
@@ -81,6 +91,10 @@ class Node:
         self._store = store
         self._recovered = recovered
         self._journal = Journal("node", settings.node)
+        self._expiry = ExpiryMonitor(tls) if tls else None
+        self._damage = ""
+        self._damage_found = asyncio.Event()
+        self._configured = asyncio.Event()
         self._me = NodeRecord(
             settings.node,
             recovered.meta.disk_id,
@@ -88,7 +102,7 @@ class Node:
             settings.terminals,
             settings.peers,
             recovered.end.index,
-            "ready",
+            READY,
             newest_format(),
             restored=recovered.restored,
         )
@@ -133,12 +147,11 @@ class Node:
         engine.batcher.on_batch = metrics.batch
         engine.on_serving = metrics.takeover
         engine.waits = metrics.waits
-        if self._tls is not None:
-            engine.extend_status = ExpiryMonitor(self._tls).add_to
+        engine.extend_status = self._extend_status
         self._relay = Relay(settings.limits.waiting_commands, engine.leader_endpoint, self._tls)
 
         for signum in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(signum, self._stopping.set)
+            loop.add_signal_handler(signum, self._on_signal)
         registry = EtcdClient(
             settings.etcd, settings.timings.etcd_deadline_ms, self._tls, settings.external_etcd
         )
@@ -153,6 +166,7 @@ class Node:
             life=secrets.token_hex(8),
             clock_ms=wall_ms,
         )
+        self._rebuilder = Rebuilder(settings, registry, self._record)
         self._listener = self._make_listener()
         servers: tuple[grpc.aio.Server, ...] = ()
         try:
@@ -188,9 +202,11 @@ class Node:
             telling = asyncio.create_task(self._publish_liveness(session))
             reporting = asyncio.create_task(report_overload(engine.admission, self._record))
             following = asyncio.create_task(self._follow_moved_peers())
+            rebuilding = asyncio.create_task(self._rebuild_when_damaged())
             try:
                 await self._wait_for_stop(session)
             finally:
+                rebuilding.cancel()
                 following.cancel()
                 reporting.cancel()
                 telling.cancel()
@@ -289,8 +305,17 @@ class Node:
         if event.kind in RECORDED:
             state = self._driver.replica.state
             self._session.record(event.kind, event.detail, state.promised, state.commit)
-        if event.kind == "halted" and self._store.is_full:
+        if event.kind == "halted":
+            self._on_halt(event.detail)
+
+    def _on_halt(self, reason: str) -> None:
+        # At once, so that no other node counts this one as an intact copy.
+        self._session.publish(self._driver.replica.state.log.last_index, f"halted: {reason}")
+        if self._store.is_full:
             self._stop(DISK_FULL)
+        elif DAMAGED in reason:
+            self._damage = reason
+            self._damage_found.set()
 
     def _on_election(self, event: ElectionEvent) -> None:
         """Stop where the cluster is another one, or its log too new for this release (E6)."""
@@ -303,12 +328,46 @@ class Node:
             self._engine.on_election(event)
         except StoreRefused as problem:
             self._refuse(str(problem))
+        if self._engine.cluster_id:
+            self._configured.set()
 
     def _refuse(self, why: str) -> None:
         self._journal.say("refused", why)
         self._stop(1)
 
+    # -- damaged data ---------------------------------------------------------------------------
+
+    def _extend_status(self, status: NodeStatus) -> None:
+        if self._expiry is not None:
+            self._expiry.add_to(status)
+        if self._damage:
+            add_damage(status, self._damage, self._rebuilder.state)
+
+    async def _rebuild_when_damaged(self) -> None:
+        joining = asyncio.create_task(self._join_cluster())
+        try:
+            await self._damage_found.wait()
+        finally:
+            joining.cancel()
+        await self._rebuilder.acquire(self._disk_identity(), self._damage)
+        self._stop(REBUILD)
+
+    async def _join_cluster(self) -> None:
+        """Save which cluster the disk belongs to, and finish the rebuild that made it, if any."""
+        await self._configured.wait()
+        await asyncio.to_thread(save_identity, Path(self._settings.folder), self._disk_identity())
+        await self._rebuilder.release_when_caught_up(
+            ReplicaId(self._me.node, self._me.disk), lambda: self._driver.replica.state.applied
+        )
+
+    def _disk_identity(self) -> DiskIdentity:
+        return DiskIdentity(self._engine.cluster_id, self._me.disk)
+
     # -- stopping -------------------------------------------------------------------------------
+
+    def _on_signal(self) -> None:
+        """Stop, and cancel a restart that the node was about to make."""
+        self._stop(0 if self._exit_code in (DISK_FULL, REBUILD) else self._exit_code)
 
     def _stop(self, exit_code: int) -> None:
         self._exit_code = exit_code
@@ -331,7 +390,7 @@ class Node:
                 await touch_alive(self._settings)
                 await asyncio.sleep(ALIVE_S)
             role = self._driver.replica.role
-            health = "ready" if not isinstance(role, Halted) else f"halted: {role.reason}"
+            health = READY if not isinstance(role, Halted) else f"halted: {role.reason}"
             session.publish(self._driver.replica.state.log.last_index, health)
 
     def _record(self, kind: str, detail: str) -> None:

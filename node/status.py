@@ -83,6 +83,12 @@ def node_status(
     return status
 
 
+def add_damage(status: NodeStatus, damage: str, next_step: str) -> None:
+    """Mark a halted node's status as damaged, and say what happens next."""
+    status.damaged = True
+    status.reason = f"{damage}; {next_step}"
+
+
 def mode(configuration: Configuration | None, batches: Collection[str]) -> str:
     """The replication mode: "in sync", "degraded" (X2), "batches" (X6) or "one site".
 

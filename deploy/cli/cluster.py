@@ -40,6 +40,7 @@ from deploy.local.migrations import move_legacy_folder
 from deploy.local.ports import PortBusy
 from deploy.local.processes import first_configuration
 from deploy.operations import etcd_auth
+from deploy.operations.damage import require_undamaged
 from deploy.operations.database_schema import initialise_schema
 from deploy.operations.service_windows import local
 from deploy.topology import Topology
@@ -131,6 +132,8 @@ def up(topology: Topology, as_json: bool) -> None:
     new = [name for name in cluster.running() if name not in running]
     if running and new:
         record_action(topology, "started", ", ".join(new))
+    with cli_errors():
+        require_undamaged(cluster, new)
     if as_json:
         print_json(_up_document(topology, cluster.root, new))
         return
@@ -161,6 +164,8 @@ def _up_on_hosts(topology: Topology, as_json: bool) -> None:
         new = [name for name in cluster.running() if name not in running]
     if new:
         record_action(topology, "started", ", ".join(new))
+    with cli_errors():
+        require_undamaged(cluster, new)
     print_result(
         as_json,
         _up_document(topology, cluster.root, new),

@@ -19,6 +19,7 @@ from deploy.clusters.live import process_names
 from deploy.clusters.node_client import WRITER, leader_of
 from deploy.local.folder import Folder
 from deploy.operations.alarms import fresh
+from deploy.operations.damage import require_undamaged
 from deploy.operations.rolling_restart import restart_order
 from deploy.topology import Topology
 
@@ -85,6 +86,7 @@ def restart(
             was_running = name in cluster.running()
             cluster.stop([name])
             cluster.start([name])
+            require_undamaged(cluster, [name])
             if name in members:
                 _await_rejoin(cluster, name)
             click.echo(f"{'restarted' if was_running else 'started'} {name}", err=as_json)

@@ -92,6 +92,7 @@ class NodeStatus:
     index_used: float = 0.0
     database_alarms: tuple[DatabaseAlarm, ...] = ()
     clock_skew_ms: int = 0  # not in the message: `StatusPoll` measures it
+    damaged: bool = False
 
     @property
     def replica(self) -> str:

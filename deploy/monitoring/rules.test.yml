@@ -123,6 +123,26 @@ tests:
         eval_time: 1m
         exp_samples: *firing
 
+  - name: KessaiDataDamaged
+    interval: 1m
+    input_series:
+      - {series: 'kessai_data_damaged{cluster="firing"}', values: 0 1}
+      - {series: 'kessai_data_damaged{cluster="quiet"}', values: 1 0}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiDataDamaged", alertstate="firing"})
+        eval_time: 1m
+        exp_samples: *firing
+
+  - name: KessaiNodeRebuilt
+    interval: 1m
+    input_series:
+      - {series: 'kessai_rebuild_archives{cluster="firing"}', values: 0 1}
+      - {series: 'kessai_rebuild_archives{cluster="quiet"}', values: 2 0}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiNodeRebuilt", alertstate="firing"})
+        eval_time: 1m
+        exp_samples: *firing
+
   - name: KessaiNodeRestarting
     interval: 1m
     input_series:

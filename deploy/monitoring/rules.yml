@@ -87,6 +87,19 @@ groups:
         annotations:
           summary: '{{ $labels.node }} has under 5% free disk space'
           runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/disk-full.md'
+      - alert: KessaiDataDamaged
+        expr: kessai_data_damaged == 1
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.node }} has halted because its stored data is damaged'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/disk-lost.md'
+      # A rebuild can be over between two scrapes, but its archive stays.
+      - alert: KessaiNodeRebuilt
+        expr: kessai_rebuild_archives > 0
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.node }} replaced damaged data automatically: check its hardware'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/disk-lost.md#automatic-rebuilding'
       - alert: KessaiNodeRestarting
         expr: changes(process_start_time_seconds{job=~".*kessai-node"}[15m]) > 3
         labels: {severity: warning}

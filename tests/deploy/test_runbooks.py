@@ -202,7 +202,8 @@ def test_a_damaged_disk_is_replaced(book, cluster):
     cluster.stop(["a2"])
     data = cluster.root / "data" / "a2"
     (data / "disk" / "settlement.db").write_bytes(b"damaged" * 1000)
-    assert "refused to start" in book.inline("kessai up", status=1)
+    assert "a2 has halted" in book.inline("kessai up", status=1)
+    book.await_alarm(cluster, "a2 has halted: storage failed: stored data is damaged")
     book.run(1)
     await_healthy(cluster)
     book.run(2)

@@ -1,0 +1,72 @@
+"""The files that rebuilds keep in a node's data directory. Every function may block on the disk.
+
+disk/identity.json    the ids of the cluster and the disk, for when the database cannot be read
+aside-N/damage.txt    marks files that an automatic rebuild archived, and gives the reason
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from node.rebuild.policy import DiskIdentity
+from node.storage.database import DATABASE
+from node.storage.errors import LOG_BYTES, free_bytes
+from node.storage.recovery import DISK, sync_folder
+
+IDENTITY_FILE: Final = "identity.json"
+DAMAGE_FILE: Final = "damage.txt"
+
+_SPACE_FACTOR: Final = 3
+"""A snapshot's installation needs space for the download, the write-ahead log and the database."""
+
+
+def read_identity(folder: Path) -> DiskIdentity:
+    """The identity that was saved beside the database; unknown if it cannot be read."""
+    try:
+        return msgspec.json.decode((folder / DISK / IDENTITY_FILE).read_bytes(), type=DiskIdentity)
+    except (OSError, ValueError, msgspec.MsgspecError):
+        return DiskIdentity()
+
+
+def save_identity(folder: Path, identity: DiskIdentity) -> None:
+    """Save the identity beside the database. After an I/O error it stays unknown."""
+    if read_identity(folder) != identity:
+        with suppress(OSError):
+            _write_durably(folder / DISK / IDENTITY_FILE, msgspec.json.encode(identity))
+
+
+def archives(folder: Path) -> list[str]:
+    """The names of the directories in which automatic rebuilds have kept damaged files."""
+    return sorted(marker.parent.name for marker in folder.glob(f"aside-*/{DAMAGE_FILE}"))
+
+
+def disk_blocker(folder: Path, max_archives: int) -> str:
+    """Why this disk must not take a new copy now, or "" if it can. Raises `OSError`."""
+    if len(kept := archives(folder)) >= max_archives:
+        return (
+            f"earlier rebuilds did not last, so the hardware may be faulty: check it, then move "
+            f"{', '.join(kept)} out of {folder}"
+        )
+    database = folder / DISK / DATABASE
+    needed = LOG_BYTES + (_SPACE_FACTOR * database.stat().st_size if database.exists() else 0)
+    if (free := free_bytes(folder)) < needed:
+        return f"a new copy needs {needed >> 20} MiB, and {folder} has {free >> 20} MiB left"
+    return ""
+
+
+def mark_damaged(folder: Path, reason: str) -> None:
+    """Record the reason among the damaged files, before they are archived. Raises `OSError`."""
+    _write_durably(folder / DISK / DAMAGE_FILE, f"{reason}\n".encode(errors="replace"))
+
+
+def _write_durably(path: Path, content: bytes) -> None:
+    with path.open("wb") as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+    sync_folder(path.parent)
