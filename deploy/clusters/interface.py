@@ -7,6 +7,7 @@ failure domain, and "terminals" the client host. A backend lists its optional fe
 
 from __future__ import annotations
 
+import random
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -48,6 +49,15 @@ class Ability(StrEnum):
     DELAY = "delay"
     SWITCHES = "switches"
     BECOME = "become"
+    CORRUPT = "corrupt"
+
+
+class Corruption(StrEnum):
+    """What has become of a bit that `Cluster.corrupt_disk` flipped."""
+
+    PRESENT = "present"
+    OVERWRITTEN = "overwritten"
+    ARCHIVED = "archived"  # the node's data was replaced
 
 
 NETWORK: Final = frozenset({Ability.CUT, Ability.LOSS, Ability.DELAY, Ability.SWITCHES})
@@ -237,6 +247,10 @@ class Cluster(ABC):
         """Injects a disk fault that persists across restarts. None clears it; the data is kept."""
         self._lacks(Ability.DISK_FAULTS)
 
+    def corrupt_disk(self, node: str, rng: random.Random) -> str:
+        """Flips one random bit in a node's database, also while it runs. Returns which one."""
+        self._lacks(Ability.CORRUPT)
+
     def set_clock(self, node: str, offset_s: int) -> None:
         """Offsets a node's wall clock (negative: behind). The monotonic clock is unaffected."""
         self._lacks(Ability.CLOCK)
@@ -258,6 +272,10 @@ class Cluster(ABC):
 
     def disk_fault_hit(self, node: str) -> bool | None:
         """Whether the current `set_disk` fault has delayed or failed any of the node's I/O."""
+        return None
+
+    def corruption(self, node: str) -> Corruption | None:
+        """The state of the bit that `corrupt_disk` flipped last on this node."""
         return None
 
     def clock_is_offset(self, node: str, offset_s: int) -> bool | None:

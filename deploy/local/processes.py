@@ -5,6 +5,7 @@ State is kept on disk (see folder.py), so later commands can attach to the clust
 
 from __future__ import annotations
 
+import random
 import secrets
 import signal
 import sys
@@ -21,11 +22,12 @@ from coordinator import log_rotation
 from coordinator.bootstrap import BootstrapPlan, existing, initialise
 from coordinator.configuration import Configuration
 from deploy.clusters import ClusterError, cluster_status
-from deploy.clusters.interface import Ability
+from deploy.clusters.interface import Ability, Corruption
 from deploy.clusters.live import LiveCluster
 from deploy.clusters.node_client import leader_of
 from deploy.environment import child_environment
 from deploy.local import etcd, observe
+from deploy.local.bit_flip import BitFlip, flip_random_bit
 from deploy.local.deprecated import DeprecatedMethods
 from deploy.local.etcd_startup import EtcdStartup
 from deploy.local.folder import Folder
@@ -92,6 +94,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
             Ability.DISK_FAULTS,
             Ability.CLOCK,
             Ability.BECOME,
+            Ability.CORRUPT,
         }
     )
 
@@ -120,6 +123,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         self._command, self._coordinator_command = command, watcher
         self._say = say
         self._programs: dict[str, Program] = {}
+        self._flips: dict[str, BitFlip] = {}
         self._set_topology(with_certificates(topology, root))
         self._watchdog: ClusterWatchdog | None = None
         self._lock: IO[str] | None = None
@@ -277,6 +281,12 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         else:
             self._folder.write(file, msgspec.json.encode(fault))
 
+    def corrupt_disk(self, node: str, rng: random.Random) -> str:
+        if Ability.CORRUPT not in self.abilities:
+            self._lacks(Ability.CORRUPT)
+        flip = self._flips[node] = flip_random_bit(self._folder.data(self._node(node)), rng)
+        return str(flip)
+
     def set_clock(self, node: str, offset_s: int) -> None:
         """Writes libfaketime's offset file. Takes effect within two seconds."""
         if Ability.CLOCK not in self.abilities:
@@ -292,6 +302,9 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
 
     def disk_fault_hit(self, node: str) -> bool:
         return observe.disk_fault_hit(self._folder.disk_fault(node), self.read_log(node))
+
+    def corruption(self, node: str) -> Corruption | None:
+        return self._flips[node].state() if node in self._flips else None
 
     def clock_is_offset(self, node: str, offset_s: int) -> bool:
         return observe.clock_is_offset(self._status_poll(), node, offset_s)

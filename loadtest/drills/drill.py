@@ -55,7 +55,7 @@ from loadtest.evidence.metrics import MAX_REFUSED_PERCENT
 from loadtest.load.mix import Mix
 from loadtest.load.mix_file import read_mix
 from node.settings import Limits as NodeLimits
-from node.settings import Timings
+from node.settings import Rebuild, Timings
 
 FOLDER: Final = Path(__file__).parent / "catalogue"
 
@@ -119,10 +119,11 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Overrides(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A drill's overrides for the topology's [limits] and [timings]."""
+    """A drill's overrides for the topology's [limits], [timings] and [rebuild]."""
 
     limits: dict[str, int | float] = {}
     timings: dict[str, int] = {}
+    rebuild: dict[str, bool | int | float] = {}
 
 
 class ShortForm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -194,6 +195,7 @@ class Drill(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             copies_min=copies,
             limits=msgspec.structs.replace(topology.limits, **self.overrides.limits),
             timings=fit_defaults(timings, self.overrides.timings),
+            rebuild=msgspec.structs.replace(topology.rebuild, **self.overrides.rebuild),
         )
 
 
@@ -283,9 +285,11 @@ def _typed(overrides: Overrides) -> Overrides:
     """Checks the overrides' names and ranges, and gives each value the type of its setting."""
     limits = schema.convert(overrides.limits, NodeLimits, "overrides.limits")
     timings = schema.convert(overrides.timings, Timings, "overrides.timings")
+    rebuild = schema.convert(overrides.rebuild, Rebuild, "overrides.rebuild")
     return Overrides(
         {name: getattr(limits, name) for name in overrides.limits},
         {name: getattr(timings, name) for name in overrides.timings},
+        {name: getattr(rebuild, name) for name in overrides.rebuild},
     )
 
 

@@ -34,7 +34,10 @@ class Nemesis:
     `returned`: the node healed last, and the size of its log file at that time.
     """
 
-    def __init__(self, cluster: Cluster, observer: ClusterObserver, log: EventLog) -> None:
+    def __init__(
+        self, cluster: Cluster, observer: ClusterObserver, log: EventLog, seed: int = 0
+    ) -> None:
+        self._seed = seed
         self._cluster = cluster
         self._observer = observer
         self._log = log
@@ -68,7 +71,8 @@ class Nemesis:
             self.absent_index = min(stood, default=self.absent_index)
         if fault.lasts:  # register first, so that cleanup finds it after an interrupt
             self._lasting.append(_ActiveFault(number, fault, names))
-        fault.inject(self._cluster, names)
+        if details := fault.with_seed(self._seed + number).inject(self._cluster, names):
+            self._log.note(tag, details)
         self._set_network(self._lasting)
         injected = [(fault, name) for name in names]
         self._unconfirmed += injected

@@ -224,7 +224,7 @@ class DrillRunner:
         record.begin(self.folder, self._drill, cluster.topology)
         self._marker = record.RunLock(self.folder)
         observer = ClusterObserver(cluster, self._log)
-        nemesis = Nemesis(cluster, observer, self._log)
+        nemesis = Nemesis(cluster, observer, self._log, self._run_options.seed)
         try:
             self._set_up()
             self._under_load(cluster, observer, nemesis)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import pkgutil
 from collections.abc import Iterable, Mapping, Sequence
-from typing import ClassVar, Final
+from typing import ClassVar, Final, Self
 
 import msgspec
 
@@ -66,8 +66,12 @@ class Fault(msgspec.Struct, frozen=True, tag_field="do", forbid_unknown_fields=T
             seen.add(hit)
         return False if seen == {False} else None
 
-    def inject(self, cluster: Cluster, names: Sequence[str]) -> None:
-        """Apply the fault. Raises `ClusterError`."""
+    def with_seed(self, seed: int) -> Self:
+        """The fault to inject in a run with this seed. Override it to make random choices."""
+        return self
+
+    def inject(self, cluster: Cluster, names: Sequence[str]) -> str | None:
+        """Apply the fault, and return any details for the evidence. Raises `ClusterError`."""
 
     def heal(self, cluster: Cluster, names: Sequence[str]) -> None:
         """Undo the fault on some or all of its targets. Raises `ClusterError`."""
