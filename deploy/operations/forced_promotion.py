@@ -28,6 +28,7 @@ from deploy.operations.promotion_rules import (
     ConcurrentChange,
     check_loss,
     plan_promotion,
+    reference_warning,
     split_by_site,
 )
 from deploy.operations.site_switch import check_site
@@ -238,9 +239,11 @@ class Promotion:
     def run(self) -> PromotionResult:
         """Preview, confirm, fence, promote, report. Raises `SwitchRefused`, `EtcdRequestError`."""
         check_site(self.topology, self.to)
-        configuration = cluster_status.read(self.topology).configuration
-        old = check_loss(configuration, self.to).active_site
-        self._preview(old)
+        configuration = check_loss(cluster_status.read(self.topology).configuration, self.to)
+        old = configuration.active_site
+        lost_entries = self._preview(old)
+        if warning := reference_warning(configuration, lost_entries):
+            self.say(warning)
         question = "This data will be lost permanently. Type the name of the site that takes over"
         if not self.confirmed(question, self.to):
             raise SwitchRefused(f"not confirmed: site {old} stays active, no data was discarded")
@@ -286,8 +289,11 @@ class Promotion:
         )
         return {name: each for name, each in zip(endpoints, answers, strict=True) if each}
 
-    def _preview(self, old: str) -> None:
-        """Print what would be lost now, according to the old site's reachable replicas."""
+    def _preview(self, old: str) -> int:
+        """Print what would be lost now, according to the old site's reachable replicas.
+
+        Returns the number of log entries, or 0 if it is unknown.
+        """
         statuses = cluster_status.poll_nodes(self.topology.control_endpoints, 1.0)
         old_nodes = [each for each in statuses.values() if each and each.site == old]
         new_nodes = [each for each in statuses.values() if each and each.site == self.to]
@@ -304,11 +310,12 @@ class Promotion:
                         f"site {old} is still serving: whatever it settles until it is "
                         f"fenced will be lost too, and is in the final list"
                     )
-                return
+                return donor.commit_index - commit_index
         self.say(
             f"site {old} is unreachable: what site {self.to} lacks cannot be listed. Site "
             f"{self.to} is at index {commit_index}; the commit index of site {old} is unknown"
         )
+        return 0
 
     def _report_loss(self, done: PromotionResult) -> LossReport | None:
         """Write the final loss report from the most complete reachable replica of the old site.

@@ -19,6 +19,7 @@ from coordinator.configuration import (
     target_refusal,
 )
 from kessai_wire.control_pb2 import FenceReply
+from node.ledger.references import failover_offset
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +121,21 @@ def check_loss(configuration: Configuration | None, to: str) -> Configuration:
             f"omit --allow-data-loss"
         )
     return configuration
+
+
+def reference_warning(configuration: Configuration, lost_entries: int) -> str:
+    """Why a promotion may issue the lost payments' reference numbers again (N2), or ""."""
+    skipped = failover_offset(len(configuration.active_set), configuration.log_format)
+    if not skipped:
+        reason = "`kessai upgrade finish` has not been run"
+    elif lost_entries > skipped:
+        reason = f"{lost_entries:,} entries are lost, and only {skipped:,} are skipped"
+    else:
+        return ""
+    return (
+        f"new payments may get the reference numbers of lost ones, because {reason}: "
+        "reconcile by idempotency key"
+    )
 
 
 def split_by_site(

@@ -1,9 +1,9 @@
 """Checks for duplicate charges, and for transactions that no terminal sent.
 
 Each idempotency key has one record, matching the first log entry with that key. Reference numbers
-are unique. An original has at most one void, capture or reversal. Every key is in a terminal's
-history. A request that was only ever refused must not be charged: its customer has paid by another
-method.
+are unique, including those of responses whose records were lost. An original has at most one void,
+capture or reversal. Every key is in a terminal's history. A request that was only ever refused must
+not be charged: its customer has paid by another method.
 
 Where the log was pruned, only the records (which are never pruned) are checked, with a note.
 """
@@ -11,7 +11,7 @@ Where the log was pruned, only the records (which are never pruned) are checked,
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from loadtest.checkers import CheckResult
@@ -32,6 +32,7 @@ HOW: Final = (
 )
 _ONCE: Final = frozenset({Type.CAPTURE, Type.VOID, Type.REVERSAL, Type.CANCEL})
 _TOMBSTONE: Final = 0
+_REVERSED: Final = 5
 
 
 def check(evidence: Evidence) -> CheckResult:
@@ -52,7 +53,31 @@ def check(evidence: Evidence) -> CheckResult:
                 found.append(f"{record.key} was refused at the terminal, but is charged")
         problems += [f"{ledger.name}: {words}" for words in found]
         distinct.update(found)
+    reissued = reissued_references(evidence.history, evidence.counting())
+    problems += reissued
+    distinct.update(reissued)
     return CheckResult(looked_at, tuple(problems), len(distinct), _unseen(evidence))
+
+
+def reissued_references(history: History, ledgers: Iterable[Ledger]) -> list[str]:
+    """Describe each reference number in a response that another key also has.
+
+    The other key may be in a response or in a ledger. A request that its reversal overtook is
+    exempt: it is declined under the number of that reversal.
+    """
+    keys: dict[str, set[str]] = {}
+    for line in history.heard:
+        if (reply := line.reply) and reply.rrn and reply.state != _REVERSED:
+            keys.setdefault(reply.rrn, set()).add(reply.key)
+    for ledger in ledgers:
+        for record in ledger.records:
+            if record.type != _TOMBSTONE and record.rrn in keys:
+                keys[record.rrn].add(record.key)
+    return [
+        f"reference {rrn} was issued to {' and '.join(sorted(owners))}"
+        for rrn, owners in keys.items()
+        if len(owners) > 1
+    ]
 
 
 def _only_refused(history: History) -> set[str]:

@@ -21,6 +21,7 @@ from multiprocessing import get_context
 from typing import Final
 
 from loadtest.checkers import Finding, Verdict, ask_all
+from loadtest.checkers.double_effect import reissued_references
 from loadtest.client.history import SETTLED, ResultRecord
 from loadtest.simulator import final_checks
 from loadtest.simulator.events import EventKind, Listener, Observation, Step
@@ -92,8 +93,12 @@ def run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
         _check_liveness(world, excused)
         if words := final_checks.window_violation(world):
             raise Violation("service windows", words)
-        findings = ask_all(final_checks.evidence(world))
+        evidence = final_checks.evidence(world)
+        findings = ask_all(evidence)
         _raise_on_findings(findings, excused)
+        # The evidence leaves out the responses that a forced failover discarded.
+        if reissued := reissued_references(world.history, evidence.counting()):
+            raise Violation("reference numbers", reissued[0])
     except Violation as violation:
         violated = ViolationRecord(violation.invariant, violation.words, world.timeline.now)
     except UnhandledError as defect:

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from loadtest.checkers import (
@@ -194,6 +195,20 @@ def test_a_key_with_two_records_is_a_double_effect(folder: Path) -> None:
     found = judged(alter(folder, "ledger-a1.ndjson", lambda line: line))["double_effect"]
     assert found.verdict is Verdict.FAIL
     assert "2 records" in " ".join(found.problems)
+
+
+def test_reference_number_of_a_lost_payment_must_not_be_issued_again(folder: Path) -> None:
+    evidence = bundle.read(folder)
+    assert judged(evidence)["double_effect"].verdict is Verdict.PASS
+    heard = evidence.history.heard
+    line = next(each for each in heard if each.reply and each.reply.approval_code)
+    lost = msgspec.structs.replace(line, reply=msgspec.structs.replace(line.reply, key="lost"))
+    # Only the ledger knows the number's second owner, whose response never arrived.
+    others = tuple(each for each in heard if each.key != line.key)
+    history = replace(evidence.history, heard=(lost, *others))
+    found = judged(replace(evidence, history=history))["double_effect"]
+    assert (found.verdict, found.affected) == (Verdict.FAIL, 1)
+    assert line.reply.rrn in found.problems[0]
 
 
 def test_an_effect_that_nobody_asked_for_is_found(folder: Path) -> None:

@@ -17,9 +17,11 @@ from deploy.operations.promotion_rules import (
     check_loss,
     choose_survivors,
     plan_promotion,
+    reference_warning,
     split_by_site,
 )
 from kessai_wire.control_pb2 import FenceReply
+from node.ledger.references import FAILOVER_GAP
 from tests.deploy.fakes import FakeNode, Two, fence, record, status, two_sites
 from tests.etcd_cluster import EtcdCluster
 
@@ -77,6 +79,7 @@ def test_it_shows_asks_fences_and_promotes(etcd: EtcdCluster, tmp_path: Path) ->
         # Before the fence, what b does not know to be committed; after it, what its logs lack.
         assert two.said[0].startswith("site b lacks 5 settlements above index 40, 5 of them appr")
         assert "site a is still serving" in two.said[1]
+        assert "upgrade finish" in two.said[2]  # these nodes write log format 1
         assert done.lost is not None
         assert (done.lost.count, done.lost.amounts_minor) == (3, {"JPY": 300})
         assert keys(done.lost.path) == ["k43", "k44", "k45"]
@@ -326,3 +329,13 @@ def test_up_to_where_the_logs_of_both_sites_are_the_same() -> None:
     # Another leader wrote the end of the third: perhaps over what these have uncommitted.
     others = (vow("a1", 5, 40, 39), vow("a1", 5, 9, 9), vow("a1", 7, 40, 39))
     assert [ends.shared_with(other) for other in others] == [10, 9, 8]
+
+
+@pytest.mark.parametrize(
+    ("log_format", "lost_entries", "warns"),
+    [(4, 0, True), (5, FAILOVER_GAP, False), (5, FAILOVER_GAP + 1, True)],
+)
+def test_N2_promotion_warns_if_reference_numbers_may_repeat(log_format, lost_entries, warns):
+    members = {"a": frozenset({ReplicaId("a1", "d")})}
+    configuration = Configuration("c", "a", members, log_format=log_format)
+    assert bool(reference_warning(configuration, lost_entries)) is warns

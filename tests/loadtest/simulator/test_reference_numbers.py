@@ -1,0 +1,119 @@
+"""Reference numbers stay unique through forced failovers, with the real nodes in virtual time."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from loadtest.checkers.double_effect import reissued_references
+from loadtest.simulator import final_checks
+from loadtest.simulator.events import EventKind
+from node.batcher import Batcher
+from node.group_commit import PIPELINE_AFTER_S
+from node.ledger.references import failover_offset, serial_of
+from tests.loadtest.simulator.day import A, B, Day
+from tests.node.storage.parts import sale
+
+
+class Cluster(Day):
+    def advance_until(self, condition):
+        deadline_ms = self.timeline.now + 60_000
+        while not condition():
+            assert self.timeline.now < deadline_ms
+            self.go(1)
+
+    def cut_sites(self):
+        self.network.cut_links(self.network.between(A, B) | self.network.between(B, A), "sites")
+
+    def serve(self):
+        """Wait until terminals have five new numbers from the current configuration."""
+        offset, start = failover_offset(len(self.configuration.given_up)), len(self.lines)
+
+        def numbers():
+            replies = (getattr(line, "reply", None) for line in self.lines[start:])
+            return {
+                each.rrn
+                for each in replies
+                if each and each.rrn and serial_of(each.rrn) == each.index + offset
+            }
+
+        self.advance_until(lambda: len(numbers()) >= 5)
+
+    def degrade(self):
+        self.cut_sites()
+        self.advance_until(lambda: self.configuration.members == self.configuration.active_set)
+        self.serve()
+
+    def promote(self, site):
+        self.operator.promote(site)
+        self.advance_until(lambda: self.configuration.active_site == site)
+
+    def reissued(self):
+        return reissued_references(self.history, final_checks.evidence(self).counting())
+
+
+@pytest.fixture
+def cluster():
+    with closing(Cluster()) as made:
+        yield made
+
+
+def test_N2_numbers_are_unique_after_forced_failovers_there_and_back(cluster):
+    for site in "ba":
+        cluster.degrade()
+        cluster.promote(site)
+        cluster.serve()
+        cluster.network.restore_links()
+        cluster.advance_until(lambda: len(cluster.configuration.members) == 6)
+    assert [bool(loss.settled) for loss in cluster.operator.losses] == [True, True]
+    assert cluster.reissued() == []
+
+
+def test_N2_numbers_are_unique_if_the_promoted_site_crashes_before_it_serves(cluster):
+    cluster.degrade()
+    cluster.promote("b")
+    cluster.advance_until(cluster.leader)
+    cluster.lose(B)
+    for name in B:
+        cluster.nodes[name].start()
+    cluster.serve()
+    assert cluster.said(EventKind.PROMOTED)
+    assert cluster.reissued() == []
+
+
+def test_N2_checker_finds_repeated_numbers_without_the_offset(cluster, monkeypatch):
+    monkeypatch.setattr("node.wiring.failover_offset", lambda *_: 0)
+    cluster.degrade()
+    cluster.promote("b")
+    cluster.go(5_000)
+    assert cluster.reissued()
+
+
+@pytest.mark.parametrize("padding", [True, False])
+def test_N3_uncommitted_entries_on_the_standby_share_no_number_with_lost_payments(
+    cluster, monkeypatch, padding
+):
+    """Only site b gets a1's last batches. Site a reuses their indexes, and is then discarded."""
+    if not padding:
+        monkeypatch.setattr(Batcher, "pad_log", lambda self: None)
+    leader = cluster.nodes["a1"].running
+    state = leader.replica.state
+    cluster.advance_until(lambda: state.commit == state.log.last_index)
+    cluster.network.cut_links(cluster.network.between(["a1"], A), "a1")
+    last = state.log.last_index + cluster.setup.limits.batches_under_way
+    pending = []
+
+    def submit():
+        pending.append(leader.engine.submit(sale(len(pending) + 1)))
+        pending[-1].add_done_callback(lambda done: done.cancelled() or done.exception())
+
+    while state.log.last_index < last:
+        cluster.nodes["a1"].loop.enter(submit)
+        cluster.go(PIPELINE_AFTER_S * 1000)
+    cluster.advance_until(lambda: all(len(cluster.nodes[n].disk.entries) >= last for n in B))
+    cluster.lose(["a1"])
+    cluster.degrade()
+    cluster.promote("b")
+    cluster.serve()
+    assert bool(cluster.reissued()) is not padding
