@@ -15,7 +15,6 @@ from kessai_client.records import Reply, Result
 from kessai_client.request import Call, Request
 from kessai_client.retry import AttemptFailed, Event, Refused, Responded, Send
 from kessai_wire import settlement_pb2 as pb
-from node.ledger.admission import MAY_CHANGE
 
 CHANNEL_OPTIONS: Final = (
     # The default waits up to seconds before it tries a restarted node again.
@@ -43,7 +42,7 @@ _DEFINITE: Final = frozenset(
         grpc.StatusCode.UNIMPLEMENTED,
     }
 )
-_STATE_DEPENDENT: Final = frozenset(kind.name for kind in MAY_CHANGE)
+_STATE_DEPENDENT: Final = frozenset({"WRONG_STATE", "EXCEEDS_REMAINING", "AMOUNT_DIFFERS"})
 # HTTP/2 REFUSED_STREAM: an overloaded node dropped the call without processing it.
 _REFUSED_STREAM: Final = "RST_STREAM with error code 7"
 
