@@ -149,7 +149,7 @@ def test_s3_without_keys_needs_the_opt_in(keys_set, monkeypatch):
     assert "--instance-credentials" in kessai("backup", "list", "s3://bucket/prod").output
     assert created == []
     open_target("s3://bucket/prod", instance_credentials=True)
-    assert created == ["bucket"]
+    assert set(created) == {"bucket"}
 
 
 @pytest.mark.parametrize(

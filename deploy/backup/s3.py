@@ -1,0 +1,179 @@
+"""A backup target in an S3-compatible bucket. docs/backup.md lists the requests that it sends."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from deploy.backup import BackupError
+
+if TYPE_CHECKING:
+    from obstore.store import ClientConfig, S3Config, S3Store
+
+_ENDPOINTS: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+_URL: Final = r"https?://(?:[\w.-]+|\[[\da-f:]+\])(?::(?P<port>\d{1,5}))?(?:/[\w./-]*)?"
+_SETTINGS: Final = (
+    (_ENDPOINTS, _URL, "https://HOST[:PORT]"),
+    (("AWS_REGION", "AWS_DEFAULT_REGION"), r"[\w-]+", "a region, such as ap-northeast-1"),
+    (("AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN"), r"[ -~]*", "one line of ASCII"),
+)
+_UNSUPPORTED: Final = re.compile(r"status code: (?:400|403|405|501)\b")
+"""How servers refuse a request or a header that they do not implement."""
+_TLS_CAUSES: Final = {
+    "UnknownIssuer|BadSignature|CaUsedAsEndEntity": (
+        "the server's certificate is not trusted: set AWS_CA_BUNDLE to the PEM file of its CA"
+    ),
+    "Expired": "the server's certificate has expired, or this host's clock is wrong",
+    "NotValidYet": "the server's certificate is not valid yet, or this host's clock is wrong",
+    "NotValidForName": "the server's certificate is not valid for the endpoint's host name",
+}
+
+
+class S3Target:
+    """A prefix in an S3-compatible bucket, configured by the `AWS_*` environment variables.
+
+    Upload checksums and multi-object deletes are optional in S3-compatible servers. Each is used
+    until the server refuses it and accepts the plain request instead.
+    """
+
+    def __init__(self, bucket: str, prefix: str, instance_credentials: bool) -> None:
+        from obstore.store import S3Store
+
+        self.url = f"s3://{bucket}/{prefix}".rstrip("/")
+        credentials = {} if instance_credentials else self._static_credentials()
+        _check_settings()
+        options = _client_options()
+
+        def open_store(config: S3Config) -> S3Store:
+            with self._errors("open", ""):
+                return S3Store(
+                    bucket,
+                    prefix=prefix or None,
+                    config=credentials | config,
+                    client_options=options,
+                    retry_config={"max_retries": 3, "retry_timeout": timedelta(seconds=30)},
+                )
+
+        self._plain = open_store({"disable_bulk_delete": True})
+        self._store = open_store({"checksum_algorithm": "SHA256"})  # Object Lock requires one
+        self._has_checksums = self._has_bulk_delete = True
+
+    def put(self, name: str, content: bytes) -> None:
+        if self._has_checksums:
+            try:
+                with self._errors("write", name):
+                    self._store.put(name, content, use_multipart=False)
+            except BackupError as problem:
+                if not _UNSUPPORTED.search(str(problem)):
+                    raise
+                try:
+                    self._put_plain(name, content)
+                except BackupError:
+                    raise problem from None  # the checksum was not the cause
+                self._has_checksums = False
+            return
+        try:
+            self._put_plain(name, content)
+        except BackupError:
+            self._has_checksums = True  # the bucket may have begun to require them
+            raise
+
+    def get(self, name: str) -> bytes | None:
+        with self._errors("read", name), suppress(FileNotFoundError):
+            return bytes(self._store.get(name).bytes())
+        return None
+
+    def children(self, folder: str) -> list[str]:
+        with self._errors("list", folder):
+            found = self._store.list_with_delimiter(folder)
+        paths = [*found["common_prefixes"], *(each["path"] for each in found["objects"])]
+        return sorted(path.rpartition("/")[2] for path in paths if path != folder)
+
+    def delete(self, names: Sequence[str]) -> None:
+        is_bulk = self._has_bulk_delete and len(names) > 1
+        if is_bulk:
+            with suppress(BackupError), self._errors("delete", names[0]):
+                self._store.delete(list(names))
+                return
+        for name in names:
+            with self._errors("delete", name), suppress(FileNotFoundError):
+                self._plain.delete(name)
+        if is_bulk:
+            self._has_bulk_delete = False
+
+    def delete_folder(self, folder: str) -> None:
+        with self._errors("list", folder):
+            names = [each["path"] for page in self._store.list(folder) for each in page]
+        self.delete(names)
+
+    def _put_plain(self, name: str, content: bytes) -> None:
+        with self._errors("write", name):
+            self._plain.put(name, content, use_multipart=False)
+
+    def _static_credentials(self) -> S3Config:
+        """Without keys, obstore would query the instance metadata service."""
+        key, secret = (
+            os.environ.get(name, "").strip()
+            for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
+        )
+        if not (key and secret):
+            raise BackupError(
+                f"no credentials for {self.url}: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, "
+                "or pass --instance-credentials to use this host's IAM role"
+            )
+        return {"access_key_id": key, "secret_access_key": secret}
+
+    @contextmanager
+    def _errors(self, verb: str, name: str) -> Iterator[None]:
+        from obstore.exceptions import BaseError
+
+        try:
+            yield
+        except (BaseError, OSError, ValueError) as problem:
+            reason = describe_error(str(problem))
+            raise BackupError(f"cannot {verb} {self.url}/{name}: {reason}") from problem
+
+
+def describe_error(message: str) -> str:
+    """Shortens an obstore error to one line that includes the root cause.
+
+    For a transport error, the cause is only in the dump of Rust values after the summary.
+    """
+    summary, _, dump = (" ".join(each.split()) for each in message.partition("Debug source:"))
+    if "HttpError" not in dump:
+        return summary
+    innermost = dump.rpartition("source:")[2]
+    for pattern, cause in _TLS_CAUSES.items():
+        if re.search(rf"InvalidCertificate\(.*(?:{pattern})", innermost):
+            return f"{cause} ({summary})"
+    texts = re.findall(r'"([^"]+)"', innermost)
+    names = re.findall(r"\b[A-Z][a-z]\w+", innermost)
+    return f"{': '.join(texts or names[-2:]) or 'no response'} ({summary})"
+
+
+def _client_options() -> ClientConfig:
+    is_http = any(os.environ.get(name, "").startswith("http:") for name in _ENDPOINTS)
+    options: ClientConfig = {"allow_http": is_http, "timeout": "60s"}
+    if bundle := os.environ.get("AWS_CA_BUNDLE"):
+        try:
+            certificates = Path(bundle).expanduser().read_bytes()
+        except OSError as problem:
+            raise BackupError(f"AWS_CA_BUNDLE: cannot read {bundle}: {problem.strerror}") from None
+        if b"-----BEGIN CERTIFICATE-----" not in certificates:
+            raise BackupError(f"AWS_CA_BUNDLE: {bundle} has no certificate in PEM format")
+        options["root_certificate"] = certificates
+    return options
+
+
+def _check_settings() -> None:
+    """obstore panics on a value that does not fit into a URL or a header."""
+    for names, pattern, expected in _SETTINGS:
+        for name in os.environ.keys() & names:
+            found = re.fullmatch(pattern, os.environ[name], re.ASCII)
+            if found is None or int(found.groupdict().get("port") or 0) > 65535:
+                raise BackupError(f"{name}: expected {expected}")
