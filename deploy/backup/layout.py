@@ -86,7 +86,10 @@ class Segment(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """The ledger at `last_index`, taken at `at_ms`. `upload` tells concurrent uploads apart."""
+    """The ledger at `last_index`, taken at `at_ms`. `upload` tells concurrent uploads apart.
+
+    Its node may have been behind. The time up to which it is complete is in the `Manifest`.
+    """
 
     timeline: Timeline
     last_index: int
@@ -117,11 +120,17 @@ class Snapshot(NamedTuple):
 
 
 class Manifest(msgspec.Struct, frozen=True):
-    """A snapshot's size before and after compression, and the SHA-256 of each stored part."""
+    """A snapshot's size before and after compression, and the SHA-256 of each stored part.
+
+    It holds every payment up to `complete_ms`, and is `verified` if the service checked its
+    content before storing this record. Release 0.2.0 writes neither field, and ignores both.
+    """
 
     size_bytes: int
     stored_bytes: int
     parts: tuple[str, ...]
+    complete_ms: int | None = None
+    verified: bool = False
 
 
 class _Envelope(msgspec.Struct, frozen=True):

@@ -10,12 +10,14 @@ from deploy.backup.repository import Repository
 
 
 class SnapshotSummary(msgspec.Struct, frozen=True):
-    """A complete snapshot."""
+    """A stored snapshot. It has every payment up to `at_ms`, and was copied at `taken_ms`."""
 
     index: int
     at_ms: int
     size_bytes: int
     stored_bytes: int
+    taken_ms: int = 0
+    verified: bool = False
 
 
 class TimelineSummary(msgspec.Struct):
@@ -40,7 +42,10 @@ def summarise(repository: Repository, timeline: Timeline) -> TimelineSummary:
         for each in repository.snapshots(timeline):
             manifest = repository.manifest(each)
             sizes = manifest.size_bytes, manifest.stored_bytes
-            found.snapshots.append(SnapshotSummary(each.last_index, each.at_ms, *sizes))
+            at_ms = repository.complete_ms(each)
+            found.snapshots.append(
+                SnapshotSummary(each.last_index, at_ms, *sizes, each.at_ms, manifest.verified)
+            )
         if times := [each.at_ms for each in found.snapshots]:
             head = repository.head(timeline)
             found.recipients = head.recipients

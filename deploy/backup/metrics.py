@@ -21,11 +21,13 @@ class BackupMetrics:
         )
         self.last_snapshot = Gauge(
             "kessai_backup_last_snapshot_timestamp_seconds",
-            "When the newest complete snapshot was taken.",
+            "The time up to which the newest verified snapshot is complete.",
             registry=registry,
         )
         self.errors = Counter(
-            "kessai_backup_errors", "Failed uploads and deletions.", registry=registry
+            "kessai_backup_errors",
+            "Failed uploads and deletions, and damaged data from a node or the target.",
+            registry=registry,
         )
 
     def serve(self, address: str) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
 
@@ -84,15 +84,37 @@ class Repository:
             snapshot = Snapshot.parse(timeline, name)
             if snapshot is None:
                 continue
-            # A directory can exist before its first object, and after its last.
-            has_objects = self.target.children(snapshot.path)
-            if incomplete == (not has_objects or self.target.get(snapshot.incomplete) is not None):
+            if incomplete != self._is_finished(snapshot):
                 found.append(snapshot)
         return found
 
     def manifest(self, snapshot: Snapshot) -> Manifest:
         with self._reading(snapshot.manifest) as content:
             return layout.decode_record(content, Manifest)
+
+    def complete_ms(self, snapshot: Snapshot) -> int:
+        """The time up to which the snapshot has every payment.
+
+        If the manifest does not say, the snapshot's own time counts as far as the head confirms it.
+        """
+        with suppress(ObjectDamaged):
+            if (recorded := self.manifest(snapshot).complete_ms) is not None:
+                return recorded
+        with suppress(ObjectDamaged):
+            return min(snapshot.at_ms, self.head(snapshot.timeline).at_ms)
+        return snapshot.at_ms
+
+    def is_verified(self, snapshot: Snapshot) -> bool:
+        """Whether the service verified the content, and all parts still exist."""
+        with suppress(ObjectDamaged):
+            return self.manifest(snapshot).verified and self.has_all_parts(snapshot)
+        return False
+
+    def check_parts(self, snapshot: Snapshot) -> None:
+        """Reads every part and compares its SHA-256 with the manifest's. Needs no key."""
+        for number, digest in enumerate(self.manifest(snapshot).parts):
+            with self._reading(snapshot.part(number)) as content:
+                _check_digest(content, digest)
 
     def has_all_parts(self, snapshot: Snapshot) -> bool:
         """Whether the manifest is intact and its parts exist. They are not read."""
@@ -101,8 +123,18 @@ class Repository:
             return stored.issuperset(map(snapshot.part, range(len(self.manifest(snapshot).parts))))
         return False
 
-    def put_snapshot(self, snapshot: Snapshot, parts: Iterable[bytes], keys: Encryptor) -> None:
-        """Uploads one part at a time. After a failure, it tries to delete them again."""
+    def put_snapshot(
+        self,
+        snapshot: Snapshot,
+        parts: Iterable[bytes],
+        keys: Encryptor,
+        verify: Callable[[], tuple[int, bool]] = lambda: (0, False),
+    ) -> Manifest:
+        """Uploads one part at a time. After a failure, it tries to delete them again.
+
+        `verify` runs after the last part. It returns the manifest's `complete_ms` and `verified`,
+        or raises to reject the snapshot.
+        """
         size, stored, digests = 0, 0, list[str]()
         try:
             self.target.put(snapshot.incomplete, b"")
@@ -111,23 +143,25 @@ class Repository:
                 self.target.put(snapshot.part(len(digests)), content)
                 digests.append(hashlib.sha256(content).hexdigest())
                 size, stored = size + len(part), stored + len(content)
-            manifest = Manifest(size, stored, tuple(digests))
+            manifest = Manifest(size, stored, tuple(digests), *verify())
             self.target.put(snapshot.manifest, layout.encode_record(manifest))
-            self.target.delete([snapshot.incomplete])
         except BaseException:
             with suppress(BackupError):
                 self.delete_snapshot(snapshot)
             raise
+        with suppress(BackupError):  # a target that forbids deletion can still hold a backup
+            self.target.delete([snapshot.incomplete])
+        return manifest
 
     def read_part(self, snapshot: Snapshot, number: int, digest: str, keys: Decryptor) -> bytes:
         with self._reading(snapshot.part(number)) as content:
-            if hashlib.sha256(content).hexdigest() != digest:
-                raise ValueError("its SHA-256 differs from the manifest's")
+            _check_digest(content, digest)
             return keys.decrypt(content)
 
     def delete_snapshot(self, snapshot: Snapshot) -> None:
         with suppress(BackupError):  # a full target must not prevent a deletion
             self.target.put(snapshot.incomplete, b"")
+        self.target.delete([snapshot.manifest])
         names = [f"{snapshot.path}/{name}" for name in self.target.children(snapshot.path)]
         self.target.delete([name for name in names if name != snapshot.incomplete])
         self.target.delete_folder(snapshot.path)
@@ -159,6 +193,15 @@ class Repository:
     def record_restore(self, cluster_id: str, index: int) -> None:
         self.target.put(f"{layout.RESTORES}/{index:012d}-{cluster_id}", b"")
 
+    def _is_finished(self, snapshot: Snapshot) -> bool:
+        if not self.target.children(snapshot.path):
+            return False  # a directory can exist before its first object, and after its last
+        if self.target.get(snapshot.incomplete) is None:
+            return True
+        with suppress(ObjectDamaged):
+            return self.manifest(snapshot).complete_ms is not None and self.has_all_parts(snapshot)
+        return False
+
     @contextmanager
     def _reading(self, name: str) -> Iterator[bytes]:
         content = self.target.get(name)
@@ -168,6 +211,11 @@ class Repository:
             yield content
         except ValueError as problem:
             raise ObjectDamaged(f"{self.url}/{name} is corrupt: {problem}") from problem
+
+
+def _check_digest(content: bytes, digest: str) -> None:
+    if hashlib.sha256(content).hexdigest() != digest:
+        raise ValueError("its SHA-256 differs from the manifest's")
 
 
 def decode_entries(content: bytes) -> list[Entry]:

@@ -120,7 +120,8 @@ class BackupReader:
             if number not in (None, timeline.number):
                 continue
             snapshots = self.repository.snapshots(timeline)
-            if found := [each for each in snapshots if until_ms is None or each.at_ms <= until_ms]:
+            complete_ms = self.repository.complete_ms
+            if found := [s for s in snapshots if until_ms is None or complete_ms(s) <= until_ms]:
                 return found[::-1]
             if not snapshots:
                 self._say(f"Warning: timeline {timeline.number} has no complete snapshot")
@@ -152,8 +153,10 @@ class BackupReader:
         """The ledger as of `until_ms`, in `folder`, from the first intact of `snapshots`."""
         timeline = snapshots[0].timeline
         head = self.head(timeline)
-        if head is not None and until_ms is not None and until_ms > head.at_ms:
-            self._say(f"Warning: timeline {timeline.number} ends at {format_time(head.at_ms)}")
+        if head is not None and until_ms is not None:
+            end_ms = max(head.at_ms, self.repository.complete_ms(snapshots[0]))
+            if until_ms > end_ms:
+                self._say(f"Warning: timeline {timeline.number} ends at {format_time(end_ms)}")
         with closing(self._first_intact(snapshots, until_ms, folder / "ledger.db")) as image:
             self._say(f"replaying the log after entry {image.meta.applied_index}")
             end = max(head.index if head else 0, snapshots[0].last_index)
@@ -228,12 +231,13 @@ class BackupReader:
     ) -> LedgerImage:
         for snapshot in snapshots[:-1]:
             try:
-                return self._download(snapshot, until_ms, file)
+                return self.download(snapshot, until_ms, file)
             except ObjectDamaged as problem:
                 self._say(f"Warning: {problem}; using an older snapshot")
-        return self._download(snapshots[-1], until_ms, file)
+        return self.download(snapshots[-1], until_ms, file)
 
-    def _download(self, snapshot: Snapshot, until_ms: int | None, file: Path) -> LedgerImage:
+    def download(self, snapshot: Snapshot, until_ms: int | None, file: Path) -> LedgerImage:
+        """Decrypts a snapshot into `file` and checks every row. Raises `ObjectDamaged`."""
         manifest, url = self.repository.manifest(snapshot), f"{self.repository.url}/{snapshot.path}"
         self._say(f"reading {url} ({manifest.size_bytes:,} bytes)")
         try:
@@ -247,9 +251,11 @@ class BackupReader:
             raise
         except StoreRefused as problem:
             raise ObjectDamaged(f"{url} is corrupt: {problem.problem}") from problem
+        except ValueError as problem:  # such as a key that is no longer UTF-8
+            raise ObjectDamaged(f"{url} is corrupt: {problem}") from problem
         if until_ms is not None and image.meta.prune_stamp_ms > until_ms:
             image.close()
-            raise ObjectDamaged(f"{url} holds payments after --until: its node's clock was behind")
+            raise ObjectDamaged(f"{url} holds payments after --until")
         return image
 
     def _entries(self, timeline: Timeline, last: Entry, end: int) -> Iterator[Entry]:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
+from deploy.backup import ObjectDamaged
 from deploy.backup.layout import Snapshot
 from deploy.backup.repository import Repository
 
@@ -11,23 +14,31 @@ ABANDONED_MS: Final = 24 * 3600 * 1000
 """The age at which an incomplete snapshot is assumed to have no uploader any more."""
 
 
-def prune(repository: Repository, now_ms: int, keep_ms: int) -> list[Snapshot]:
-    """Keeps the newest snapshot older than `keep_ms`, and all that follows it.
+def prune(
+    repository: Repository,
+    now_ms: int,
+    keep_ms: int,
+    is_intact: Callable[[Snapshot], bool] | None = None,
+) -> list[Snapshot]:
+    """Keeps the newest verified, intact snapshot older than `keep_ms`, and all that follows it.
 
-    Returns the snapshots that it deleted. Snapshots go before their log, so an interruption leaves
-    no gap. Raises `BackupError`.
+    `is_intact` defaults to `read_back`. Returns the snapshots that it deleted. Snapshots go before
+    their log, so an interruption leaves no gap. Raises `BackupError`.
     """
+    is_intact = is_intact or partial(read_back, repository, lambda damage: None)
     timelines = repository.timelines()
     for timeline in timelines:
         for snapshot in repository.snapshots(timeline, incomplete=True):
             if snapshot.at_ms < now_ms - ABANDONED_MS:
                 repository.delete_snapshot(snapshot)
     snapshots = [each for timeline in timelines for each in repository.snapshots(timeline)]
-    oldest_kept = max((each for each in snapshots if each.at_ms <= now_ms - keep_ms), default=None)
-    if oldest_kept is None:
-        return []
-    expired = [each for each in snapshots if each < oldest_kept]
-    if expired and not repository.has_all_parts(oldest_kept):
+    for oldest_kept in reversed(snapshots):
+        if oldest_kept.at_ms > now_ms - keep_ms or not repository.is_verified(oldest_kept):
+            continue
+        expired = [each for each in snapshots if each < oldest_kept]
+        if not expired or is_intact(oldest_kept):
+            break
+    else:
         return []
     for snapshot in expired:
         repository.delete_snapshot(snapshot)
@@ -42,3 +53,15 @@ def prune(repository: Repository, now_ms: int, keep_ms: int) -> list[Snapshot]:
     segments = repository.segments(oldest_kept.timeline)
     repository.target.delete([each.path for each in segments if each.last <= index])
     return expired
+
+
+def read_back(
+    repository: Repository, on_damage: Callable[[ObjectDamaged], None], snapshot: Snapshot
+) -> bool:
+    """Whether the target still holds the bytes that were uploaded. Raises `BackupError`."""
+    try:
+        repository.check_parts(snapshot)
+    except ObjectDamaged as problem:
+        on_damage(problem)
+        return False
+    return True

@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from coordinator.clocks import wall_ms
@@ -18,7 +19,9 @@ from deploy.backup.layout import Head, Snapshot, Timeline
 from deploy.backup.metrics import BackupMetrics
 from deploy.backup.repository import Repository
 from deploy.backup.shipping import Log, LogShipper
-from deploy.backup.source import ClusterSource, NodeError
+from deploy.backup.snapshot_check import SnapshotCheck
+from deploy.backup.source import ClusterSource, NodeDamaged, NodeError
+from deploy.state import STATE
 from deploy.topology import Endpoint
 
 _PRUNE_EVERY_S: Final = 3600.0
@@ -38,7 +41,10 @@ class Schedule(NamedTuple):
 
 
 class BackupService:
-    """Backs up the cluster at `endpoints`. Snapshots run in a thread, beside the log uploads."""
+    """Backs up the cluster at `endpoints`. Snapshots run in a thread, beside the log uploads.
+
+    Each snapshot is verified in `scratch`, by default the state directory.
+    """
 
     def __init__(
         self,
@@ -48,6 +54,7 @@ class BackupService:
         keys: Encryptor,
         schedule: Schedule,
         log: Log,
+        scratch: Path | None = None,
     ) -> None:
         self.metrics = BackupMetrics()
         self._endpoints = endpoints
@@ -56,16 +63,23 @@ class BackupService:
         self._schedule = schedule
         self._log = log
         self._shipper = LogShipper(cluster, repository, keys, log)
+        self._scratch = scratch or STATE / "runs"
+        self._stop = threading.Event()
+        self._sources: set[ClusterSource] = set()
         self._snapshot: Snapshot | None = None
+        """The newest snapshot that was verified, or that this service had no room to verify."""
+        self._intact: dict[Snapshot, bool] = {}
         self._backoff_s = self._retry_at = self._prune_at = 0.0
+        self.has_leader = True
+        """Whether the last log upload reached a leader. Without one, the nodes may be behind."""
 
     def run_once(self) -> Head:
         """Uploads a new snapshot and the log, and applies retention. Raises `BackupError`."""
         try:
-            with closing(ClusterSource(self._endpoints)) as source:
-                timeline, head = self._shipper.ship(source)
+            with self._connect() as source:
+                timeline, head = self._ship(source)
                 self._upload_snapshot(source, timeline, head)
-                if (shipped := self._shipper.ship(source))[0] == timeline:
+                if (shipped := self._ship(source))[0] == timeline:
                     head = shipped[1]
         except BackupError:
             with self._reporting():
@@ -74,10 +88,10 @@ class BackupService:
         self._prune()
         return head
 
-    def run(self, stop: threading.Event) -> None:
-        """Runs until `stop` or an interrupt. Failures are logged, counted and retried."""
+    def run(self, stop: threading.Event | None = None) -> None:
+        """Runs until `stop` is set or `cancel` is called. Failures are logged and retried."""
+        stop = self._stop = stop or self._stop
         job: Future[None] | None = None
-        job_source = ClusterSource({})
         with ThreadPoolExecutor(1, "backup") as background:
             try:
                 while not stop.is_set():
@@ -86,52 +100,80 @@ class BackupService:
                     if job is None or job.done():
                         if job is not None:
                             job.result()  # an unexpected error must stop the service
-                        job_source = ClusterSource(self._endpoints)
-                        job = background.submit(self._maintain, job_source, shipped, stop)
+                        job = background.submit(self._maintain, shipped)
                     stop.wait(next_at - time.monotonic())
             finally:
-                stop.set()
-                job_source.close()
+                self.cancel()
+
+    def cancel(self) -> None:
+        """Ends `run` or `run_once` from another thread. A call to the target is not cancelled."""
+        self._stop.set()
+        for source in self._sources.copy():
+            source.close()
+
+    @contextmanager
+    def _connect(self) -> Iterator[ClusterSource]:
+        with closing(ClusterSource(self._endpoints, self._report_damage)) as source:
+            self._sources.add(source)
+            try:
+                if self._stop.is_set():
+                    raise BackupError("the service is stopping")
+                yield source
+            finally:
+                self._sources.discard(source)
+
+    def _ship(self, source: ClusterSource) -> tuple[Timeline, Head]:
+        shipped = self._shipper.ship(source)
+        if self.has_leader and source.leader is None:
+            self._log(
+                "no-leader",
+                f"reached no leader: {', '.join(source.nodes)} may lack later payments, so the "
+                "backup's time does not pass their last entry",
+            )
+        self.has_leader = source.leader is not None
+        return shipped
 
     def _ship_log(self) -> tuple[Timeline, Head] | None:
-        with self._reporting(), closing(ClusterSource(self._endpoints)) as source:
-            timeline, head = self._shipper.ship(source)
+        with self._reporting(), self._connect() as source:
+            timeline, head = self._ship(source)
             if (snapshot := self._snapshot) and snapshot.timeline == timeline:
                 self.metrics.last_upload.set(min(head.at_ms, wall_ms()) / 1000)
             return timeline, head
         return None
 
-    def _maintain(
-        self, source: ClusterSource, shipped: tuple[Timeline, Head] | None, stop: threading.Event
-    ) -> None:
-        with self._reporting(stop), closing(source):
+    def _maintain(self, shipped: tuple[Timeline, Head] | None) -> None:
+        with self._reporting():
             if shipped and time.monotonic() >= self._retry_at and self._is_snapshot_due(shipped[0]):
-                self._snapshot_with_backoff(source, *shipped)
+                self._snapshot_with_backoff(*shipped)
         # Also after a failed upload: the target may be full.
-        if time.monotonic() >= self._prune_at and not stop.is_set():
-            with self._reporting(stop):
+        if time.monotonic() >= self._prune_at:
+            with self._reporting():
                 self._prune()
 
     def _is_snapshot_due(self, timeline: Timeline) -> bool:
+        repository, known = self._repository, self._snapshot
         due_ms = wall_ms() - self._schedule.snapshot_every_s * 1000
-        known, is_whole = self._snapshot, self._repository.has_all_parts
-        if known and known.timeline == timeline and known.at_ms > due_ms and is_whole(known):
+        is_recent = known is not None and known.timeline == timeline and known.at_ms > due_ms
+        if known and is_recent and repository.has_all_parts(known):
             return False
-        newest = next(filter(is_whole, reversed(self._repository.snapshots(timeline))), None)
+        stored = repository.snapshots(timeline)[::-1]
+        newest = next(filter(repository.is_verified, stored), None)
         if newest is None:
-            self._snapshot = None
+            if not any(map(repository.has_all_parts, stored)):
+                self._snapshot = None
             return True
-        self._note(newest)
-        uploads = self._repository.snapshots(timeline, incomplete=True)
+        self._record_snapshot(newest)
+        uploads = repository.snapshots(timeline, incomplete=True)
         started_ms = max((each.at_ms for each in uploads), default=0)
         return newest.at_ms <= due_ms and started_ms <= max(due_ms, wall_ms() - _PEER_UPLOAD_MS)
 
-    def _snapshot_with_backoff(self, source: ClusterSource, timeline: Timeline, head: Head) -> None:
+    def _snapshot_with_backoff(self, timeline: Timeline, head: Head) -> None:
         """Every attempt makes a node copy its whole ledger, so failed ones are spaced out."""
         try:
-            source.discover()
-            if source.lineage == (timeline.cluster_id, timeline.discarded):
-                self._upload_snapshot(source, timeline, head)
+            with self._connect() as source:
+                source.discover()
+                if source.lineage == (timeline.cluster_id, timeline.discarded):
+                    self._upload_snapshot(source, timeline, head)
         except BackupError:
             self._backoff_s = min(2 * self._backoff_s or self._schedule.interval_s, _MAX_BACKOFF_S)
             self._retry_at = time.monotonic() + self._backoff_s
@@ -142,36 +184,77 @@ class BackupService:
         problems = []
         for node in source.nodes:
             try:
-                header, parts = source.read_snapshot(node, head.index)
-                at_ms = max(min(header.status.wall_ms, wall_ms()), head.at_ms)
-                snapshot = Snapshot(timeline, header.index, at_ms, secrets.token_hex(4))
-                self._repository.put_snapshot(snapshot, parts, self._keys)
-            except NodeError as problem:
+                self._upload_snapshot_from(node, source, timeline, head)
+            except NodeDamaged as problem:
+                self._report_damage(problem)
                 problems.append(str(problem))
-                continue
-            self._note(snapshot)
-            self._log("snapshot", f"{header.snapshot_bytes:,} bytes from {node}: {snapshot.path}")
-            return
+            except NodeError as problem:
+                if not self._stop.is_set():
+                    self._log("skipped", str(problem))
+                problems.append(str(problem))
+            else:
+                return
         raise BackupError(f"no node sent a snapshot: {'; '.join(problems)}")
 
-    def _note(self, snapshot: Snapshot) -> None:
+    def _upload_snapshot_from(
+        self, node: str, source: ClusterSource, timeline: Timeline, head: Head
+    ) -> None:
+        header, parts = source.read_snapshot(node, head.index)
+        logged = source.find_entry(head, header.index)
+        taken_ms = max(min(header.status.wall_ms, wall_ms()), head.at_ms)
+        snapshot = Snapshot(timeline, header.index, taken_ms, secrets.token_hex(4))
+
+        def verify() -> tuple[int, bool]:
+            try:
+                meta = check.verify(header.index, logged, self._stop)
+            except ValueError as problem:
+                raise source.damaged(node, "snapshot", problem) from problem
+            # The snapshot includes the head. The node's clock proves nothing: it may be isolated.
+            return max(head.at_ms, meta.prune_stamp_ms if meta else 0), meta is not None
+
+        with closing(SnapshotCheck(self._scratch, header.snapshot_bytes)) as check:
+            self._repository.put_snapshot(snapshot, check.copying(parts), self._keys, verify)
+        if check.problem:
+            self._snapshot = snapshot  # or the target would fill up with further attempts
+            raise BackupError(
+                f"stored {snapshot.path} without verifying it: {check.problem}; see --scratch"
+            )
+        self._record_snapshot(snapshot)
+        self._log("snapshot", f"{header.snapshot_bytes:,} bytes from {node}: {snapshot.path}")
+
+    def _record_snapshot(self, snapshot: Snapshot) -> None:
         self._snapshot = snapshot
-        self.metrics.last_snapshot.set(snapshot.at_ms / 1000)
+        complete_ms = self._repository.complete_ms(snapshot)
+        self.metrics.last_snapshot.set(min(complete_ms, wall_ms()) / 1000)
 
     def _prune(self) -> None:
-        if math.isinf(self._schedule.keep_s) or not self._shipper.owns_target:
+        keep_s = self._schedule.keep_s
+        if math.isinf(keep_s) or not self._shipper.owns_target or self._stop.is_set():
             return
         self._prune_at = time.monotonic() + _PRUNE_RETRY_INTERVALS * self._schedule.interval_s
-        for each in retention.prune(self._repository, wall_ms(), int(self._schedule.keep_s * 1000)):
+        keep_ms = int(keep_s * 1000)
+        for each in retention.prune(self._repository, wall_ms(), keep_ms, self._is_intact):
             self._log("expired", each.path)
+        self._intact.clear()
         self._prune_at = time.monotonic() + _PRUNE_EVERY_S
 
+    def _is_intact(self, snapshot: Snapshot) -> bool:
+        """Cached until retention succeeds, so that its retries download nothing."""
+        if snapshot not in self._intact:
+            found = retention.read_back(self._repository, self._report_damage, snapshot)
+            self._intact[snapshot] = found
+        return self._intact[snapshot]
+
+    def _report_damage(self, problem: BackupError) -> None:
+        self.metrics.errors.inc()
+        self._log("damaged", str(problem))
+
     @contextmanager
-    def _reporting(self, stop: threading.Event | None = None) -> Iterator[None]:
-        """Logs and counts a failure, unless `stop` caused it."""
+    def _reporting(self) -> Iterator[None]:
+        """Logs and counts a failure, unless stopping caused it."""
         try:
             yield
         except BackupError as problem:
-            if stop is None or not stop.is_set():
+            if not self._stop.is_set():
                 self.metrics.errors.inc()
                 self._log("error", str(problem))

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from datetime import datetime
 from typing import Final, NamedTuple
 
 import grpc
+import msgspec
 
 from deploy.backup import BackupError
 from deploy.backup.layout import Head
@@ -36,8 +38,16 @@ class NodeError(BackupError):
     """A node cannot serve the backup; another one may."""
 
 
+class NodeDamaged(NodeError):
+    """A node sent data that fails verification, or reported damage instead of sending it."""
+
+
 class LogGap(NodeError):
     """The log does not continue the backup: it was pruned, or has diverged."""
+
+
+class LogDiverged(LogGap):
+    """The node has another entry at the backup's last index."""
 
 
 class LogBatch(NamedTuple):
@@ -54,10 +64,18 @@ def lineage_of(status: pb.NodeStatus) -> tuple[str, int]:
 
 
 class ClusterSource:
-    """Connections for one upload. Call `discover` first; `close` cancels calls from any thread."""
+    """Connections for one upload. Call `discover` first; `close` cancels calls from any thread.
 
-    def __init__(self, endpoints: Mapping[str, Endpoint]) -> None:
+    `on_damage` is called for each node that is skipped because its log is damaged.
+    """
+
+    def __init__(
+        self,
+        endpoints: Mapping[str, Endpoint],
+        on_damage: Callable[[NodeError], None] = lambda problem: None,
+    ) -> None:
         self._endpoints = endpoints
+        self._on_damage = on_damage
         self._channels = {
             name: grpc.secure_channel(each.address, each.tls.channel(), _OPTIONS)
             if each.tls
@@ -91,17 +109,39 @@ class ClusterSource:
         request = pb.BackupRequest()
         if after is not None:
             request.after_index, request.after_hash = after.index, after.hash
-        problems = []
+        problems: list[NodeError] = []
         for node in self.nodes:
             try:
                 with self._errors(node):
                     (chunk,) = self._stubs[node].Backup(request, timeout=_LOG_TIMEOUT_S)
                     self._check_lineage(chunk)
-                    return LogBatch(decode_entries(chunk.data), chunk.index, chunk.revocations)
+                batch = self._verify_log(node, chunk, after)
             except NodeError as problem:
                 problems.append(problem)
+                continue
+            for skipped in problems:
+                if isinstance(skipped, NodeDamaged | LogDiverged):
+                    self._on_damage(skipped)
+            return batch
         kind = LogGap if any(isinstance(each, LogGap) for each in problems) else NodeError
         raise kind("; ".join(map(str, problems)))
+
+    def find_entry(self, after: Head, index: int) -> Entry | None:
+        """Follows the hash chain from `after` to entry `index`. None if no node has that log."""
+        while True:
+            try:
+                entries = self.read_log(after).entries
+            except NodeError:
+                return None
+            if index <= entries[-1].index:
+                return entries[index - after.index]
+            if len(entries) == 1:
+                return None
+            after = msgspec.structs.replace(after, index=entries[-1].index, hash=entries[-1].hash)
+
+    def damaged(self, node: str, what: str, problem: Exception) -> NodeDamaged:
+        """The error for data from `node` that failed verification."""
+        return NodeDamaged(f"{node} at {self._endpoints[node]} sent a damaged {what}: {problem}")
 
     def read_snapshot(self, node: str, min_index: int) -> tuple[pb.BackupChunk, Iterator[bytes]]:
         """A new snapshot's header, and its content in parts. Both raise `NodeError`."""
@@ -117,6 +157,16 @@ class ClusterSource:
         for channel in self._channels.values():
             channel.close()
 
+    def _verify_log(self, node: str, chunk: pb.BackupChunk, after: Head | None) -> LogBatch:
+        try:
+            entries = decode_entries(chunk.data)
+            if after and (entries[0].index, entries[0].hash) != (after.index, after.hash):
+                raise ValueError(f"it does not continue entry {after.index}")
+            msgspec.json.decode(chunk.revocations, type=dict[str, datetime])
+        except ValueError as problem:
+            raise self.damaged(node, "log", problem) from problem
+        return LogBatch(entries, chunk.index, chunk.revocations)
+
     def _parts(self, node: str, chunks: Iterator[pb.BackupChunk], left: int) -> Iterator[bytes]:
         part = bytearray()
         with self._errors(node):
@@ -130,10 +180,10 @@ class ClusterSource:
                 raise ValueError("its snapshot was cut short")
 
     def _statuses(self) -> dict[str, pb.NodeStatus]:
-        calls = {
-            node: stub.Status.future(pb.StatusRequest(), timeout=_STATUS_TIMEOUT_S)
-            for node, stub in self._stubs.items()
-        }
+        calls = {}
+        for node, stub in self._stubs.items():
+            with self._errors(node):  # fails only after `close`
+                calls[node] = stub.Status.future(pb.StatusRequest(), timeout=_STATUS_TIMEOUT_S)
         statuses, problems = {}, []
         for node, call in calls.items():
             try:
@@ -159,5 +209,9 @@ class ClusterSource:
         except grpc.RpcError as problem:
             if problem.code() is grpc.StatusCode.UNIMPLEMENTED:
                 raise NodeError(f"{where} runs a release or engine without backups") from problem
-            kind = LogGap if problem.code() is grpc.StatusCode.OUT_OF_RANGE else NodeError
+            kind: type[NodeError] = NodeError
+            if problem.code() is grpc.StatusCode.OUT_OF_RANGE:
+                kind = LogDiverged if "another hash" in (problem.details() or "") else LogGap
+            elif problem.code() is grpc.StatusCode.DATA_LOSS:
+                kind = NodeDamaged
             raise kind(f"{where}: {problem.details()}") from problem

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -68,25 +69,47 @@ class Verifier:
             if snapshots := self._repository.snapshots(timeline):
                 self._say(f"reading every object of timeline {timeline.number}")
                 head = reader.head(timeline)
-                result.until_ms = max(head.at_ms if head else 0, snapshots[-1].at_ms)
+                result.until_ms = head.at_ms if head else 0
                 self._check_log(snapshots[0], head.index if head else 0)
                 for snapshot in snapshots:
-                    self._check_snapshot(snapshot)
+                    self._check_snapshot(snapshot, None if snapshot == newest else folder)
         result.revocations = len(reader.revocations_since(timelines[0]))
         with reader.reporting(), reader.rebuild([newest], None, folder) as image:
             self._say("auditing the ledger")
             report = image.audit()
             result.index, result.records = report.index, report.records
+            result.until_ms = max(result.until_ms, image.meta.prune_stamp_ms)
             if report.problem:
                 result.problems.append(f"the audit failed: {report.problem}")
         return result
 
-    def _check_snapshot(self, snapshot: Snapshot) -> None:
+    def _check_snapshot(self, snapshot: Snapshot, folder: Path | None) -> None:
+        """Checks the parts. With a `folder`, also the rows, and that the log continues them."""
         self._result.snapshots += 1
         with self._reader.reporting():
-            for number, digest in enumerate(self._repository.manifest(snapshot).parts):
+            manifest = self._repository.manifest(snapshot)
+            self._result.until_ms = max(self._result.until_ms, manifest.complete_ms or 0)
+            try:
+                if folder is not None:
+                    self._check_rows(snapshot, folder / "ledger.db")
+                    return
+            except ObjectDamaged as problem:
+                self._add_problem(problem)  # it names only the first damaged part
+            for number, digest in enumerate(manifest.parts):
                 with self._reader.reporting():
                     self._repository.read_part(snapshot, number, digest, self._keys)
+
+    def _check_rows(self, snapshot: Snapshot, file: Path) -> None:
+        with closing(self._reader.download(snapshot, None, file)) as image:
+            base = image.meta.base
+        for segment in self._repository.segments(snapshot.timeline):
+            if segment.first - 1 <= base.index < segment.last:
+                entries = self._repository.read_segment(segment, self._keys)
+                if entries[base.index - entries[0].index].hash != base.hash:
+                    raise ObjectDamaged(
+                        f"{self._repository.url}/{snapshot.path} is corrupt: it does not match the "
+                        f"log's hash chain at entry {base.index}"
+                    )
 
     def _check_log(self, oldest: Snapshot, end: int) -> None:
         timeline, covered, last = oldest.timeline, oldest.last_index, None

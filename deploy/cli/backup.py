@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import math
 import os
-import threading
-from collections.abc import Iterator
+import re
+import sys
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import Final, TypeVar
 
 import click
 import msgspec
@@ -19,6 +21,7 @@ from deploy.backup import keys
 from deploy.backup.listing import TimelineSummary, summarise
 from deploy.backup.restore import format_time
 from deploy.backup.service import BackupService, Schedule
+from deploy.backup.threads import DaemonCall
 from deploy.backup.verify import Verifier
 from deploy.cli import backup_options as options
 from deploy.cli import extras, params
@@ -28,15 +31,36 @@ from deploy.cli.options import cli_errors, topology_or_default
 from deploy.inputs.values import InputError, clean, parse_duration
 from deploy.topology import Endpoint, Topology
 
+T = TypeVar("T")
 
-def parse_retention(text: str) -> float:
-    """Seconds. A unit is required: `--keep 30` must not delete all but 30 seconds of history."""
+_MONTH_S: Final = 31 * 86_400
+_STOP_GRACE_S: Final = 10.0
+
+
+def parse_retention(text: str, warn: Callable[[str], None] = lambda message: None) -> float:
+    """Seconds. A plausible misreading must not delete history, so a unit is required.
+
+    `6M` is refused. `6m` is accepted, as by earlier releases, but with the longer of its meanings.
+    """
     if clean(text).lower() == "forever":
         return math.inf
     seconds = parse_duration(text)
     if seconds <= 0 or seconds == parse_duration(text, "min"):
         raise InputError("expected a positive duration with a unit, such as 30d, or forever")
-    return seconds
+    # Months come first, and only days may follow them: `1h30m` and `6m30s` are unambiguous.
+    found = re.fullmatch(r"\+?([\d.,_]+) *(m) *(?:[\d.,_]+ *(?:d|days?|日))?", clean(text), re.I)
+    if found is None:
+        return seconds
+    count = parse_duration(found[1])
+    doubt = f"{found[0]} can mean months or minutes: write {count * 30:g}d or {count:g}min"
+    if found[2] == "M":
+        raise InputError(doubt)
+    warn(f"--keep {doubt}. Until then, months are assumed, which deletes less")
+    return seconds + count * (_MONTH_S - 60)
+
+
+def _warn(message: str) -> None:
+    click.echo(f"Warning: {message}", err=True)
 
 
 @click.group(commands=[restore], context_settings={"show_default": True})
@@ -83,12 +107,13 @@ def keygen(file: Path, as_json: bool) -> None:
 )
 @click.option(
     "--keep",
-    type=params.Parsed("duration", parse_retention),
+    type=params.Parsed("duration", lambda text: parse_retention(text, _warn)),
     default="7d",
-    help="How far back a restore can go, or forever. Older objects are deleted.",
+    help="How far back a restore can go, such as 180d, or forever. Older objects are deleted.",
 )
 @click.option("--once", is_flag=True, help="Upload one snapshot and the log, then exit.")
 @click.option("--metrics", metavar="HOST:PORT", help="Serve Prometheus metrics over HTTP.")
+@options.scratch_option
 @options.credentials_option
 @json_option
 def run(
@@ -102,32 +127,75 @@ def run(
     metrics: str | None,
     instance_credentials: bool,
     as_json: bool,
+    scratch: Path | None = None,
 ) -> None:
     """Upload snapshots and the log until stopped.
 
-    Failures are logged to standard error and retried.
+    Everything is verified before it counts as backed up. Failures are logged to standard error and
+    retried.
     """
     with cli_errors():
         repository = options.open_repository(to, instance_credentials)
         log = _print_event if once else Journal("backup", topology.cluster).say
         schedule, encryptor = Schedule(interval, snapshot_every, keep), keys.Encryptor(recipients)
         service = BackupService(
-            topology.cluster, _endpoints(topology), repository, encryptor, schedule, log
+            topology.cluster, _endpoints(topology), repository, encryptor, schedule, log, scratch
         )
         if metrics is not None:
             service.metrics.serve(metrics)
         if once:
-            index = service.run_once().index
-            text = f"backed up {topology.cluster} to {repository.url}, up to entry {index}"
-            print_result(as_json, {"target": repository.url, "index": index}, text)
+            head = _call_until_signal(service.run_once, service)
+            until_ms = summarise(repository, repository.timelines()[-1]).until_ms or head.at_ms
+            result = {"index": head.index, "until_ms": until_ms, "has_leader": service.has_leader}
+            print_result(
+                as_json,
+                {"target": repository.url, **result},
+                f"backed up {topology.cluster} to {repository.url}, up to entry {head.index} "
+                f"({format_time(until_ms)})",
+            )
             return
+        if keep < snapshot_every:
+            log("warning", "--keep is below --snapshot-every: usually only one snapshot is kept")
         with suppress(PermissionError):  # a sandbox may forbid it
             os.nice(10)  # a node on the same host has priority
-        with suppress(KeyboardInterrupt):
+
+        def serve() -> None:
             log("started", f"backing up to {repository.url}")
-            service.run(threading.Event())
-    log("stopped", "")
-    print_result(as_json, {"target": repository.url})
+            service.run()
+
+        def report_stop() -> int:
+            log("stopped", "")
+            print_result(as_json, {"target": repository.url})
+            return 0
+
+        with suppress(KeyboardInterrupt):
+            _call_until_signal(serve, service, report_stop)
+    report_stop()
+
+
+def _call_until_signal(
+    work: Callable[[], T], service: BackupService, on_abandon: Callable[[], int] = lambda: 1
+) -> T:
+    """Runs `work` in a thread: a `KeyboardInterrupt` inside gRPC can leave a channel stuck.
+
+    After a signal, the service is cancelled and the interrupt is raised. If the service is still
+    busy after `_STOP_GRACE_S` or a second signal, the process exits with `on_abandon`'s result.
+    """
+    call = DaemonCall(work)
+    try:
+        call.start()
+        while not call.wait(0.5):
+            pass
+    except KeyboardInterrupt:
+        with suppress(KeyboardInterrupt):
+            DaemonCall(service.cancel).start()
+            call.wait(_STOP_GRACE_S)
+        if not call.wait(0):
+            status = on_abandon()
+            sys.stdout.flush()
+            os._exit(status)  # a normal exit would wait for the threads
+        raise
+    return call.result()
 
 
 def _print_event(kind: str, detail: str) -> None:
@@ -166,7 +234,7 @@ def _describe(timeline: TimelineSummary) -> Iterator[str]:
         span = f"{format_time(timeline.from_ms)} to {format_time(timeline.until_ms)}"
     yield f"timeline {timeline.timeline}: {span}; log segments: {timeline.segments:,}"
     for each in timeline.snapshots:
-        size = f"{each.stored_bytes:,} bytes stored"
+        size = f"{each.stored_bytes:,} bytes stored{'' if each.verified else ', not verified'}"
         yield f"  snapshot {format_time(each.at_ms)}  entry {each.index}  {size}"
 
 
@@ -187,7 +255,7 @@ def verify(
     instance_credentials: bool,
     as_json: bool,
 ) -> None:
-    """Read every object, then rebuild and audit the ledger."""
+    """Check every object and snapshot, then audit the ledger."""
     started_ms = wall_ms()
     with options.scratch_folder(scratch) as folder:
         repository = options.open_repository(target, instance_credentials)

@@ -39,7 +39,7 @@ timeline_option: Final = click.option(
 scratch_option: Final = click.option(
     "--scratch",
     type=click.Path(path_type=Path, exists=True, file_okay=False),
-    help="Where the decrypted ledger is rebuilt. Default: the state directory.",
+    help="Where an unencrypted copy of the ledger is checked. Default: the state directory.",
 )
 
 

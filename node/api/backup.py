@@ -16,6 +16,7 @@ from node.api.control import SERVICE, Context
 from node.api.errors import UNREADABLE, refuse
 from node.api.server import deserializer
 from node.storage import SnapshotFailed, Store, StoreClosed, StoreFailed
+from node.storage.errors import StoreDamaged
 from node.storage.snapshot import release
 
 LOG_BYTES: Final = 2 * 1024 * 1024
@@ -56,6 +57,8 @@ class BackupHandler:
             await (self._send_snapshot if request.snapshot else self._send_log)(request, context)
         except TimeoutError:
             await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "the client stopped reading")
+        except StoreDamaged as problem:
+            await context.abort(grpc.StatusCode.DATA_LOSS, str(problem))
         except (SnapshotFailed, StoreClosed, StoreFailed, OSError) as problem:
             await context.abort(grpc.StatusCode.UNAVAILABLE, str(problem))
 

@@ -77,6 +77,7 @@ class Scene:
         self.root, self.folder, self.key = root, root / "backup", root / "key.txt"
         self.url = url or str(self.folder)
         self.encryptor = keys.Encryptor([keys.generate(self.key)])
+        self.decryptor = keys.Decryptor([self.key])
         self.repository = Repository(open_target(self.url))
         self.events, self.endpoints, self.replicas = [], {}, {}
         self._numbers = itertools.count(1)
@@ -112,7 +113,7 @@ class Scene:
     def service(self, keep_s=DAY_S, cluster="test"):
         schedule = Schedule(0.05, DAY_S, keep_s)
         return BackupService(
-            cluster, self.endpoints, self.repository, self.encryptor, schedule, self.log
+            cluster, self.endpoints, self.repository, self.encryptor, schedule, self.log, self.root
         )
 
     def ship(self, shipper=None):

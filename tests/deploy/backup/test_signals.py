@@ -1,0 +1,69 @@
+"""SIGTERM stops `kessai backup run`, whatever it is waiting for."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import threading
+
+import pytest
+
+from deploy.backup import keys
+from deploy.cli import backup
+from deploy.state import PROJECT
+from tests.waiting import LIMIT_S
+
+STUCK_TARGET = """
+import os, signal, sys, threading
+from deploy.backup.target import DirectoryTarget
+from deploy.cli import backup
+from deploy.signals import interrupt_on_signals
+
+def hang(*arguments):
+    os.kill(os.getpid(), signal.SIGTERM)
+    threading.Event().wait()
+
+DirectoryTarget.get, backup._STOP_GRACE_S, backup._endpoints = hang, 0.1, lambda topology: {}
+with interrupt_on_signals():
+    backup.run(sys.argv[1:])
+"""
+
+
+def test_sigterm_ends_the_service_while_the_target_hangs(tmp_path):
+    options = ["-t", "one-site-3node", "--to", tmp_path, "-r", keys.generate(tmp_path / "key")]
+    command = [sys.executable, "-c", STUCK_TARGET, *options, "--json"]
+    ended = subprocess.run(
+        command, cwd=PROJECT, stdout=subprocess.PIPE, timeout=LIMIT_S, check=True
+    )
+    assert json.loads(ended.stdout) == {"target": str(tmp_path)}
+
+
+@pytest.mark.parametrize("mode", ["run", "run_once"])
+@pytest.mark.parametrize("step", ["log", "verification"])
+def test_sigterm_cancels_a_slow_step_and_leaves_nothing_behind(scene, monkeypatch, mode, step):
+    released = threading.Event()
+
+    def hang(*arguments):
+        os.kill(os.getpid(), signal.SIGTERM)
+        released.wait(LIMIT_S)
+        return 0, ()
+
+    scene.pay()
+    if step == "log":
+        monkeypatch.setattr(scene.a2.store, "read_committed", hang)
+    else:
+        monkeypatch.setattr("deploy.backup.snapshot_check.SnapshotCheck._read", hang)
+    monkeypatch.setattr("deploy.backup.source._STATUS_TIMEOUT_S", LIMIT_S)
+    monkeypatch.setattr(backup, "_STOP_GRACE_S", LIMIT_S / 2)
+    service = scene.service()
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            backup._call_until_signal(getattr(service, mode), service, lambda: pytest.fail("stuck"))
+    finally:
+        released.set()
+    assert not list(scene.folder.glob("timelines/*/snapshots/*"))
+    assert not list(scene.root.glob("snapshot-check-*"))
+    assert service.metrics.registry.get_sample_value("kessai_backup_errors_total") == 0

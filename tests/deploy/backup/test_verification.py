@@ -1,0 +1,246 @@
+"""Only verified data counts as backed up, and a backup's time is that up to which it is complete.
+
+The damage is injected into what a node sends, as from a release that does not check its own data.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import time
+from contextlib import closing
+
+import apsw
+import msgspec
+import pytest
+
+from coordinator.clocks import wall_ms
+from deploy.backup import BackupError, layout, retention
+from deploy.backup.restore import format_time
+from deploy.backup.snapshot_check import SnapshotCheck
+from deploy.cli.backup import parse_retention
+from deploy.inputs.values import InputError
+from node.storage import schema
+from tests.compatibility.command_line import kessai
+from tests.deploy.backup.replicas import DAY_S
+from tests.deploy.backup.test_service import no_space, running
+from tests.waiting import until
+
+
+@pytest.fixture(autouse=True)
+def one_payment(scene, monkeypatch):
+    monkeypatch.setattr("deploy.backup.source._STATUS_TIMEOUT_S", 120)
+    scene.pay()
+
+
+def edited(content, edit, folder):
+    file = folder / "edited.db"
+    file.write_bytes(content)
+    with closing(apsw.Connection(str(file))) as connection:
+        edit(connection)
+    return file.read_bytes()
+
+
+def sql(statement):
+    return lambda connection: connection.execute(statement).fetchall()
+
+
+def change_meta(**fields):
+    def edit(connection):
+        connection.execute(
+            *msgspec.structs.replace(schema.read_meta(connection), **fields).update()
+        )
+
+    return edit
+
+
+def duplicate_row(connection):
+    """What a replica writes after its index has lost a key: checksums and tallies all match."""
+    ((number, crc),) = connection.execute("SELECT tab, crc FROM ledger WHERE rowid = 1")
+    connection.execute("INSERT INTO ledger SELECT * FROM ledger WHERE rowid = 1")
+    table = next(table for table, each in schema.TABLE_NUMBER.items() if each == number)
+    tallies = schema.read_meta(connection).tallies
+    tally = schema.Tally(tallies[table].rows + 1, tallies[table].crc_sum + crc)
+    change_meta(tallies=tallies | {table: tally})(connection)
+
+
+DAMAGE = {
+    "row": sql("UPDATE ledger SET value = zeroblob(9) WHERE rowid = 1"),
+    "key": sql("UPDATE ledger SET key = CAST(x'ff31' AS TEXT) WHERE rowid = 1"),
+    "missing row": sql("DELETE FROM ledger WHERE rowid = 1"),
+    "duplicate row": duplicate_row,
+    "chain hash": change_meta(prune_hash="00" * 32),
+}
+
+
+def damage_snapshots(replica, edit, folder, monkeypatch):
+    original = replica.store.open_snapshot
+
+    def open_snapshot():
+        future = original()
+        made, file = future.result()
+        content = edited(file.read(), edit, folder)
+        assert len(content) == made.size
+        os.pwrite(file.fileno(), content, 0)
+        file.seek(0)
+        return future
+
+    monkeypatch.setattr(replica.store, "open_snapshot", open_snapshot)
+
+
+def stored(scene):
+    return [s for each in scene.repository.timelines() for s in scene.repository.snapshots(each)]
+
+
+def store_unverified(scene, snapshot, edit=None):
+    """Rewrites a snapshot as release 0.2.0 would have stored it."""
+    repository = scene.repository
+    if edit:
+        (digest,) = repository.manifest(snapshot).parts
+        content = repository.read_part(snapshot, 0, digest, scene.decryptor)
+        repository.put_snapshot(snapshot, [edited(content, edit, scene.root)], scene.encryptor)
+    manifest = repository.manifest(snapshot)
+    old = {name: getattr(manifest, name) for name in ("size_bytes", "stored_bytes", "parts")}
+    repository.target.put(snapshot.manifest, layout.encode_record(old))
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+def test_damaged_snapshot_is_reported_and_taken_from_the_next_node(scene, monkeypatch, damage):
+    damage_snapshots(scene.a2, DAMAGE[damage], scene.root, monkeypatch)
+    service = scene.service()
+    service.run_once()
+    assert scene.events[-2].startswith("damaged: a2 at ")
+    assert "from a1" in scene.events[-1]
+    assert service.metrics.registry.get_sample_value("kessai_backup_errors_total") == 1
+    assert len(list(scene.folder.glob("timelines/*/snapshots/*"))) == 1
+    assert not list(scene.root.glob("snapshot-check-*"))
+    assert scene.restored_digest() == scene.a1.digest()
+
+
+def test_last_verified_snapshot_survives_damage_on_every_node(scene, monkeypatch):
+    scene.service().run_once()
+    before = stored(scene)
+    for replica in scene.replicas.values():
+        damage_snapshots(replica, DAMAGE["row"], scene.root, monkeypatch)
+    with pytest.raises(BackupError, match=r"a2 at .* damaged.*a1 at .* damaged"):
+        scene.service(keep_s=0).run_once()
+    assert stored(scene) == before
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_flipped_bit_in_a_log_entry_is_reported_and_not_stored(scene, monkeypatch, seed):
+    scene.service().run_once()
+    scene.pay()
+    original, chance = scene.a2.store.read_committed, random.Random(seed)
+
+    def read_committed(*arguments):
+        committed, entries = original(*arguments)
+        field = "payload" if seed % 2 and len(entries) > 1 else "hash"
+        value = bytearray(getattr(entries[-1], field))
+        value[chance.randrange(len(value))] ^= 1 << chance.randrange(8)
+        last = msgspec.structs.replace(entries[-1], **{field: bytes(value)})
+        return committed, (*entries[:-1], last)
+
+    monkeypatch.setattr(scene.a2.store, "read_committed", read_committed)
+    scene.events.clear()
+    scene.service().run_once()
+    assert {each.split(" at ")[0] for each in scene.events if "damaged" in each} == {"damaged: a2"}
+    assert len(scene.repository.timelines()) == 1
+    assert scene.command("verify")[0] == 0
+
+
+def test_retention_does_not_rely_on_an_unverified_snapshot(scene):
+    for _ in range(2):
+        scene.service().run_once()
+        scene.pay()
+    old = stored(scene)
+    store_unverified(scene, old[1], DAMAGE["row"])
+    assert retention.prune(scene.repository, 2 * wall_ms(), 1) == []
+    store_unverified(scene, old[0])
+    assert retention.prune(scene.repository, 2 * wall_ms(), 1) == []
+    with running(scene.service()) as metric:  # does not wait for --snapshot-every
+        until(lambda: metric("last_snapshot_timestamp_seconds"))
+    assert retention.prune(scene.repository, 2 * wall_ms(), 1) == old
+
+
+def test_retention_does_not_rely_on_a_snapshot_that_rotted_in_the_target(scene):
+    for _ in range(2):
+        scene.service().run_once()
+    (scene.folder / stored(scene)[1].part(0)).write_bytes(b"rotten")
+    assert retention.prune(scene.repository, 2 * wall_ms(), 1) == []
+    assert scene.restored_digest() == scene.a1.digest()
+
+
+@pytest.mark.parametrize("damage", ["row", "key", "chain hash"])
+def test_verify_fails_on_damage_in_an_older_snapshot(scene, damage):
+    for _ in range(2):
+        scene.service().run_once()
+        scene.pay()
+    older = stored(scene)[0]
+    store_unverified(scene, older, DAMAGE[damage])
+    status, result = scene.command("verify")
+    assert status == 1
+    assert older.path in result["problems"][0]
+
+
+def test_snapshot_is_stored_unverified_when_scratch_is_full(scene, monkeypatch):
+    scene.service().run_once()
+    monkeypatch.setattr("deploy.backup.snapshot_check.check_room", lambda *_: no_space(0))
+    with pytest.raises(BackupError, match=r"without verifying.*No space left.*--scratch"):
+        scene.service(keep_s=0).run_once()
+    (timeline,) = json.loads(kessai("backup", "list", scene.url, "--json").stdout)["timelines"]
+    assert [each["verified"] for each in timeline["snapshots"]] == [True, False]
+
+
+def test_scratch_copy_of_a_killed_service_is_deleted_but_not_a_running_ones(tmp_path):
+    with closing(SnapshotCheck(tmp_path, 1)):
+        (in_use,) = tmp_path.glob("snapshot-check-*")
+        (tmp_path / "snapshot-check-killed").mkdir()
+        for folder in tmp_path.glob("snapshot-check-*"):
+            os.utime(folder, (0, time.time() - DAY_S))
+        SnapshotCheck(tmp_path, 1).close()
+        assert list(tmp_path.glob("snapshot-check-*")) == [in_use]
+
+
+def test_backup_of_an_isolated_replica_has_the_time_of_its_last_entry(scene, monkeypatch):
+    last_ms = wall_ms()
+    scene.pay(at_ms=last_ms)
+    scene.pay(on=[scene.a1])
+    scene.stop("a1")
+    for module in ("node.api.backup", "deploy.backup.service", "deploy.cli.backup"):
+        monkeypatch.setattr(f"{module}.wall_ms", lambda: wall_ms() + DAY_S * 1000)
+    service = scene.service()
+    service.run_once()
+    assert any(each.startswith("no-leader: ") for each in scene.events)
+    metric = service.metrics.registry.get_sample_value
+    assert metric("kessai_backup_last_snapshot_timestamp_seconds") == last_ms / 1000
+    (timeline,) = json.loads(kessai("backup", "list", scene.url, "--json").stdout)["timelines"]
+    assert timeline["from_ms"] == timeline["until_ms"] == last_ms
+    assert scene.command("restore", "--until", format_time(last_ms))[1]["records"] == 2
+    for _ in ("this release", "0.2.0"):
+        status, result = scene.command("verify", "--max-age", "1h")
+        assert (status, result["until_ms"]) == (1, last_ms)
+        store_unverified(scene, stored(scene)[0])
+
+
+@pytest.mark.parametrize("text", ["6M", "6 M", "\uff16\uff2d", "1M15d"])
+def test_keep_refuses_a_capital_m(text):
+    with pytest.raises(InputError, match="months or minutes"):
+        parse_retention(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds", "warns"),
+    [
+        ("6m", 186 * DAY_S, True),
+        ("1m15d", 46 * DAY_S, True),
+        ("6min", 360, False),
+        ("1h30m", 5400, False),
+        ("6m30s", 390, False),
+    ],
+)
+def test_keep_takes_the_longer_meaning_only_if_there_are_two(text, seconds, warns):
+    warnings = []
+    assert parse_retention(text, warnings.append) == seconds
+    assert bool(warnings) == warns
