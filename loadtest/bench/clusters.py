@@ -1,4 +1,4 @@
-"""The targets of a benchmark: the echo, this checkout's clusters and those of a baseline."""
+"""The targets of a benchmark: the echo, etcd, this checkout's clusters and those of a baseline."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from typing import Final
 from coordinator.tls import Role
 from deploy.environment import child_environment
 from deploy.local.folder import Folder
-from deploy.local.open import Kind, opened
+from deploy.local.open import Kind, enter, opened
 from deploy.local.postgres.cluster import PatroniCluster
 from deploy.local.processes import ProcessCluster
 from deploy.state import STATE
 from deploy.topology import Topology
-from loadtest.bench import ledger
+from loadtest.bench import etcd_peer, ledger
 from loadtest.bench.rounds import ECHO, Ready, Server, Target
 from loadtest.drills.watch import ClusterObserver, WaitTimeout, replication_gaps
 from loadtest.evidence.events import EventLog
@@ -28,6 +28,15 @@ from node.storage.recovery import DISK
 
 FRESH_MS: Final = 2000
 _READY_TIMEOUT_S: Final = 60.0
+
+
+def enter_namespace(topologies: Sequence[Topology], say: Callable[[str], None]) -> None:
+    """Continues in a private network namespace, where clusters can have a delay between sites.
+
+    This re-executes the command, so call it first. Raises `ClusterError`.
+    """
+    enter(Kind.NETNS, (), say, topologies)
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)  # for the echo
 
 
 def echo_target() -> Target:
@@ -43,7 +52,11 @@ def echo_target() -> Target:
 
 
 def cluster_target(
-    name: str, topology: Topology, say: Callable[[str], None], payments: int = 0
+    name: str,
+    topology: Topology,
+    say: Callable[[str], None],
+    payments: int = 0,
+    kind: Kind = Kind.PROCESSES,
 ) -> Target:
     """A new cluster at every start, with `payments` already in its ledger."""
     options = {}
@@ -56,7 +69,7 @@ def cluster_target(
     def start() -> Iterator[Ready]:
         with (
             _folder() as root,
-            opened(Kind.PROCESSES, topology, root, say=say, **options) as cluster,
+            opened(kind, topology, root, say=say, **options) as cluster,
         ):
             cluster.start()
             if payments and not topology.postgres:
@@ -68,18 +81,39 @@ def cluster_target(
     return Target(name, start)
 
 
-def baseline_target(name: str, checkout: Path, topology: str) -> Target:
-    """A cluster run by another checkout; `topology` is a file, or a name known there."""
+def etcd_target(
+    name: str, topology: Topology, say: Callable[[str], None], kind: Kind = Kind.PROCESSES
+) -> Target:
+    """The topology's etcd members alone, with the certificates and settings of a cluster."""
+
+    @contextmanager
+    def start() -> Iterator[Ready]:
+        with _folder() as root, opened(kind, topology, root, say=say) as cluster:
+            cluster.start()
+            yield etcd_peer.keep_only_etcd(cluster)
+
+    return Target(name, start)
+
+
+def baseline_target(
+    name: str, checkout: Path, topology: str, rtt_ms: float | None = None
+) -> Target:
+    """A cluster run by another checkout; `topology` is a file, or a name known there.
+
+    With `rtt_ms`, it runs in network namespaces (see `enter_namespace`).
+    """
     python = checkout.resolve() / ".venv/bin/python"
     if not python.exists():
         raise BenchError(f"{python} does not exist: run `./kessai --help` in {checkout} first")
     script = Path(__file__).with_name("baseline.py")
+    command = [str(python), "-I", str(script), topology]
+    delay = [] if rtt_ms is None else [str(rtt_ms)]
 
     @contextmanager
     def start() -> Iterator[Ready]:
         with (
             _folder() as root,
-            _child(name, [str(python), "-I", str(script), topology, str(root)]) as (_, started_s),
+            _child(name, [*command, str(root), *delay]) as (_, started_s),
         ):
             cluster = ProcessCluster(Folder(root).topology(), root)
             cluster.served_after_s = float(started_s)

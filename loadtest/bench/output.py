@@ -33,6 +33,8 @@ def as_text(results: Results) -> Iterator[str]:
     if results.comparisons:
         yield "The echo is a no-op on the stock grpc.aio server, without TLS."
         yield f"Terminals per loaded node: {results.terminals:,}."
+    if results.rtt_ms:
+        yield f"Round trip between the sites: {results.rtt_ms:g} ms."
     for comparison in results.comparisons:
         yield from _comparison(comparison)
     for name, rounds in results.overload.items():
@@ -71,6 +73,7 @@ def as_json(results: Results) -> dict[str, Any]:
         "idle_cores": results.idle_cores,
         "served_after_s": results.served_after_s,
         "terminals": results.terminals,
+        "rtt_ms": results.rtt_ms,
     }
     rates = {key: document[key] for key in ("comparisons", "idle_cores")}
     return document | {"rates": rates, "catch_up": None}  # the first release's layout

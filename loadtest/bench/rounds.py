@@ -76,7 +76,8 @@ class Server:
     """A target that is ready to be measured. `processes` holds the pids of each of its parts.
 
     `trees` holds the parts whose children count too. Each address in `also_send_to` receives the
-    same load as `address`, and `node_cpu` limits each of the `nodes` to that many cores.
+    same load as `address`, and `node_cpu` limits each of the `nodes` to that many cores. `adapt`
+    wraps each channel, for a server that does not offer the settlement API.
     """
 
     address: str
@@ -88,6 +89,7 @@ class Server:
     nodes: Sequence[int] = ()
     also_send_to: Sequence[str] = ()
     node_cpu: float | None = None
+    adapt: Callable[[grpc.aio.Channel], grpc.aio.Channel] | None = None
 
 
 Ready = Callable[[], Server]
@@ -145,6 +147,7 @@ class Results:
     idle_cores: dict[str, list[float]] = field(default_factory=dict)
     served_after_s: dict[str, list[float]] = field(default_factory=dict)
     terminals: int = 1
+    rtt_ms: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,8 +271,9 @@ async def measure(
     async with AsyncExitStack() as stack:
         channels = []
         for address in (server.address, *server.also_send_to):
-            channels.append(await stack.enter_async_context(dial(address, server.tls)))
-            await wait_connected(channels[-1], address)
+            channel = await stack.enter_async_context(dial(address, server.tls))
+            await wait_connected(channel, address)
+            channels.append(server.adapt(channel) if server.adapt else channel)
         if server.node_cpu:
             stack.enter_context(cpu_limit(server.nodes, server.node_cpu))
             await asyncio.sleep(_LIMITER_START_S)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -16,6 +17,7 @@ from deploy.cli.deprecated import removed_option
 from deploy.cli.json_output import json_option
 from deploy.cli.options import TopologyFile, cli_errors
 from deploy.cli.params import Duration, Integer, Number
+from deploy.local.open import Kind
 from deploy.topology import PLAIN, Topology
 from loadtest.bench import clusters, output
 from loadtest.bench.plot import as_svg
@@ -115,6 +117,12 @@ _SECONDS: Final = Duration(min_open=True)
     help="Also run each cluster with N payments in its ledger (10 million: 2.4 GB per node).",
 )
 @click.option("--plain", is_flag=True, help="Also run each cluster without TLS.")
+@click.option("--etcd", is_flag=True, help="Also store each sale in etcd, with a put-if-absent.")
+@click.option(
+    "--rtt-ms",
+    type=Duration("ms", max=1000),
+    help="Round-trip time between the sites. Uses network namespaces, and implies --isolate.",
+)
 @click.option("--isolate", is_flag=True, help="Run one cluster at a time, restarting every round.")
 @click.option("--plot", type=OutputFile(), help="Plot latency against throughput as SVG.")
 @json_option
@@ -140,6 +148,8 @@ def bench(
     baseline: Path | None,
     settled: int | None,
     plain: bool,
+    etcd: bool,
+    rtt_ms: float | None,
     isolate: bool,
     plot: Path | None,
     as_json: bool,
@@ -152,6 +162,10 @@ def bench(
     _refuse_unused_options(modes)
     if scale_out and (baseline or _OVERLOAD in modes):
         raise click.UsageError("--scale-out cannot be combined with --baseline or --mode overload")
+    if etcd and (scale_out or {Mode.STREAM, _OVERLOAD} & set(modes)):
+        raise click.UsageError(
+            "--etcd works with --mode unary and --mode rate, without --scale-out"
+        )
     cases = [
         *(Case(Mode.UNARY, each) for each in in_flight),
         *(Case(Mode.STREAM, each, streams=min(streams, each)) for each in in_flight),
@@ -166,12 +180,20 @@ def bench(
         if any(each.postgres for each in loaded):
             extras.require("postgres")
             terminals = terminals or _POSTGRES_TERMINALS
+        kind = Kind.PROCESSES
+        if rtt_ms is not None:
+            kind, loaded = Kind.NETNS, _with_round_trip(loaded, rtt_ms)
+            clusters.enter_namespace(loaded, _say)
         targets = [clusters.echo_target()] if cases else []
-        targets += _cluster_targets(topologies, loaded, baseline, settled, plain, scale_out)
-        schedule = Schedule(rounds, seconds, warm_up, isolate)
+        if etcd:
+            targets += _etcd_targets(_with_plain(loaded) if plain else loaded, kind)
+        targets += _cluster_targets(topologies, loaded, baseline, settled, plain, scale_out, kind)
+        # There can be only one virtual network at a time.
+        schedule = Schedule(rounds, seconds, warm_up, isolate or kind is Kind.NETNS)
         results = Benchmark(
             targets, cases, overload if _OVERLOAD in modes else None, schedule, _say, terminals or 1
         ).run()
+    results = dataclasses.replace(results, rtt_ms=rtt_ms or 0.0)
     click.echo("\n".join(output.as_text(results)), err=as_json)
     if as_json:
         click.echo(json.dumps(output.as_json(results), indent=2))
@@ -187,6 +209,29 @@ def _refuse_unused_options(modes: Sequence[str]) -> None:
             raise click.UsageError(f"--{name.replace('_', '-')} needs --mode {' or '.join(needed)}")
 
 
+def _with_round_trip(topologies: list[Topology], rtt_ms: float) -> list[Topology]:
+    if all(len(each.sites) == 1 for each in topologies):
+        raise click.UsageError("--rtt-ms needs a topology with two sites, such as renewed-3node")
+    return [replace(each, rtt_ms=rtt_ms) if len(each.sites) > 1 else each for each in topologies]
+
+
+def _with_plain(topologies: list[Topology]) -> list[Topology]:
+    return topologies + [replace(t, cluster=f"{t.cluster}-plain", tls=PLAIN) for t in topologies]
+
+
+def _etcd_targets(topologies: list[Topology], kind: Kind) -> Iterator[Target]:
+    """One etcd cluster for each size, TLS setting and round trip among the topologies."""
+    distinct: dict[str, Topology] = {}
+    for each in topologies:
+        if not each.etcd:
+            raise click.UsageError(f"--etcd needs [[etcd]] members, and {each.cluster} has none")
+        name = f"{len(each.etcd)} etcd members" + " without TLS" * (each.tls == PLAIN)
+        if kind is Kind.NETNS and each.rtt_ms:
+            name += f", {each.rtt_ms:g} ms apart"
+        distinct.setdefault(name, each)
+    return (clusters.etcd_target(name, each, _say, kind) for name, each in distinct.items())
+
+
 def _cluster_targets(
     sources: Sequence[str],
     topologies: list[Topology],
@@ -194,17 +239,20 @@ def _cluster_targets(
     settled: int | None,
     plain: bool,
     scale_out: float | None,
+    kind: Kind,
 ) -> Iterator[Target]:
     if baseline:
-        for name, source in zip(clusters.named(topologies), sources, strict=True):
-            yield clusters.baseline_target(f"{name}, baseline", baseline, source)
+        for (name, topology), source in zip(
+            clusters.named(topologies).items(), sources, strict=True
+        ):
+            rtt_ms = topology.rtt_ms if kind is Kind.NETNS else None
+            yield clusters.baseline_target(f"{name}, baseline", baseline, source, rtt_ms)
     if plain:
-        copies = [replace(t, cluster=f"{t.cluster}-plain", tls=PLAIN) for t in topologies]
-        topologies = topologies + copies
+        topologies = _with_plain(topologies)
     for name, topology in clusters.named(topologies).items():
         for payments in (0, settled) if settled else (0,):
             label = f"{name}, {payments:,} payments" if payments else name
-            target = clusters.cluster_target(label, topology, _say, payments)
+            target = clusters.cluster_target(label, topology, _say, payments, kind)
             yield from scaled_targets(target, topology, scale_out) if scale_out else [target]
 
 

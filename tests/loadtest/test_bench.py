@@ -269,6 +269,8 @@ def test_the_plot_puts_higher_throughput_right_and_higher_latency_up():
     [
         ("--node-cpu 0.3", "--node-cpu needs --mode overload"),
         ("--seconds nan", "--seconds"),
+        ("--etcd --mode stream", "--etcd works with"),
+        ("--rtt-ms 8 -t one-site-3node", "two sites"),
         ("--plot .", "not a writable file"),
         ("--mode catch-up", "kessai drill run long-absence"),
         ("--away 3", "kessai drill run long-absence"),
