@@ -50,6 +50,12 @@ class _Failover(_Table, frozen=True):
     standby_s: _Pause
 
 
+class _Silent(_Table, frozen=True):
+    share: Annotated[float, msgspec.Meta(ge=0, le=1)]
+    leader_s: _Pause
+    site_s: _Pause
+
+
 class Input(msgspec.Struct, frozen=True):
     """One number that the model uses. `source` says where a measured one comes from."""
 
@@ -75,6 +81,7 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     maintenance: _Outage
     standby_maintenance: _Outage
     planned_stop: _Outage
+    silent: _Silent
     failover: _Failover
 
 

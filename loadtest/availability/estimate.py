@@ -14,9 +14,10 @@ import numpy as np
 from deploy.topology import Topology
 from loadtest.availability.assumptions import YEAR_S, Assumptions, Input
 from loadtest.availability.chain import Chain, Values, Vector
-from loadtest.availability.measurements import Measurement
+from loadtest.availability.measurements import SILENT, Measurement
 from loadtest.availability.rules import Rules, rules_for
 from loadtest.availability.state import Fault, State
+from loadtest.availability.transitions import MAINTENANCE
 from node.ledger.services import WORDINGS
 
 _CLUSTER_WIDE: Final = ("planned_stop", "software")
@@ -53,6 +54,17 @@ class Estimate(msgspec.Struct, frozen=True):
     inputs: dict[str, Input]
 
     @property
+    def silent_unknown(self) -> list[str]:
+        """The kinds of failover whose silent failures count as crashes, for lack of a figure."""
+        causes = {each.causes for each in self.contributors}
+        return [
+            kind
+            for kind in SILENT
+            if self.inputs["silent.share"].value and (f"failover.{kind}",) in causes
+            if not ((given := self.inputs[f"silent.{kind}_s"]).measured or given.value)
+        ]
+
+    @property
     def unavoidable_s(self) -> float:
         """The downtime from software faults and planned stops, which no topology prevents."""
         alone = [(kind,) for kind in _CLUSTER_WIDE]
@@ -62,15 +74,19 @@ class Estimate(msgspec.Struct, frozen=True):
 def estimate(
     name: str, topology: Topology, assumptions: Assumptions, measured: Mapping[str, Measurement]
 ) -> Estimate:
-    """Solve the model. Each kind of failover takes its mean measured time, or the assumed one."""
+    """Solve the model. Failover times are the user's measurements, the drills', or assumed."""
     rules, inputs = rules_for(topology), assumptions.inputs()
     for kind, timeout_s in rules.timeouts_s().items():
         given = inputs[f"failover.{kind}_s"]
         if not given.measured and given.value < timeout_s:
             inputs[f"failover.{kind}_s"] = Input(timeout_s)
-    for kind, each in measured.items():
-        if each.downtime_s and f"failover.{kind}_s" in inputs:
-            inputs[f"failover.{kind}_s"] = Input(fmean(each.downtime_s), True, each.source)
+    scenarios = {f"failover.{kind}_s": (kind,) for kind in measured}
+    scenarios |= {f"silent.{kind}_s": names for kind, names in SILENT.items()}
+    for key, names in scenarios.items():
+        found = [each for name in names if (each := measured.get(name)) and each.downtime_s]
+        if found and key in inputs and not inputs[key].measured:
+            mean_s = fmean(fmean(each.downtime_s) for each in found)
+            inputs[key] = Input(mean_s, True, found[0].source)
     values = {key: each.value for key, each in inputs.items()}
     model = Model(rules, values)
     shares, counts = model.chain.solve(values)
@@ -103,13 +119,18 @@ class Model:
         self._outages = _outages_by_cause(chain)
         pauses = np.array([each.pause for each in chain.transitions])
         self._pauses = {str(kind): pauses == kind for kind in sorted(set(pauses) - {""})}
+        planned = [f"{kind}.per_year" for kind in MAINTENANCE]
+        self._unplanned = np.array([each.driver not in planned for each in chain.transitions])
 
     def downtime_by_cause(self, values: Values) -> dict[tuple[str, ...], float]:
         """Seconds per year in which no payment settles."""
         shares, counts = self.chain.solve(values)
         found = {why: float(shares[where].sum()) * YEAR_S for why, where in self._outages.items()}
         for kind, chosen in self._pauses.items():
-            found[f"failover.{kind}",] = float(counts[chosen].sum()) * values[f"failover.{kind}_s"]
+            crash_s = values[f"failover.{kind}_s"]
+            silent = float(counts[chosen & self._unplanned].sum()) * min(1, values["silent.share"])
+            extra_s = max(0.0, values[f"silent.{kind}_s"] - crash_s) if kind in SILENT else 0.0
+            found[f"failover.{kind}",] = float(counts[chosen].sum()) * crash_s + silent * extra_s
         return found
 
     def downtime_s(self, values: Values) -> float:

@@ -28,6 +28,10 @@ _LABELS: Final = {
     "failover.switch": ("network path failover", "経路の障害切替"),
     "failover.site": ("site failover", "サイトの障害切替"),
     "failover.standby": ("pause on losing the standby", "待機系停止時の中断"),
+    "silent": ("silent failures", "無応答障害"),
+    "silent.leader": ("failover from a silent leader", "無応答リーダーの障害切替"),
+    "silent.site": ("failover from a silent site", "無応答サイトの障害切替"),
+    "share": ("share of hardware failures", "ハードウェア障害に占める割合"),
     "per_year": ("per year", "年間回数"),
     "duration_s": ("duration", "継続時間"),
     "response_s": ("response time", "対応時間"),
@@ -41,9 +45,14 @@ def causes_label(causes: Sequence[str], separator: str = " + ") -> BilingualText
     return BilingualText(*map(separator.join, zip(*pairs, strict=True)))
 
 
+def is_failover_time(key: str) -> bool:
+    """Whether an input is a downtime per event, which differs between topologies."""
+    return key.startswith(("failover.", "silent.")) and key.endswith("_s")
+
+
 def input_label(key: str) -> BilingualText:
     """The label of an input such as `node.per_year`."""
-    parts = [key.removesuffix("_s")] if key.startswith("failover.") else key.split(".")
+    parts = [key.removesuffix("_s")] if is_failover_time(key) else key.split(".")
     return causes_label(parts, ": ")
 
 
@@ -67,4 +76,4 @@ def format_availability(share: float) -> str:
 
 def format_input(key: str, value: float) -> str:
     """An input's value, with its unit if it is a duration."""
-    return f"{value:,g}" if "per_" in key else format_duration(value)
+    return f"{value:,g}" if "per_" in key or key == "silent.share" else format_duration(value)

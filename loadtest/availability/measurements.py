@@ -13,6 +13,11 @@ from deploy.topology import Topology
 
 FILE_NAME: Final = "measurements.json"
 SHIPPED: Final = Path(__file__).with_name(FILE_NAME)
+SILENT: Final = {
+    "leader": ("leader-hangs", "leader-vanishes"),
+    "site": ("site-hangs", "site-vanishes"),
+}
+"""For each kind of failover, the review's scenarios in which the failure resets no connection."""
 
 
 class Measurement(msgspec.Struct, frozen=True):
@@ -23,7 +28,7 @@ class Measurement(msgspec.Struct, frozen=True):
 
 
 class MeasuredTopology(msgspec.Struct, frozen=True):
-    """A topology's measurements, by the keys of `[failover]` without `_s`."""
+    """A topology's measurements, by the keys of `[failover]` without `_s` and those in `SILENT`."""
 
     name: str
     topology: Topology

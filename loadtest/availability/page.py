@@ -30,6 +30,7 @@ def html_section(estimates: Sequence[Estimate], assumptions: Assumptions) -> Mar
         causes=lambda causes: both(labels.causes_label(causes)),
         input=lambda key: both(labels.input_label(key)),
     )
+    environment.tests.update(failover_time=labels.is_failover_time)
     return Markup(
         environment.get_template("section.html").render(
             estimates=estimates,

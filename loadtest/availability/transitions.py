@@ -12,7 +12,7 @@ from deploy.topology import Topology
 from loadtest.availability.rules import Rules
 from loadtest.availability.state import Connectivity, Fault, Server, State, etcd_places
 
-_MAINTENANCE: Final = ("maintenance", "standby_maintenance")
+MAINTENANCE: Final = ("maintenance", "standby_maintenance")
 
 
 class Failure(NamedTuple):
@@ -54,7 +54,7 @@ def failures(topology: Topology, state: State) -> Iterator[Failure]:
                 yield Failure("rack", share, state.with_down(group, "node"), site.name, group)
     for fault, installed in _components(topology, state).items():
         working = installed - state.faults.count(fault)
-        if working > 0 and (healthy or fault.kind not in _MAINTENANCE):
+        if working > 0 and (healthy or fault.kind not in MAINTENANCE):
             yield Failure(fault.kind, working, state.with_fault(fault), fault.place)
 
 
@@ -83,7 +83,7 @@ def _pause(before: State, failure: Failure, after: State) -> str:
     if after.active != before.active:
         return "site"
     if any(each.leader for each in failure.servers):
-        return "handover" if failure.kind in _MAINTENANCE else "leader"
+        return "handover" if failure.kind in MAINTENANCE else "leader"
     if any(each.in_sync for each in failure.servers):
         return "follower"
     if sum(each.in_sync for each in after.servers) < sum(each.in_sync for each in before.servers):

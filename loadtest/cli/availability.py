@@ -101,6 +101,8 @@ def _describe(found: Estimate) -> Iterator[str]:
         yield f"  warning: {omitted} in states that are not modelled{advice}"
     failovers = [each for key, each in found.inputs.items() if key.startswith("failover.")]
     yield f"  {sum(e.measured for e in failovers)} of {len(failovers)} failover times are measured"
+    if kinds := " or ".join(found.silent_unknown):
+        yield f"  optimistic: a {kinds} that hangs or vanishes has no figure and counts as a crash"
     yield "  largest contributors:"
     for each in found.contributors[:_ROWS]:
         yield f"    {format_duration(each.downtime_s):>9}  {labels.causes_label(each.causes).en}"
