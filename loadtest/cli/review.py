@@ -70,7 +70,13 @@ def parse_counts(text: str) -> tuple[int, ...]:
 @click.option(
     "--quick/--full",
     default=None,
-    help="One run of eight failures, or three runs of ten (the default).",
+    help="One run of 14 failures, or three runs of 16 (the default).",
+)
+@click.option(
+    "--crashes-only/--all-failures",
+    default=None,
+    help="Leave out hangs, vanished hosts, the slow disk and the loss of both sites, "
+    "or include them (the default).",
 )
 @click.option("--repeat", type=params.Integer(1, 100), help="Total runs of each scenario.")
 @click.option(
@@ -105,7 +111,7 @@ def review(
     directory remembers its settings and results, so running the command again resumes, and adding
     a topology or raising --repeat runs only what is missing.
 
-    Exit status 0: complete; 1: a consistency check failed; 2: incomplete; 3: could not start;
+    Exit status 0: complete; 1: a check failed; 2: incomplete; 3: could not start;
     130: interrupted.
     """
     require("review")
@@ -123,7 +129,7 @@ def review(
         options = ["--out", str(out), *(["--assumptions", str(assumptions)] if assumptions else [])]
         click.echo(f"Interrupted; resume with: kessai review {shlex.join(options)}", err=True)
         sys.exit(Interrupted.exit_code)
-    sys.exit(1 if results.violated else 2 if results.missing else 0)
+    sys.exit(1 if results.check_failed else 2 if results.missing else 0)
 
 
 def _updated(
@@ -174,7 +180,7 @@ def _report(
         click.echo(document.read_bytes())
     elif show:
         show_markdown(lines)
-    if write and (results.missing or results.violated):
+    if write and (results.missing or results.check_failed):
         click.echo(f"{DOCS} was not updated: the review is incomplete or failed", err=True)
     elif write:
         _publish(tables.headline(results, estimates), lines, html, store.plan)

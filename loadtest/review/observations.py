@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from typing import Final, TypeVar
 
@@ -10,6 +11,7 @@ import msgspec
 from deploy.topology import Topology
 from loadtest.checkers import Verdict
 from loadtest.drills.record import DrillEvidence
+from loadtest.drills.verdict import summarise_events
 from loadtest.evidence.events import (
     AnyEvent,
     Injected,
@@ -18,14 +20,22 @@ from loadtest.evidence.events import (
     ServicesProbed,
     Steady,
 )
-from loadtest.evidence.latency import FaultLatency, Latency, latency_between
-from loadtest.evidence.metrics import longest_downtime, payments_of
+from loadtest.evidence.latency import FaultLatency, Latency, around_faults, latency_between
+from loadtest.evidence.metrics import (
+    downtime_horizon,
+    ends_in_outage,
+    longest_downtime,
+    longest_wait,
+    measure,
+    payments_of,
+)
 from loadtest.reports.compare import OUTAGE_MS
 from loadtest.reports.model import DowntimeEnd
 from loadtest.review.scenarios import CAPACITY, STEADY, STEADY_STATE_S, Scenario
 
 _FORCED: Final = "--allow-data-loss"
 _ORDINARY_MS: Final = 2_000.0
+_IN_FLIGHT_MS: Final = 200.0  # a payment scheduled this long before a fault may be delayed by it
 _E = TypeVar("_E")
 
 
@@ -45,6 +55,8 @@ class Impact(msgspec.Struct, frozen=True, tag="impact"):
     """The effect of one failure. `services` were available just before its repair.
 
     `pause_ms` is the downtime before the repair, less the ordinary wait for a response.
+    `longest_wait_ms` is None in results of format 1. `failed_check` says which check the cluster
+    failed after the fault. Unless `ledgers_checked`, `lost` and `duplicates` are lower bounds.
     """
 
     downtime_ms: float
@@ -55,6 +67,9 @@ class Impact(msgspec.Struct, frozen=True, tag="impact"):
     services: int
     site_failover: bool
     latency: FaultLatency
+    longest_wait_ms: float | None = None
+    failed_check: str = ""
+    ledgers_checked: bool = True
 
 
 Observation = SteadyState | Capacity | Impact
@@ -64,7 +79,8 @@ class Run(msgspec.Struct, frozen=True):
     """The results from one cluster, by scenario.
 
     `rate` is the planned load and `actual_rate` the one sustained. `evidence` names the evidence
-    directory. `problem` says why scenarios are missing. `violations` lists the failed checkers.
+    directory. `problem` says why scenarios are missing. `violations` lists the failed checkers, and
+    `failed_checks` the step checks that would fail a drill.
     """
 
     name: str
@@ -78,14 +94,19 @@ class Run(msgspec.Struct, frozen=True):
     seal: str = ""
     problem: str = ""
     violations: tuple[str, ...] = ()
+    failed_checks: str = ""
 
 
 def observe(evidence: DrillEvidence, batch: Sequence[Scenario]) -> dict[str, Observation]:
-    """Measures each scenario that ran to its end. Nothing counts without the checkers' verdicts."""
+    """Measures each scenario that ran to its end, or failed a check after a confirmed fault.
+
+    A success does not count without the checkers' verdicts. A failure does, because a cluster that
+    never recovers may have no ledger to read.
+    """
     verdict = evidence.verdict
-    verdicts = {finding.verdict for finding in verdict.findings}
-    if verdict.figures is None or not verdicts or Verdict.UNKNOWN in verdicts:
-        return {}
+    if not _ledgers_checked(evidence):
+        failed = _impacts(evidence, batch) if verdict.course.broken else ()
+        return {name: impact for name, impact in failed if impact.failed_check}
     found: dict[str, Observation] = {}
     if STEADY in batch and (start_ms := verdict.course.steady_ms) is not None:
         end_ms = start_ms + 1000 * STEADY_STATE_S
@@ -94,7 +115,7 @@ def observe(evidence: DrillEvidence, batch: Sequence[Scenario]) -> dict[str, Obs
             found[STEADY.name] = SteadyState(latency)
     if CAPACITY in batch and verdict.course.carried and verdict.course.carried[0].rate:
         found[CAPACITY.name] = Capacity(verdict.course.carried[0].rate)
-    return found | dict(_impacts(evidence, batch, verdict.figures.stopped_ms))
+    return found | dict(_impacts(evidence, batch))
 
 
 def violations(evidence: DrillEvidence) -> tuple[str, ...]:
@@ -105,39 +126,64 @@ def violations(evidence: DrillEvidence) -> tuple[str, ...]:
     return tuple(failed)
 
 
-def _impacts(
-    evidence: DrillEvidence, batch: Sequence[Scenario], stopped_ms: float
-) -> Iterator[tuple[str, Impact]]:
-    bounds = [*(each.at_ms for each in _only(Injected, evidence.events)), stopped_ms]
+def failed_checks(evidence: DrillEvidence) -> str:
+    """The step checks that failed, except after a fault that had no effect."""
+    starts = [each.at_ms for each in _only(Injected, evidence.events)]
+    ineffective = [e.at_ms for e in _only(Observed, evidence.events) if e.took_effect is False]
+    first_ms = min(ineffective, default=None)
+    if first_ms is None:
+        return summarise_events(evidence.events).broken
+    until_ms = max((at_ms for at_ms in starts if at_ms <= first_ms), default=first_ms)
+    return summarise_events([each for each in evidence.events if each.at_ms < until_ms]).broken
+
+
+def _ledgers_checked(evidence: DrillEvidence) -> bool:
+    verdicts = {finding.verdict for finding in evidence.verdict.findings}
+    return bool(evidence.verdict.figures and verdicts) and Verdict.UNKNOWN not in verdicts
+
+
+def _impacts(evidence: DrillEvidence, batch: Sequence[Scenario]) -> Iterator[tuple[str, Impact]]:
+    starts = [each.at_ms for each in _only(Injected, evidence.events)]
     first = 0
     for scenario in (each for each in batch if each.faults):
-        following = first + len(scenario.faults)
-        if following >= len(bounds):
+        if first >= len(starts):
             return
-        events = [e for e in evidence.events if bounds[first] <= e.at_ms < bounds[following]]
-        if _is_complete(events):
-            yield scenario.name, _impact(evidence, events, bounds[following])
+        following = first + len(scenario.faults)
+        end_ms = starts[following] if following < len(starts) else math.inf
+        events = [each for each in evidence.events if starts[first] <= each.at_ms < end_ms]
+        if _has_result(events):
+            yield scenario.name, _impact(evidence, events, end_ms)
         first = following
 
 
-def _is_complete(events: Sequence[AnyEvent]) -> bool:
-    """Whether the faults took effect and the cluster returned to a steady state."""
+def _has_result(events: Sequence[AnyEvent]) -> bool:
+    """Whether the faults took effect, and a check failed or a steady state followed."""
     if any(each.took_effect is False for each in _only(Observed, events)):
         return False
+    if summarise_events(events).broken:
+        return True
     probes = _only(ServicesProbed, events)
     return bool(probes) and any(each.at_ms > probes[0].at_ms for each in _only(Steady, events))
 
 
 def _impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms: float) -> Impact:
-    fault, probe = _only(Injected, events)[-1], _only(ServicesProbed, events)[0]
+    """`end_ms` is the start of the next scenario, or infinite for the last one that began."""
+    history, fault = evidence.history, _only(Injected, events)[-1]
+    stopped_ms, everything = measure(history).stopped_ms, payments_of(history)
     # A probe that an earlier outage left unanswered would turn idle time into downtime.
-    since_ms = events[0].at_ms - _ORDINARY_MS
-    payments = [each for each in payments_of(evidence.history) if each.due_ms >= since_ms]
+    payments = [each for each in everything if each.due_ms >= events[0].at_ms - _ORDINARY_MS]
+    failed_check = summarise_events(events).broken
+    unrecovered = failed_check and end_ms == math.inf and ends_in_outage(payments, stopped_ms)
+    if end_ms == math.inf:
+        end_ms = downtime_horizon(history, payments, stopped_ms)
+    probe = next(iter(_only(ServicesProbed, events)), ServicesProbed((), (), at_ms=end_ms))
     ordinary_ms, _ = longest_downtime(payments, fault.at_ms - _ORDINARY_MS, fault.at_ms)
     failover_ms, start_ms = longest_downtime(payments, fault.at_ms, probe.at_ms)
     downtime_ms, _ = longest_downtime(payments, fault.at_ms, end_ms)
     ended_by = DowntimeEnd.ITSELF
-    if failover_ms >= max(OUTAGE_MS, probe.at_ms - start_ms):  # the repair follows the probe
+    if unrecovered:
+        ended_by = DowntimeEnd.NEVER
+    elif failover_ms >= max(OUTAGE_MS, probe.at_ms - start_ms):  # the repair follows the probe
         ended_by = DowntimeEnd.REPAIR
     elif any(0 <= e.at_ms - start_ms <= failover_ms for e in _only(OperatorCommand, events)):
         ended_by = DowntimeEnd.OPERATORS
@@ -145,15 +191,21 @@ def _impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms: float) 
     # one, and otherwise to every failure of the run.
     affected = {each.checker: each.affected for each in evidence.verdict.findings}
     cleared = _was_forced(evidence.events) and not _was_forced(events)
+    latencies = evidence.verdict.latencies or tuple(
+        around_faults(everything, evidence.events, stopped_ms)
+    )
     return Impact(
         downtime_ms=downtime_ms,
         pause_ms=max(0.0, failover_ms - ordinary_ms),
         ended_by=ended_by,
-        lost=0 if cleared else affected["lost_approval"],
-        duplicates=affected["double_effect"],
+        lost=0 if cleared else affected.get("lost_approval", 0),
+        duplicates=affected.get("double_effect", 0),
         services=len(probe.offered),
         site_failover=_site_at(evidence, fault.at_ms) != _site_at(evidence, probe.at_ms),
-        latency=evidence.verdict.latencies[fault.id],
+        latency=latencies[fault.id],
+        longest_wait_ms=longest_wait(history, fault.at_ms - _IN_FLIGHT_MS, end_ms - _IN_FLIGHT_MS),
+        failed_check=failed_check,
+        ledgers_checked=_ledgers_checked(evidence),
     )
 
 

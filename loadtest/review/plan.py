@@ -37,7 +37,8 @@ class Plan(msgspec.Struct, frozen=True):
     """What a review covers. `design` is the one of `topologies` from which others are derived.
 
     `sources` are their files or built-in names. `rtt_ms`, if set, replaces that of every topology
-    with two sites.
+    with two sites. `crashes_only` leaves out the silent failures, the slow disk and the loss of
+    the active site during a standby outage.
     """
 
     topologies: dict[str, Topology] = {}
@@ -49,6 +50,7 @@ class Plan(msgspec.Struct, frozen=True):
     repeat: int = 3
     quick: bool = False
     attribution: bool = True
+    crashes_only: bool = False
 
     def with_topologies(self, sources: Sequence[str], design: str | None) -> Plan:
         """Adds or updates topologies, given as built-in names or files.
@@ -78,6 +80,7 @@ class Plan(msgspec.Struct, frozen=True):
         """The command that reproduces the review in a new directory."""
         words = ["kessai", "review", *self.sources.values(), "--design", self.design]
         words += ["--quick"] * self.quick + ["--no-attribution"] * (not self.attribution)
+        words += ["--crashes-only"] * self.crashes_only
         if self.nodes:
             words += ["--nodes", ",".join(map(str, self.nodes))]
         if self.rtt_ms is not None:
@@ -112,7 +115,11 @@ class Plan(msgspec.Struct, frozen=True):
         wanted = tuple(SCENARIOS.values())
         if name not in self.columns():
             wanted = next(each.scenarios for each in self.variants() if each.name == name)
-        return tuple(each for each in wanted if each.quick or not self.quick)
+        return tuple(
+            each
+            for each in wanted
+            if (each.quick or not self.quick) and (each.basic or not self.crashes_only)
+        )
 
     def current(self, runs: Sequence[Run]) -> list[Run]:
         """The runs whose topology and load have not changed since."""

@@ -19,7 +19,7 @@ from loadtest.drills.runner import ProgressReporter, RunOptions, run_drill
 from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
-from loadtest.review.observations import Run, observe, violations
+from loadtest.review.observations import Run, failed_checks, observe, violations
 from loadtest.review.plan import Job
 from loadtest.review.scenarios import CAPACITY, drill_of
 from loadtest.review.store import EVIDENCE, REPORTS, ReviewStore
@@ -47,7 +47,10 @@ def run_missing(
     machine: str,
     say: Callable[[str], None],
 ) -> None:
-    """Runs and saves every missing job. What a job fails to measure is retried once, at the end."""
+    """Runs and saves every missing job. What could not be measured is retried once, at the end.
+
+    A failed check is a result, and is kept whatever a later run shows.
+    """
     queue = deque(store.plan.missing(store.runs))
     planned, started = len(queue), time.monotonic()
     done: list[Job] = []
@@ -64,6 +67,8 @@ def run_missing(
         store.save()
         for name, observation in run.observations.items():
             say(f"  {name:29} {describe(observation).en}")
+        if run.failed_checks:
+            say(f"  failed: {run.failed_checks}")
         if run.problem:
             say(f"  incomplete: {run.problem}")
         if len(done) <= planned:
@@ -73,14 +78,19 @@ def run_missing(
 def _attempt(job: Job, run: Run, execute: Callable[[Job], DrillEvidence]) -> Run:
     try:
         evidence = execute(job)
-        failed = violations(evidence)
-        run = replace(run, evidence=evidence.folder.name, seal=evidence.seal, violations=failed)
+        run = replace(
+            run,
+            evidence=evidence.folder.name,
+            seal=evidence.seal,
+            violations=violations(evidence),
+            failed_checks=failed_checks(evidence),
+        )
         observations = observe(evidence, job.batch)
     except Exception as problem:  # whatever went wrong, the other clusters can still run
         return replace(run, problem=f"{type(problem).__name__}: {problem}")
     course = evidence.verdict.course
     missing = ", ".join(each.name for each in job.batch if each.name not in observations)
-    reasons = (missing and f"no result for {missing}", course.broken, course.unplayed)
+    reasons = (missing and f"no result for {missing}", course.unplayed)
     return replace(
         run,
         observations=observations,

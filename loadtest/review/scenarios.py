@@ -11,9 +11,10 @@ from deploy.topology import Topology
 from loadtest.drills import targets
 from loadtest.drills.drill import Drill, Load, Thresholds
 from loadtest.drills.faults import Fault
-from loadtest.drills.faults.network import Cut, LossySwitch, SwitchDown
+from loadtest.drills.faults.machine import SlowDisk
+from loadtest.drills.faults.network import Cut, Isolate, LossySwitch, SwitchDown
 from loadtest.drills.faults.planned import HandOver
-from loadtest.drills.faults.process import Kill, Stop
+from loadtest.drills.faults.process import Kill, Pause, Stop
 from loadtest.drills.operators import RecoveryPath, recovery_path
 from loadtest.drills.steps import (
     AwaitInSync,
@@ -31,19 +32,29 @@ STEADY_STATE_S: Final = 10.0
 _BASELINE_S: Final = 1.5
 _RECOVERY_TIMEOUT_S: Final = 90.0
 _PATRONI_FAILOVER_S: Final = 60.0
+_HUNG_SITE_ALLOWANCE_S: Final = 5.0  # coordinators are slower to give up a site that is connected
+_SLOW_DISK_S: Final = 5.0  # payments never stop, so nothing else would keep the fault in place
 
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """One row of the review. The last of `faults` is measured; earlier ones set the scene."""
+    """One row of the review. The last of `faults` is measured; earlier ones set the scene.
+
+    A `crashes_only` review has only the `basic` scenarios. If `outage_expected`, no design can
+    continue without losing payments, so the right result is to stop until the repair.
+    """
 
     name: str
     title: BilingualText
     faults: tuple[Fault, ...] = ()
     quick: bool = True
+    basic: bool = True
+    outage_expected: bool = False
 
     def unsupported(self, topology: Topology) -> str:
         """Why the scenario does not apply to a topology; empty if it does."""
+        if topology.postgres and self is SLOW_DISK:
+            return "disk faults cannot be injected into PostgreSQL"
         needed = [fault.target for fault in self.faults]
         if self is HANDOVER:
             needed.append("follower")
@@ -94,12 +105,63 @@ SITE_DURING_MAINTENANCE: Final = Scenario(
     (Stop("standby-node"), Kill("active-site")),
     quick=False,
 )
+SITE_DURING_OUTAGE: Final = Scenario(
+    "site-during-standby-outage",
+    BilingualText(
+        "Active site is lost during a standby outage", "待機サイト切断中の稼働系サイト全損"
+    ),
+    (Cut("between-sites"), Kill("active-site")),
+    basic=False,
+    outage_expected=True,
+)
+LEADER_HANGS: Final = Scenario(
+    "leader-hangs",
+    BilingualText("Leader hangs", "リーダーのハング"),
+    (Pause("leader"),),
+    basic=False,
+)
+LEADER_VANISHES: Final = Scenario(
+    "leader-vanishes",
+    BilingualText("Leader's host vanishes", "リーダーのホスト消失"),
+    (Isolate("leader"),),
+    basic=False,
+)
+SLOW_DISK: Final = Scenario(
+    "leader-slow-disk",
+    BilingualText("Leader's disk is slow", "リーダーのディスク遅延"),
+    (SlowDisk("leader", 300),),
+    basic=False,
+)
+SITE_HANGS: Final = Scenario(
+    "site-hangs",
+    BilingualText("Active site hangs", "稼働系サイトのハング"),
+    (Pause("active-site"),),
+    basic=False,
+)
+SITE_VANISHES: Final = Scenario(
+    "site-vanishes",
+    BilingualText("Active site vanishes", "稼働系サイトの消失"),
+    (Isolate("active-site"),),
+    basic=False,
+)
 
 SINGLE_FAILURES: Final = (LEADER, FOLLOWER, HANDOVER, SWITCH, STANDBY, SITE)
 """The inputs of the availability model, which knows them by the same names."""
 
+SILENT_LEADER_FAILURES: Final = (LEADER_HANGS, LEADER_VANISHES)
+SILENT_SITE_FAILURES: Final = (SITE_HANGS, SITE_VANISHES)
+SILENT_FAILURES: Final = (*SILENT_LEADER_FAILURES, *SILENT_SITE_FAILURES)
+"""Failures that reset no connection. The availability model knows these by their names too."""
+
 DOUBLE_FAILURES: Final = (DURING_MAINTENANCE, DURING_OUTAGE, SITE_DURING_MAINTENANCE)
-FAILURES: Final = (*SINGLE_FAILURES, LOSSY_SWITCH, *DOUBLE_FAILURES)
+FAILURES: Final = (
+    *SINGLE_FAILURES,
+    *SILENT_FAILURES,
+    SLOW_DISK,
+    LOSSY_SWITCH,
+    *DOUBLE_FAILURES,
+    SITE_DURING_OUTAGE,
+)
 SCENARIOS: Final = {each.name: each for each in (STEADY, CAPACITY, *FAILURES)}
 
 # A site failover must be the last event on its cluster: it swaps the sites' roles and starts the
@@ -108,7 +170,11 @@ SCENARIOS: Final = {each.name: each for each in (STEADY, CAPACITY, *FAILURES)}
 _SEQUENCES: Final = (
     (STEADY, SWITCH, STANDBY, FOLLOWER, HANDOVER, LEADER, SITE),
     (CAPACITY, DURING_OUTAGE, DURING_MAINTENANCE),
+    (LEADER_VANISHES, LEADER_HANGS, SITE_HANGS),
+    (SITE_VANISHES,),
+    (SLOW_DISK,),  # injectable disk faults slow a node down, which would distort other scenarios
     (SITE_DURING_MAINTENANCE,),
+    (SITE_DURING_OUTAGE,),
     (LOSSY_SWITCH,),
 )
 
@@ -131,6 +197,10 @@ def _forces_site_failover(scenario: Scenario, topology: Topology) -> bool:
     if scenario is SWITCH:
         waits = (RecoveryPath.REPAIR, RecoveryPath.ONE_SITE)
         return site.switches == 1 and recovery_path(topology, SWITCH.faults) not in waits
+    if (
+        scenario in SILENT_LEADER_FAILURES
+    ):  # a pair's eviction can take longer than the coordinators
+        return len(site.nodes) < 3 and len(topology.sites) > 1
     return scenario in (LEADER, DURING_OUTAGE) and len(site.nodes) == 1
 
 
@@ -175,7 +245,10 @@ def _steps(scenario: Scenario, failover_s: float, *, last: bool) -> Iterator[Ste
         yield fault
         yield AwaitInSync(2 * failover_s, required=False)
         yield Steady(_BASELINE_S, 2 * failover_s, required=False)
-    yield from (measured, Operators(failover_s), Hold(1.0), Services(4.0, required=False), Heal())
+    yield measured
+    yield Operators(failover_s + (_HUNG_SITE_ALLOWANCE_S if scenario is SITE_HANGS else 0.0))
+    yield Hold(_SLOW_DISK_S if scenario is SLOW_DISK else 1.0)
+    yield from (Services(4.0, required=False), Heal())
     if last:
         yield Operators(failover_s)  # reinitialises the nodes that a forced failover discarded
     yield AwaitInSync(_RECOVERY_TIMEOUT_S, required=not last)

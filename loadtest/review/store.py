@@ -13,7 +13,7 @@ import msgspec
 from loadtest.review.observations import Run
 from loadtest.review.plan import Plan, ReviewError
 
-FORMAT: Final = 1
+FORMAT: Final = 2
 RESULTS: Final = "results.json"
 EVIDENCE: Final = "evidence"
 REPORTS: Final = "reports"
@@ -58,9 +58,11 @@ class ReviewStore:
 def _read(path: Path) -> _Results:
     try:
         data = path.read_bytes()
-        if (found := msgspec.json.decode(data, type=_Header).format) != FORMAT:
-            raise ValueError(f"it has format {found}, and this release reads format {FORMAT}")
+        if not 1 <= (found := msgspec.json.decode(data, type=_Header).format) <= FORMAT:
+            raise ValueError(f"it has format {found}, and this release reads formats 1 to {FORMAT}")
         results = msgspec.json.decode(data, type=_Results)
+        if found == 1:  # it keeps the scenarios that it was planned with, and so stays complete
+            results.plan = msgspec.structs.replace(results.plan, crashes_only=True)
         if results.plan.design not in results.plan.topologies:
             raise ValueError("its design is not one of its topologies")
     except FileNotFoundError:

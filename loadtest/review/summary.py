@@ -13,7 +13,7 @@ from loadtest.evidence.ruling import Ruling
 from loadtest.reports.model import DowntimeEnd
 from loadtest.review.observations import Capacity, Impact, Run, SteadyState
 from loadtest.review.plan import Plan
-from loadtest.review.scenarios import CAPACITY, STEADY, Scenario
+from loadtest.review.scenarios import CAPACITY, SCENARIOS, STEADY, Scenario
 from loadtest.review.variants import Variant
 
 NOISE_MS: Final = 300.0
@@ -34,6 +34,9 @@ class Outcome:
     duplicates: int
     services: int
     site_failover: bool
+    longest_wait_ms: Spread | None = None
+    failed_check: str = ""
+    ledgers_checked: bool = True
 
     @classmethod
     def of(cls, impacts: Sequence[Impact]) -> Outcome:
@@ -46,13 +49,21 @@ class Outcome:
             duplicates=max(each.duplicates for each in impacts),
             services=min(each.services for each in impacts),
             site_failover=any(each.site_failover for each in impacts),
+            longest_wait_ms=Spread.of_known(each.longest_wait_ms for each in impacts),
+            failed_check=next(filter(None, (each.failed_check for each in impacts)), ""),
+            ledgers_checked=all(each.ledgers_checked for each in impacts),
         )
+
+    @property
+    def safe(self) -> bool:
+        """Whether the cluster recovered at the latest after the repair, with its ledger intact."""
+        recovered = self.ended_by is not DowntimeEnd.NEVER and not self.failed_check
+        return recovered and not (self.lost.greatest or self.duplicates)
 
     @property
     def tolerated(self) -> bool:
         """Whether payments resumed unaided, with none lost or duplicated."""
-        resumed = self.ended_by is DowntimeEnd.ITSELF and self.services > 0
-        return resumed and not (self.lost.greatest or self.duplicates)
+        return self.safe and self.ended_by is DowntimeEnd.ITSELF and self.services > 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +133,7 @@ class Review:
     systems: dict[str, System]
     attribution: tuple[Attribution, ...]
     missing: int
+    crashes_only: bool = False
 
     @property
     def runs(self) -> list[Run]:
@@ -134,10 +146,21 @@ class Review:
         return any(run.violations for run in self.runs)
 
     @property
+    def check_failed(self) -> bool:
+        """Whether a consistency check failed in any run, or a step check in one of the design."""
+        return self.violated or any(run.failed_checks for run in self.systems[self.design].runs)
+
+    @property
     def ruling(self) -> Ruling:
-        """Whether the design tolerated every failure that applies to it, and no check failed."""
-        design = self.systems[self.design]
-        if design.tolerated < len(design.failures) or self.violated:
+        """Whether the design tolerated every failure that applies to it, and no check failed.
+
+        Where an outage is expected, it is enough that the design stopped safely.
+        """
+        as_required = all(
+            outcome.safe if SCENARIOS[name].outage_expected else outcome.tolerated
+            for name, outcome in self.systems[self.design].failures.items()
+        )
+        if not as_required or self.check_failed:
             return Ruling.FAIL
         return Ruling.INCONCLUSIVE if self.missing else Ruling.PASS
 
@@ -161,6 +184,7 @@ def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
             _attribute(v, design, systems[v.name], failures) for v in plan.variants()
         ),
         missing=sum(len(job.batch) for job in plan.missing(runs)),
+        crashes_only=plan.crashes_only,
     )
 
 
@@ -188,6 +212,8 @@ def _advantage(one: Outcome, other: Outcome) -> Benefit:
         return Benefit.NO_OPERATOR if other.ended_by is DowntimeEnd.OPERATORS else Benefit.NO_OUTAGE
     if one.ended_by is not DowntimeEnd.ITSELF:  # the drill chose the duration
         return Benefit.NOTHING
+    if other.failed_check and not one.failed_check:
+        return Benefit.NO_OUTAGE
     if other.site_failover and not one.site_failover:
         return Benefit.NO_SITE_FAILOVER
     if one.downtime_ms.greatest + NOISE_MS >= other.downtime_ms.least:

@@ -9,6 +9,7 @@ from typing import Final
 from loadtest.availability.estimate import Estimate
 from loadtest.availability.labels import format_duration
 from loadtest.evidence.metrics import Spread
+from loadtest.reports.compare import seconds
 from loadtest.reports.markdown import escape_markdown, markdown
 from loadtest.reports.model import DowntimeEnd
 from loadtest.reports.words import BilingualText, same
@@ -18,8 +19,11 @@ from loadtest.review.scenarios import (
     DURING_MAINTENANCE,
     DURING_OUTAGE,
     LEADER,
+    LEADER_HANGS,
     SCENARIOS,
     SITE,
+    SITE_DURING_OUTAGE,
+    SITE_HANGS,
     STEADY,
     SWITCH,
     Scenario,
@@ -32,6 +36,8 @@ _SUMMARY: Final = (
     "tolerated",
     "worst_rto",
     "worst_rpo",
+    "tolerated_rto",
+    "tolerated_wait",
     "yearly",
     "copies",
     "servers",
@@ -39,7 +45,16 @@ _SUMMARY: Final = (
     "p99_ms",
     "capacity",
 )
-_HEADLINE: Final = (LEADER, SWITCH, SITE, DURING_MAINTENANCE, DURING_OUTAGE)
+_HEADLINE: Final = (
+    LEADER,
+    LEADER_HANGS,
+    SWITCH,
+    SITE,
+    SITE_HANGS,
+    DURING_MAINTENANCE,
+    DURING_OUTAGE,
+    SITE_DURING_OUTAGE,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +133,11 @@ def headline(review: Review, estimates: Mapping[str, Estimate]) -> list[str]:
     pairs = (each.without for each in review.attribution if each.change == "third_node")
     names = list(dict.fromkeys((review.columns[0], *pairs, review.design)))
     systems = [review.systems[name] for name in names]
-    rows = [Row(s.title, [_failure(each, s.name) for each in systems]) for s in _HEADLINE]
+    rows = [
+        Row(s.title, [_failure(each, s.name) for each in systems])
+        for s in _HEADLINE
+        if s.name in review.failures
+    ]
     rows += [
         Row(text("yearly"), [replace(_yearly(estimates[name]), details=()) for name in names]),
         Row(text("p50_ms"), [_cost(each, STEADY, each.p50_ms, " ms") for each in systems]),
@@ -132,12 +151,24 @@ def _plain(row: Row) -> list[str]:
 
 def _summary_cells(system: System, estimate: Estimate) -> Iterator[Cell]:
     yield from worst_cases(system)
+    tolerated = {name: each for name, each in system.failures.items() if each.tolerated}
+    yield _longest(system, {name: each.downtime_ms for name, each in tolerated.items()})
+    yield _longest(system, {name: each.longest_wait_ms for name, each in tolerated.items()})
     yield _yearly(estimate)
     yield Cell(same(str(system.topology.copies_min)), anchor(system.name, "topology"))
     yield Cell(same(str(system.servers)), anchor(system.name, "topology"))
     yield _cost(system, STEADY, system.p50_ms, " ms")
     yield _cost(system, STEADY, system.p99_ms, " ms")
     yield _cost(system, CAPACITY, system.capacity, "/s")
+
+
+def _longest(system: System, times_ms: Mapping[str, Spread | None]) -> Cell:
+    """The longest time in any run, and its scenario."""
+    known = [(each.greatest, name) for name, each in times_ms.items() if each]
+    if not known:
+        return Cell(text("not_measured"), anchor(system.name, "evidence"))
+    longest_ms, name = max(known)
+    return Cell(same(seconds(longest_ms)), anchor(system.name, name), (SCENARIOS[name].title,))
 
 
 def worst_cases(system: System) -> list[Cell]:
@@ -147,12 +178,18 @@ def worst_cases(system: System) -> list[Cell]:
         return [Cell(text("not_measured"), everything)] * 3
     slowest = max(
         found,
-        key=lambda n: (found[n].ended_by is DowntimeEnd.REPAIR, found[n].downtime_ms.greatest),
+        key=lambda n: (
+            found[n].ended_by is DowntimeEnd.NEVER,
+            found[n].ended_by is DowntimeEnd.REPAIR,
+            found[n].downtime_ms.greatest,
+        ),
     )
     lost, lossiest = max((each.lost.greatest, name) for name, each in found.items())
     lag_s = max(site.batch_every_ms for site in system.topology.sites) / 1000
     worst = found[slowest]
     worst = replace(worst, downtime_ms=Spread.of([worst.downtime_ms.greatest]))
+    unchecked = not all(each.ledgers_checked for each in found.values())
+    loss_details = (text("assumed_lag", lag_s),) if lag_s else ()
     cells = [
         Cell(text("count_of", system.tolerated, system.applicable), everything),
         Cell(
@@ -164,8 +201,8 @@ def worst_cases(system: System) -> list[Cell]:
         Cell(
             same(f"{lost:,.0f}"),
             anchor(system.name, lossiest) if lost else everything,
-            details=(text("assumed_lag", lag_s),) if lag_s else (),
-            bad=lost > 0,
+            details=loss_details + ((text("loss_unknown"),) if unchecked else ()),
+            bad=lost > 0 or unchecked,
         ),
     ]
     gaps = (text("unmeasured", len(system.not_measured)),) if system.not_measured else ()

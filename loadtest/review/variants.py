@@ -77,7 +77,13 @@ def variants(name: str, design: Topology) -> Iterator[Variant]:
 def _two_nodes(name: str, design: Topology) -> Iterator[Variant]:
     """A pair must give up either availability or the second copy, so both choices are measured."""
     name, pair = resized(name, design, 2)
-    affected = (scenarios.LEADER, scenarios.FOLLOWER, scenarios.SITE, *scenarios.DOUBLE_FAILURES)
+    affected = (
+        scenarios.LEADER,
+        scenarios.FOLLOWER,
+        scenarios.SITE,
+        *scenarios.SILENT_LEADER_FAILURES,
+        *scenarios.DOUBLE_FAILURES,
+    )
     yield Variant("third_node", name, pair, (scenarios.STEADY, *affected))
     if pair.copies_min > 1:
         alone = replace(pair, copies_min=1)

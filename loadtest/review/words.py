@@ -17,6 +17,7 @@ from loadtest.review.summary import Outcome, Review, System
 from loadtest.review.yearly import contradictions
 
 _TABLE: Final = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
+_OPEN_ENDED: Final = {DowntimeEnd.REPAIR: "until_repair", DowntimeEnd.NEVER: "never_recovered"}
 
 
 def text(key: str, *values: object) -> BilingualText:
@@ -37,23 +38,30 @@ def extent(spread: Spread, unit: float = 1, digits: int = 0) -> str:
 
 
 def downtime(outcome: Outcome) -> BilingualText:
-    """The median downtime. One that lasts until the repair has no meaningful duration."""
-    if outcome.ended_by is DowntimeEnd.REPAIR:
-        return text("until_repair")
+    """The median downtime. One that lasts until the repair or longer has no meaningful duration."""
+    if outcome.ended_by in _OPEN_ENDED:
+        return text(_OPEN_ENDED[outcome.ended_by])
     return same(seconds(outcome.downtime_ms.median))
 
 
 def downtime_extent(outcome: Outcome) -> str:
     """The range that goes with `downtime`."""
-    return "" if outcome.ended_by is DowntimeEnd.REPAIR else extent(outcome.downtime_ms, 1000, 2)
+    return "" if outcome.ended_by in _OPEN_ENDED else extent(outcome.downtime_ms, 1000, 2)
 
 
 def consequences(outcome: Outcome) -> Iterator[BilingualText]:
     """What a failure costs besides downtime."""
-    yield text("lost", f"{outcome.lost.median:,.0f}{extent(outcome.lost)}")
+    if (wait := outcome.longest_wait_ms) and outcome.ended_by not in _OPEN_ENDED:
+        yield text("longest_wait", seconds(wait.median) + extent(wait, 1000, 2))
+    if outcome.ledgers_checked or outcome.lost.greatest:
+        yield text("lost", f"{outcome.lost.median:,.0f}{extent(outcome.lost)}")
+    if not outcome.ledgers_checked:
+        yield text("loss_unknown")
+    if outcome.failed_check:
+        yield text("check_failed")
     if outcome.duplicates:
         yield text("duplicates", outcome.duplicates)
-    if outcome.ended_by is DowntimeEnd.REPAIR:
+    if outcome.ended_by in _OPEN_ENDED:
         return
     if outcome.ended_by is DowntimeEnd.OPERATORS:
         yield text("manual_failover")
@@ -85,11 +93,15 @@ def warnings(review: Review) -> Iterator[BilingualText]:
     """What qualifies the answer."""
     if review.missing:
         yield text("incomplete", review.missing)
+    if review.crashes_only:
+        yield text("crashes_only")
     if failed := sum(bool(run.problem) for run in review.runs):
         yield text("failed_runs", failed)
     for run in review.runs:
         if run.violations:
             yield text("violation", run.name, ", ".join(run.violations))
+        if run.failed_checks:
+            yield text("failed_checks", run.name, run.failed_checks)
         if run.observations and run.actual_rate < run.rate:
             yield text("reduced", run.name, run.actual_rate)
     for system in review.systems.values():

@@ -12,7 +12,15 @@ from loadtest.availability.rules import Rules, rules_for
 from loadtest.availability.state import Fault, State
 from loadtest.reports.model import DowntimeEnd
 from loadtest.review.observations import Impact
-from loadtest.review.scenarios import HANDOVER, LOSSY_SWITCH, SCENARIOS, SINGLE_FAILURES, SITE
+from loadtest.review.scenarios import (
+    HANDOVER,
+    LOSSY_SWITCH,
+    SCENARIOS,
+    SILENT_FAILURES,
+    SINGLE_FAILURES,
+    SITE,
+    SLOW_DISK,
+)
 from loadtest.review.summary import Review, System, samples
 
 
@@ -34,11 +42,13 @@ def measurements(review: Review) -> list[MeasuredTopology]:
 def _automatic_failovers(system: System) -> dict[str, Measurement]:
     """The model adds repair times, operator response times and site failovers by itself."""
     found = {}
-    for scenario in SINGLE_FAILURES:
+    for scenario in (*SINGLE_FAILURES, *SILENT_FAILURES):
+        # The model expects no site failover after a silent leader failure, so its cost counts here.
+        any_site = scenario is SITE or scenario in SILENT_FAILURES
         pauses = tuple(
             round(each.pause_ms / 1000, 3)
             for each in samples(system.runs, scenario, Impact)
-            if each.ended_by is DowntimeEnd.ITSELF and (scenario is SITE or not each.site_failover)
+            if each.ended_by is DowntimeEnd.ITSELF and (any_site or not each.site_failover)
         )
         if pauses:
             found[scenario.name] = Measurement(pauses, f"#{anchor(system.name, scenario.name)}")
@@ -49,7 +59,7 @@ def contradictions(system: System) -> Iterator[str]:
     """The failures from which either the cluster or the model recovers unaided, but not both."""
     rules = rules_for(replace(system.topology, hosts=()))  # drills kill processes, not hosts
     for name, outcome in system.failures.items():
-        if SCENARIOS[name] in (HANDOVER, LOSSY_SWITCH):
+        if SCENARIOS[name] in (HANDOVER, LOSSY_SWITCH, SLOW_DISK):
             continue
         state = rules.healthy()
         for fault in SCENARIOS[name].faults:

@@ -33,8 +33,10 @@ def plan_of(*topologies: str, **settings: object) -> Plan:
 
 def run_of(job: Job) -> Run:
     special = {"steady": SteadyState(LATENCY), "capacity": Capacity(300 + job.seed)}
+    special["site-during-standby-outage"] = OUTAGE
     if job.topology.sites[-1].batch_every_ms:
         special |= {"site": FORCED, "leader-during-maintenance": FORCED, "switch": OUTAGE}
+        special |= {"site-hangs": OUTAGE, "site-vanishes": OUTAGE}
     observations = {each.name: special.get(each.name, IMPACT) for each in job.batch}
     return Run(job.name, job.topology, job.seed, 50, "a laptop", observations, 50, "run", "seal")
 

@@ -137,10 +137,20 @@ def test_the_readme_shows_the_old_system_the_pair_and_the_design(tmp_path, publi
     stored(tmp_path, plan, completed(plan))
     assert review(tmp_path, "--no-run", "--write").exit_code == 0
     readme = command.README.read_text()
+    assert "| Active site hangs | until repair" in readme
+    assert "| Active site is lost during a standby outage | until repair" in readme
     assert "(RPO) | legacy-2node | renewed-2node | renewed-3node |\n" in readme
     assert re.search(
         r"Active site is lost \| 10.40 s[^|]* 117 lost[^|]*(\|[^|]* 0 lost[^|]*){2}", readme
     )
+
+
+def test_review_with_a_failed_check_exits_with_1_and_is_not_published(small, published):
+    first, *others = small.runs
+    stored(small.folder, small.plan, [replace(first, failed_checks="no steady state"), *others])
+    result = review(small.folder, "--no-run", "--write", "--json")
+    assert (result.exit_code, json.loads(result.stdout)["verdict"]) == (1, "fail")
+    assert not command.SHIPPED.exists()
 
 
 def test_only_a_complete_review_is_published(small, published):
@@ -159,7 +169,7 @@ def test_only_a_complete_review_is_published(small, published):
         (None, ["renewed-3nod"], "did you mean"),
         (None, ["--nodes", "2,x"], "--nodes"),
         (None, ["--assumptions", "absent.toml"], "absent.toml"),
-        ('{"format": 2}', [], "has format 2"),
+        ('{"format": 3}', [], "has format 3"),
         ('{"format": 1, "pl', [], "cannot read"),
     ],
 )
@@ -170,6 +180,26 @@ def test_bad_input_is_refused_before_anything_is_written(tmp_path, results, argu
     assert result.exit_code == 3
     assert message in result.output
     assert [each.read_text() for each in tmp_path.iterdir()] == ([results] if results else [])
+
+
+def test_complete_review_of_format_1_stays_complete_until_all_failures_are_asked_for(tmp_path):
+    plan = plan_of("renewed-3node", attribution=False, crashes_only=True)
+    stored(tmp_path, plan, completed(plan))
+    document = json.loads((tmp_path / RESULTS).read_text()) | {"format": 1}
+    del document["plan"]["crashes_only"]
+    (tmp_path / RESULTS).write_text(json.dumps(document))
+    result = review(tmp_path, "--no-run", "--json")
+    assert result.exit_code == 0
+    assert "--all-failures" in json.loads(result.stdout)["warnings"][0]
+    wider = json.loads(review(tmp_path, "--no-run", "--json", "--all-failures").stdout)
+    assert wider["review"]["missing"] == 6
+
+
+def test_results_of_format_2_can_be_read():
+    store = ReviewStore(Path(__file__).with_name("format2"))
+    hung = summarise(store.plan, store.runs).systems["renewed-3node"].failures["site-hangs"]
+    assert hung.tolerated
+    assert hung.longest_wait_ms.median >= hung.downtime_ms.median > 0
 
 
 def test_results_of_format_1_can_be_read():

@@ -10,16 +10,28 @@ import pytest
 from loadtest.checkers import Verdict
 from loadtest.client.history import Result
 from loadtest.drills import record
-from loadtest.evidence.events import Injected, Observed, OperatorCommand, ServicesProbed
+from loadtest.evidence.events import (
+    LAG_MAX,
+    Admitted,
+    CheckFailed,
+    Injected,
+    Observed,
+    OperatorCommand,
+    ServicesProbed,
+    Steady,
+)
 from loadtest.evidence.metrics import is_new_payment
+from loadtest.evidence.ruling import Ruling
 from loadtest.reports.model import DowntimeEnd
 from loadtest.review import runner
-from loadtest.review.observations import observe, violations
+from loadtest.review.observations import failed_checks, observe, violations
 from loadtest.review.plan import ReviewError
 from loadtest.review.scenarios import LEADER, SITE, STEADY
 from loadtest.review.store import ReviewStore
-from tests.loadtest.review.results import IMPACT, plan_of, stored
-from tests.loadtest.told_drill import play
+from loadtest.review.summary import Outcome, summarise
+from loadtest.review.words import describe
+from tests.loadtest.review.results import IMPACT, completed, plan_of, stored
+from tests.loadtest.told_drill import KILLED_MS, play
 
 PROBE = ServicesProbed(("CREDIT",), (), at_ms=11_000)
 FORCE = "kessai site switch --to b --allow-data-loss"
@@ -49,6 +61,7 @@ def test_scenarios_that_finished_are_kept_when_a_later_one_did_not(evidence):
     assert list(found) == ["steady", "leader"]
     leader = found["leader"]
     assert (leader.downtime_ms, leader.pause_ms, leader.lost, leader.services) == (1200, 1170, 0, 1)
+    assert leader.longest_wait_ms == 1200
 
 
 @pytest.mark.parametrize(
@@ -112,6 +125,50 @@ def test_a_loss_is_a_violation_unless_a_forced_failover_explains_it(evidence):
     assert violations(with_finding(later, "double_effect", Verdict.FAIL)) == ("double_effect",)
 
 
+def never_recovered(evidence, *, ledgers=True):
+    """No payment completes after the kill, and the wait for a steady state fails."""
+    events = [e for e in evidence.events if not (isinstance(e, Steady) and e.at_ms > KILLED_MS)]
+    heard = [each for each in evidence.history.heard if each.heard_ms < KILLED_MS]
+    verdict = replace(evidence.verdict, course=replace(evidence.verdict.course, broken="stalled"))
+    if not ledgers:
+        verdict = replace(verdict, figures=None, findings=(), latencies=())
+    history = replace(evidence.history, heard=heard)
+    dead = replace(evidence, events=events, history=history, verdict=verdict)
+    return with_events(
+        dead, ServicesProbed((), (), at_ms=11_000), CheckFailed("stalled", at_ms=19_000)
+    )
+
+
+@pytest.mark.parametrize("ledgers", [True, False])
+def test_cluster_that_never_recovers_is_a_result_and_is_not_retried(evidence, tmp_path, ledgers):
+    plan = plan_of("renewed-3node", attribution=False)
+    runs = completed(plan)
+    del runs[0].observations[LEADER.name]
+    store = stored(tmp_path, plan, runs)
+    attempts = [with_events(evidence, PROBE), never_recovered(evidence, ledgers=ledgers)]
+    runner.run_missing(store, lambda _: attempts.pop(), "a laptop", print)
+    review = summarise(plan, ReviewStore(tmp_path).runs)
+    outcome = review.systems[plan.design].failures[LEADER.name]
+    assert (len(attempts), review.missing, review.ruling) == (1, 0, Ruling.FAIL)
+    assert (outcome.ended_by, outcome.tolerated) == (DowntimeEnd.NEVER, False)
+    assert ("0 lost" in describe(outcome).en) is ledgers
+
+
+def test_failed_check_after_an_ineffective_fault_is_not_a_result(evidence):
+    dead = with_events(never_recovered(evidence), Observed("kill", "a1", False, at_ms=11_500))
+    assert (observe(dead, [LEADER]), failed_checks(dead)) == ({}, "")
+
+
+@pytest.mark.parametrize(
+    "event", [Admitted("a1/d", LAG_MAX + 1, at_ms=12_500), CheckFailed("not in sync", at_ms=19_000)]
+)
+def test_failure_is_not_tolerated_when_payments_resume_but_a_check_fails(evidence, event):
+    failed = with_events(evidence, PROBE, event)
+    impact = observe(failed, [LEADER])[LEADER.name]
+    assert (impact.ended_by, Outcome.of([impact]).tolerated) == (DowntimeEnd.ITSELF, False)
+    assert failed_checks(failed) == impact.failed_check
+
+
 @pytest.fixture
 def store(tmp_path, monkeypatch):
     monkeypatch.setattr(runner, "observe", lambda _, batch: {each.name: IMPACT for each in batch})
@@ -127,7 +184,7 @@ def test_a_scenario_that_always_crashes_does_not_lose_the_others(store, evidence
     said = []
     runner.run_missing(store, execute, "a laptop", said.append)
     assert {job.batch for job in store.plan.missing(ReviewStore(store.folder).runs)} == {(SITE,)}
-    assert said[0].startswith("[1/4] legacy-2node, run 1; about")
+    assert said[0].startswith("[1/14] legacy-2node, run 1; about")
     assert said.count("  incomplete: RuntimeError: no etcd") == 4
 
 

@@ -5,6 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from loadtest.availability.assumptions import load_assumptions
+from loadtest.availability.estimate import estimate
+from loadtest.availability.measurements import SILENT
 from loadtest.evidence.ruling import Ruling
 from loadtest.review import tables
 from loadtest.review.summary import Benefit, Outcome, benefit, summarise
@@ -59,14 +62,21 @@ def test_the_design_must_tolerate_every_failure(name, ruling):
 
 def test_the_yearly_model_gets_automatic_recoveries_only():
     found = {m.name: m.measured for m in measurements(summarise(plan_of(), completed(plan_of())))}
-    assert set(found["legacy-2node"]) == {"leader", "follower", "handover", "standby"}
+    assert set(found["legacy-2node"]) == {
+        "leader",
+        "follower",
+        "handover",
+        "standby",
+        *SILENT["leader"],
+    }
+    assert set(found["renewed-3node"]) >= {*SILENT["leader"], *SILENT["site"]}
     assert found["renewed-3node"]["site"].downtime_s == (0.06,)
     assert "site" not in found["renewed-3node-async"]
     assert found["renewed-2node-one-copy"]["leader"].source == "#leader.renewed-2node"
 
 
-def reviewed(name, repeat=1, **first_run):
-    plan = plan_of(name, attribution=False, repeat=repeat)
+def reviewed(name, repeat=1, crashes_only=False, **first_run):
+    plan = plan_of(name, attribution=False, repeat=repeat, crashes_only=crashes_only)
     runs = completed(plan)
     runs[0].observations.update(first_run)
     return summarise(plan, runs)
@@ -75,20 +85,20 @@ def reviewed(name, repeat=1, **first_run):
 def test_a_failure_that_was_not_measured_still_counts():
     plan = plan_of("renewed-3node")
     design = summarise(plan, completed(plan)[:1]).systems[plan.design]
-    assert "6 of 8" in headline(design).en
+    assert "6 of 14" in headline(design).en
     tolerated, downtime, lost = tables.worst_cases(design)
-    assert tolerated.value.en == "6 of 8"
-    assert {each.details[-1].en for each in (tolerated, downtime, lost)} == {"2 not measured"}
+    assert tolerated.value.en == "6 of 14"
+    assert {each.details[-1].en for each in (tolerated, downtime, lost)} == {"8 not measured"}
 
 
 def test_the_worst_downtime_is_the_worst_of_all_runs():
-    review = reviewed("renewed-3node", repeat=3, switch=SLOW)
+    review = reviewed("renewed-3node", repeat=3, crashes_only=True, switch=SLOW)
     cell = tables.worst_cases(review.systems[review.design])[1]
     assert (cell.value.en, cell.source) == ("0.70 s", "switch.renewed-3node")
 
 
 def test_a_manual_failover_shows_how_much_of_its_downtime_is_assumed():
-    review = reviewed("legacy-2node", switch=IMPACT)
+    review = reviewed("legacy-2node", crashes_only=True, switch=IMPACT)
     site = next(row for row in tables.failures(review) if row.title.en == "Active site is lost")
     for cell in (*site.cells, tables.worst_cases(review.systems[review.design])[1]):
         assert "10 s of it assumed" in [each.en for each in cell.details]
@@ -96,6 +106,30 @@ def test_a_manual_failover_shows_how_much_of_its_downtime_is_assumed():
 
 def test_a_failure_after_which_no_service_works_is_not_tolerated():
     assert reviewed("renewed-3node", leader=replace(IMPACT, services=0)).ruling is Ruling.FAIL
+
+
+@pytest.mark.parametrize(
+    ("impact", "ruling"),
+    [
+        (OUTAGE, Ruling.PASS),
+        (replace(IMPACT, lost=3), Ruling.FAIL),
+        (replace(OUTAGE, failed_check="no steady state"), Ruling.FAIL),
+    ],
+)
+def test_expected_outage_is_not_tolerated_and_passes_only_if_it_is_safe(impact, ruling):
+    review = reviewed("renewed-3node", **{"site-during-standby-outage": impact})
+    assert (review.ruling, review.systems[review.design].tolerated) == (ruling, 13)
+
+
+def test_longest_wait_is_shown_beside_downtime():
+    hung = replace(IMPACT, downtime_ms=4_200, longest_wait_ms=4_900)
+    assert describe(hung).en == "4.20 s, longest wait 4.90 s, 0 lost"
+    review = reviewed("renewed-3node", **{"site-hangs": hung})
+    design = review.systems[review.design]
+    estimates = {design.name: estimate(design.name, design.topology, load_assumptions(), {})}
+    cells = [str(row.cells[0]) for row in tables.summary(review, estimates)]
+    assert cells[1] == "until repair"
+    assert cells[3:5] == ["4.20 s, Active site hangs", "4.90 s, Active site hangs"]
 
 
 def test_a_violation_in_a_variant_fails_the_verdict():
