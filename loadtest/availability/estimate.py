@@ -80,7 +80,7 @@ def estimate(
         given = inputs[f"failover.{kind}_s"]
         if not given.measured and given.value < timeout_s:
             inputs[f"failover.{kind}_s"] = Input(timeout_s)
-    scenarios = {f"failover.{kind}_s": (kind,) for kind in measured}
+    scenarios: dict[str, tuple[str, ...]] = {f"failover.{kind}_s": (kind,) for kind in measured}
     scenarios |= {f"silent.{kind}_s": names for kind, names in SILENT.items()}
     for key, names in scenarios.items():
         found = [each for name in names if (each := measured.get(name)) and each.downtime_s]
