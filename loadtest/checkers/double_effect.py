@@ -53,9 +53,10 @@ def check(evidence: Evidence) -> CheckResult:
                 found.append(f"{record.key} was refused at the terminal, but is charged")
         problems += [f"{ledger.name}: {words}" for words in found]
         distinct.update(found)
-    reissued = reissued_references(evidence.history, evidence.counting())
-    problems += reissued
-    distinct.update(reissued)
+    if not evidence.before_format_3:
+        reissued = reissued_references(evidence.history, evidence.counting())
+        problems += reissued
+        distinct.update(reissued)
     return CheckResult(looked_at, tuple(problems), len(distinct), _unseen(evidence))
 
 

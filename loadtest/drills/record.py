@@ -181,7 +181,8 @@ def judge_evidence(
         disturbed = (-math.inf, math.inf)  # without a fault, the longest wait is that of the run
     figures = measure(told.history, course.steady_ms, disturbed)
     course = replace(course, resumed_ms=resumed(told.history, course.healed_ms))
-    return verdict.judge(thresholds, figures, course, ask_all(told), evidence_format)
+    findings = ask_all(replace(told, before_format_3=evidence_format < 3))
+    return verdict.judge(thresholds, figures, course, findings, evidence_format)
 
 
 def begin(folder: Path, drill: Drill, topology: Topology) -> None:

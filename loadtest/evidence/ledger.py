@@ -191,7 +191,8 @@ class Evidence:
     """The histories, ledgers and audits that the checkers examine.
 
     `missing`: in-sync replicas without an export. `given_up`: replicas discarded by a forced
-    failover, which may hold transactions that the others lack.
+    failover, which may hold transactions that the others lack. `before_format_3`: it was sealed
+    without the checks that evidence format 3 added.
     """
 
     history: History
@@ -199,6 +200,7 @@ class Evidence:
     audits: tuple[Audit, ...]
     missing: tuple[str, ...] = ()
     given_up: frozenset[str] = frozenset()
+    before_format_3: bool = False
 
     def counting(self) -> tuple[Ledger, ...]:
         """The ledgers of in-sync replicas. Raises `InsufficientEvidence` when there is none."""

@@ -74,7 +74,7 @@ def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FOR
     Raises `EvidenceError` if the directory has no measurable history.
     """
     verify = criteria.verify and not criteria.interrupted
-    findings, ledger_checks = _check_ledgers(folder) if verify else ((), [])
+    findings, ledger_checks = _check_ledgers(folder, evidence_format) if verify else ((), [])
     try:
         history = history_file.read(sorted(folder.glob("history-*.ndjson")))
         figures = format2.measure(history) if evidence_format == 2 else measure(history)
@@ -115,10 +115,10 @@ def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FOR
     )
 
 
-def _check_ledgers(folder: Path) -> tuple[tuple[Finding, ...], list[Check]]:
+def _check_ledgers(folder: Path, evidence_format: int) -> tuple[tuple[Finding, ...], list[Check]]:
     gaps = [each.why for each in record.read_events(folder) if isinstance(each, Stopped)]
     try:
-        findings = ask_all(bundle.read(folder))
+        findings = ask_all(replace(bundle.read(folder), before_format_3=evidence_format < 3))
     except EvidenceError as problem:
         findings, gaps = (), gaps or [str(problem)]
     checks = [Check(_RULINGS[each.verdict], _describe(each)) for each in findings]
