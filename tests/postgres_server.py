@@ -126,7 +126,7 @@ class PostgresServer:
         password.write_text(self.password)
         self._run(
             *("initdb", "-D", self.data, "-U", "postgres", "-E", "UTF8", "--no-locale"),
-            *("--auth=scram-sha-256", f"--pwfile={password}", "--no-sync"),
+            *("--auth=scram-sha-256", f"--pwfile={password}", "--no-sync", "--data-checksums"),
         )
         with (self.data / "postgresql.conf").open("a") as file:
             file.writelines(f"{name} = '{value}'\n" for name, value in self._parameters.items())

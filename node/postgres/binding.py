@@ -1,22 +1,29 @@
-"""Keeps a node from starting again on an empty ledger, where every retry would be a new charge."""
+"""What a node remembers outside the database: which ledger it serves, and how far it had got."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from coordinator.clocks import steady_ms
 from node.postgres.errors import DatabaseError
+from node.postgres.numbering import MAX_INDEX, SKIP_MARGIN
 from node.storage.recovery import DISK, sync_folder
 
 _LEDGER_ID_FILE: Final = "postgres-ledger-id"
+_HIGH_WATER_FILE: Final = "postgres-high-water"
+
+SAVE_EVERY_MS: Final = 5000
 
 
 class LedgerBinding:
     """Ties a node's data directory to the first ledger in which the node sees a change.
 
-    An empty ledger does not bind, because an import changes its id.
+    On another ledger, every retry would be a new charge. An empty one does not bind, because an
+    import changes its id.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -54,11 +61,53 @@ class LedgerBinding:
                 bind(self._file.parent, self._accepted)
 
 
+class HighWaterMark:
+    """The highest index that a node has seen in its ledger, which no restore can rewind.
+
+    With a data directory, the mark is saved in the background every few seconds. `SKIP_MARGIN`
+    covers the delay.
+    """
+
+    def __init__(self, folder: Path | None = None) -> None:
+        self._file = folder and folder / _HIGH_WATER_FILE
+        self._cluster_id, self._index = "", 0
+        with suppress(OSError, ValueError):  # without the file, skips rest on the clock alone
+            if self._file:
+                cluster_id, digits = self._file.read_text("ascii").split()
+                if int(digits) <= MAX_INDEX:
+                    self._cluster_id, self._index = cluster_id, int(digits)
+        self._saved_index, self._save_at_ms = self._index, 0.0
+        self._saving: asyncio.Future[None] | None = None
+
+    def get(self, cluster_id: str) -> int:
+        """The mark for this ledger, or 0."""
+        return self._index if cluster_id == self._cluster_id else 0
+
+    def advance(self, cluster_id: str, index: int) -> None:
+        """Remember an index that a confirmed commit has seen. Event loop only."""
+        self._cluster_id, self._index = cluster_id, max(index, self.get(cluster_id))
+        unsaved = abs(self._index - self._saved_index)
+        due = unsaved >= SKIP_MARGIN // 2 or (unsaved and steady_ms() >= self._save_at_ms)
+        if self._file and due and (self._saving is None or self._saving.done()):
+            self._saved_index, self._save_at_ms = self._index, steady_ms() + SAVE_EVERY_MS
+            text, loop = f"{cluster_id} {self._index}", asyncio.get_running_loop()
+            self._saving = loop.run_in_executor(None, _try_write, self._file, text)
+
+
 def bind(folder: Path, cluster_id: str) -> None:
     """Let the node of this data directory serve only that ledger. Raises `OSError`."""
-    part = folder / f"{_LEDGER_ID_FILE}.part"
+    _write(folder / _LEDGER_ID_FILE, cluster_id)
+
+
+def _try_write(path: Path, line: str) -> None:
+    with suppress(OSError):  # a full disk must not stop payments
+        _write(path, line)
+
+
+def _write(path: Path, line: str) -> None:
+    part = path.with_suffix(".part")
     with part.open("w") as file:
-        print(cluster_id, file=file, flush=True)
+        print(line, file=file, flush=True)
         os.fsync(file.fileno())
-    part.replace(folder / _LEDGER_ID_FILE)
-    sync_folder(folder)
+    part.replace(path)
+    sync_folder(path.parent)

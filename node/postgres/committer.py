@@ -5,16 +5,18 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from typing import Final
 
 from coordinator.clocks import wait_for_event
-from node.command_queue import Answer, Batch, CommandQueue
+from node.command_queue import Answer, Batch, CommandQueue, Pending
 from node.engine import CommitUnconfirmed, Overloaded, StorageDown
 from node.ledger.commands import Command
+from node.postgres.alarms import DAMAGED
 from node.postgres.batch import Read, Work
-from node.postgres.errors import CommitInDoubt, DatabaseError
+from node.postgres.errors import CommitInDoubt, DatabaseError, DataDamaged
 from node.postgres.writer import Transaction, Writer
 from node.settings import Settings
 
@@ -31,11 +33,49 @@ _unavailable: Final = partial(
     StorageDown, "the database is unavailable; nothing was settled: retry with the same key"
 )
 
+damaged: Final = partial(
+    StorageDown,
+    "stored data that this request needs is damaged; this attempt settled nothing: "
+    "retry with the same key after the operator has repaired it",
+)
+
 _WaitingRead = tuple[Read, asyncio.Future[Transaction]]
 
 
+@dataclass(slots=True)
+class _Calls:
+    """The commands and reads of one transaction."""
+
+    pending: list[Pending] = field(default_factory=list)
+    reads: list[_WaitingRead] = field(default_factory=list)
+
+    def __len__(self) -> int:
+        return len(self.pending) + len(self.reads)
+
+    def split(self, damage: DataDamaged) -> list[_Calls]:
+        """Separate the commands that may need the damaged rows. If unknown, halve the calls."""
+        others, suspects = _Calls(reads=self.reads), []
+        for each in self.pending:
+            keys = Work([each.command]).footprint().keys
+            if any(key in keys[table] for table, key in damage.rows):
+                suspects.append(_Calls([each]))
+            else:
+                others.pending.append(each)
+        if suspects:
+            return [others, *suspects]
+        half = len(self) // 2
+        reads = max(0, half - len(self.pending))
+        return [
+            _Calls(self.pending[:half], self.reads[:reads]),
+            _Calls(self.pending[half:], self.reads[reads:]),
+        ]
+
+
 class Committer(CommandQueue):
-    """Runs one transaction at a time. After a failure, it rejects calls until one succeeds."""
+    """Runs one transaction at a time. After a failure, it rejects calls until one succeeds.
+
+    Damaged data fails only the calls that need it, since no other node could serve them either.
+    """
 
     def __init__(self, settings: Settings, writer: Writer) -> None:
         super().__init__(settings.limits, max_batches=1)
@@ -93,29 +133,60 @@ class Committer(CommandQueue):
     async def _commit_next(self) -> None:
         batch, self._batch = self._batch or Batch([]), None
         reads = list(islice(self._reads, self.limits.batch_commands))
-        work = Work(
-            [pending.command for pending in batch.pending],
-            [read for read, future in reads if not future.done()],
+        parts = deque([_Calls(batch.pending, reads)])
+        while parts:
+            calls, started = parts.popleft(), self._loop.time()
+            try:
+                transaction = await self._writer.commit(self._work(calls))
+            except BaseException as problem:
+                if isinstance(problem, DataDamaged) and calls:
+                    self._isolate(calls, problem, parts)
+                    continue
+                sent = isinstance(problem, CommitInDoubt) or not isinstance(problem, DatabaseError)
+                self._fail(Batch(calls.pending), CommitUnconfirmed if sent else _unavailable)
+                for unsent in parts:
+                    self._fail(Batch(unsent.pending), _unavailable)
+                raise
+            self.problem = ""
+            if batch.pending and not parts:
+                self.on_batch(len(batch.pending))
+                self._complete(Batch(calls.pending, batch.started_at), transaction.answers)
+                self._pump_soon()
+            else:
+                for pending, answer in zip(calls.pending, transaction.answers, strict=True):
+                    self._forget(pending)
+                    pending.answer(answer)
+            for _, future in calls.reads:
+                if not future.done():
+                    future.set_result(transaction)
+            self.on_commit(transaction, self._loop.time() - started)
+        for _ in reads:
+            self._reads.popleft()
+
+    def _work(self, calls: _Calls) -> Work:
+        return Work(
+            [pending.command for pending in calls.pending],
+            [read for read, future in calls.reads if not future.done()],
             self._settings.site,
             self._settings.services,
         )
-        started = self._loop.time()
-        try:
-            transaction = await self._writer.commit(work)
-        except BaseException as problem:
-            unsent = isinstance(problem, DatabaseError) and not isinstance(problem, CommitInDoubt)
-            self._fail(batch, _unavailable if unsent else CommitUnconfirmed)
-            raise
-        self.problem = ""
-        if batch.pending:
-            self.on_batch(len(batch.pending))
-            self._complete(batch, transaction.answers)
-            self._pump_soon()
-        for _, future in reads:
-            self._reads.popleft()
+
+    def _isolate(self, calls: _Calls, damage: DataDamaged, parts: deque[_Calls]) -> None:
+        """Queue the calls again in smaller parts, or fail the only one.
+
+        The last part of a batch must commit. If even an empty one cannot, the damage is in a row
+        that every transaction reads, and the node stops serving.
+        """
+        if len(calls) > 1:
+            parts.extendleft(reversed(calls.split(damage)))
+            return
+        self._writer.alarms.report(DAMAGED, str(damage))
+        self._fail(Batch(calls.pending), damaged)
+        for _, future in calls.reads:
             if not future.done():
-                future.set_result(transaction)
-        self.on_commit(transaction, self._loop.time() - started)
+                future.set_exception(damaged())
+        if not parts:
+            parts.append(_Calls())
 
     def _reject_all(self, problem: str) -> None:
         self.problem = problem

@@ -13,18 +13,21 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 import psycopg
-from psycopg.conninfo import conninfo_to_dict, make_conninfo
+from psycopg.conninfo import conninfo_attempts, conninfo_to_dict, make_conninfo
 
-from node.postgres.errors import CommitInDoubt, DatabaseError
+from node.postgres.errors import CommitInDoubt, DatabaseError, DataDamaged
+from node.postgres.servers import READ_STATE, Candidate, ServerSearch
 
 Connection: TypeAlias = psycopg.Connection[tuple[Any, ...]]
 
 SESSION_SETUP: Final = """
 SET search_path = kessai; SET synchronous_commit = on; SET statement_timeout = 0;
 SET default_transaction_isolation = 'read committed'; SET client_min_messages = warning;
-SET client_encoding = 'UTF8'; SET jit = off
+SET client_encoding = 'UTF8'; SET jit = off;
+SELECT count(set_config(name, '0', false)) FROM pg_settings
+WHERE name IN ('transaction_timeout', 'idle_session_timeout')
 """
-"""Overrides whatever the server, database or role has configured."""
+"""Overrides what the server, database or role has configured, if its version has the setting."""
 
 _SECRETS: Final = frozenset(
     {"password", "sslpassword", "oauth_client_secret", "scram_client_key", "scram_server_key"}
@@ -36,9 +39,9 @@ _DEFAULTS: Final = {
     "keepalives_idle": "10",
     "keepalives_interval": "2",
 }
-_ATTEMPT: Final = re.compile(
-    r"(?m)^- host: '?(.*?)'?, port: (?:None|'(.*?)'), hostaddr: \S+: "
-    r"(?:.*?to server .*? failed: )?(.*)"
+_POOLING_ERRORS: Final = (
+    psycopg.errors.DuplicatePreparedStatement.sqlstate,
+    psycopg.errors.InvalidSqlStatementName.sqlstate,
 )
 _STANDBYS: Final = """
 SELECT current_setting('synchronous_standby_names'), string_agg(application_name, ', ' ORDER BY pid)
@@ -101,13 +104,6 @@ def _is_local(host: str) -> bool:
         return host in ("", "localhost") or host.startswith(("/", "@"))
 
 
-def _summarise(failure: str) -> str:
-    """One cause per server. Sorted, so that retries in a random order are not new events."""
-    attempts = _ATTEMPT.findall(failure)
-    causes = sorted({f"{host}{port and ':'}{port}: {cause}" for host, port, cause in attempts})
-    return " ".join(("; ".join(causes) or failure).split())
-
-
 def _password_problem(dsn: str) -> str:
     """Why libpq found no password. It skips an unusable password file without an error."""
     if not (name := check_dsn(dsn).get("passfile")):
@@ -124,29 +120,104 @@ def describe(diagnostic: psycopg.errors.Diagnostic) -> str:
     """A server's message without its details, or "" if the error is not the server's."""
     if diagnostic.sqlstate == psycopg.errors.LockNotAvailable.sqlstate:
         return "lock timeout: an earlier commit may be waiting for a synchronous standby"
+    if diagnostic.sqlstate in _POOLING_ERRORS:
+        return f"{diagnostic.message_primary}: a connection pooler must be in session mode"
     return diagnostic.message_primary or ""
 
 
+def depends_on_data(diagnostic: psycopg.errors.Diagnostic) -> bool:
+    """Whether an error aborted its transaction because of the rows or pages that it used."""
+    code = diagnostic.sqlstate or ""
+    return (
+        diagnostic.severity_nonlocalized == "ERROR"
+        and code.startswith(("22", "23", "XX"))  # data, constraint and corruption errors
+        and code != psycopg.errors.SequenceGeneratorLimitExceeded.sqlstate
+    )
+
+
+def leaves_commit_in_doubt(notice: psycopg.errors.Diagnostic) -> bool:
+    """Whether a warning says that a commit has stopped waiting for the standbys.
+
+    Its text depends on `lc_messages`, and a cancelled wait has the generic SQLSTATE, so only the
+    source location identifies it. A warning without a location might be that one.
+    """
+    return notice.source_file in (None, "syncrep.c")
+
+
 @contextmanager
-def database_errors(dsn: str = "") -> Iterator[None]:
+def database_errors() -> Iterator[None]:
     """Convert psycopg's errors to `DatabaseError`, without the details that quote row data."""
     try:
         yield
     except psycopg.Error as problem:
-        message = describe(problem.diag) or _summarise(str(problem))
-        if dsn and "no password supplied" in message:
-            message = f"{_password_problem(dsn)}: {message}"
-        raise DatabaseError(f"PostgreSQL: {message}") from problem
+        message = describe(problem.diag) or " ".join(str(problem).split())
+        kind = DataDamaged if depends_on_data(problem.diag) else DatabaseError
+        raise kind(f"PostgreSQL: {message}") from problem
+
+
+def no_server_error(dsn: str, search: ServerSearch) -> DatabaseError:
+    """The error for a search that has passed over every candidate."""
+    causes = search.summary()
+    if "no password supplied" in causes:
+        causes = f"{_password_problem(dsn)}: {causes}"
+    return DatabaseError(f"PostgreSQL: {causes}")
 
 
 @contextmanager
 def connect(dsn: str, *, primary: bool = True) -> Iterator[Connection]:
     """A blocking autocommit connection for administration. Raises `DatabaseError`."""
-    conninfo = with_defaults(dsn, primary=primary)
-    with database_errors(dsn), psycopg.connect(conninfo, autocommit=True) as connection:
-        check_encryption(connection.info)
+    with database_errors(), _find_server(dsn, primary) as connection:
         connection.execute(SESSION_SETUP)
         yield connection
+
+
+def _find_server(dsn: str, primary: bool) -> Connection:
+    search = ServerSearch(with_defaults(dsn, primary=primary))
+    for candidate in search.candidates(conninfo_attempts(search.options)):
+        try:
+            return _open(candidate, search.timeout_s)
+        except (psycopg.Error, DatabaseError) as problem:
+            search.pass_over(candidate, problem)
+    raise no_server_error(dsn, search)
+
+
+def _open(candidate: Candidate, timeout_s: float) -> Connection:
+    connection = psycopg.connect(candidate.conninfo, autocommit=True)
+    try:
+        check_encryption(connection.info)
+        with _deadline(connection, timeout_s) as expired:
+            try:
+                ((state,),) = connection.execute(READ_STATE)
+            except psycopg.OperationalError:
+                if expired.is_set():
+                    raise DatabaseError(f"no response within {timeout_s} s") from None
+                raise
+        # Before `SESSION_SETUP`, a SQL_ASCII database returns bytes.
+        candidate.check(os.fsdecode(state))
+    except BaseException:
+        connection.close()
+        raise
+    return connection
+
+
+@contextmanager
+def _deadline(connection: Connection, timeout_s: float) -> Iterator[threading.Event]:
+    """Shut the connection down if the block takes too long, and then set the event."""
+    expired = threading.Event()
+    with socket.socket(fileno=os.dup(connection.fileno())) as line:
+
+        def abandon() -> None:
+            expired.set()
+            with suppress(OSError):
+                line.shutdown(socket.SHUT_RDWR)
+
+        timer = threading.Timer(timeout_s, abandon)
+        timer.start()
+        try:
+            yield expired
+        finally:
+            timer.cancel()
+            timer.join()
 
 
 @contextmanager
@@ -157,26 +228,23 @@ def confirmed_commit(connection: Connection, timeout_s: float) -> Iterator[None]
     The connection is therefore shut down, and the server keeps waiting.
     """
     ((awaited, connected),) = connection.execute(_STANDBYS)
-    warnings: list[str] = []
-    connection.add_notice_handler(lambda notice: warnings.append(describe(notice)))
-    with socket.socket(fileno=os.dup(connection.fileno())) as line:
+    doubts: list[str] = []
 
-        def abandon() -> None:
-            warnings.append(
-                f"no acknowledgement within {timeout_s} s: synchronous_standby_names = "
-                f"'{awaited}', and the connected standbys are: {connected or 'none'}"
-            )
-            with suppress(OSError):
-                line.shutdown(socket.SHUT_RDWR)
+    def on_notice(notice: psycopg.errors.Diagnostic) -> None:
+        if leaves_commit_in_doubt(notice):
+            doubts.append(describe(notice))
 
-        timer = threading.Timer(timeout_s, abandon)
-        timer.start()
+    connection.add_notice_handler(on_notice)
+    with _deadline(connection, timeout_s) as expired:
         try:
             yield
         except psycopg.OperationalError as problem:
-            warnings.append(describe(problem.diag) or "the connection was lost")
-        finally:
-            timer.cancel()
-            timer.join()
-    if warnings:  # a cancelled wait for the standbys is a success with a warning
-        raise CommitInDoubt(f"a commit was not confirmed: PostgreSQL: {warnings[0]}")
+            doubts.append(describe(problem.diag) or "the connection was lost")
+    if expired.is_set():
+        doubts.insert(
+            0,
+            f"no acknowledgement within {timeout_s} s: synchronous_standby_names = "
+            f"'{awaited}', and the connected standbys are: {connected or 'none'}",
+        )
+    if doubts:
+        raise CommitInDoubt(f"a commit was not confirmed: PostgreSQL: {doubts[0]}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
@@ -13,6 +14,8 @@ from node.settings import Postgres
 
 _COUNTED: Final = re.compile(r"(?is)\s*(?:first|any)?\s*([0-9]{1,9})\s*\((.*)\)\s*")
 _NAME: Final = re.compile(r'"((?:[^"]|"")*)"|([^\s,]+)')
+_DEFAULT_NAME: Final = re.compile(r"(?i)walreceiver|[0-9.]+/[^/]+")
+"""PostgreSQL's default, and the `cluster_name` that Debian gives every server, such as 15/main."""
 
 
 class ServerSettings(msgspec.Struct, frozen=True):
@@ -21,6 +24,49 @@ class ServerSettings(msgspec.Struct, frozen=True):
     fsync: str
     full_page_writes: str
     synchronous_standby_names: str
+
+
+class Safeguards(msgspec.Struct, frozen=True):
+    """The result of the statement `read_safeguards`. Their absence raises alarms.
+
+    `unpromotable` names the replication connections that are not physical standbys.
+    """
+
+    data_checksums: str
+    ignore_checksum_failure: str
+    zero_damaged_pages: str
+    synchronous_standby_names: str
+    unpromotable: tuple[str, ...]
+
+    def checksum_problem(self) -> str:
+        """Why the server would serve a damaged page, or ""."""
+        for name, safe in (
+            ("data_checksums", "on"),
+            ("ignore_checksum_failure", "off"),
+            ("zero_damaged_pages", "off"),
+        ):
+            if (value := getattr(self, name)) != safe:
+                return (
+                    f"{name} = {value}, so a damaged page can change a balance or charge a retry "
+                    f"twice: turn it {safe}"
+                )
+        return ""
+
+    def standby_problem(self) -> str:
+        """Why promoting a named standby might lose payments, or ""."""
+        _, names = parse_standbys(self.synchronous_standby_names)
+        for name in names:
+            if name.lower() in map(str.lower, self.unpromotable):
+                return (
+                    f"synchronous standby {name} is a WAL archiver or a logical subscriber, and "
+                    "cannot be promoted: name a physical standby"
+                )
+            if _DEFAULT_NAME.fullmatch(name):
+                return (
+                    f"synchronous standby {name} has a default name, which another standby may "
+                    "share: give each one its own application_name"
+                )
+        return ""
 
 
 def parse_standbys(setting: str) -> tuple[int, tuple[str, ...]]:
@@ -41,6 +87,28 @@ def check_durability(server: ServerSettings, wanted: Postgres) -> None:
     if problem := _replication_problem(server.synchronous_standby_names, wanted.copies_min):
         setting = f"synchronous_standby_names = '{server.synchronous_standby_names}'"
         raise DatabaseError(f"unsafe setting {setting}: {problem}")
+
+
+def check_standbys(server: ServerSettings, connected: Iterable[str], wanted: Postgres) -> None:
+    """Raise `DatabaseError` unless each synchronous standby's name has exactly one connection.
+
+    With none, a commit would hang while it holds its locks. With two, PostgreSQL waits for either,
+    so promoting one does not fence the old primary.
+    """
+    if wanted.durability == "provider":
+        return
+    connections = Counter(map(str.lower, connected))
+    for name in parse_standbys(server.synchronous_standby_names)[1]:
+        if not (count := connections[name.lower()]):
+            raise DatabaseError(
+                f"synchronous standby {name} is not connected: start it, or correct "
+                "synchronous_standby_names"
+            )
+        if count > 1:
+            raise DatabaseError(
+                f"{count} standbys are connected as {name}, so promoting one would not fence this "
+                "primary: give each one its own application_name"
+            )
 
 
 def missing_standbys(server: ServerSettings, reached: Iterable[str]) -> set[str]:

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import aclosing, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -34,14 +34,18 @@ from node.ledger.commands import Command, Receipt, newest_format
 from node.ledger.contracts import interim_refusal
 from node.ledger.tables import LedgerStorage, Table
 from node.postgres import schema, snapshot_worker
-from node.postgres.binding import LedgerBinding
-from node.postgres.committer import Committer
+from node.postgres.alarms import DAMAGED, Alarms
+from node.postgres.committer import Committer, damaged
 from node.postgres.connection import check_dsn
+from node.postgres.damage import naming_damage
 from node.postgres.durability import parse_standbys
-from node.postgres.errors import DatabaseError
+from node.postgres.errors import DatabaseError, DataDamaged
 from node.postgres.metrics import DatabaseMetrics
+from node.postgres.numbering import MAX_INDEX
 from node.postgres.writer import Transaction, Writer
 from node.settings import Postgres, Settings
+
+T = TypeVar("T")
 
 
 class PostgresLedger:
@@ -55,8 +59,9 @@ class PostgresLedger:
         self._database = database
         check_dsn(database.dsn)
         self._record = record
-        binding = LedgerBinding(Path(settings.folder)) if settings.folder else None
-        self._writer = Writer(database, settings.cluster, settings.node, binding)
+        self._alarms = Alarms(record)
+        folder = Path(settings.folder) if settings.folder else None
+        self._writer = Writer(database, settings.cluster, settings.node, folder, self._alarms)
         self.committer = Committer(settings, self._writer)
         self.committer.on_commit = self._on_commit
         self.committer.on_failure = self._on_failure
@@ -85,7 +90,7 @@ class PostgresLedger:
     async def inquire(self, key: str) -> InquiryResult:
         await self.committer.settled(key)  # what is in flight here must not be denied (C5)
         seen = await self.committer.fetch(lambda rows, _: apply.inquire(rows, key))
-        return InquiryResult(apply.inquire(seen.rows, key), seen.index)
+        return InquiryResult(self._decode(seen, lambda: apply.inquire(seen.rows, key)), seen.index)
 
     async def interim(self, terminal: str, service: int) -> apply.Interim | Refusal:
         def read(rows: LedgerStorage, stamp_ms: int, index: int = 0) -> apply.Interim | Refusal:
@@ -94,7 +99,16 @@ class PostgresLedger:
             )
 
         seen = await self.committer.fetch(read)
-        return read(seen.rows, seen.stamp_ms, seen.index)
+        return self._decode(seen, lambda: read(seen.rows, seen.stamp_ms, seen.index))
+
+    def _decode(self, seen: Transaction, read: Callable[[], T]) -> T:
+        """Run a read on a transaction's rows. Raises `StorageDown` if one is damaged."""
+        try:
+            with naming_damage(seen.rows.fetched):
+                return read()
+        except DataDamaged as problem:
+            self._alarms.report(DAMAGED, str(problem))
+            raise damaged() from problem
 
     async def read_windows(self, refused: str = "") -> WindowsReply:
         seen = await self.committer.fetch()
@@ -173,6 +187,8 @@ class PostgresLedger:
             queue_delay_ms=round(1000 * self.admission.delay_s(now)),
             audit_progress=", ".join(f"full {percent}%" for percent in self._audits.values()),
         )
+        for code, message in self._alarms.active():
+            status.database_alarms.add(code=code, message=message)
         if self._last is not None:
             self._describe_database(status, self._last)
         self.extend_status(status)
@@ -184,7 +200,7 @@ class PostgresLedger:
         status.schema_version = last.meta.schema_version
         status.commit_index = status.applied_index = last.index
         status.last_index = status.prune_index = last.index
-        status.index_used = last.index / schema.MAX_INDEX
+        status.index_used = max(last.index, last.position.highest_index) / MAX_INDEX
         if status.serving:
             _, standbys = parse_standbys(last.position.synchronous_standby_names)
             status.database_primary = self._writer.server

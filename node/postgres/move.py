@@ -16,7 +16,8 @@ from node.ledger.references import failover_offset
 from node.postgres import schema, transfer
 from node.postgres.binding import bind
 from node.postgres.connection import Connection, connect
-from node.postgres.snapshot import snapshot_on
+from node.postgres.errors import DatabaseError
+from node.postgres.snapshot import Snapshot, snapshot_on
 from node.replication.log import Entry
 from node.storage import offline
 from node.storage.errors import StoreRefused, refusing
@@ -79,7 +80,7 @@ def _set_aside(folder: Path, cluster_id: str) -> None:
 def dump_ledger(dsn: str, cluster: str, file: Path, *, retire: bool = False) -> Moved:
     """Write a new snapshot file. `retire` first stops all payments on the database for good.
 
-    Raises `DatabaseError`, `StoreRefused`.
+    Raises `DatabaseError`, also if the ledger fails its audit, and `StoreRefused`.
     """
     with refusing(file, "cannot be written"):
         if file.exists():
@@ -90,6 +91,8 @@ def dump_ledger(dsn: str, cluster: str, file: Path, *, retire: bool = False) -> 
             # One connection: a second one could reach a deposed primary, whose ledger is stale.
             with connect(dsn) as connection:
                 if retire:
+                    with snapshot_on(connection) as snapshot:  # fail while payments continue
+                        _require_intact(snapshot, cluster)
                     schema.retire(connection, cluster)
                 moved = _write(connection, cluster, part)
             part.rename(file)
@@ -99,9 +102,19 @@ def dump_ledger(dsn: str, cluster: str, file: Path, *, retire: bool = False) -> 
 
 def _write(connection: Connection, cluster: str, file: Path) -> Moved:
     with snapshot_on(connection) as snapshot:
-        snapshot.meta.check_owner(cluster)
-        if snapshot.meta.state != "retired":
-            snapshot.meta.check_ready()
-        ledger = snapshot.frozen(digest(snapshot))
+        _require_intact(snapshot, cluster)
+        ledger = snapshot.frozen(digest(snapshot), snapshot.highest_index())
         offline.write_snapshot(ledger, file)
     return Moved(ledger.last.index, ledger.last.hash.hex())
+
+
+def _require_intact(snapshot: Snapshot, cluster: str) -> None:
+    """A dump gives every row a new checksum, so replicas would trust a damaged one."""
+    snapshot.meta.check_owner(cluster)
+    if snapshot.meta.state != "retired":
+        snapshot.meta.check_ready()
+    if problem := snapshot.audit().problem:
+        raise DatabaseError(
+            f"the ledger fails its audit, so no dump was written: {problem}; "
+            "see docs/operations/database.md"
+        )

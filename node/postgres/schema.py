@@ -10,10 +10,12 @@ from typing import Final, Literal
 
 import msgspec
 
+from coordinator.clocks import wall_ms
 from node.ledger.commands import newest_format
 from node.postgres.connection import Connection, confirmed_commit, connect
 from node.postgres.errors import DatabaseError
 from node.postgres.locks import LEDGER_LOCK
+from node.postgres.numbering import INCARNATION, Marker
 
 MIGRATIONS: Final = sorted((Path(__file__).parent / "migrations").glob("*.sql"))
 """The Nth file produces schema version N. A released file never changes."""
@@ -22,7 +24,6 @@ IDLE_S: Final = 10
 WAIT_S: Final = 30
 """How long a command waits for the ledger lock, and for the standbys at its commit."""
 
-MAX_INDEX: Final = 16**9 - 1
 HAS_META: Final = b"SELECT to_regclass('kessai.meta') IS NOT NULL"
 READ_META: Final = b"SELECT to_json(meta)::text FROM kessai.meta"
 NOT_INITIALISED: Final = (
@@ -153,11 +154,19 @@ def migrate(connection: Connection, cluster: str) -> DatabaseMeta:
             "VALUES (%s, %s, %s, %s, 'ready')",
             (len(MIGRATIONS), cluster, uuid.uuid4().hex, newest_format()),
         )
+        start_numbering(connection, 0)
     elif version < len(MIGRATIONS):
         connection.execute("UPDATE meta SET schema_version = %s", (len(MIGRATIONS),))
     meta = read_meta(connection)
     meta.check_owner(cluster)
     return meta
+
+
+def start_numbering(connection: Connection, index: int) -> None:
+    """Let a new or imported ledger continue after `index`, without a skip."""
+    connection.execute("SELECT setval('batch_index', %s, false)", (index + 1,))
+    ((incarnation,),) = connection.execute(b"SELECT " + INCARNATION)
+    connection.execute(Marker(incarnation, index, index, wall_ms()).statement())
 
 
 def retire(connection: Connection, cluster: str) -> None:

@@ -7,48 +7,79 @@ visible without waiting for the standbys. This class therefore uses psycopg's li
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
 import psycopg
 from psycopg import pq
+from psycopg.conninfo import conninfo_attempts_async
 
 from coordinator.addresses import join_address
 from node.postgres.connection import (
     check_encryption,
     database_errors,
+    depends_on_data,
     describe,
+    leaves_commit_in_doubt,
+    no_server_error,
     route_of,
     with_defaults,
 )
-from node.postgres.errors import DatabaseError
+from node.postgres.errors import DatabaseError, DataDamaged
+from node.postgres.servers import READ_STATE, Candidate, ServerSearch
 
 
 class Session:
-    """One connection to the primary. After any exception, it can only be closed."""
+    """One connection to the primary. It can only be closed after an error, except `DataDamaged`."""
 
     def __init__(self, connection: psycopg.AsyncConnection[Any], timeout_ms: int) -> None:
         self.server = join_address(connection.info.host, connection.info.port)
         self.route = route_of(connection.info)
-        self.warnings: list[str] = []
-        """What the server warned of during the last `execute`."""
+        self.doubts: list[str] = []
+        """The warnings during the last `execute` that leave its commit in doubt."""
+        self.on_warning: Callable[[str, str], None] = lambda sqlstate, message: None
+        """Receives all other warnings."""
         self._connection = connection
         self._pgconn = connection.pgconn
         self._escaping = pq.Escaping(connection.pgconn)
         self._timeout_ms = timeout_ms
-        connection.add_notice_handler(lambda notice: self.warnings.append(_text(notice)))
+        connection.add_notice_handler(self._on_notice)
 
     @classmethod
     async def open(cls, dsn: str, timeout_ms: int) -> Session:
         """Connect. `timeout_ms` limits each `execute`. Raises `DatabaseError`."""
-        with database_errors(dsn):
-            connection = await psycopg.AsyncConnection.connect(with_defaults(dsn), autocommit=True)
+        with database_errors():
+            search = ServerSearch(with_defaults(dsn))
+            attempts = await conninfo_attempts_async(search.options)
+        for candidate in search.candidates(attempts):
+            try:
+                session = await cls._open(candidate, 1000 * search.timeout_s)
+            except (psycopg.Error, DatabaseError) as problem:
+                search.pass_over(candidate, problem)
+            else:
+                session._timeout_ms = timeout_ms
+                return session
+        raise no_server_error(dsn, search)
+
+    @classmethod
+    async def _open(cls, candidate: Candidate, timeout_ms: int) -> Session:
+        connection = await psycopg.AsyncConnection.connect(candidate.conninfo, autocommit=True)
+        session = cls(connection, timeout_ms)
         try:
             check_encryption(connection.info)
-        except DatabaseError:
-            await connection.close()
+            (state,) = await session.execute(READ_STATE)
+            candidate.check(state.decode())
+        except BaseException:
+            session.close()
             raise
-        return cls(connection, timeout_ms)
+        return session
+
+    def _on_notice(self, notice: psycopg.errors.Diagnostic) -> None:
+        if leaves_commit_in_doubt(notice):
+            self.doubts.append(_text(notice))
+        else:
+            self.on_warning(notice.sqlstate or "", _text(notice))
 
     def close(self) -> None:
         """Disconnect. An open transaction is rolled back, and a waiting COMMIT keeps waiting."""
@@ -65,7 +96,7 @@ class Session:
         They travel as one message, so the server's idle timeout also covers a client that freezes
         halfway through sending. Raises `DatabaseError`.
         """
-        self.warnings.clear()
+        self.doubts.clear()
         try:
             async with asyncio.timeout(self._timeout_ms / 1000):
                 with database_errors():
@@ -80,14 +111,20 @@ class Session:
 
     async def _results(self) -> list[bytes]:
         values: list[bytes] = []
+        damage = ""
         while True:
             while self._pgconn.is_busy():
                 await self._wait()
             result = self._pgconn.get_result()
             if result is None:
+                if damage:  # raised only now, so that the session can take the next statement
+                    raise DataDamaged(damage)
                 return values
             if result.status == pq.ExecStatus.FATAL_ERROR:
-                raise DatabaseError(f"PostgreSQL: {_text(psycopg.errors.Diagnostic(result))}")
+                diagnostic = psycopg.errors.Diagnostic(result)
+                if not depends_on_data(diagnostic):
+                    raise DatabaseError(f"PostgreSQL: {_text(diagnostic)}")
+                damage = f"PostgreSQL: {_text(diagnostic)}"
             if result.status == pq.ExecStatus.TUPLES_OK:
                 values.append((result.ntuples and result.get_value(0, 0)) or b"null")
 

@@ -11,8 +11,10 @@ import msgspec
 
 from node.ledger.audit import digest
 from node.ledger.tables import Table
-from node.postgres.connection import Connection, connect
-from node.postgres.errors import DatabaseError
+from node.postgres.connection import Connection, connect, database_errors
+from node.postgres.damage import DECODE_ERRORS, unreadable_keys
+from node.postgres.errors import DatabaseError, DataDamaged
+from node.postgres.numbering import READ_MARKER, Marker
 from node.postgres.payments import is_payment, to_payment
 from node.postgres.schema import read_meta
 from node.replication.log import Entry
@@ -29,6 +31,14 @@ FROM json_populate_recordset(NULL::payments, %s) derived,
     LATERAL (SELECT p FROM payments p WHERE p.key = derived.key AND p <> derived LIMIT 1) stored,
     jsonb_each(to_jsonb(stored.p)) field
 WHERE field.value <> to_jsonb(derived) -> field.key GROUP BY 1
+"""
+_UNINDEXED: Final = """
+SELECT 'record', key FROM payments stored
+WHERE ARRAY[ctid] <> ARRAY(SELECT ctid FROM payments WHERE key = stored.key)
+UNION ALL
+SELECT tab, key FROM ledger stored
+WHERE ARRAY[ctid] <> ARRAY(SELECT ctid FROM ledger WHERE tab = stored.tab AND key = stored.key)
+LIMIT 5
 """
 _ROWS: Final = """
 SELECT key, value FROM (
@@ -103,10 +113,54 @@ class Snapshot:
                     ]
         return []
 
-    def frozen(self, chain_hash: bytes) -> FrozenLedger:
-        """The ledger as a replica would hold it after pruning its whole log."""
-        last = Entry(self.index, 0, b"", chain_hash)
-        meta = Meta("", cluster_id=self.meta.cluster_id, applied_index=self.index)
+    def unindexed_rows(self) -> list[str]:
+        """Describe the first rows that a lookup by key does not find, or finds twice."""
+        with self._connection.transaction(force_rollback=True):
+            self._connection.execute("SET LOCAL enable_seqscan = off")  # lookups must use the index
+            found = self._connection.execute(_UNINDEXED).fetchall()
+        return [f"{table} {key}: the primary key's index is damaged" for table, key in found]
+
+    def unreadable_rows(self) -> list[str]:
+        """Describe the first rows of each table that cannot be decoded."""
+        found: list[str] = []
+        for table in Table:
+            with closing(self.scan(table)) as rows:
+                keys = islice(unreadable_keys(table, rows), 5)
+                found += (f"{table} {key}: cannot be read" for key in keys)
+        return found
+
+    def audit(self, progress: Progress | None = None) -> AuditReport:
+        """Check the indexes, and the totals, balances and typed columns against the records.
+
+        Damage becomes the report's problem. A damaged page also aborts the transaction.
+        """
+        progress = progress or Progress()
+        report = AuditReport(self.index, b"", b"", "{}", 0, "")
+        try:
+            with database_errors():
+                progress.total = _AUDIT_PASSES * self.size()
+                problems = self.unindexed_rows()
+                try:
+                    report = add_up(self.frozen(b""), progress)
+                    problems += [report.problem] if report.problem else []
+                    problems = problems or self.edited_payments(progress)
+                except DECODE_ERRORS as problem:
+                    problems += self.unreadable_rows() or [f"a ledger row is damaged: {problem!r}"]
+        except DataDamaged as problem:
+            problems = [str(problem)]
+        return msgspec.structs.replace(
+            report, chain_hash=report.ledger_digest, problem=summarise(problems)
+        )
+
+    def highest_index(self) -> int:
+        """The highest index that is used or was skipped, after which a copy must continue."""
+        ((marker,),) = self._connection.execute(b"SELECT " + READ_MARKER)
+        return int(max(self.index, Marker.decode(marker).floor))
+
+    def frozen(self, chain_hash: bytes, index: int = 0) -> FrozenLedger:
+        """The ledger as a replica would hold it after pruning its whole log, up to `index`."""
+        last = Entry(index or self.index, 0, b"", chain_hash)
+        meta = Meta("", cluster_id=self.meta.cluster_id, applied_index=last.index)
         return FrozenLedger(
             meta.pruned(last, self.stamp_ms), last, self, lambda: iter(()), lambda: None
         )
@@ -133,13 +187,9 @@ def snapshot_on(connection: Connection) -> Iterator[Snapshot]:
 
 
 def audit(dsn: str, progress: Progress | None = None) -> AuditReport:
-    """Check totals, balances and typed columns against the records."""
-    progress = progress or Progress()
+    """Audit whichever server `dsn` selects. Raises `DatabaseError`."""
     with open_snapshot(dsn) as snapshot:
-        progress.total = _AUDIT_PASSES * snapshot.size()
-        report = add_up(snapshot.frozen(b""), progress)
-        problem = report.problem or summarise(snapshot.edited_payments(progress))
-    return msgspec.structs.replace(report, chain_hash=report.ledger_digest, problem=problem)
+        return snapshot.audit(progress)
 
 
 def export(dsn: str, name: str) -> Generator[str]:

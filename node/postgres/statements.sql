@@ -28,6 +28,7 @@ SELECT coalesce(json_agg(ARRAY[tab, key, encode(value, 'hex')]), '[]') FROM (
 ) fetched;
 
 -- The condition selects the index: the table keeps the pages it filled during a long snapshot.
+-- The names in braces stand for expressions in numbering.py.
 PREPARE read_position (boolean) AS
 SELECT json_build_object(
     'index', CASE WHEN $1 THEN nextval('batch_index') ELSE 0 END,
@@ -37,8 +38,33 @@ SELECT json_build_object(
     'configured_at', pg_conf_load_time()::text,
     'fsync', current_setting('fsync'),
     'full_page_writes', current_setting('full_page_writes'),
-    'synchronous_standby_names', current_setting('synchronous_standby_names')
+    'synchronous_standby_names', current_setting('synchronous_standby_names'),
+    'connected', ARRAY(
+        SELECT application_name FROM pg_stat_replication
+        WHERE current_setting('synchronous_standby_names') <> '' AND state IS DISTINCT FROM 'backup'
+    ),
+    'incarnation', {incarnation},
+    'encoded_marker', {marker},
+    'may_skip', has_sequence_privilege('batch_index', 'UPDATE')
 ) FROM writer WHERE node >= '';
+
+-- It never lowers the sequence, which an operator may have advanced further.
+PREPARE skip_indexes (bigint) AS
+SELECT setval('batch_index', greatest($1, nextval('batch_index')));
+
+-- pg_receivewal reports no replay position, and only a logical sender belongs to a database.
+PREPARE read_safeguards AS
+SELECT json_build_object(
+    'data_checksums', current_setting('data_checksums'),
+    'ignore_checksum_failure', current_setting('ignore_checksum_failure'),
+    'zero_damaged_pages', current_setting('zero_damaged_pages'),
+    'synchronous_standby_names', current_setting('synchronous_standby_names'),
+    'unpromotable', ARRAY(
+        SELECT sender.application_name
+        FROM pg_stat_replication sender JOIN pg_stat_activity activity USING (pid)
+        WHERE activity.datid IS NOT NULL OR flush_lsn IS NOT NULL AND replay_lsn IS NULL
+    )
+);
 
 -- The last reload, and the standbys that have a commit whose record lies between two WAL positions.
 -- The later one may include other sessions' WAL. It is not awaited if a checkpoint began between

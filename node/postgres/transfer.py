@@ -11,7 +11,7 @@ from node.ledger.tables import LedgerStorage, Table
 from node.postgres.connection import Connection
 from node.postgres.errors import DatabaseError
 from node.postgres.payments import Payment, is_payment, to_payment
-from node.postgres.schema import exclusive_transaction, migrate, read_meta
+from node.postgres.schema import exclusive_transaction, migrate, read_meta, start_numbering
 from node.postgres.snapshot import Snapshot
 from node.storage.snapshot import FrozenLedger
 
@@ -49,7 +49,7 @@ def load(dsn: str, cluster: str, source: FrozenLedger, log_format: int, stamp_ms
         connection.execute("TRUNCATE ledger, payments, writer")
         _copy(connection, source.rows)
         connection.execute("INSERT INTO writer VALUES ('', %s, %s, 0)", (index, stamp_ms))
-        connection.execute("SELECT setval('batch_index', %s, false)", (index + 1,))
+        start_numbering(connection, index)
         connection.execute(
             "UPDATE meta SET cluster_id = %s, log_format = %s", (source.meta.cluster_id, log_format)
         )

@@ -18,46 +18,46 @@ from typing import Final
 import msgspec
 from psycopg.conninfo import make_conninfo
 
-from coordinator.clocks import wall_ms
+from coordinator.clocks import steady_ms, wall_ms
 from node.ledger.admission import Refusal
 from node.ledger.commands import Receipt, newest_format
 from node.ledger.tables import Table
-from node.postgres import schema
+from node.postgres import alarms, numbering, schema
 from node.postgres.batch import Work
-from node.postgres.binding import LedgerBinding
+from node.postgres.binding import HighWaterMark, LedgerBinding
+from node.postgres.clock import SUSPECT_GAP_MS, LedgerClock
 from node.postgres.connection import SESSION_SETUP, with_defaults
-from node.postgres.durability import ServerSettings, check_durability, missing_standbys
-from node.postgres.errors import CommitInDoubt, DatabaseError
+from node.postgres.damage import naming_damage
+from node.postgres.durability import Safeguards, check_durability, check_standbys, missing_standbys
+from node.postgres.errors import CommitInDoubt, DatabaseError, DataDamaged
 from node.postgres.locks import LEDGER_LOCK, node_lock, row_locks
 from node.postgres.payments import Payment, is_payment, to_payment
+from node.postgres.position import Position
 from node.postgres.registry_cache import RegistryCache, RowsMissing
 from node.postgres.rows import Footprint, TransactionRows
 from node.postgres.session import Session
 from node.settings import Postgres
-from node.timestamps import MAX_CLOCK_AHEAD_MS
 
 CONFIRM_DELAYS_S: Final = tuple(2**doublings / 1000 for doublings in range(10))
 """Pauses between the checks for a standby that may lack a commit: about a second in all."""
 
-_STATEMENTS: Final = (Path(__file__).parent / "statements.sql").read_bytes()
+INSPECT_EVERY_MS: Final = 5000
+"""How often a node checks the safeguards whose absence raises an alarm."""
+
+LISTEN_S: Final = 2.0
+"""Long enough to see a commit of any other node that serves, even an idle one."""
+
+_STATEMENTS: Final = (
+    (Path(__file__).parent / "statements.sql")
+    .read_bytes()
+    .replace(b"{incarnation}", numbering.INCARNATION)
+    .replace(b"{marker}", numbering.READ_MARKER)
+)
+_GRANT: Final = "run GRANT UPDATE ON SEQUENCE kessai.batch_index for the nodes' role"
 _LOCATED_COMMIT: Final = (
     b"SELECT pg_current_wal_insert_lsn(); COMMIT; SELECT pg_current_wal_flush_lsn()"
 )
 _WRITES: Final = {b"insert_payments": b"'[]'", b"update_payments": b"'[]'", b"write_rows": b"'{}'"}
-
-
-class Position(ServerSettings, frozen=True):
-    """The result of the statement `read_position`. `index` is 0 if none was drawn."""
-
-    index: int
-    last_index: int
-    last_stamp_ms: int
-    clock_ms: int
-    configured_at: str
-
-    def stamp_ms(self, node_clock_ms: int) -> int:
-        """The database's time, but never an earlier one, nor one far ahead of the node's (C3)."""
-        return max(self.last_stamp_ms, min(self.clock_ms, node_clock_ms + MAX_CLOCK_AHEAD_MS))
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +77,7 @@ class Transaction:
 
 
 _decode_position: Final = msgspec.json.Decoder(Position).decode
+_decode_safeguards: Final = msgspec.json.Decoder(Safeguards).decode
 _decode_confirmation: Final = msgspec.json.Decoder(tuple[str, list[str]]).decode
 _decode_rows: Final = msgspec.json.Decoder(list[tuple[Table, str, str]]).decode
 
@@ -85,14 +86,24 @@ class Writer:
     """Runs a node's transactions, one at a time. It connects on demand and after any failure."""
 
     def __init__(
-        self, settings: Postgres, cluster: str, node: str, binding: LedgerBinding | None = None
+        self,
+        settings: Postgres,
+        cluster: str,
+        node: str,
+        folder: Path | None = None,
+        active_alarms: alarms.Alarms | None = None,
     ) -> None:
+        """`folder` is the node's data directory, in which it remembers its ledger."""
+        self.alarms = active_alarms or alarms.Alarms()
         self._settings = settings
         self._cluster = cluster
         self._node = node
-        self._binding = binding
+        self._binding = LedgerBinding(folder) if folder else None
+        self._high_water = HighWaterMark(folder)
+        self._clock = LedgerClock(self.alarms.log)
         self._session: Session | None = None
         self._registry = RegistryCache()
+        self._inspect_at_ms = 0.0
 
     @property
     def server(self) -> str:
@@ -117,21 +128,50 @@ class Writer:
         Raises `CommitInDoubt`; after any other `DatabaseError`, nothing was written.
         """
         try:
-            session = self._session or await self._connect()
-            transaction = await self._prepare(session, work)
-            await self._make_durable(session, transaction)
+            outcome = await self._run(self._session or await self._connect(), work)
         except BaseException:
             self.close()
             raise
+        if isinstance(outcome, DataDamaged):
+            raise outcome
+        self._remember(outcome)
+        return outcome
+
+    async def _run(self, session: Session, work: Work) -> Transaction | DataDamaged:
+        """Damage is returned, because the session remains usable for other rows."""
+        if steady_ms() >= self._inspect_at_ms:
+            await self._inspect(session)
+        try:
+            transaction = await self._prepare(session, work)
+            await self._make_durable(session, transaction)
+        except DataDamaged as problem:
+            await session.execute(b"ROLLBACK")
+            return problem
+        return transaction
+
+    def _remember(self, transaction: Transaction) -> None:
+        """Compare a committed transaction with what the node knew, and record it."""
         if self._binding and transaction.index:
             self._binding.save()
-        return transaction
+        cluster_id, position = transaction.meta.cluster_id, transaction.position
+        marker, seen = position.marker, self._high_water.get(cluster_id)
+        if marker.has_skipped(seen):
+            self.alarms.report(
+                alarms.ROLLED_BACK,
+                f"the ledger went back from index {seen} or later to {marker.resumed_after}, as "
+                "after a restore: reconcile the payments in between from the terminals' journals",
+            )
+        self._high_water.advance(cluster_id, max(transaction.index, marker.floor))
+        unable = f"this role cannot skip indexes, so a restore could repeat RRNs: {_GRANT}"
+        self.alarms.report(alarms.GRANT_MISSING, "" if position.may_skip else unable)
 
     async def _connect(self) -> Session:
         timeout_ms = self._settings.timeout_ms
         self._registry = RegistryCache()  # a failover may have lost what an unconfirmed batch read
+        self._inspect_at_ms = 0.0
         self._session = session = await Session.open(self._settings.dsn, timeout_ms)
-        (has_meta,) = await session.execute(
+        session.on_warning = self._on_warning
+        *_, has_meta = await session.execute(
             SESSION_SETUP.encode(),
             # These two release the locks of a node that is frozen or partitioned.
             b"SET idle_in_transaction_session_timeout = %d" % timeout_ms,
@@ -142,36 +182,61 @@ class Writer:
         )
         if has_meta != b"t":
             raise DatabaseError(schema.NOT_INITIALISED)
-        self._check_meta(*await session.execute(schema.READ_META))
+        meta = self._check_meta(*await session.execute(schema.READ_META))
         await session.execute(_STATEMENTS)
         # Report a missing privilege or a reset sequence now, and not only at the next payment.
         empty_writes = (b"EXECUTE %b(%b)" % each for each in _WRITES.items())
         trial = (b"BEGIN", *empty_writes, b"EXECUTE read_position(true)", b"ROLLBACK")
-        self._check_position(*await session.execute(*trial))
+        (position_text,) = await session.execute(*trial)
+        position = self._check_position(position_text, meta)
+        if not self._clock.has_reference:
+            self._clock.set_reference(await _current_time_ms(session, position))
         return session
+
+    def _on_warning(self, sqlstate: str, message: str) -> None:
+        code = alarms.DAMAGED if sqlstate in ("XX001", "XX002") else alarms.SERVER_WARNING
+        self.alarms.report(code, f"PostgreSQL warns: {message}")
+
+    async def _inspect(self, session: Session) -> None:
+        self._inspect_at_ms = steady_ms() + INSPECT_EVERY_MS
+        if self._settings.durability == "checked":
+            safeguards = _decode_safeguards(*await session.execute(b"EXECUTE read_safeguards"))
+            self.alarms.report(alarms.CHECKSUMS_OFF, safeguards.checksum_problem())
+            self.alarms.report(alarms.STANDBY_UNSAFE, safeguards.standby_problem())
 
     async def _prepare(self, session: Session, work: Work) -> Transaction:
         """Lock, read and run the rules. Starts again if they needed rows that were not foreseen."""
         footprint, begin = work.footprint(), b"BEGIN"
+        read_position = b"EXECUTE read_position(%r)" % bool(work.commands)
         while True:
             *_, meta_text, fetched, position_text = await session.execute(
                 begin,
                 *self._lock(footprint),
                 b"EXECUTE read_meta",
                 _read(session, footprint),
-                b"EXECUTE read_position(%r)" % bool(work.commands),
+                read_position,
             )
-            meta, position = self._check_meta(meta_text), self._check_position(position_text)
+            begin, meta = b"ROLLBACK AND CHAIN", self._check_meta(meta_text)
+            position = self._check_position(position_text, meta)
+            seen = self._high_water.get(meta.cluster_id)
+            if position.may_skip and position.may_be_restored(seen):
+                if not footprint.exclusive:  # no other node may draw an index during the skip
+                    footprint.exclusive = True
+                    continue
+                marker = position.next_marker(seen, wall_ms())
+                *_, position_text = await session.execute(
+                    b"EXECUTE skip_indexes(%d)" % marker.floor, marker.statement(), read_position
+                )
+                position = self._check_position(position_text, meta)
             found = ((tab, key, bytes.fromhex(value)) for tab, key, value in _decode_rows(fetched))
-            rows, stamp_ms = TransactionRows(footprint, found), position.stamp_ms(wall_ms())
-            begin = b"ROLLBACK AND CHAIN"
+            rows = TransactionRows(footprint, found)
+            stamp_ms = self._clock.limit(position.stamp_ms(wall_ms()), position.last_stamp_ms)
             try:
-                registry = self._registry.view(rows)
-                answers = work.run(rows, registry, position.index, stamp_ms, meta.log_format)
+                with naming_damage(rows.fetched):
+                    registry = self._registry.view(rows)
+                    answers = work.run(rows, registry, position.index, stamp_ms, meta.log_format)
             except RowsMissing:
                 continue
-            except msgspec.MsgspecError as problem:
-                raise DatabaseError(f"a ledger row is damaged: {problem}") from problem
             if rows.is_complete:
                 return Transaction(answers, rows, meta, position, stamp_ms)
 
@@ -192,13 +257,22 @@ class Writer:
             self._binding.check(meta.cluster_id)
         return meta
 
-    def _check_position(self, text: bytes) -> Position:
+    def _check_position(self, text: bytes, meta: schema.DatabaseMeta) -> Position:
         position = _decode_position(text)
         check_durability(position, self._settings)
-        if 0 < position.index <= position.last_index:
+        check_standbys(position, position.connected, self._settings)
+        seen, highest = self._high_water.get(meta.cluster_id), position.highest_index
+        if position.may_skip and position.may_be_restored(seen):
+            return position  # `_prepare` skips
+        if seen > highest:
+            raise DatabaseError(
+                f"the ledger went back from index {seen} to {highest}, as after a restore, so RRNs "
+                f"would repeat: {_GRANT}"
+            )
+        if 0 < position.index <= highest:
             raise DatabaseError(
                 "the sequence kessai.batch_index is behind the ledger, so RRNs would repeat: "
-                f"run SELECT setval('kessai.batch_index', {position.last_index})"
+                f"run SELECT setval('kessai.batch_index', {highest})"
             )
         return position
 
@@ -208,23 +282,45 @@ class Writer:
         A reload can release a waiting COMMIT without its standbys. An empty transaction then checks
         the new settings, and its commit covers all earlier ones.
         """
+        committed = False
         try:
-            while not await self._commit_without_reload(session, transaction):
+            while True:
+                bounds = await self._send_commit(session, transaction)
+                committed = True
+                if not bounds or await _confirm(session, transaction.position, *bounds):
+                    return
                 transaction = await self._prepare(session, Work())
         except DatabaseError as problem:
+            if isinstance(problem, DataDamaged) and not committed:
+                raise
             raise CommitInDoubt(f"a commit was not confirmed: {problem}") from problem
 
-    async def _commit_without_reload(self, session: Session, transaction: Transaction) -> bool:
+    async def _send_commit(self, session: Session, transaction: Transaction) -> list[bytes]:
+        """Write and commit. Returns the WAL positions around the commit, if they are checked."""
         row = (session.literal(self._node), transaction.index, transaction.stamp_ms)
-        checked = self._settings.durability == "checked"
+        with naming_damage(transaction.rows.fetched):
+            writes = list(_write(session, transaction.rows))
         bounds = await session.execute(
-            *_write(session, transaction.rows),
+            *writes,
             b"EXECUTE advance(%b, %d, %d, %d)" % (*row, newest_format()),
-            _LOCATED_COMMIT if checked else b"COMMIT",
+            _LOCATED_COMMIT if self._settings.durability == "checked" else b"COMMIT",
         )
-        if session.warnings:  # a cancelled wait for the standbys is a success with a warning
-            raise DatabaseError(f"PostgreSQL: {session.warnings[0]}")
-        return not checked or await _confirm(session, transaction.position, *bounds)
+        if session.doubts:  # a cancelled wait for the standbys is a success with a warning
+            raise DatabaseError(f"PostgreSQL: {session.doubts[0]}")
+        return bounds
+
+
+async def _current_time_ms(session: Session, position: Position) -> int:
+    """A starting node's reference time: the ledger's if other nodes commit, or else the clocks'."""
+    if position.last_stamp_ms and position.stamp_ms(wall_ms()) > (
+        position.last_stamp_ms + SUSPECT_GAP_MS
+    ):
+        await asyncio.sleep(LISTEN_S)
+        later = _decode_position(*await session.execute(b"EXECUTE read_position(false)"))
+        if later.last_stamp_ms != position.last_stamp_ms:
+            return later.last_stamp_ms
+        position = later
+    return max(position.clock_ms, wall_ms())
 
 
 async def _confirm(session: Session, position: Position, before: bytes, after: bytes) -> bool:

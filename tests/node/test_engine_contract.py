@@ -12,7 +12,8 @@ from node.ledger.admission import RefusalKind
 from node.ledger.commands import Service, ServiceTotal, State, Type, newest_format
 from node.ledger.tables import Table
 from node.postgres import snapshot
-from node.postgres.writer import Position, Writer
+from node.postgres.clock import LedgerClock
+from node.postgres.writer import Writer
 from node.settings import Limits
 from tests.node.driver.alone import leading
 from tests.node.ledger.days import day
@@ -134,7 +135,7 @@ async def test_audit_and_export_cover_what_was_settled(engine, command):
 async def test_the_same_batches_give_the_same_receipts_and_digest(tmp_path, database, monkeypatch):
     now_ms, index, check = START_MS, 0, Writer._check_position
     monkeypatch.setattr(Writer, "_check_position", lambda *a: replace(check(*a), index=index))
-    monkeypatch.setattr(Position, "stamp_ms", lambda *_: now_ms)
+    monkeypatch.setattr(LedgerClock, "limit", lambda *_: now_ms)
     async with leading(tmp_path, eviction_ms=600_000) as embedded, serving(database) as postgres:
         monkeypatch.setattr(embedded.batcher.stamps, "next", lambda: now_ms)
         for stamp_ms, commands in day(2, 300):

@@ -18,7 +18,7 @@ from node.postgres.batch import Work
 from node.postgres.connection import connect
 from node.postgres.durability import ServerSettings, check_durability, parse_standbys
 from node.postgres.errors import CommitInDoubt, DatabaseError
-from node.postgres.writer import Position
+from node.postgres.position import Position
 from node.settings import Postgres
 from tests.node.ledger.desk import Desk, approved
 from tests.node.postgres.nodes import CLUSTER, eventually, serving, writer
@@ -78,8 +78,9 @@ def require_standby(server, name):
 
 
 @pytest.fixture
-def absent_standby(postgres, database):
-    """Commits wait for a standby that never connects."""
+def absent_standby(postgres, database, monkeypatch):
+    """Commits wait for a standby, as if it had vanished just after the node checked for it."""
+    monkeypatch.setattr("node.postgres.writer.check_standbys", lambda *_: None)
     require_standby(postgres, "absent")
     yield
     require_standby(postgres, "")
@@ -181,6 +182,7 @@ async def test_a_standby_that_is_named_but_not_yet_awaited_confirms_nothing(
 ):
     """Sessions report the new setting at once, but wait only after the checkpointer has read it."""
     monkeypatch.setattr("node.postgres.writer.CONFIRM_DELAYS_S", (0.01,))
+    monkeypatch.setattr("node.postgres.writer.check_standbys", lambda *_: None)
     require_standby(primary, "")
     with stalled(primary, "checkpointer"), stalled(standby, "walreceiver"):
         for name in ("absent", standby.name):
@@ -272,6 +274,7 @@ async def test_a_deposed_primary_answers_nothing_even_if_its_commit_is_cancelled
     primary, standby, monkeypatch
 ):
     monkeypatch.setattr("node.postgres.committer.HEARTBEAT_S", 3600)
+    monkeypatch.setattr("node.postgres.writer.check_standbys", lambda *_: None)  # not yet noticed
     kept, lost = (Desk().command(Service.CREDIT, Type.SALE, terminal=name) for name in "AB")
     async with serving(primary.dsn(), "a1") as one, serving(primary.dsn(), "a2") as other:
         before = approved(await one.submit(kept))

@@ -15,7 +15,8 @@ from node.ledger.tables import MemoryStorage
 from node.postgres import snapshot
 from node.postgres.batch import Work
 from node.postgres.errors import CommitInDoubt
-from node.postgres.writer import Position, Writer
+from node.postgres.position import Position
+from node.postgres.writer import Writer
 from tests.node.ledger.days import day
 from tests.node.ledger.desk import START_MS, Desk, approved
 from tests.node.postgres.nodes import eventually, serving, sql, writer

@@ -1,0 +1,56 @@
+"""Finds and names the rows that the ledger rules cannot read. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Final
+
+import msgspec
+
+from node.ledger import tables
+from node.ledger.audit import UNSUMMED
+from node.ledger.tables import Table
+from node.postgres.errors import DataDamaged
+from node.postgres.payments import is_payment, to_payment
+
+DECODE_ERRORS: Final = (msgspec.MsgspecError, ValueError, LookupError, ArithmeticError)
+"""What decoding or using a damaged row can raise."""
+
+_DECODERS: Final[dict[Table, Callable[[bytes], object]]] = {
+    Table.RECORD: tables.decode_record,
+    Table.BALANCE: tables.decode_account,
+    Table.TOTAL: tables.decode_terminal_totals,
+    Table.CLOSING: tables.decode_closing,
+    Table.CLAIM: tables.decode_text,
+    **UNSUMMED,
+}
+
+
+def unreadable_keys(table: Table, rows: Iterable[tuple[str, bytes]]) -> Iterator[str]:
+    """The keys of the rows that cannot be decoded."""
+    for key, value in rows:
+        try:
+            to_payment(key, value) if is_payment(table, key) else _DECODERS[table](value)
+        except DECODE_ERRORS:
+            yield key
+
+
+@contextmanager
+def naming_damage(fetched: Mapping[Table, Mapping[str, bytes]]) -> Iterator[None]:
+    """Convert a failure to use the `fetched` rows to a `DataDamaged` that names them."""
+    try:
+        yield
+    except DECODE_ERRORS as problem:
+        damaged = [
+            (table, key)
+            for table, rows in fetched.items()
+            for key in unreadable_keys(table, rows.items())
+        ]
+        names = ", ".join(_name(*row) for row in damaged[:3]) or type(problem).__name__
+        raise DataDamaged(f"a ledger row is damaged: {names}", damaged) from problem
+
+
+def _name(table: Table, key: str) -> str:
+    """An account's key contains its card token, which must not reach events and alarms."""
+    return f"{table} ...{key[-4:]}" if table is Table.BALANCE else f"{table} {key}"

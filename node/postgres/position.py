@@ -1,0 +1,49 @@
+"""What a transaction reads about the ledger's progress and the server's state. No I/O."""
+
+from __future__ import annotations
+
+from node.postgres.durability import ServerSettings
+from node.postgres.numbering import Marker, next_floor
+from node.timestamps import MAX_CLOCK_AHEAD_MS
+
+
+class Position(ServerSettings, frozen=True):
+    """The result of the statement `read_position`. `index` is 0 if none was drawn.
+
+    `connected` has the name of each replication connection, and `may_skip` says whether the role
+    may advance the sequence.
+    """
+
+    index: int
+    last_index: int
+    last_stamp_ms: int
+    clock_ms: int
+    configured_at: str
+    connected: tuple[str, ...] = ()
+    incarnation: str = ""
+    encoded_marker: str = ""
+    may_skip: bool = False
+
+    @property
+    def marker(self) -> Marker:
+        return Marker.decode(self.encoded_marker)
+
+    @property
+    def highest_index(self) -> int:
+        """The highest index that the database knows to be used or skipped."""
+        return max(self.last_index, self.marker.floor)
+
+    def stamp_ms(self, node_clock_ms: int) -> int:
+        """The database's time, but never an earlier one, nor one far ahead of the node's (C3)."""
+        return max(self.last_stamp_ms, min(self.clock_ms, node_clock_ms + MAX_CLOCK_AHEAD_MS))
+
+    def may_be_restored(self, highest_seen: int) -> bool:
+        """Whether indexes above `highest_index` may have been issued in a lost history."""
+        return self.marker.incarnation != self.incarnation or highest_seen > self.highest_index
+
+    def next_marker(self, highest_seen: int, node_clock_ms: int) -> Marker:
+        """The skip that makes a restored database safe. Repeating it does not skip twice."""
+        now_ms = max(self.clock_ms, node_clock_ms)
+        age_ms = now_ms - (self.last_stamp_ms or self.marker.written_ms or now_ms)
+        floor = next_floor(self.highest_index, highest_seen, age_ms)
+        return Marker(self.incarnation, self.highest_index, floor, now_ms)
