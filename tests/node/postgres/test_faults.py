@@ -1,0 +1,96 @@
+"""Restores, damaged rows, clock jumps, server warnings and ambiguous standbys."""
+
+import asyncio
+from contextlib import closing
+
+import pytest
+
+from coordinator.clocks import wall_ms
+from node.engine import StorageDown
+from node.ledger.commands import Service, Type
+from node.postgres import move
+from node.postgres.batch import Work
+from node.postgres.clock import LedgerClock
+from node.postgres.durability import Safeguards, ServerSettings, check_standbys
+from node.postgres.errors import DatabaseError
+from node.settings import Postgres
+from tests.node.ledger.desk import Desk, approved
+from tests.node.postgres.nodes import CLUSTER, serving, sql, writer
+
+
+def sale(terminal):
+    return Desk().command(Service.CREDIT, Type.SALE, terminal=terminal)
+
+
+@pytest.mark.parametrize("replaced", [False, True])
+async def test_restore_repeats_no_rrn(database, replaced):
+    with closing(writer(database)) as node, closing(writer(database)) as fresh:
+        (lost,) = (await node.commit(Work([sale("A")]))).answers
+        sql(database, "TRUNCATE kessai.payments, kessai.writer")
+        sql(database, "ALTER SEQUENCE kessai.batch_index RESTART")
+        (new,) = (await (fresh if replaced else node).commit(Work([sale("B")]))).answers
+        assert approved(new).rrn > lost.rrn
+        (following,) = (await node.commit(Work([sale("C")]))).answers
+    assert following.index < new.index + 10, "the cluster skips only once"
+    assert "database-rolled-back" in dict(node.alarms.active())
+
+
+async def test_damaged_row_fails_only_its_terminal(database):
+    async with serving(database) as node:
+        await node.submit(sale("A"))
+        sql(database, "UPDATE kessai.ledger SET value = 'x' WHERE tab = 'total'")
+        again = Desk().command(Service.CREDIT, Type.SALE, terminal="A", stan=9)
+        calls = [node.submit(each) for each in (sale("B"), again, sale("C"))]
+        first, failed, last = await asyncio.gather(*calls, return_exceptions=True)
+        assert isinstance(failed, StorageDown)
+        assert approved(first).rrn != approved(last).rrn
+        assert node.status().serving
+        assert "total A" in node.status().database_alarms[0].message
+
+
+async def test_dump_refuses_damaged_ledger_before_retiring_it(database, tmp_path):
+    with closing(writer(database)) as node:
+        await node.commit(Work([sale("A")]))
+        sql(database, "UPDATE kessai.ledger SET value = 'x' WHERE tab = 'total'")
+        with pytest.raises(DatabaseError, match="total A"):
+            move.dump_ledger(database, CLUSTER, tmp_path / "dump", retire=True)
+        approved(*(await node.commit(Work([sale("B")]))).answers)
+    assert not list(tmp_path.iterdir())
+
+
+async def test_server_warning_raises_alarm_without_failing_the_commit(database):
+    sql(
+        database,
+        "CREATE FUNCTION kessai.warn() RETURNS trigger LANGUAGE plpgsql "
+        "AS $$BEGIN RAISE WARNING 'vacuum'; RETURN NULL; END$$;"
+        "CREATE TRIGGER warn AFTER INSERT ON kessai.writer EXECUTE FUNCTION kessai.warn()",
+    )
+    with closing(writer(database)) as node:
+        approved(*(await node.commit(Work([sale("A")]))).answers)
+    assert "vacuum" in dict(node.alarms.active())["database-warning"]
+
+
+def test_shared_clock_jump_is_ignored_with_an_alarm():
+    alarms, now_ms, day_ms = [], wall_ms(), 86_400_000
+    clock = LedgerClock(alarms.append)
+    clock.set_reference(now_ms)
+    assert now_ms <= clock.limit(now_ms + 10 * day_ms, now_ms) < now_ms + day_ms
+    assert len(alarms) == 1
+
+
+@pytest.mark.parametrize(("connected", "named"), [([], "not connected"), (["s2", "S2"], "fence")])
+def test_standby_name_needs_exactly_one_connection(connected, named):
+    server = ServerSettings("on", "on", "s2")
+    check_standbys(server, ["s2", "other", "other"], Postgres(""))
+    with pytest.raises(DatabaseError, match=named):
+        check_standbys(server, connected, Postgres(""))
+
+
+def test_missing_safeguards_are_named():
+    safe, unsafe = (
+        Safeguards("on", "off", "off", "s2", ()),
+        Safeguards("off", "off", "off", '"15/main"', ()),
+    )
+    assert (safe.checksum_problem(), safe.standby_problem()) == ("", "")
+    assert "data_checksums" in unsafe.checksum_problem()
+    assert "15/main" in unsafe.standby_problem()
