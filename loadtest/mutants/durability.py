@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from msgspec.structs import replace
@@ -9,6 +10,7 @@ from msgspec.structs import replace
 from loadtest.mutants.mutant import mutant
 from node.replication import follower, takeover
 from node.replication.interface import FenceAsked, Fenced
+from node.replication.log import Entry
 from node.replication.messages import Ack, Append, Mismatch, Offer, Promise
 from node.replication.state import State
 from node.storage import Recovered, log_table, recovery
@@ -84,6 +86,14 @@ def pruned_by_the_own_view(state: State, floor: int) -> None:
     if upto > state.pruned:
         state.pruned = upto
         state.out.prune = upto
+
+
+@mutant("M3", "first_verified", log_table)
+def log_sent_unverified(
+    entries: Iterable[Entry], before: Entry, max_bytes: int
+) -> tuple[Entry, ...]:
+    """A replica sends entries from its disk without verifying their hash chain."""
+    return log_table.first_of(entries, before.index + 1, max_bytes)
 
 
 @mutant(

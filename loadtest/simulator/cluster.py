@@ -58,7 +58,8 @@ class SimulatedCluster(Cluster):
     time may raise `Violation`.
     """
 
-    abilities = frozenset(Ability) - {Ability.LOSS}  # TCP retransmission is not simulated
+    # TCP retransmission and database files are not simulated.
+    abilities = frozenset(Ability) - {Ability.LOSS, Ability.CORRUPT}
 
     def __init__(self, topology: Topology, seed: int, *, terminals: int, rate: float) -> None:
         if topology.external_etcd:

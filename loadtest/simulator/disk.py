@@ -1,19 +1,21 @@
-"""A simulated disk that can lose unsynced writes, fill up, hang, fail or ignore fsync."""
+"""A simulated disk that can lose writes, fill up, hang, fail, ignore fsync or corrupt its data."""
 
 from __future__ import annotations
 
 import errno
 import random
-from collections.abc import Callable, Iterator
+import zlib
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
 from loadtest.simulator.events import EventKind, EventSink
 from loadtest.simulator.loop import Timeline
 from loadtest.simulator.plan import DiskProfile
-from node.ledger.tables import MemoryStorage
+from node.ledger.tables import MemoryStorage, Table
 from node.replication.interface import Install
 from node.replication.log import BEGINNING, GENESIS_HASH, Entry
 from node.storage import SnapshotFile
@@ -24,6 +26,31 @@ from node.storage.log_table import newest_stamp
 from node.storage.rounds import TransactionPlan
 from node.storage.schema import Meta
 from node.storage.snapshot import meta_after_install
+
+_PAGES_PER_TABLE: Final = 8
+
+
+class PagedRows(MemoryStorage):
+    """Ledger rows on pages with checksums. A key's hash selects its page.
+
+    A lookup on the `damaged_page` fails, whether or not the row exists. `scan` still returns the
+    true rows, for the checkers.
+    """
+
+    damaged_page: tuple[Table, int] | None = None
+
+    def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
+        if self.damaged_page is not None and any(
+            (table, zlib.crc32(key.encode()) % _PAGES_PER_TABLE) == self.damaged_page
+            for key in keys
+        ):
+            self.verify()
+        return super().get(table, keys)
+
+    def verify(self) -> None:
+        """Raises `StoreDamaged` if a page is damaged."""
+        if self.damaged_page is not None:
+            raise StoreDamaged("the checksum of a page does not match")
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +76,8 @@ class SimDisk:
 
     `entries` is the log from index 1. Pruned entries are kept for the invariant checker but hidden
     from the node. `rows` is the ledger at `meta.applied_index`, `mark` the high-water record, and
-    `parts` the downloaded snapshots.
+    `parts` the downloaded snapshots. `flipped` has the corrupt entries that the node reads in place
+    of the true ones, by index.
     """
 
     def __init__(
@@ -59,7 +87,9 @@ class SimDisk:
         self.disk_id = disk_id
         self.meta = Meta(disk_id)
         self.entries: list[Entry] = []
-        self.rows = MemoryStorage()
+        self.rows = PagedRows()
+        self.flipped: dict[int, Entry] = {}
+        self.was_corrupted = False
         self.mark = Mark(disk_id, 0, 0, GENESIS_HASH)
         self.parts: dict[Path, SnapshotContents] = {}
         self.commits = 0
@@ -81,9 +111,9 @@ class SimDisk:
         self._failing = False
         self._unreadable = False
         self._calm = False
-        self._before: (
-            tuple[Meta, list[Entry], MemoryStorage, dict[Path, SnapshotContents]] | None
-        ) = None
+        self._before: tuple[Meta, list[Entry], PagedRows, dict[Path, SnapshotContents]] | None = (
+            None
+        )
         """The state that a crash reverts to while fsync is being ignored."""
 
     # -- inspection --------------------------------------------------------------------------------
@@ -102,7 +132,14 @@ class SimDisk:
 
     def log_after(self, index: int) -> Iterator[Entry]:
         # Hide pruned entries from the node.
-        return iter(self.entries[max(index, self.meta.prune_index) :])
+        entries = self.entries[max(index, self.meta.prune_index) :]
+        return iter([self.flipped.get(entry.index, entry) for entry in entries])
+
+    @property
+    def is_damaged(self) -> bool:
+        """Whether any data that the node can still read is corrupt."""
+        in_log = any(index > self.meta.prune_index for index in self.flipped)
+        return in_log or self.rows.damaged_page is not None
 
     def check_readable(self) -> None:
         """Raises `OSError` (EIO) where the disk cannot be read."""
@@ -144,6 +181,7 @@ class SimDisk:
     def commit(self, plan: TransactionPlan) -> None:
         if plan.cut is not None:
             del self.entries[plan.cut.index :]
+            self._drop_flips_after(plan.cut.index)
         self.entries += plan.rows
         self.meta = plan.meta
         self.landed = plan.number or self.landed
@@ -162,7 +200,8 @@ class SimDisk:
             raise StoreDamaged(f"the snapshot fetched for index {install.offer.index} is not there")
         self.meta = meta_after_install(install, contents.meta, self.meta)
         self.entries = list(contents.entries)
-        self.rows = MemoryStorage(contents.rows)
+        self.rows = PagedRows(contents.rows)
+        self.flipped.clear()
         self.landed = install.number
         del self.parts[file]
         self._emit(EventKind.INSTALLED, self.name, f"index {install.offer.index}")
@@ -183,6 +222,7 @@ class SimDisk:
         if self._before is not None:
             self.meta, self.entries, self.rows, self.parts = self._before
             self._before = None
+            self.flipped.clear()  # the entries that they stood for may be gone
             self.landed = self.vouched
             self._emit(EventKind.VANISHED, self.name, "writes whose fsync was ignored")
         elif effect is not None and self._rng.random() < 0.5:
@@ -201,6 +241,29 @@ class SimDisk:
     def unreadable(self) -> None:
         """Fail the next log read with EIO."""
         self._unreadable = True
+
+    def corrupt_log(self, age: int, rng: random.Random) -> None:
+        """Flip a bit in the payload of the `age`th newest entry, or else of the oldest one."""
+        kept = [entry for entry in self.entries[self.meta.prune_index :] if entry.payload]
+        if kept:
+            entry = kept[max(0, len(kept) - 1 - age)]
+            payload = bytearray(entry.payload)
+            payload[rng.randrange(len(payload))] ^= 1 << rng.randrange(8)
+            self.flipped[entry.index] = msgspec.structs.replace(entry, payload=bytes(payload))
+            self._record_corruption(f"log entry {entry.index}")
+
+    def corrupt_ledger(self, rng: random.Random) -> None:
+        """Damage one page of a ledger table."""
+        table, page = rng.choice(list(Table)), rng.randrange(_PAGES_PER_TABLE)
+        self.rows.damaged_page = (table, page)
+        self._record_corruption(f"page {page} of table {table}")
+
+    def _record_corruption(self, where: str) -> None:
+        self.was_corrupted = True
+        self._emit(EventKind.DISK_CORRUPTED, self.name, where)
+
+    def _drop_flips_after(self, index: int) -> None:
+        self.flipped = {at: entry for at, entry in self.flipped.items() if at <= index}
 
     def fill(self, full: bool) -> None:
         """Set whether the disk is full."""
@@ -234,7 +297,7 @@ class SimDisk:
         """Ignore fsync until the next crash, except for the high-water record."""
         if self._before is None:
             self.lied = True
-            rows = MemoryStorage(self.rows)
+            rows = PagedRows(self.rows)
             self._before = self.meta, list(self.entries), rows, dict(self.parts)
 
     def repair(self) -> None:

@@ -45,6 +45,7 @@ class EventKind(StrEnum):
     DISK_LOST = "disk lost"
     DISK_REFUSED = "disk refused"  # rollback detected at startup (D5, D6)
     DISK_FAILED = "disk error"
+    DISK_CORRUPTED = "disk corrupted"
     DISK_FULL = "disk full"
     DISK_SLOW = "disk slow"
     INSTALLED = "snapshot installed"

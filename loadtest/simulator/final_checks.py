@@ -79,7 +79,7 @@ def window_violation(world: World) -> str:
 
 
 def why_not_in_sync(world: World) -> str:
-    """Describe a node that is down or out of sync, or return ""."""
+    """Describe a node that is down, out of sync or damaged, or return ""."""
     configuration = world.etcd.configuration
     if configuration is None:
         return "there is no configuration"
@@ -88,6 +88,8 @@ def why_not_in_sync(world: World) -> str:
             return f"{name} does not run"
         if node.running.me not in configuration.members:
             return f"{node.running.me} is not in sync"
+        if node.disk.is_damaged:
+            return f"{node.running.me} is in sync with damaged data"
     return ""
 
 

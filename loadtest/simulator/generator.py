@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
+
+import msgspec
 
 from coordinator.monitor.settings import Mode, Switching
 from loadtest.simulator.events import ProtocolPoint
@@ -22,6 +24,7 @@ from loadtest.simulator.plan import (
     Target,
     Trigger,
     When,
+    earliest,
     in_order,
 )
 from loadtest.simulator.scenarios import duration_near, scenarios
@@ -210,6 +213,13 @@ def generate_plan(seed: int) -> Plan:
         faults += _windows(rng, end)
     sites = _sites(rng, points)
     setup = _setup(rng, sites, timings, stressed, round(end + _LAST_MS))
+    # Corruption is drawn last, so that the rest of a plan does not depend on it.
+    if seed % 7 == 0:
+        target = rng.choice((Target.LEADER, Target.FOLLOWER, Target.STANDBY))
+        faults.append(_corruption(rng, end, target))
+    elif seed % 7 == 6:
+        faults += _corruption_before_catch_up(rng, timings, end)
+        setup = replace(setup, limits=msgspec.structs.replace(setup.limits, entries_in_memory=4))
     return Plan(seed, profile.name, setup, tuple(in_order(faults)))
 
 
@@ -263,6 +273,25 @@ def _windows(rng: random.Random, end_ms: float) -> Iterable[Fault]:
     for _ in range(rng.randint(1, 3)):
         at, lasts = round(rng.uniform(_FIRST_MS, end_ms)), round(rng.uniform(100, 2_500))
         yield Fault(At(at), FaultKind.WINDOW, Target.EVERYTHING, lasts)
+
+
+def _corruption(rng: random.Random, end_ms: float, target: Target) -> Fault:
+    """Choose damage to the log or the ledger of `target`."""
+    at = At(round(rng.uniform(_FIRST_MS, end_ms)))
+    if rng.random() < 0.5:
+        return Fault(at, FaultKind.CORRUPT_LEDGER, target)
+    return Fault(at, FaultKind.CORRUPT_LOG, target, magnitude=rng.choice((0, 5, 8, 30)))
+
+
+def _corruption_before_catch_up(
+    rng: random.Random, timings: Timings, end_ms: float
+) -> Iterable[Fault]:
+    """Yield damage to the leader's disk, and a follower that returns just then to catch up."""
+    damage = _corruption(rng, end_ms, Target.LEADER)
+    at = earliest(damage.when)
+    crash_ms = max(_FIRST_MS, at - 3 * timings.eviction_ms)
+    yield Fault(At(crash_ms), FaultKind.CRASH, Target.FOLLOWER, at - crash_ms + 1)
+    yield damage
 
 
 # -- the cluster -----------------------------------------------------------------------------------

@@ -244,6 +244,8 @@ class FaultInjector:
                 disk.hang(False)
             case FaultKind.UNREADABLE:
                 disk.unreadable()
+            case FaultKind.CORRUPT_LOG | FaultKind.CORRUPT_LEDGER:
+                self._corrupt(fault, node)
             case FaultKind.LEASE_ENDS:
                 self._world.etcd.expire(node.name)
             case FaultKind.CLOCK_JUMP:
@@ -258,6 +260,15 @@ class FaultInjector:
                 node.start()
                 yield
                 node.clock_rate = 1.0
+
+    def _corrupt(self, fault: Fault, node: SimNode) -> None:
+        rng = self._world.rngs.of("corruption")
+        if fault.what is FaultKind.CORRUPT_LOG:
+            node.disk.corrupt_log(round(fault.magnitude), rng)
+        else:
+            node.disk.corrupt_ledger(rng)
+        if node.running is not None:
+            node.running.store.schedule_scan()
 
     def _turn_clock(self, node: SimNode, ms: float) -> None:
         node.clock_error_ms += ms

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from typing import Protocol
 
 from coordinator.configuration import (
@@ -15,7 +15,7 @@ from coordinator.election_messages import ChangeConfiguration
 from node.replication.interface import Fenced, Output, ReadReady
 from node.replication.leader import Leader
 from node.replication.log import Entry, is_chain
-from node.replication.messages import Ack, Append, Message, Mismatch, Offer, Promise
+from node.replication.messages import Ack, Append, Entries, Message, Mismatch, Offer, Promise
 from node.replication.replica import Replica
 from node.replication.takeover import Takeover
 
@@ -65,6 +65,17 @@ def check(replica: Replica, *, chain: bool = True) -> None:
             _require(peer.match <= log.last_index, f"{peer.node} matched beyond the log's end")
     if isinstance(role, Takeover):
         _require(role.epoch == state.promised, "a takeover that promised another epoch")
+
+
+def check_integrity(replica: ReplicaId, output: Output, corrupt: Collection[Entry]) -> None:
+    """Raise `Violation` if a step applies or sends one of the `corrupt` entries on its disk."""
+    uses = [("applies", entry) for entry in output.apply]
+    for send in output.send:
+        if isinstance(send.message, Append | Entries):
+            uses += [("sends", entry) for entry in send.message.entries]
+    for action, entry in uses:
+        if entry in corrupt:
+            raise Violation("integrity", f"{replica} {action} the corrupt entry {entry.index}")
 
 
 def _require(condition: bool, what: str) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
+from typing import Final
 
 from loadtest.simulator.events import (
     EventKind,
@@ -24,6 +25,12 @@ from loadtest.simulator.world import World, disks, why_unavailable
 
 CoveragePair = tuple[ProtocolPoint, FaultKind]
 """A protocol point and the kind of fault injected there."""
+
+_DESTRUCTIVE: Final = (
+    *(FaultKind.LOSE_DISK, FaultKind.LIE),
+    *(FaultKind.CORRUPT_LOG, FaultKind.CORRUPT_LEDGER),
+)
+"""The faults that cost a replica its disk."""
 
 
 @dataclass(slots=True, eq=False)
@@ -98,7 +105,7 @@ class FaultScheduler:
     def _inject(self, fault: Fault, triggering: str) -> None:
         world, timeline = self._world, self._world.timeline
         names = resolve_target(world, fault.target, fault.pick, triggering)
-        if fault.what in (FaultKind.LOSE_DISK, FaultKind.LIE) and self._is_fatal(names):
+        if fault.what in _DESTRUCTIVE and self._is_fatal(names):
             names = ()
         self.injected.append(InjectedFault(timeline.now, fault, names))
         if not names:

@@ -34,7 +34,7 @@ from node.process import RECORDED
 from node.replication import Replica
 from node.replication.interface import Event, Input, Output, PeerRefused
 from node.replication.messages import Message, Offer
-from node.storage import FULL, SnapshotFile, StoreFull, StoreRefused
+from node.storage import DAMAGED, FULL, SnapshotFile, StoreFull, StoreRefused
 from node.wiring import hand_over, make_engine, make_replica
 
 T = TypeVar("T")
@@ -288,6 +288,8 @@ class NodeIncarnation:
         A replica that missed a promotion may legitimately conflict with the new leader's log (X4).
         """
         if why.startswith("storage failed"):
+            if DAMAGED in why:
+                return self._node.disk.was_corrupted
             return any(words in why for words in _DISK_FAULT_MARKERS)
         configuration = self._sim.etcd.configuration
         if why.startswith(_GIVEN_UP):
@@ -378,7 +380,7 @@ class SimNode(RestartableHost):
             return
         except StoreRefused as problem:
             self._sim.emit(EventKind.DISK_REFUSED, self.name, str(problem))
-            if not self.disk.lied:
+            if not (self.disk.lied or self.disk.is_damaged):
                 self._sim.report_violation("D5", f"a healthy disk was rejected: {problem}")
             self.disk = self._new_disk()
             store = self._open()

@@ -7,7 +7,7 @@ from coordinator.election_messages import ChangeConfiguration, ConfigurationSeen
 from loadtest.client.history import ResultRecord
 from loadtest.simulator.context import SimContext
 from loadtest.simulator.disk import SimDisk
-from loadtest.simulator.invariants import Violation, check
+from loadtest.simulator.invariants import Violation, check, check_integrity
 from node.replication import Replica
 from node.replication.interface import Input, Inquired, Install, Output
 from node.replication.leader import Leader
@@ -21,6 +21,8 @@ def check_step(
     witness, node, disk = sim.witness, me.node, sim.disks[me.node][-1]
     try:
         check(replica, chain=bool(output.persist))
+        if disk.was_corrupted:
+            check_integrity(me, output, disk.flipped.values())
         if isinstance(input, Inquired):
             witness.asked(node, life, input.read)
         for write in output.persist:

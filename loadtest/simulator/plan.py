@@ -105,6 +105,8 @@ class FaultKind(StrEnum):
     DISK_SLOW = "has a slow disk"
     DISK_HANGS = "has a disk that hangs"
     UNREADABLE = "cannot read its log"
+    CORRUPT_LOG = "has a flipped bit in its log"
+    CORRUPT_LEDGER = "has a damaged page in its ledger"
     # links
     DEAF = "cannot receive from its peers"
     DUMB = "cannot send to its peers"
@@ -178,7 +180,7 @@ class Fault:
 
     `pick` chooses among matching hosts in name order. `magnitude` is in milliseconds for slow
     disks, slow links, clock jumps and CPU stalls, and a fraction for loss, duplication and clock
-    drift.
+    drift. For a flipped bit in the log, it is the number of newer entries.
     """
 
     when: When

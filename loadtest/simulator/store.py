@@ -8,7 +8,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -29,13 +29,14 @@ from node.storage import (
     SnapshotFailed,
     SnapshotFile,
     Storage,
+    StoreFailed,
     StoreFull,
     errors,
+    log_table,
     recovery,
     snapshot,
 )
 from node.storage.errors import StoreDamaged
-from node.storage.log_table import first_of
 from node.storage.rounds import InstallFile, Request, Stop, WriteScheduler, fail_pending_reads
 from node.storage.snapshot import FrozenLedger
 
@@ -51,6 +52,9 @@ _PRUNE_ENTRIES: Final = (1, 4, 16, 64)
 
 _ASIDE_S: Final = (0.001, 0.05)
 """Min and max duration of a snapshot copy or an audit."""
+
+_SCAN_S: Final = (0.1, 3.0)
+"""Min and max time until the background scan reaches damaged data."""
 
 
 class SimStore(Storage):
@@ -104,6 +108,18 @@ class SimStore(Storage):
         self._rounds.listener = listener
         self._started = True
         self._wake()
+        self.schedule_scan()
+
+    def schedule_scan(self) -> None:
+        """Let the background scan find the disk's damage. Intact data is not scanned."""
+        if self.disk.is_damaged:
+            self._loop.call_later(self._rng.uniform(*_SCAN_S), self._scan)
+
+    def _scan(self) -> None:
+        with suppress(StoreFailed), self.guard():
+            self.disk.rows.verify()
+            for _ in log_table.follow(self.disk.log_after(0), self.disk.meta.base):
+                pass
 
     # -- the writer thread -----------------------------------------------------------------------
 
@@ -183,6 +199,7 @@ class SimStore(Storage):
 
     def _copied(self, frozen: FrozenLedger) -> SnapshotFile:
         self._check()
+        self.disk.rows.verify()
         if self.disk.is_full:
             raise SnapshotFailed(f"cannot create a snapshot: {FULL}")
         last = frozen.last
@@ -228,7 +245,10 @@ class SimStore(Storage):
         self._check()
         with self.guard():
             self.disk.check_readable()
-            return first_of(self.disk.log_after(first - 1), first, max_bytes)
+            if not self.disk.meta.prune_index < first <= self.disk.last_index:
+                return ()
+            before = self.disk.entry_at(first - 1)
+            return log_table.first_verified(self.disk.log_after(first - 1), before, max_bytes)
 
     def picture(self) -> FrozenLedger:
         """Return a copy of the current log and ledger, even if the store has failed."""
@@ -246,7 +266,8 @@ class SimStore(Storage):
     @contextmanager
     def _reading(self) -> Iterator[LedgerStorage]:
         self._check()
-        yield self._rounds.rows
+        with self.guard():
+            yield self._rounds.rows
 
     def _freeze(self) -> FrozenLedger:
         return self.picture()

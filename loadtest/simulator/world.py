@@ -21,7 +21,7 @@ from loadtest.simulator.operators import SimOperator
 from loadtest.simulator.plan import Setup
 from loadtest.simulator.probes import FollowUpProbe, StaleReadProbe
 from loadtest.simulator.terminals import SimTerminal
-from node.storage import FULL
+from node.storage import DAMAGED, FULL
 
 
 def why_unrecoverable(world: World) -> str:
@@ -33,11 +33,11 @@ def why_unrecoverable(world: World) -> str:
 
 
 def disks(world: World) -> set[ReplicaId]:
-    """Return the replicas whose disks exist and will be accepted on restart."""
+    """Return the replicas whose disks exist, are intact and will be accepted on restart."""
     return {
         ReplicaId(name, node.disk.disk_id)
         for name, node in world.nodes.items()
-        if node.up or not node.disk.lied
+        if (node.up or not node.disk.lied) and not node.disk.was_corrupted
     }
 
 
@@ -149,7 +149,7 @@ class World(ClusterContext):
     # -- recovery of halted nodes ------------------------------------------------------------------
 
     def _attend(self, observed: Observation) -> None:
-        """Restart a halted node after a delay, on a new disk if a promotion abandoned its own."""
+        """Restart a halted node after a delay, on a new disk if its own is damaged or discarded."""
         if (
             not isinstance(observed, SimEvent)
             or observed.kind is not EventKind.HALTED
@@ -157,12 +157,12 @@ class World(ClusterContext):
         ):
             return
         node, life = self.nodes[observed.who], self.nodes[observed.who].life
-        given_up = "discarded" in observed.detail
+        needs_new_disk = "discarded" in observed.detail or DAMAGED in observed.detail
 
         def put_right() -> None:
             if node.life != life or not node.up:
                 return
-            if given_up:
+            if needs_new_disk:
                 node.lose_disk()
             else:
                 node.crash("restarted by the operator")

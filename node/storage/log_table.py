@@ -105,3 +105,8 @@ def follow(entries: Iterable[Entry], before: Entry) -> Iterator[Entry]:
             raise StoreDamaged(f"log: entry {entry.index} has a chain hash mismatch")
         yield entry
         before = entry
+
+
+def first_verified(entries: Iterable[Entry], before: Entry, max_bytes: int) -> tuple[Entry, ...]:
+    """Like `first_of`, for entries that must follow `before`. Raises `StoreDamaged`."""
+    return first_of(follow(entries, before), before.index + 1, max_bytes)

@@ -293,7 +293,7 @@ def test_a_disk_error_stops_the_store_for_good() -> None:
     with pytest.raises(StoreFailed):
         bench.store.read_log(1, 100)
     bench.run()
-    assert bench.heard[-1].startswith("failed: StoreFailed")
+    assert bench.heard[-1].startswith("failed: a1-disk: OSError")
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -1,0 +1,35 @@
+"""Simulated corruption is detected, and never leaves the damaged replica."""
+
+import pytest
+
+from loadtest.mutants import catalogue
+from loadtest.mutants.mutant import applied
+from loadtest.simulator.events import EventKind
+from loadtest.simulator.generator import FAST_TIMINGS
+from loadtest.simulator.plan import At, Fault, FaultKind, Plan, Setup, Target
+from loadtest.simulator.run import run_plan
+from node.settings import Limits
+
+SITES = {"a": ("a1", "a2", "a3"), "b": ("b1", "b2", "b3")}
+
+
+def catch_up_from_damaged_leader(what):
+    setup = Setup(SITES, 2, FAST_TIMINGS, Limits(entries_in_memory=4), rate=30.0, safety_ms=4500)
+    faults = (
+        Fault(At(2000), FaultKind.CRASH, Target.STANDBY, 1500),
+        Fault(At(3499), what, Target.LEADER, magnitude=8),
+    )
+    return Plan(1, "corruption", setup, faults)
+
+
+@pytest.mark.parametrize("what", [FaultKind.CORRUPT_LOG, FaultKind.CORRUPT_LEDGER])
+def test_damaged_leader_halts_and_is_replaced(what):
+    result = run_plan(catch_up_from_damaged_leader(what))
+    assert (result.violation, result.excused) == (None, "")
+    assert result.counts[EventKind.DISK_CORRUPTED] == result.counts[EventKind.DISK_LOST] == 1
+
+
+def test_mutant_that_sends_unverified_entries_is_detected():
+    with applied(catalogue.find("log-sent-unverified")):
+        result = run_plan(catch_up_from_damaged_leader(FaultKind.CORRUPT_LOG))
+    assert result.violation.invariant == "integrity"
