@@ -136,6 +136,7 @@ def _open(settings: Settings) -> tuple[Store, Recovered]:
                 Path(settings.folder),
                 node=settings.node,
                 entries_in_memory=settings.limits.entries_in_memory,
+                scrub_bytes_s=settings.limits.scrub_bytes_s,
                 fault_file=Path(settings.disk_fault_file) if settings.disk_fault_file else None,
             )
         except StoreFull as problem:

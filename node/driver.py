@@ -237,6 +237,8 @@ class Driver:
         def read() -> None:
             try:
                 entries = self._store.read_log(load.first, self._append_bytes)
+            except StoreFailed as problem:
+                self.failed(str(problem))
             except Exception as problem:
                 # An unreadable log is a disk that can no longer be trusted.
                 self.failed(f"the log cannot be read from index {load.first}: {problem}")

@@ -261,6 +261,7 @@ class Node:
             self._store.snapshot_file,
             self._settings.limits.snapshot_bytes_s,
             self._metrics.snapshot_sent,
+            guard=self._store.guard,
         )
         return Listener(
             self._hello,
@@ -340,6 +341,7 @@ class Node:
     def _extend_status(self, status: NodeStatus) -> None:
         if self._expiry is not None:
             self._expiry.add_to(status)
+        status.page_checksums_off = not self._store.has_checksums
         if self._damage:
             add_damage(status, self._damage, self._rebuilder.state)
 

@@ -93,6 +93,7 @@ class NodeStatus:
     database_alarms: tuple[DatabaseAlarm, ...] = ()
     clock_skew_ms: int = 0  # not in the message: `StatusPoll` measures it
     damaged: bool = False
+    page_checksums_off: bool = False
 
     @property
     def replica(self) -> str:

@@ -59,6 +59,7 @@ ALARM_TYPES: Final = {
     "node-unreachable": AlarmType("warning", "node-lost", "{} が応答しません"),
     "replica-discarded": AlarmType("warning", "promotion-with-loss", "{} のディスクは放棄済み"),
     "node-halted": AlarmType("warning", "disk-lost", "{} が自ら停止"),
+    "page-checksums-off": AlarmType("warning", "disk-sizing", "{} がページ破損を検出できません"),
     "not-in-sync": AlarmType("warning", "node-lost", "{} は同期外"),
     "no-redundancy": AlarmType("warning", "two-nodes-lost", "次の故障で決済停止のおそれ"),
     "etcd-member-down": AlarmType("warning", "etcd-member-lost", "etcd {} 停止"),
@@ -88,6 +89,7 @@ _ADVISORY: Final = {
     "clock-skew",
     "failover-paused",
     "no-redundancy",
+    "page-checksums-off",
     "services-limited",
 }
 
@@ -141,6 +143,7 @@ def alarms(cluster: ClusterStatus) -> list[Alarm]:
         *_standby(cluster),
         *_proposals(cluster),
         *_nodes(cluster),
+        *_page_checksums(cluster),
         *_redundancy(cluster),
         *_etcd_members(cluster),
         *_coordinators(cluster),
@@ -368,6 +371,13 @@ def _clocks(cluster: ClusterStatus) -> Iterator[Alarm]:
         if status and abs(skew_ms := status.clock_skew_ms) > SKEW_ALARM_MS:
             offset = f"{abs(skew_ms) / 1000:.1f} s {'ahead of' if skew_ms > 0 else 'behind'}"
             yield Alarm("clock-skew", f"the clock of {name} is {offset} this machine's", name)
+
+
+def _page_checksums(cluster: ClusterStatus) -> Iterator[Alarm]:
+    for name, status in cluster.statuses.items():
+        if status and status.page_checksums_off:
+            text = f"{name} has no page checksums: free space for a copy of its data and restart it"
+            yield Alarm("page-checksums-off", text, name)
 
 
 def _certificates(cluster: ClusterStatus) -> Iterator[Alarm]:

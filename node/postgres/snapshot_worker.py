@@ -20,7 +20,7 @@ from node.engine import StorageDown
 from node.postgres import snapshot
 from node.postgres.errors import DatabaseError
 from node.storage.audit import AuditReport, Progress
-from node.storage.audit_worker import NICENESS
+from node.storage.workers import NICENESS
 
 _MAX_MESSAGE_BYTES: Final = 4 * 1024**2
 

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import apsw
 
+from node.storage import errors, pages
 from node.storage.errors import AuditFailed
 
 FILE: Final = "audit.db"
@@ -93,6 +94,7 @@ def open_checkpoint(folder: Path, poll: Callable[[], None]) -> Iterator[Checkpoi
         with closing(connection):
             connection.set_busy_handler(wait)
             with _own_errors():
+                pages.reserve_checksums(connection)
                 connection.execute(f"BEGIN IMMEDIATE; {_SCHEMA}").fetchall()
                 connection.pragma("cache_size", -32768)
             yield Checkpoint(connection, poll)
@@ -106,7 +108,7 @@ def _own_errors() -> Iterator[None]:
     """Keeps this file's errors apart from the ledger's, which stop the node."""
     try:
         yield
-    except (apsw.CorruptError, apsw.NotADBError, apsw.SQLError, UnicodeDecodeError) as problem:
-        raise CheckpointDamaged(f"{FILE}: {problem}") from problem
-    except apsw.Error as problem:
+    except (apsw.Error, UnicodeDecodeError) as problem:
+        if errors.is_damage(problem) or isinstance(problem, apsw.SQLError | UnicodeDecodeError):
+            raise CheckpointDamaged(f"{FILE}: {errors.describe(problem)}") from problem
         raise AuditFailed(f"cannot update {FILE}: {problem}") from problem

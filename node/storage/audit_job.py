@@ -9,23 +9,23 @@ from __future__ import annotations
 
 import select
 import subprocess
-import sys
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Final
 
 import apsw
 import msgspec
 
-from node.storage import errors
+from node.storage import errors, workers
 from node.storage.audit import AuditReport, Progress, audit_everything
 from node.storage.errors import AuditFailed, IndexPassed, StoreDamaged
 from node.storage.ledger_tables import last_rowid
 from node.storage.routine_audit import audit_changes
-from node.storage.schema import WAL_BYTES_KEPT
+from node.storage.schema import WAL_BYTES_KEPT, connect
 from node.storage.snapshot import ReadView
+from node.storage.wal import WriteAheadLog
 
 INLINE_ROWS: Final = 500
 """A ledger of this size is audited in less time than a process takes to start."""
@@ -81,21 +81,14 @@ class AuditJob:
 
     def _run_worker(self, view: ReadView, release_flushes: Callable[[], None]) -> AuditReport:
         arguments = (self.kind, view.connection.filename, str(view.last.index))
-        try:
-            worker = subprocess.Popen(
-                [sys.executable, "-m", "node.storage.audit_worker", *arguments],
-                cwd=Path(__file__).parents[2],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                bufsize=0,
-            )
-        except OSError as problem:
-            raise AuditFailed(f"cannot start the audit process: {problem}") from problem
-        with worker:
+        with ExitStack() as started:
             try:
-                return self._follow(worker, view, release_flushes)
-            finally:
-                worker.kill()
+                worker = started.enter_context(
+                    workers.running("node.storage.audit_worker", *arguments)
+                )
+            except OSError as problem:
+                raise AuditFailed(f"cannot start the audit process: {problem}") from problem
+            return self._follow(worker, view, release_flushes)
 
     def _follow(
         self, worker: subprocess.Popen[bytes], view: ReadView, release_flushes: Callable[[], None]
@@ -141,5 +134,12 @@ def _wal_has_grown(view: ReadView) -> bool:
 def _drain_wal(view: ReadView) -> None:
     """Checkpoints what accumulated during a long audit, which would stall the writer thread."""
     if _wal_has_grown(view) and view.connection.in_transaction:
-        with suppress(apsw.BusyError, apsw.LockedError, apsw.FullError):
+        with (
+            suppress(apsw.BusyError, apsw.LockedError, apsw.FullError, OSError),
+            closing(WriteAheadLog(view.connection)) as wal,
+        ):
+            # On another connection, because the view must keep the writer from copying them first.
+            file = Path(view.connection.filename)
+            with closing(connect(file, None, 64, readonly=True)) as connection:
+                wal.check_committed(connection)
             view.connection.execute("COMMIT; PRAGMA wal_checkpoint(PASSIVE)").fetchall()

@@ -8,36 +8,33 @@ from __future__ import annotations
 import gc
 import os
 import sys
-import threading
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import Final
 
 import apsw
 import msgspec
 
+from node.storage import errors, workers
 from node.storage.audit import AuditReport, Progress
 from node.storage.audit_job import AUDITS, WorkerMessage
 from node.storage.errors import AuditFailed, IndexPassed, SnapshotFailed, StoreDamaged
 from node.storage.snapshot import freeze
 
-NICENESS: Final = 10
-"""About a tenth of a core that the node also wants, and all of an idle one."""
-
 
 def main(kind: str, database: str, index: str) -> None:
     """Runs the audit and prints its outcome."""
-    threading.Thread(target=_exit_with_parent, daemon=True).start()
+    workers.exit_with_parent()
     gc.set_threshold(200_000)  # batches are large and have no cycles
     try:
         _send(WorkerMessage(report=_audit(kind, Path(database), int(index))))
     except IndexPassed as problem:
         _send(WorkerMessage(passed_index=problem.current))
-    except (StoreDamaged, apsw.CorruptError, apsw.NotADBError) as problem:
-        _send(WorkerMessage(damage=str(problem)))
-    except (AuditFailed, SnapshotFailed, apsw.Error) as problem:
-        _send(WorkerMessage(failure=str(problem)))
+    except (AuditFailed, SnapshotFailed, StoreDamaged, apsw.Error) as problem:
+        if errors.is_damage(problem):
+            _send(WorkerMessage(damage=errors.describe(problem)))
+        else:
+            _send(WorkerMessage(failure=str(problem)))
 
 
 def _audit(kind: str, database: Path, index: int) -> AuditReport:
@@ -45,7 +42,7 @@ def _audit(kind: str, database: Path, index: int) -> AuditReport:
     if view.last.index != index:
         raise IndexPassed(index, view.last.index)
     _send_progress(0)
-    os.nice(NICENESS)
+    os.nice(workers.NICENESS)
     with suppress(OSError):  # if memory runs out, the kernel should kill this process, not the node
         Path("/proc/self/oom_score_adj").write_text("1000")
     view.connection.pragma("cache_size", -65536)
@@ -61,11 +58,6 @@ def _send_progress(percent: int) -> None:
 def _send(message: WorkerMessage) -> None:
     sys.stdout.buffer.write(msgspec.json.encode(message) + b"\n")
     sys.stdout.buffer.flush()
-
-
-def _exit_with_parent() -> None:
-    os.read(0, 1)
-    os._exit(1)
 
 
 if __name__ == "__main__":

@@ -15,13 +15,14 @@ import msgspec
 
 from node.replication.interface import Install
 from node.replication.log import Entry
-from node.storage import log_table, snapshot
+from node.storage import log_table, pages, snapshot
 from node.storage.errors import StoreDamaged, refusing
 from node.storage.faults import DiskFaults, FaultyVfs
 from node.storage.hard_state import CLOSED, DOUBTED, HighWater, Mark
 from node.storage.ledger_tables import Changes, WriteRows
 from node.storage.rounds import MAX_DEFERRAL_FACTOR, TransactionPlan
 from node.storage.schema import APPLICATION_ID, check_header, connect, read_meta
+from node.storage.wal import WriteAheadLog, frame_counts
 
 DATABASE: Final = "settlement.db"
 HIGH_WATER: Final = "high-water"
@@ -31,6 +32,8 @@ READERS: Final = 6
 """The size of the read connection pool."""
 _CHECKPOINT_PAGES: Final = 2000
 """Pages in the write-ahead log before they are copied into the database."""
+CHECKPOINT_RETRY_S: Final = 0.05
+"""The pause before a checkpoint is repeated because a reader kept it from finishing."""
 
 
 class Database:
@@ -48,6 +51,9 @@ class Database:
         self.before_install: Callable[[], None] = lambda: None
         """Called before all rows become others."""
         self._pages = 0  # about as many as the write-ahead log holds
+        self.has_unprotected_rows = False
+        """Whether ledger pages are in the write-ahead log, where reads do not verify them."""
+        self._retry_at = 0.0
         with refusing(self.file, "cannot be read"):
             if not self.file.exists():
                 raise StoreDamaged(
@@ -56,13 +62,18 @@ class Database:
             check_header(self.file, APPLICATION_ID)
         faults = DiskFaults(fault_file)
         with contextlib.ExitStack() as opened:
+            self.high_water = HighWater(folder / HIGH_WATER, faults)
+            opened.callback(self.high_water.close)
+            self.has_checksums = bool(self.high_water.checksum_format)
             if fault_file is not None:
                 vfs = FaultyVfs(faults)
                 opened.callback(vfs.unregister)
                 self.vfs = vfs.name
-            self.high_water = HighWater(folder / HIGH_WATER, faults)
-            opened.callback(self.high_water.close)
+            elif not self.has_checksums:
+                self.vfs = pages.PLAIN_VFS
             with refusing(self.file, "SQLite cannot open it"):
+                self.page_reader = pages.PageReader(self.file)
+                opened.callback(self.page_reader.close)
                 self.connection = connect(self.file, self.vfs, _CACHE_KIB)
                 opened.callback(self.connection.close)
                 # For all connections: a container may have no other folder that can be written.
@@ -70,6 +81,10 @@ class Database:
                 # What a flush may have to undo: for a file there may be no descriptor left.
                 self.connection.pragma("temp_store", "memory")
                 self.meta = read_meta(self.connection)
+                if self.has_checksums and not pages.has_checksums(self.connection):
+                    raise StoreDamaged("page 1: the header reserves no space for checksums")
+                self.wal = WriteAheadLog(self.connection)
+                opened.callback(self.wal.close)
             self._opened = opened.pop_all()
         self.rows = WriteRows(self.connection, self.meta.tallies)
 
@@ -79,8 +94,7 @@ class Database:
 
     @property
     def last_index(self) -> int:
-        ((last,),) = self.connection.execute("SELECT max(idx) FROM log")
-        return last if isinstance(last, int) else self.meta.prune_index
+        return log_table.last_index(self.connection, self.meta)
 
     def entry_at(self, index: int) -> Entry:
         return log_table.entry_at(self.connection, self.meta, index)
@@ -94,14 +108,14 @@ class Database:
         self.commit_seconds += time.perf_counter() - started
 
     def commit(self, plan: TransactionPlan) -> None:
-        pages = 4 + len(plan.rows) + plan.size // 4096
+        page_count = 4 + len(plan.rows) + plan.size // 4096
         if len(plan.rows) == 1 and plan.cut is None and plan.meta is self.meta:
             # The common case: one statement is a transaction by itself.
             started = time.perf_counter()
             log_table.append(self.connection, plan.rows)
-            self._count(started, pages)
+            self._count(started, page_count)
             return
-        with self._transaction(pages):
+        with self._transaction(page_count):
             if plan.cut is not None:
                 log_table.cut(self.connection, plan.cut.index)
             log_table.append(self.connection, plan.rows)
@@ -117,6 +131,7 @@ class Database:
             )
             self.connection.execute(*meta.update()).fetchall()
         self.meta = meta
+        self.has_unprotected_rows = True
 
     def prune(self, to: int) -> None:
         with self._transaction(4 + (to - self.meta.prune_index) // 4):
@@ -131,16 +146,27 @@ class Database:
         self.meta = snapshot.replace(self.connection, install, file, self.meta)
         self.connection.pragma("temp_store", "memory")
         self.rows.forget(self.meta.tallies)
+        self.has_unprotected_rows = True
         self._count(started, file.stat().st_size // 4096)
         with contextlib.suppress(OSError):
             file.unlink()
 
     def checkpoint(self, *, is_idle: bool) -> None:
-        """Copies the write-ahead log into the database when it is long, so that it starts anew."""
-        if self._pages >= _CHECKPOINT_PAGES * (1 if is_idle else MAX_DEFERRAL_FACTOR):
-            with contextlib.suppress(apsw.BusyError):  # an audit is checkpointing its backlog
-                self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
-            self._pages = 0
+        """Copy the write-ahead log into the database if it is long, or holds ledger pages.
+
+        Raises `StoreDamaged` if a frame that was copied is damaged.
+        """
+        is_long = self._pages >= _CHECKPOINT_PAGES * (1 if is_idle else MAX_DEFERRAL_FACTOR)
+        if not is_long and not (self.has_unprotected_rows and time.monotonic() >= self._retry_at):
+            return
+        self._pages = 0
+        with contextlib.suppress(apsw.BusyError):  # an audit is checkpointing its backlog
+            _, before = frame_counts(self.connection)
+            frames, copied = self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
+            # Afterwards, because only now is it known how far the readers let the checkpoint go.
+            self.wal.check_frames(self.connection, before, copied)
+            self.has_unprotected_rows &= copied < frames
+        self._retry_at = time.monotonic() + CHECKPOINT_RETRY_S * self.has_unprotected_rows
 
     def give_up(self, *, doubted: bool) -> None:
         """Rolls back after an error. With `doubted`, tries to force a full check at next start."""
@@ -153,7 +179,7 @@ class Database:
 
     def close(self, *, tidy: bool) -> None:
         """Closes the files. Without `tidy`, the write-ahead log is kept for diagnosis."""
-        if tidy:
+        if tidy and self._is_wal_intact():
             self.connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
             self.connection.close()
             # Last of all: the next start takes it for granted that everything before is synced.
@@ -161,19 +187,28 @@ class Database:
                 self.high_water.become(CLOSED)
         self._opened.close()
 
+    def _is_wal_intact(self) -> bool:
+        """Verify the frames that closing would copy. Damage forces a full check at next start."""
+        try:
+            self.wal.check_committed(self.connection)
+        except (StoreDamaged, apsw.Error, OSError):
+            self.give_up(doubted=True)
+            return False
+        return True
+
     @contextmanager
-    def _transaction(self, pages: int) -> Iterator[None]:
+    def _transaction(self, page_count: int) -> Iterator[None]:
         """After an error it stays open: the store stops, and `give_up` ends it."""
         self.connection.execute("BEGIN IMMEDIATE").fetchall()
         yield
         started = time.perf_counter()
         self.connection.execute("COMMIT").fetchall()
-        self._count(started, pages)
+        self._count(started, page_count)
 
-    def _count(self, started: float, pages: int) -> None:
+    def _count(self, started: float, page_count: int) -> None:
         self.commit_seconds += time.perf_counter() - started
         self.commits += 1
-        self._pages += pages
+        self._pages += page_count
 
 
 class Readers:

@@ -4,7 +4,9 @@ SQLite silently discards the tail of a corrupt write-ahead log. This record expo
 a restored older copy, at startup. Its two slots are written alternately, so a crash can only tear
 one whose content was not yet acknowledged.
 
-It also holds the shutdown state: `CLOSED`, `DOUBTED` or `in_use`.
+It also holds the shutdown state (`CLOSED`, `DOUBTED` or `in_use`), and in a trailer after each slot
+the format of the database's page checksums. Releases without page checksums ignore the trailer, and
+invalidate it with their first write, which precedes any write of theirs to the database.
 """
 
 from __future__ import annotations
@@ -17,7 +19,9 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
+from node.storage import pages
 from node.storage.errors import StoreDamaged, check_format, refusing
 from node.storage.faults import DiskFaults
 
@@ -29,6 +33,8 @@ _BODY: Final = struct.Struct(">8sIQ32sQQ32s16s")
 _BODIES: Final = {1: struct.Struct(">8sIQ32sQQ32s"), FORMAT_VERSION: _BODY}
 """Readable formats. Format 1 has no state and reads as `DOUBTED`; the next writes replace it."""
 _CRC: Final = struct.Struct(">I")
+_TRAILER: Final = struct.Struct(">II")
+"""The page checksum format, and a CRC over the slot's body and that number."""
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
@@ -48,6 +54,13 @@ class Mark(msgspec.Struct, frozen=True):
     hash: bytes
 
 
+class _Slot(msgspec.Struct, frozen=True):
+    sequence: int
+    mark: Mark
+    state: State
+    checksum_format: int
+
+
 def in_use(database: Path) -> State:
     """The state of a disk that is open, or was when its process ended.
 
@@ -55,7 +68,9 @@ def in_use(database: Path) -> State:
     this boot of the machine. Raises `OSError`.
     """
     file = f"{os.statvfs(database).f_fsid} {database.stat().st_ino}"
-    return b"".join(hashlib.sha256(s.encode()).digest()[:8] for s in (file, _BOOT_ID.read_text()))
+    # The prefix makes a release without page checksums replace this state, and so the trailer.
+    boot = f"checksums {_BOOT_ID.read_text()}"
+    return b"".join(hashlib.sha256(s.encode()).digest()[:8] for s in (file, boot))
 
 
 def is_from_earlier_boot(state: State, database: Path) -> bool:
@@ -79,33 +94,52 @@ class HighWater:
             # O_DSYNC: a write returns when it is on the disk, in one call instead of two.
             self._descriptor = os.open(file, os.O_RDWR | os.O_DSYNC | os.O_CLOEXEC)
             try:
-                self._sequence, self.mark, self.state, self.note = self._read()
+                self._slot, self.note = self._read()
             except BaseException:
                 os.close(self._descriptor)
                 raise
 
+    @property
+    def mark(self) -> Mark:
+        """What the disk must still have."""
+        return self._slot.mark
+
+    @property
+    def state(self) -> State:
+        """The shutdown state."""
+        return self._slot.state
+
+    @property
+    def checksum_format(self) -> int:
+        """The format of the database's page checksums, or 0 if they are absent or outdated."""
+        return self._slot.checksum_format
+
     def cover(self, promised: int, index: int, chain: bytes) -> None:
         """Durably updates the mark if it has changed. Raises `OSError`."""
-        self._write(Mark(self.mark.disk_id, promised, index, chain), self.state)
+        self._write(replace(self._slot, mark=Mark(self.mark.disk_id, promised, index, chain)))
 
     def become(self, state: State) -> None:
         """Durably updates the shutdown state if it has changed. Raises `OSError`."""
-        self._write(self.mark, state)
+        self._write(replace(self._slot, state=state))
+
+    def record_checksums(self, state: State) -> None:
+        """Durably record that every page now has a valid checksum. Raises `OSError`."""
+        self._write(replace(self._slot, state=state, checksum_format=pages.FORMAT_VERSION))
 
     def close(self) -> None:
         """Closes the file."""
         os.close(self._descriptor)
 
-    def _write(self, mark: Mark, state: State) -> None:
-        if (mark, state) == (self.mark, self.state):
+    def _write(self, slot: _Slot) -> None:
+        if slot == self._slot:
             return
-        sequence = self._sequence + 1
+        slot = replace(slot, sequence=slot.sequence + 1)
         self._faults.before_write()
         self._faults.before_sync()
-        os.pwrite(self._descriptor, _encode(sequence, mark, state), sequence % 2 * SLOT_BYTES)
-        self._sequence, self.mark, self.state = sequence, mark, state
+        os.pwrite(self._descriptor, _encode(slot), slot.sequence % 2 * SLOT_BYTES)
+        self._slot = slot
 
-    def _read(self) -> tuple[int, Mark, State, str]:
+    def _read(self) -> tuple[_Slot, str]:
         """The newest valid slot, and a note when the other one is not valid."""
         content = os.pread(self._descriptor, 2 * SLOT_BYTES, 0)
         slots = [_decode(content[at : at + SLOT_BYTES]) for at in (0, SLOT_BYTES)]
@@ -115,43 +149,47 @@ class HighWater:
             if is_ours and _version(content) not in _BODIES:
                 check_format(_version(content), FORMAT_VERSION)
             raise StoreDamaged("neither slot of the high-water record has a valid checksum")
-        sequence, mark, state = max(found, key=lambda slot: slot[0])
-        note = (
-            ""
-            if len(found) == 2
-            else f"{self.file}: slot {slots.index(None)} of the high-water record is unreadable; "
-            f"the other one confirms index {mark.index}"
-        )
+        newest = max(found, key=lambda slot: slot.sequence)
+        if newest.checksum_format:
+            check_format(newest.checksum_format, pages.FORMAT_VERSION)
+        if len(found) == 2:
+            return newest, ""
         # What the unreadable slot said of the state may have been newer.
-        return sequence, mark, DOUBTED if note else state, note
+        return replace(newest, state=DOUBTED), (
+            f"{self.file}: slot {slots.index(None)} of the high-water record is unreadable; "
+            f"the other one confirms index {newest.mark.index}"
+        )
 
 
-def create(file: Path, mark: Mark, state: State = DOUBTED) -> None:
+def create(file: Path, mark: Mark, state: State = DOUBTED, *, has_checksums: bool = True) -> None:
     """Writes a new record, both slots, synced."""
     descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         for sequence in (0, 1):
-            slot = _encode(sequence, mark, state).ljust(SLOT_BYTES, b"\0")
-            os.pwrite(descriptor, slot, sequence * SLOT_BYTES)
+            slot = _Slot(sequence, mark, state, pages.FORMAT_VERSION if has_checksums else 0)
+            os.pwrite(descriptor, _encode(slot).ljust(SLOT_BYTES, b"\0"), sequence * SLOT_BYTES)
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
 
 
-def _encode(sequence: int, mark: Mark, state: State) -> bytes:
-    disk_id = mark.disk_id.encode()
-    body = _BODY.pack(
-        _MAGIC, FORMAT_VERSION, sequence, disk_id, mark.promised, mark.index, mark.hash, state
-    )
-    return body + _CRC.pack(zlib.crc32(body))
+def _encode(slot: _Slot) -> bytes:
+    mark = slot.mark
+    fields = (mark.disk_id.encode(), mark.promised, mark.index, mark.hash)
+    body = _BODY.pack(_MAGIC, FORMAT_VERSION, slot.sequence, *fields, slot.state)
+    return body + _CRC.pack(zlib.crc32(body)) + _trailer(body, slot.checksum_format)
+
+
+def _trailer(body: bytes, checksum_format: int) -> bytes:
+    return _TRAILER.pack(checksum_format, zlib.crc32(body + _CRC.pack(checksum_format)))
 
 
 def _version(slot: bytes) -> int:
     return int.from_bytes(slot[8:12], "big")
 
 
-def _decode(slot: bytes) -> tuple[int, Mark, State] | None:
-    """A slot's sequence, mark and state; None if it is corrupt or in an unknown format."""
+def _decode(slot: bytes) -> _Slot | None:
+    """A slot's content; None if it is corrupt or in an unknown format."""
     layout = _BODIES.get(_version(slot))
     if layout is None or len(slot) < layout.size + _CRC.size or not slot.startswith(_MAGIC):
         return None
@@ -160,4 +198,8 @@ def _decode(slot: bytes) -> tuple[int, Mark, State] | None:
         return None
     _, _, sequence, disk_id, promised, index, chain, *state = layout.unpack(body)
     mark = Mark(disk_id.rstrip(b"\0").decode(), promised, index, chain)
-    return sequence, mark, state[0] if state else DOUBTED
+    trailer = slot[layout.size + _CRC.size :][: _TRAILER.size]
+    checksum_format = int.from_bytes(trailer[:4], "big")
+    if trailer != _trailer(body, checksum_format):
+        checksum_format = 0
+    return _Slot(sequence, mark, state[0] if state else DOUBTED, checksum_format)

@@ -132,6 +132,7 @@ class Storage(ABC):
         """Committed rows of the log from index `first` on, payloads of at most `max_bytes` in all.
 
         At least one entry, if there is one; none when `first` is beyond the end or was pruned.
+        The entries are verified: damage stops the store and raises `StoreFailed`.
         """
 
     def admit(self, commands: Sequence[Command]) -> list[Receipt | Refusal | None]:

@@ -42,7 +42,9 @@ def prune(connection: apsw.Connection, meta: Meta, to: int) -> Meta:
 
 def stamp_at(connection: apsw.Connection, meta: Meta, index: int) -> int:
     """The leader's time as of entry `index` (C3)."""
-    return newest_stamp(_entries(connection, _BEFORE, index), meta.prune_stamp_ms)
+    unverified = _entries(connection, _BEFORE, index)
+    verified = (entry_at(connection, meta, entry.index) for entry in unverified)
+    return newest_stamp(verified, meta.prune_stamp_ms)
 
 
 def newest_stamp(newest_first: Iterable[Entry], before: int) -> int:
@@ -55,7 +57,38 @@ def newest_stamp(newest_first: Iterable[Entry], before: int) -> int:
 
 
 def entry_at(connection: apsw.Connection, meta: Meta, index: int) -> Entry:
-    """Entry `index`; the one at the prune point without its payload. Raises `StoreDamaged`."""
+    """Entry `index`, verified against the hash of the one before it. Raises `StoreDamaged`.
+
+    The entry at the prune point has no payload.
+    """
+    entry = _stored_entry(connection, meta, index)
+    if index == meta.prune_index:
+        return entry
+    return next(follow([entry], _stored_entry(connection, meta, index - 1)))
+
+
+def read_verified(
+    connection: apsw.Connection, meta: Meta, after: int, last: int, max_bytes: int
+) -> tuple[Entry, ...]:
+    """The entries after `after`, up to `last`, that `first_of` selects. Raises `StoreDamaged`."""
+    if after >= last:
+        return ()
+    before = _stored_entry(connection, meta, after)
+    entries = first_of(
+        follow(log_after(connection, after, last - after), before), after + 1, max_bytes
+    )
+    if not entries:
+        raise StoreDamaged(f"log: entry {after + 1} is missing")
+    return entries
+
+
+def last_index(connection: apsw.Connection, meta: Meta) -> int:
+    """The index at which the log ends."""
+    ((last,),) = connection.execute("SELECT max(idx) FROM log")
+    return last if isinstance(last, int) else meta.prune_index
+
+
+def _stored_entry(connection: apsw.Connection, meta: Meta, index: int) -> Entry:
     if index == meta.prune_index:
         return meta.base
     for entry in log_after(connection, index - 1, 1):

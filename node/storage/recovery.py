@@ -152,11 +152,16 @@ class Recovered(msgspec.Struct, frozen=True):
 
 
 def must_read_all(database: Database) -> bool:
-    """Whether to read the whole disk before using it: it is small, had an error, or is a copy of
-    files that were in use. SQLite's recovery covers a crash or a power loss. Raises `OSError`.
+    """Whether to read the whole disk before using it: it is small, had an error, has a damaged
+    write-ahead log, or is a copy of files that were in use. SQLite's recovery covers a crash or a
+    power loss. Raises `OSError`.
     """
     trusted = database.high_water.state in (CLOSED, in_use(database.file)) or lost_power(database)
-    return not trusted or database.file.stat().st_size <= READ_AT_ONCE_BYTES
+    return (
+        not trusted
+        or database.file.stat().st_size <= READ_AT_ONCE_BYTES
+        or database.wal.has_broken_tail(database.connection)
+    )
 
 
 def lost_power(database: Database) -> bool:
@@ -180,15 +185,15 @@ def check_recent_rows(database: Database) -> None:
         ledger_tables.check_index(connection, after, written)
 
 
-def verify(database: Database, entries_in_memory: int) -> Recovered:
+def verify(database: Database, entries_in_memory: int, *notes: str) -> Recovered:
     """Runs the startup checks that do not grow with the data; `scrub` does the rest.
 
     Raises `StoreRefused` naming the file and what is wrong with it.
     """
     with refusing(database.file, "SQLite cannot read it"):
         recovered = check_log(database, entries_in_memory)
-    note = database.high_water.note
-    return msgspec.structs.replace(recovered, notes=(note,) if note else ())
+    all_notes = (*notes, database.high_water.note)
+    return msgspec.structs.replace(recovered, notes=tuple(filter(None, all_notes)))
 
 
 def make_durable(database: Database, recovered: Recovered) -> None:

@@ -21,7 +21,7 @@ from node.ledger.apply import apply_payload
 from node.ledger.commands import PayloadError, decode_batch
 from node.ledger.references import RESTORE_GAP, SERIAL_LIMIT, restore_index
 from node.replication.log import Entry, chain_hash
-from node.storage import hard_state, ledger_tables, log_table, schema, snapshot
+from node.storage import hard_state, ledger_tables, log_table, pages, schema, snapshot
 from node.storage.audit import AuditReport, Progress
 from node.storage.database import DATABASE, HIGH_WATER
 from node.storage.errors import AuditFailed, StoreDamaged, StoreRefused, refusing
@@ -56,12 +56,7 @@ class LedgerImage:
             self.meta = schema.read_meta(connection)
             ledger_tables.check_rows(connection)
             ledger_tables.check_tallies(connection, self.meta.tallies)
-            # All keys are sorted on disk, and /tmp may be in memory. The setting is process-wide.
-            connection.pragma("temp_store_directory", str(file.parent))
-            try:
-                connection.execute(schema.SNAPSHOT_TO_DISK).fetchall()
-            finally:
-                connection.pragma("temp_store_directory", "")
+            self._execute_with_scratch_files(schema.SNAPSHOT_TO_DISK)
             opened.pop_all()
         self._rows = WriteRows(connection, self.meta.tallies)
 
@@ -105,10 +100,20 @@ class LedgerImage:
         stamp_ms, self.meta = self.meta.prune_stamp_ms, schema.Meta("", cluster_id)
         with refusing(self.file, "cannot be restored"):
             self._flush({}, base, stamp_ms)
+            pages.reserve_checksums(self._connection)
+            self._execute_with_scratch_files("VACUUM")
 
     def close(self) -> None:
         """Closes the file."""
         self._connection.close()
+
+    def _execute_with_scratch_files(self, statements: str) -> None:
+        # They are as large as the ledger, and /tmp may be in memory. The setting is process-wide.
+        self._connection.pragma("temp_store_directory", str(self.file.parent))
+        try:
+            self._connection.execute(statements).fetchall()
+        finally:
+            self._connection.pragma("temp_store_directory", "")
 
     def _flush(self, changes: ledger_tables.Changes, last: Entry, stamp_ms: int) -> None:
         self._connection.execute("BEGIN").fetchall()
@@ -185,6 +190,7 @@ def _assign_disk_id(disk: Path) -> None:
         meta = msgspec.structs.replace(schema.read_meta(connection), disk_id=secrets.token_hex(16))
         connection.execute(*meta.update()).fetchall()
         connection.pragma("journal_mode", "wal")
+        has_checksums = pages.has_checksums(connection)  # an earlier release's image has none
     mark = hard_state.Mark(meta.disk_id, 0, meta.applied_index, meta.base.hash)
     # The image was checked in full, so the node may start at once and scrub in the background.
-    hard_state.create(disk / HIGH_WATER, mark, hard_state.CLOSED)
+    hard_state.create(disk / HIGH_WATER, mark, hard_state.CLOSED, has_checksums=has_checksums)

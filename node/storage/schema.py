@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import struct
 import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +19,7 @@ import msgspec
 
 from node.ledger.tables import Table
 from node.replication.log import GENESIS_HASH, Entry
+from node.storage import pages
 from node.storage.errors import StoreDamaged, check_format
 
 APPLICATION_ID: Final = 0x4B455353  # "KESS"
@@ -122,7 +125,7 @@ def connect(
     checkpointed by the writer, when it has time.
     """
     flags = apsw.SQLITE_OPEN_READONLY if readonly else apsw.SQLITE_OPEN_READWRITE
-    connection = apsw.Connection(str(file), flags=flags, vfs=vfs)
+    connection = apsw.Connection(str(file.absolute()), flags=flags | apsw.SQLITE_OPEN_URI, vfs=vfs)
     connection.set_busy_timeout(5000)
     # Closing a refused or failed database must leave its write-ahead log untouched.
     connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
@@ -135,10 +138,26 @@ def connect(
     return connection
 
 
+@contextmanager
+def read_transaction(connection: apsw.Connection) -> Iterator[None]:
+    """One consistent view for several reads.
+
+    SQLite ends a transaction at a read error. `with connection` would then fail to roll it back,
+    and raise that in place of the cause.
+    """
+    connection.execute("BEGIN").fetchall()
+    try:
+        yield
+    finally:
+        if connection.in_transaction:
+            connection.execute("COMMIT").fetchall()
+
+
 def create(file: Path, disk_id: str) -> None:
     """A new database for `disk_id`, empty, synced."""
     connection = apsw.Connection(str(file))
     try:
+        pages.reserve_checksums(connection)
         connection.execute("PRAGMA journal_mode = WAL").fetchall()
         connection.execute("PRAGMA synchronous = FULL").fetchall()
         with connection:

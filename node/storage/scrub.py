@@ -1,19 +1,30 @@
-"""Checks the whole database for corruption, at startup or in the background if it is large."""
+"""Checks the whole database for corruption, at startup and repeatedly in the background."""
 
 from __future__ import annotations
 
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
 import apsw
 
 from node.storage import ledger_tables
+from node.storage.database import Database
 from node.storage.errors import StoreClosed, StoreDamaged, read_failure
 from node.storage.log_table import entry_at, follow, log_after
-from node.storage.schema import WAL_BYTES_KEPT, check_pages, connect, read_meta
+from node.storage.pages import PAGE_BYTES, PageReader, find_mismatches
+from node.storage.schema import WAL_BYTES_KEPT, check_pages, connect, read_meta, read_transaction
+from node.storage.wal import frame_counts
+
+SCAN_BYTES_S: Final = 8 * 1024 * 1024
+"""The default I/O budget of the page scan."""
+
+PAGE_SCAN_PAUSE_S: Final = 3.0
+SCRUB_PAUSE_S: Final = 3600.0
 
 SHARE: Final = 0.02
 """Maximum share of one CPU. The scrubber competes for the GIL: 10% slowed payments by a quarter."""
@@ -28,46 +39,124 @@ _ENTRIES: Final = 25
 _POLL_STEPS: Final = 100_000
 """SQLite VM steps between checks of the write-ahead log's size."""
 _PUT_OFF_S: Final = 60.0
+_LONG_CHECK_ATTEMPTS: Final = 3
+_CACHE_KIB: Final = 65_536
+_REREADS: Final = 3
+_REREAD_PAUSE_S: Final = 0.02
 
 Throttle = Callable[[float, float], None]
 """Called after each chunk with the minimum pause in seconds and the allowed CPU share."""
 
 
-class Scrubber(threading.Thread):
-    """A throttled background thread that checks the whole database for corruption once."""
+class Scanner(threading.Thread, ABC):
+    """A background thread that repeats a scan until it is stopped, or finds damage."""
 
-    def __init__(self, file: Path, broken: Callable[[str], None]) -> None:
-        """`broken` is told what damage was found."""
-        super().__init__(name="store-scrubber", daemon=True)
+    def __init__(self, name: str, file: Path, on_failure: Callable[[str], None]) -> None:
+        super().__init__(name=name, daemon=True)
+        self.passes = 0
+        """The number of scans that have finished."""
         self._file = file
-        self._broken = broken
+        self._on_failure = on_failure
         self._stopped = threading.Event()
-        self._used_s = 0.0
 
     def run(self) -> None:
-        """Scans the database and reports any corruption."""
-        connection = connect(self._file, None, cache_kib=65536, readonly=True)
+        """Scan repeatedly, and report damage or a read error."""
         try:
-            read_all(connection, self._rest)
-        except (StoreDamaged, apsw.CorruptError, apsw.NotADBError, apsw.IOError) as problem:
-            self._broken(read_failure(problem, self._file))
+            while True:
+                self._sleep(self._pause_s())
+                # Without a free file descriptor, or during a long lock, try again after the pause.
+                with suppress(apsw.CantOpenError, apsw.BusyError):
+                    with closing(connect(self._file, None, _CACHE_KIB, readonly=True)) as reader:
+                        self._scan(reader)
+                    self.passes += 1
         except StoreClosed:
             pass
-        finally:
-            connection.close()
+        except Exception as problem:  # a scan that ended unnoticed would hide all later damage
+            self._on_failure(read_failure(problem, self._file))
 
     def stop(self) -> None:
-        """Cancels the scan and waits for the thread."""
+        """Cancel the scan and wait for the thread."""
         self._stopped.set()
         if self.is_alive():
             self.join()
 
+    @abstractmethod
+    def _pause_s(self) -> float:
+        """The time to wait before the next scan."""
+
+    @abstractmethod
+    def _scan(self, connection: apsw.Connection) -> None:
+        """Run one scan."""
+
+    def _sleep(self, seconds: float) -> None:
+        """Raises `StoreClosed` once the scanner is stopped."""
+        if self._stopped.wait(seconds):
+            raise StoreClosed("the store is being closed")
+
+
+class PageScanner(Scanner):
+    """Verifies the checksums of all pages and write-ahead log frames, within an I/O budget."""
+
+    def __init__(self, database: Database, on_failure: Callable[[str], None], bytes_s: int) -> None:
+        super().__init__("store-page-scanner", database.file, on_failure)
+        self._database = database
+        self._bytes_s = bytes_s
+
+    def _pause_s(self) -> float:
+        return PAGE_SCAN_PAUSE_S
+
+    def _scan(self, connection: apsw.Connection) -> None:
+        frames, _ = frame_counts(connection)
+        self._database.wal.check_committed(connection)
+        self._pace(frames)
+        if self._database.has_checksums:
+            scan_pages(connection, self._database.page_reader, self._pace)
+
+    def _pace(self, page_count: int) -> None:
+        self._sleep(page_count * PAGE_BYTES / self._bytes_s)
+
+
+class Scrubber(Scanner):
+    """Runs `read_all` within a CPU budget. It finds stale pages, whose checksums are valid."""
+
+    def __init__(self, file: Path, on_failure: Callable[[str], None], *, starts_now: bool) -> None:
+        super().__init__("store-scrubber", file, on_failure)
+        self._first_pause_s = [0.0] if starts_now else []
+        self._used_s = 0.0
+
+    def _pause_s(self) -> float:
+        return self._first_pause_s.pop() if self._first_pause_s else SCRUB_PAUSE_S
+
+    def _scan(self, connection: apsw.Connection) -> None:
+        read_all(connection, self._rest)
+
     def _rest(self, seconds: float, share: float) -> None:
-        """Raises `StoreClosed` to end it."""
         used_s = time.thread_time() - self._used_s
         self._used_s += used_s
-        if self._stopped.wait(max(seconds, used_s * (1 / share - 1))):
-            raise StoreClosed("the store is being closed")
+        self._sleep(max(seconds, used_s * (1 / share - 1)))
+
+
+def scan_pages(
+    connection: apsw.Connection,
+    reader: PageReader,
+    pace: Callable[[int], None] = lambda page_count: None,
+) -> None:
+    """Verify every page of the file, in use or free. Raises `StoreDamaged`, `OSError`.
+
+    `pace` is called with the number of pages after each read.
+    """
+    first = 0
+    while chunk := reader.read(first):
+        suspects = set(find_mismatches(connection, chunk))
+        # A read that overlaps a checkpoint's write may return parts of two versions of a page.
+        for _ in range(_REREADS):
+            if suspects:
+                time.sleep(_REREAD_PAUSE_S)
+                suspects &= set(find_mismatches(connection, reader.read(first)))
+        if suspects:
+            raise StoreDamaged(f"the checksum of page {first + min(suspects) + 1} does not match")
+        first += len(chunk)
+        pace(len(chunk))
 
 
 def read_all(connection: apsw.Connection, rest: Throttle = lambda seconds, share: None) -> None:
@@ -83,7 +172,7 @@ def _read_log(connection: apsw.Connection, rest: Throttle) -> None:
     last = read_meta(connection).applied_index
     at = None
     while at is None or at.index < last:
-        with connection:
+        with read_transaction(connection):
             meta = read_meta(connection)
             if at is None or at.index < meta.prune_index:
                 at = entry_at(connection, meta, meta.prune_index)
@@ -105,22 +194,26 @@ def _read_ledger(connection: apsw.Connection, rest: Throttle) -> None:
 
 
 def _check_tallies(connection: apsw.Connection) -> None:
-    with connection:
+    with read_transaction(connection):
         ledger_tables.check_tallies(connection, read_meta(connection).tallies)
 
 
 def _run_long_check(connection: apsw.Connection, rest: Throttle, look: Callable[[], None]) -> None:
-    """Runs a long read; retries later if it makes the write-ahead log grow too large."""
+    """Runs a long read; retries later if it makes the write-ahead log grow too large.
+
+    After a few attempts it is left to the next scan, so that it cannot hold up the other checks.
+    """
     log = Path(connection.filename_wal)
 
     def has_grown() -> bool:
         rest(0, WHOLE_SHARE)
         return log.stat().st_size > 2 * WAL_BYTES_KEPT
 
-    while True:
+    for _ in range(_LONG_CHECK_ATTEMPTS):
         connection.set_progress_handler(has_grown, _POLL_STEPS)
         try:
-            return look()
+            look()
+            return
         except apsw.InterruptError:
             rest(_PUT_OFF_S, SHARE)
         finally:

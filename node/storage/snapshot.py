@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import zlib
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -17,7 +18,7 @@ from node.ledger.tables import LedgerStorage
 from node.replication.interface import Install
 from node.replication.log import Entry
 from node.replication.messages import Offer
-from node.storage import errors, ledger_tables, log_table
+from node.storage import errors, ledger_tables, log_table, snapshot_check
 from node.storage.errors import SnapshotDamaged, SnapshotFailed, StoreDamaged
 from node.storage.schema import (
     LEDGER_INDEX,
@@ -32,6 +33,8 @@ from node.storage.schema import (
 )
 
 FOLDER: Final = "snapshots"
+CHUNK_BYTES: Final = 262_144
+"""The unit in which a snapshot is verified and sent."""
 
 _PART: Final = re.compile(r"(\d+)-[0-9a-f]{64}\.part")
 _ROWS: Final = 20_000
@@ -45,13 +48,28 @@ _COPY: Final = (
 
 
 class SnapshotFile(msgspec.Struct, frozen=True):
-    """A local snapshot file, with the index, epoch and chain hash of its last entry."""
+    """A local snapshot file, with the index, epoch and chain hash of its last entry.
+
+    `checksums` has the CRC of each chunk of the verified file, which may be sent long afterwards.
+    """
 
     index: int
     epoch: int
     hash: bytes
     path: Path
     size: int
+    checksums: tuple[int, ...] = ()
+
+    def read(self, file: IO[bytes], offset: int) -> bytes:
+        """Read from `offset` to the end of its chunk. Raises `StoreDamaged`, `OSError`."""
+        if offset >= self.size:
+            return b""
+        number, skipped = divmod(offset, CHUNK_BYTES)
+        file.seek(offset - skipped)
+        chunk = file.read(CHUNK_BYTES)
+        if self.checksums and zlib.crc32(chunk) != self.checksums[number]:
+            raise StoreDamaged(f"snapshot {self.index} has changed since it was verified")
+        return chunk[skipped:]
 
 
 class FrozenLedger(msgspec.Struct, frozen=True):
@@ -106,10 +124,11 @@ def freeze(file: Path, vfs: str | None, *, readonly: bool = True) -> ReadView:
 
 
 def copy(view: ReadView, check_open: Callable[[], None], suffix: str = "snapshot") -> SnapshotFile:
-    """Copies the ledger to a new snapshot file and deletes older ones with the same suffix.
+    """Copy the ledger to a new, verified snapshot file, and delete older ones with this suffix.
 
     `check_open` raises when the store is being closed. Raises `SnapshotFailed` where a file cannot
-    be written, for example on a full disk; the store is unaffected.
+    be written, for example on a full disk; the store is unaffected. Raises `StoreDamaged` or
+    `apsw.Error` if the ledger is damaged.
     """
     database = Path(view.connection.filename)
     folder = database.parent / FOLDER
@@ -121,6 +140,9 @@ def copy(view: ReadView, check_open: Callable[[], None], suffix: str = "snapshot
         try:
             file.write_bytes(b"")  # only what is there can be attached
             _fill(view, file, check_open)
+            with file.open("rb") as written:
+                checksums = tuple(map(zlib.crc32, iter(partial(written.read, CHUNK_BYTES), b"")))
+            snapshot_check.verify(file, check_open)
             for older in folder.glob(f"*.{suffix}"):
                 if older != file:
                     older.unlink()
@@ -134,7 +156,7 @@ def copy(view: ReadView, check_open: Callable[[], None], suffix: str = "snapshot
             ) from problem
         raise
     last = view.last
-    return SnapshotFile(last.index, last.epoch, last.hash, file, file.stat().st_size)
+    return SnapshotFile(last.index, last.epoch, last.hash, file, file.stat().st_size, checksums)
 
 
 def _fill(view: ReadView, file: Path, check_open: Callable[[], None]) -> None:
@@ -204,10 +226,8 @@ def check(file: Path, offer: Offer, cluster_id: str, check_open: Callable[[], No
         connection.set_progress_handler(stops, _LOOK_STEPS)
         try:
             check_pages(connection)
-            meta = read_meta(connection)
-            check_offer(meta, offer, cluster_id)
-            ledger_tables.check_rows(connection)
-            ledger_tables.check_tallies(connection, meta.tallies)
+            check_offer(read_meta(connection), offer, cluster_id)
+            snapshot_check.check_contents(connection)
         finally:
             connection.close()
     except (apsw.Error, StoreDamaged) as problem:

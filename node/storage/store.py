@@ -14,14 +14,14 @@ from typing import IO
 
 from node.replication.log import Entry
 from node.replication.messages import Offer
-from node.storage import errors, recovery, snapshot
+from node.storage import errors, migration, recovery, snapshot
 from node.storage.audit import AuditReport
 from node.storage.audit_job import AuditJob
-from node.storage.database import Database, Readers
+from node.storage.database import CHECKPOINT_RETRY_S, Database, Readers
 from node.storage.errors import StoreFull
 from node.storage.interface import Storage
 from node.storage.ledger_tables import PendingRows, ReadRows
-from node.storage.log_table import entry_at, first_of, log_after
+from node.storage.log_table import entry_at, last_index, read_verified
 from node.storage.recovery import Lock, Recovered
 from node.storage.rounds import (
     FLUSH_ROWS,
@@ -32,8 +32,8 @@ from node.storage.rounds import (
     WriteScheduler,
     fail_pending_reads,
 )
-from node.storage.schema import read_meta
-from node.storage.scrub import Scrubber, read_all
+from node.storage.schema import read_meta, read_transaction
+from node.storage.scrub import SCAN_BYTES_S, PageScanner, Scanner, Scrubber, read_all, scan_pages
 from node.storage.snapshot import FrozenLedger, SnapshotFile
 
 Queue = SimpleQueue[Request]
@@ -56,7 +56,7 @@ class Store(Storage):
         self._thread = threading.Thread(target=self._run, name="store-writer", daemon=True)
         self._readers = Readers(database.file, database.vfs, self.guard)
         database.before_install = self._readers.drain
-        self._scrubber: Scrubber | None = None
+        self._scanners: list[Scanner] = []
 
     @staticmethod
     def open(
@@ -66,15 +66,17 @@ class Store(Storage):
         entries_in_memory: int = 4096,
         fault_file: Path | None = None,
         flush_rows: int = FLUSH_ROWS,
+        scrub_bytes_s: int = SCAN_BYTES_S,
     ) -> tuple[Store, Recovered]:
         """Opens the data folder `path`, made with a new disk id if it has no disk, and verifies it.
 
-        Unless `recovery.must_read_all`, most of the disk is read in the background after `start`,
-        and damage found there stops the store.
+        A disk without page checksums is migrated first. Unless `recovery.must_read_all`, most of
+        the disk is only read after `start`, by the background scans. Damage stops the store.
 
         `entries_in_memory`: how many entries at the end of the log to hand over (more if more are
         not applied). `fault_file`: see `node.storage.faults`; only for drills. `flush_rows`: how
-        many changed ledger rows to gather in memory before they are written.
+        many changed ledger rows to gather in memory before they are written. `scrub_bytes_s`: the
+        I/O budget of the page scan.
         Raises `StoreRefused` naming the file and what is wrong; nothing is changed then. Where only
         room on the disk is missing that is `StoreFull`: try again when there is some.
         """
@@ -83,13 +85,16 @@ class Store(Storage):
             with ExitStack() as opened:
                 lock = Lock(path)
                 opened.callback(lock.release)
-                database = Database(recovery.make_disk(path), fault_file)
+                migrated = migration.add_page_checksums(recovery.make_disk(path))
+                database = Database(disk, fault_file)
                 opened.callback(database.close, tidy=False)
                 at_once = recovery.must_read_all(database)
-                recovered = recovery.verify(database, entries_in_memory)
+                recovered = recovery.verify(database, entries_in_memory, migrated)
                 if at_once:
                     with errors.refusing(database.file, "SQLite cannot read it"):
                         read_all(database.connection)
+                        if database.has_checksums:
+                            scan_pages(database.connection, database.page_reader)
                 elif recovery.lost_power(database):
                     recovery.check_recent_rows(database)
                 snapshot.sweep(disk, recovered.meta.applied_index)
@@ -107,24 +112,29 @@ class Store(Storage):
         except StoreFull:
             snapshot.sweep(disk)  # so that the next try may do
             raise
-        if not at_once:
-            store._scrubber = Scrubber(database.file, lambda damage: store._ask(Fail(damage)))
+        store._scanners.append(Scrubber(database.file, store._fail, starts_now=not at_once))
+        store._scanners.append(PageScanner(database, store._fail, scrub_bytes_s))
         return store, recovered
+
+    @property
+    def has_checksums(self) -> bool:
+        """Whether the pages have checksums. They lack them if the migration found no space."""
+        return self._database.has_checksums
 
     def start(self, listener: Listener) -> None:
         """Starts the writer thread; what was asked before is done first."""
         self._rounds.listener = listener
         self._thread.start()
-        if self._scrubber is not None:
-            self._scrubber.start()
+        for scanner in self._scanners:
+            scanner.start()
 
     def close(self) -> None:
         """Finishes what was queued, closes the files, gives the folder back. Safe to call twice."""
         if self._closed:
             return
         self._closed = True
-        if self._scrubber is not None:
-            self._scrubber.stop()
+        for scanner in self._scanners:
+            scanner.stop()
         self._asked.put(Stop())
         if self._thread.ident is None:
             self._run()  # it was never started
@@ -145,8 +155,12 @@ class Store(Storage):
     def read_log(self, first: int, max_bytes: int) -> tuple[Entry, ...]:
         """See `Storage.read_log`."""
         self._check()
-        with self._readers.borrow() as connection:
-            return first_of(log_after(connection, first - 1), first, max_bytes)
+        with self._readers.borrow() as connection, read_transaction(connection):
+            meta = read_meta(connection)
+            if first <= meta.prune_index:
+                return ()
+            last = last_index(connection, meta)
+            return read_verified(connection, meta, first - 1, last, max_bytes)
 
     def read_committed(self, after: int | None, max_bytes: int) -> tuple[int, tuple[Entry, ...]]:
         """The last committed index on disk, and entry `after` with the committed ones that follow.
@@ -155,14 +169,14 @@ class Store(Storage):
         """
         self._check()
         committed = self._rounds.applied_in_log
-        with self._readers.borrow() as connection, connection:
+        with self._readers.borrow() as connection, read_transaction(connection):
             meta = read_meta(connection)
             committed = max(committed, meta.applied_index)
             after = committed if after is None else after
             if not meta.prune_index <= after <= committed:
                 return committed, ()
             base = entry_at(connection, meta, after)
-            rest = first_of(log_after(connection, after, committed - after), after + 1, max_bytes)
+            rest = read_verified(connection, meta, after, committed, max_bytes)
         return committed, (Entry(base.index, base.epoch, b"", base.hash), *rest)
 
     def open_snapshot(self) -> Future[tuple[SnapshotFile, IO[bytes]]]:
@@ -223,8 +237,7 @@ class Store(Storage):
         asked, rounds = self._asked, self._rounds
         try:
             while not rounds.stopped:
-                # While there is something to prune, an empty queue is the moment for it.
-                taken = [] if rounds.prunable and asked.empty() else [asked.get()]
+                taken = self._await_request()
                 while not asked.empty():
                     taken.append(asked.get_nowait())
                 self._work(taken)
@@ -238,6 +251,17 @@ class Store(Storage):
             self._turn_away(rounds.abandon())
             with suppress(Exception):
                 rounds.listener.failed(self._failure)
+
+    def _await_request(self) -> list[Request]:
+        """Wait for the next request, unless pruning or a checkpoint is waiting for idle time."""
+        retry_s = CHECKPOINT_RETRY_S if self._database.has_unprotected_rows else None
+        try:
+            return [self._asked.get(not self._rounds.prunable, retry_s)]
+        except Empty:
+            return []
+
+    def _fail(self, reason: str) -> None:
+        self._ask(Fail(reason))
 
     def _work(self, asked: Sequence[Request]) -> None:
         with closing(self._rounds.work(asked)) as steps:

@@ -9,20 +9,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 import msgspec
 
 from coordinator.addresses import split_address
 from coordinator.tls import Credentials
 from node.replication.log import Count
-from node.storage.errors import check_room
-from node.storage.snapshot import SnapshotFile
+from node.storage.errors import StoreFailed, check_room
+from node.storage.snapshot import CHUNK_BYTES, SnapshotFile
 from node.transport.frames import FRAME_BYTES, PREFACE, Codec, FrameReader
 from node.transport.handshake import OPENING, Refusal, SnapshotRequest
-
-CHUNK_BYTES: Final = 262_144
 
 STALLED_S: Final = 30.0
 """Timeout for sending or receiving one chunk."""
@@ -53,16 +52,18 @@ class SnapshotSender:
         bytes_s: float,
         on_sent: Callable[[int], None],
         *,
+        guard: Callable[[], AbstractContextManager[None]] = nullcontext,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> None:
         """`known` names the nodes that may ask; `find(index, hash)` is a snapshot offered here;
-        `on_sent` is told the bytes of each chunk that left.
+        `on_sent` is told the bytes of each chunk that left. `guard` is `Storage.guard`.
         """
         self._cluster_id = cluster_id
         self._known = known
         self._find = find
         self._bytes_s = bytes_s
         self._on_sent = on_sent
+        self._guard = guard
         self._sleep = sleep
         self._turn = asyncio.Lock()
 
@@ -75,7 +76,7 @@ class SnapshotSender:
             writer.close()
             async with asyncio.timeout(STALLED_S):
                 await writer.wait_closed()
-        except OSError:
+        except (OSError, StoreFailed):
             pass  # the asker has gone, or takes nothing any more; or the file cannot be read
         finally:
             writer.transport.abort()
@@ -90,13 +91,18 @@ class SnapshotSender:
             return
         writer.write(ANSWER.encode(SnapshotSize(found.size)))
         with await asyncio.to_thread(found.path.open, "rb") as file:
-            await asyncio.to_thread(file.seek, request.offset)
-            while data := await asyncio.to_thread(file.read, CHUNK_BYTES):
+            offset = request.offset
+            while data := await asyncio.to_thread(self._read, found, file, offset):
+                offset += len(data)
                 writer.write(len(data).to_bytes(4, "big") + data)
                 async with asyncio.timeout(STALLED_S):
                     await writer.drain()
                 self._on_sent(len(data))
                 await self._sleep(len(data) / self._bytes_s)
+
+    def _read(self, snapshot: SnapshotFile, file: IO[bytes], offset: int) -> bytes:
+        with self._guard():
+            return snapshot.read(file, offset)
 
     def _problem(self, request: SnapshotRequest) -> str:
         """The reason for rejecting this request, or ""."""

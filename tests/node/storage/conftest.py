@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from node.storage import AuditReport, SnapshotFile
-from tests.node.storage.parts import crash_image, log, opened, settle, settled_and_flushed
+from tests.node.storage.parts import crash_image, flush, log, opened, settle, settled_and_flushed
 
 ENTRIES = 12
 
@@ -19,8 +19,10 @@ def crashed_once(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A disk whose last entries are only in the write-ahead log, left behind by a crash."""
     root = tmp_path_factory.mktemp("crashed")
     store, ear, _ = opened(root / "live")
-    settle(store, ear, log(ENTRIES))
-    store.audit(0).result(20)  # brings the ledger's rows to the disk
+    entries = log(ENTRIES)
+    settle(store, ear, entries[:3])
+    flush(store)  # brings ledger rows to the disk
+    settle(store, ear, entries[3:], first_number=4)
     image = crash_image(root / "live", root / "image")
     store.close()
     return image

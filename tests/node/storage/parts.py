@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import threading
 import time
@@ -16,6 +17,8 @@ from node.replication.log import GENESIS_HASH, Entry, chain_hash
 from node.replication.messages import Offer
 from node.storage import Recovered, SnapshotFile, Store
 from node.storage.faults import CHECK_MS
+from node.storage.scrub import Scanner
+from tests.waiting import until
 
 WAIT_S = 120.0
 DATABASE = "disk/settlement.db"
@@ -131,16 +134,34 @@ def settled_and_flushed(folder: Path, count: int) -> tuple[Store, Ear, list[Entr
     store.bind_cluster("tokyo")
     entries = log(count)
     settle(store, ear, entries)
-    store.audit(0).result(WAIT_S)
+    flush(store)
     return store, ear, entries
+
+
+def flush(store: Store) -> None:
+    """Waits until the applied rows have left the write-ahead log for the database file."""
+    store.audit(0).result(WAIT_S)
+    until(lambda: not store._database.has_unprotected_rows)
 
 
 def pruned_to(store: Store, index: int) -> None:
     """Waits until the log begins after `index`."""
-    until = time.monotonic() + WAIT_S
+    deadline = time.monotonic() + WAIT_S
     while store.prune_index != index:
-        assert time.monotonic() < until, f"pruned to {store.prune_index}, not to {index}"
+        assert time.monotonic() < deadline, f"pruned to {store.prune_index}, not to {index}"
         time.sleep(0.002)
+
+
+def await_pass(scanner: Scanner, count: int = 1) -> None:
+    """Waits until the scanner has finished `count` scans, or has stopped."""
+    until(lambda: scanner.passes >= count or not scanner.is_alive())
+
+
+def flip(file: Path, offset: int, mask: int = 1) -> None:
+    """Inverts bits of one byte in place, as a faulty device would."""
+    with file.open("r+b") as stream:
+        (byte,) = os.pread(stream.fileno(), 1, offset)
+        os.pwrite(stream.fileno(), bytes([byte ^ mask]), offset)
 
 
 def reopened(folder: Path, **options: object) -> Recovered:

@@ -30,6 +30,7 @@ from node.storage.snapshot import freeze
 from tests.node.storage.conftest import ENTRIES
 from tests.node.storage.parts import (
     DATABASE,
+    flip,
     log,
     opened,
     put_an_older_copy_back,
@@ -62,12 +63,6 @@ def content_of(folder: Path) -> tuple[Recovered, bytes]:
         return recovered, digest(snapshot.rows)
     finally:
         snapshot.close()
-
-
-def flip(file: Path, offset: int, mask: int = 1) -> None:
-    content = bytearray(file.read_bytes())
-    content[offset] ^= mask
-    file.write_bytes(content)
 
 
 def change(folder: Path, sql: str, *bindings: apsw.SQLiteValue) -> None:
@@ -164,7 +159,7 @@ def test_what_a_restart_finds_is_covered_before_it_can_be_vouched_for(stopped: P
         (71, "application id"),
         (63, "is in format 0"),
         (4096, "SQLite"),
-        (4096 + 4, "log: entry 0"),
+        (4096 + 4, "the checksum of a page"),
     ],
     ids=["magic", "page size", "application", "version", "page type", "cell count"],
 )

@@ -130,13 +130,15 @@ def test_it_finds_every_lost_write_that_the_full_checks_find(tmp_path, seed):
 @pytest.mark.parametrize(
     ("damage", "what"),
     [
-        (f"DELETE FROM ledger WHERE key = '{sale(201).key}'", "201 rows, but 202 were written"),
+        (f"DELETE FROM ledger WHERE key = '{sale(201).key}'", "202 rows, but 203 were written"),
         (f"DELETE FROM ledger WHERE key = '{sale(1).key}'", "not in the ledger"),
         ("DELETE FROM ledger WHERE tab = 3", "total T0000001"),
-        ("UPDATE log SET epoch = 7 WHERE idx = 2", "entry 2 has a chain hash mismatch"),
+        ("UPDATE log SET epoch = 0 WHERE idx = 2", "entry 2 has a chain hash mismatch"),
     ],
 )
 def test_a_problem_is_reported_by_every_later_audit(replica, damage, what):
+    replica.pay(sale(203, terminal="T0000002"))  # damage to the last entry would halt the store
+    replica.flush()
     replica.sql(damage)
     assert what in replica.audit().problem
     assert what in replica.audit().problem

@@ -16,6 +16,7 @@ from node.storage import Store, StoreRefused, recovery, scrub
 from node.storage.schema import check_pages, connect
 from tests.node.storage.parts import (
     DATABASE,
+    await_pass,
     log,
     opened,
     pruned_to,
@@ -101,11 +102,10 @@ def test_a_sound_disk_is_read_while_it_changes(tmp_path: Path) -> None:
     settle(store, ear, entries[:20])
     store.close()
     store, ear, _ = opened(tmp_path, entries_in_memory=2, flush_rows=4)
-    assert store._scrubber is not None
     store.prune(10)
     pruned_to(store, 10)
     settle(store, ear, entries[20:])
-    store._scrubber.join()
+    await_pass(store._scanners[0])
     assert store.inquire(sale(100_010).key) is not None
     store.close()
     assert ear.failures == []
@@ -187,8 +187,7 @@ def test_a_long_look_is_put_off_while_much_is_written(
 
     monkeypatch.setattr(scrub, "check_pages", look)
     store, ear, _ = opened(stopped)
-    assert store._scrubber is not None
-    store._scrubber.join()
+    await_pass(store._scanners[0])
     assert looks == 3
     assert ear.failures == []
 

@@ -1,0 +1,86 @@
+"""Adds page checksums to the disk of an earlier release, by rewriting its database.
+
+The result is still an ordinary SQLite database, which those releases can open for a rollback. They
+do not update the checksums, but they also drop the high-water record's checksum format, so the next
+upgrade rewrites the database again.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+import apsw
+
+from node.storage import errors, pages, recovery, schema
+from node.storage.database import DATABASE, HIGH_WATER, Database
+from node.storage.errors import StoreFull, refusing
+from node.storage.faults import DiskFaults
+from node.storage.hard_state import CLOSED, HighWater
+from node.storage.scrub import read_all
+
+_UNFINISHED: Final = f"{DATABASE}.new"
+_CACHE_KIB: Final = 65_536
+
+
+def add_page_checksums(disk: Path) -> str:
+    """Migrate the disk if it has no valid page checksums, and return a note for the log.
+
+    Requires the disk's `Lock`. A crash at any point leaves a disk that the next start migrates.
+    Without space for a copy, a database that never had checksums stays as it is. Raises
+    `StoreRefused`, and never gives damaged data a valid checksum.
+    """
+    copy = disk / _UNFINISHED
+    with closing(HighWater(disk / HIGH_WATER, DiskFaults(None))) as high_water:
+        if high_water.checksum_format:
+            return ""
+    started = time.monotonic()
+    database = Database(disk)
+    try:
+        recovery.verify(database, 1)
+        try:
+            _write_verified_copy(database, copy)
+        except StoreFull as problem:
+            if database.connection.reserve_bytes("main"):
+                raise  # its outdated checksums would be taken for damage
+            return f"page checksums are off until a restart with more disk space: {problem}"
+        with refusing(database.file, "cannot be replaced"):
+            # An old write-ahead log must not be applied to the new file.
+            database.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+            database.connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
+            database.connection.close()
+            recovery.sync_folder(disk)
+            copy.rename(database.file)
+            recovery.sync_folder(disk)
+            database.high_water.record_checksums(CLOSED)
+    finally:
+        database.close(tidy=False)
+        _remove(copy)
+    return f"added page checksums to {database.file} in {time.monotonic() - started:.1f} s"
+
+
+def _write_verified_copy(database: Database, copy: Path) -> None:
+    source = database.connection
+    with refusing(database.file, "cannot be given page checksums"):
+        _remove(copy)
+        size = source.pragma("page_count") * pages.PAGE_BYTES
+        errors.check_room(copy.parent, size, "a copy of the database")
+        source.execute("VACUUM INTO ?", (_with_checksums(copy),)).fetchall()
+        with closing(schema.connect(copy, None, _CACHE_KIB)) as connection:
+            read_all(connection)
+            connection.pragma("journal_mode", "wal")
+            connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
+        with copy.open("rb") as written:
+            os.fsync(written)
+
+
+def _with_checksums(file: Path) -> str:
+    return f"{file.absolute().as_uri()}?vfs={pages.CHECKSUM_VFS}&reserve={pages.CHECKSUM_BYTES}"
+
+
+def _remove(copy: Path) -> None:
+    for file in copy.parent.glob(f"{copy.name}*"):
+        file.unlink()

@@ -1,0 +1,89 @@
+"""Page checksums, which let a replica trust an index that says "no such row".
+
+SQLite's checksum VFS stores a checksum in the last eight bytes of each page of a database that
+reserves them, and verifies it on every read. It does not cover the write-ahead log: see `wal`.
+"""
+
+from __future__ import annotations
+
+import errno
+import mmap
+import os
+from collections.abc import Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+import apsw
+import apsw.sqlite_extra
+
+FORMAT_VERSION: Final = 1
+"""The format of the page checksums. The high-water record says which one a disk has."""
+
+PAGE_BYTES: Final = 4096
+CHECKSUM_BYTES: Final = 8
+CHUNK_PAGES: Final = 256
+
+CHECKSUM_VFS: Final = "cksmvfs"
+PLAIN_VFS: Final = "unix"
+"""For a database whose checksums may be outdated, because an earlier release wrote to it."""
+
+_MISMATCHES: Final = (
+    "SELECT group_concat(rowid - 1) FROM carray(?) WHERE NOT verify_checksum(value)"
+)
+
+# This makes it the default VFS of the process, so that no connection can write a page without its
+# checksum. It leaves other databases unchanged.
+with closing(apsw.Connection(":memory:")) as _loader:
+    apsw.sqlite_extra.load(_loader, "cksumvfs")
+
+
+def reserve_checksums(connection: apsw.Connection) -> None:
+    """Enable checksums for a database that is still empty, or from its next VACUUM on."""
+    connection.reserve_bytes("main", CHECKSUM_BYTES)
+
+
+def has_checksums(connection: apsw.Connection) -> bool:
+    """Whether the connection verifies the pages that it reads."""
+    return bool(connection.pragma("checksum_verification") == "1")
+
+
+def find_mismatches(connection: apsw.Connection, blocks: Sequence[bytes]) -> list[int]:
+    """The positions of the blocks that do not end with the checksum of their other bytes.
+
+    Each block's size must be a power of two from 512 to 65,536. The GIL is released once.
+    """
+    if not blocks:
+        return []
+    ((found,),) = connection.execute(_MISMATCHES, (apsw.carray(tuple(blocks)),)).fetchall()
+    return [int(position) for position in found.split(",")] if found else []
+
+
+class PageReader:
+    """Reads a database's pages from the device, bypassing the kernel's cache where possible.
+
+    Close it only after this process's connections to the database: closing any descriptor of a
+    file releases all of the process's POSIX locks on it, including SQLite's.
+    """
+
+    def __init__(self, file: Path) -> None:
+        """Raises `OSError`."""
+        flags = os.O_RDONLY | os.O_CLOEXEC
+        try:
+            self._descriptor = os.open(file, flags | os.O_DIRECT)
+        except OSError as problem:
+            if problem.errno != errno.EINVAL:  # the file system has no direct I/O
+                raise
+            self._descriptor = os.open(file, flags)
+        self._buffer = mmap.mmap(-1, CHUNK_PAGES * PAGE_BYTES)  # aligned, as direct I/O requires
+
+    def read(self, first: int) -> list[bytes]:
+        """Up to `CHUNK_PAGES` pages from position `first`, counted from 0. Raises `OSError`."""
+        size = os.preadv(self._descriptor, [self._buffer], first * PAGE_BYTES)
+        ends = range(PAGE_BYTES, size + 1, PAGE_BYTES)
+        return [self._buffer[end - PAGE_BYTES : end] for end in ends]
+
+    def close(self) -> None:
+        """Close the file."""
+        self._buffer.close()
+        os.close(self._descriptor)

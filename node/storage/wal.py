@@ -1,0 +1,129 @@
+"""Verifies the frames of SQLite's write-ahead log (https://sqlite.org/fileformat.html#walformat).
+
+SQLite checks a frame's checksum only when it recovers after a crash, and then silently drops
+everything from the first mismatch on. At any other time it serves a damaged frame, and a checkpoint
+copies it into the database under a new, valid page checksum.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from typing import Final
+
+import apsw
+
+from node.storage.errors import StoreDamaged
+from node.storage.pages import PAGE_BYTES, find_mismatches
+
+_HEADER_BYTES: Final = 32
+_FRAME_HEADER_BYTES: Final = 24
+_FRAME_BYTES: Final = _FRAME_HEADER_BYTES + PAGE_BYTES
+_LITTLE_ENDIAN_MAGIC: Final = bytes.fromhex("377f0682")
+
+# Positions in a frame's header.
+_COMMIT: Final = slice(4, 8)
+_SALT: Final = slice(8, 16)
+
+_BLOCK_BYTES: Final = 65536
+_BLOCK_FRAMES: Final = 15
+_CHUNK_FRAMES: Final = 16 * _BLOCK_FRAMES
+
+_STORED: Final = struct.Struct(">II")
+_WORDS: Final = struct.Struct("<II")
+
+
+def frame_counts(connection: apsw.Connection) -> tuple[int, int]:
+    """The number of committed frames, and how many of them are already in the database."""
+    ((_, committed, copied),) = connection.execute("PRAGMA wal_checkpoint(NOOP)").fetchall()
+    return max(0, committed), max(0, copied)
+
+
+class WriteAheadLog:
+    """Read access to a database's write-ahead log, for any thread. Methods raise `OSError`.
+
+    The `connection` of a method is the calling thread's connection to that database.
+    """
+
+    def __init__(self, connection: apsw.Connection) -> None:
+        self._descriptor = os.open(connection.filename_wal, os.O_RDONLY | os.O_CLOEXEC)
+
+    def close(self) -> None:
+        """Close the file."""
+        os.close(self._descriptor)
+
+    def check_frames(self, connection: apsw.Connection, after: int, last: int) -> None:
+        """Verify the frames after number `after`, up to `last`. Raises `StoreDamaged`.
+
+        No other thread may write to the database meanwhile.
+        """
+        if after < last and not self._is_valid(connection, self._read_header(), after, last):
+            raise StoreDamaged("write-ahead log: the checksum of a frame does not match")
+
+    def check_committed(self, connection: apsw.Connection) -> None:
+        """Verify all committed frames while another thread writes. Raises `StoreDamaged`."""
+        header = self._read_header()
+        try:
+            self.check_frames(connection, 0, frame_counts(connection)[0])
+        except StoreDamaged:
+            # A writer that reuses the file resets the count first, and then replaces the header.
+            if frame_counts(connection)[0] and self._read_header() == header:
+                raise
+
+    def has_broken_tail(self, connection: apsw.Connection) -> bool:
+        """Whether SQLite's recovery may have dropped a complete transaction.
+
+        If a checkpoint had already copied it, the database is now a mix of old and new pages.
+        """
+        header = self._read_header()
+        recovered = frame_counts(connection)[0]
+        last, is_commit = recovered, False
+        while frame := self._read(last, _FRAME_HEADER_BYTES):
+            salt = frame[_SALT]
+            if salt[:4] != header[16:20] and salt[4:] != header[20:24]:
+                break  # left over from an earlier use of the file
+            last += 1
+            is_commit = is_commit or any(frame[_COMMIT])
+        return is_commit
+
+    def _read_header(self) -> bytes:
+        return os.pread(self._descriptor, _HEADER_BYTES, 0)
+
+    def _read(self, after: int, size: int, lead: int = 0) -> bytes:
+        return os.pread(self._descriptor, size, _HEADER_BYTES + after * _FRAME_BYTES - lead)
+
+    def _is_valid(self, connection: apsw.Connection, header: bytes, after: int, last: int) -> bool:
+        if len(header) < _HEADER_BYTES or not header.startswith(_LITTLE_ENDIAN_MAGIC):
+            return False
+        blocks = [_block(bytes(8), [header[:24]], header[24:])]
+        checksum = self._read(after - 1, _FRAME_HEADER_BYTES)[16:] if after else header[24:]
+        for first in range(after, last, _CHUNK_FRAMES):
+            size = min(_CHUNK_FRAMES, last - first) * _FRAME_BYTES
+            chunk = memoryview(self._read(first, size))
+            if len(chunk) < size:
+                return False
+            for start in range(0, size, _BLOCK_FRAMES * _FRAME_BYTES):
+                covered: list[bytes | memoryview] = []
+                before = checksum
+                for at in range(start, size, _FRAME_BYTES)[:_BLOCK_FRAMES]:
+                    if chunk[at + 8 : at + 16] != header[16:24]:
+                        return False
+                    covered += chunk[at : at + 8], chunk[at + 24 : at + _FRAME_BYTES]
+                    checksum = bytes(chunk[at + 16 : at + 24])
+                blocks.append(_block(before, covered, checksum))
+            if find_mismatches(connection, blocks):
+                return False
+            blocks = []
+        return True
+
+
+def _block(before: bytes, covered: list[bytes | memoryview], after: bytes) -> bytes:
+    """A block that `find_mismatches` accepts if `covered` takes checksum `before` to `after`.
+
+    Pages and frames use the same running checksum, so SQLite can do the arithmetic: leading zeros
+    keep it at zero, and the next two words set it to `before`.
+    """
+    first, second = _STORED.unpack(before)
+    start = _WORDS.pack(first, (second - first) % 2**32)
+    padding = bytes(_BLOCK_BYTES - sum(map(len, covered)) - 2 * _WORDS.size)
+    return b"".join((padding, start, *covered, _WORDS.pack(*_STORED.unpack(after))))

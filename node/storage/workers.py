@@ -1,0 +1,41 @@
+"""Runs a module in a child process that cannot outlive its node."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+NICENESS: Final = 10
+"""About a tenth of a core that the node also wants, and all of an idle one."""
+
+
+@contextmanager
+def running(module: str, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Start the module with its output on a pipe, and kill it afterwards. Raises `OSError`."""
+    with subprocess.Popen(
+        [sys.executable, "-m", module, *arguments],
+        cwd=Path(__file__).parents[2],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        bufsize=0,
+    ) as worker:
+        try:
+            yield worker
+        finally:
+            worker.kill()
+
+
+def exit_with_parent() -> None:
+    """In the child: exit as soon as the parent closes the input pipe, as it does when it dies."""
+
+    def watch() -> None:
+        os.read(0, 1)
+        os._exit(1)
+
+    threading.Thread(target=watch, daemon=True).start()

@@ -1,0 +1,232 @@
+"""One flipped bit in a replica's files gives no wrong answer, and reaches no peer or backup."""
+
+from __future__ import annotations
+
+import random
+import shutil
+from collections import Counter
+from contextlib import closing, suppress
+from pathlib import Path
+
+import apsw
+import pytest
+
+from node.ledger.audit import digest
+from node.ledger.commands import encode_batch
+from node.replication.interface import Write
+from node.replication.log import Entry, chain_hash
+from node.storage import (
+    DAMAGED,
+    AuditJob,
+    StoreFailed,
+    StoreRefused,
+    recovery,
+    scrub,
+    snapshot,
+)
+from node.storage.audit_checkpoint import CheckpointDamaged
+from node.storage.pages import PAGE_BYTES
+from node.storage.restore import LedgerImage
+from tests.node.storage.parts import (
+    DATABASE,
+    STAMP_MS,
+    WAIT_S,
+    await_pass,
+    flip,
+    log,
+    opened,
+    pruned_to,
+    sale,
+    settle,
+)
+
+PRUNED, FLUSHED, WRITTEN = 4, 12, 14
+ENTRIES = log(WRITTEN, commands=70)
+SALES = [sale(100_000 + number) for number in range(70, 70 * (WRITTEN + 1))]
+
+PAGE_KINDS = (
+    "sqlite_schema leaf",
+    "meta leaf",
+    "ledger internal",
+    "ledger leaf",
+    "ledger_key internal",
+    "ledger_key leaf",
+    "log internal",
+    "log leaf",
+    "log overflow",
+    "free",
+)
+KINDS = (*PAGE_KINDS, "wal", "high-water", "snapshot", "audit.db")
+ROLES = ("leader", "follower", "restarted")
+
+
+@pytest.fixture(autouse=True)
+def large_disk_and_prompt_scan(monkeypatch):
+    monkeypatch.setattr(recovery, "READ_AT_ONCE_BYTES", 0)
+    monkeypatch.setattr(scrub, "SHARE", 1e-9)  # only the page scan may find the damage
+    monkeypatch.setattr(scrub, "PAGE_SCAN_PAUSE_S", 1e6)
+
+
+@pytest.fixture(scope="module")
+def template(tmp_path_factory):
+    """A stopped replica with every kind of page."""
+    folder = tmp_path_factory.mktemp("template")
+    store, ear, _ = opened(folder)
+    store.bind_cluster("tokyo")
+    settle(store, ear, ENTRIES[:FLUSHED])
+    store.audit(0, AuditJob(incremental=True)).result(WAIT_S)
+    store.prune(PRUNED)
+    pruned_to(store, PRUNED)
+    store.close()
+    return folder
+
+
+def pages_by_kind(file):
+    with closing(apsw.Connection(str(file), flags=apsw.SQLITE_OPEN_READONLY)) as connection:
+        used = dict(connection.execute("SELECT pageno, name || ' ' || pagetype FROM dbstat"))
+    found = {}
+    for page in range(1, file.stat().st_size // PAGE_BYTES + 1):
+        found.setdefault(used.get(page, "free"), []).append(page)
+    return found
+
+
+class Replica:
+    """A running replica with entries in its write-ahead log, and a snapshot on offer."""
+
+    def __init__(self, template, folder):
+        self.folder = Path(shutil.copytree(template, folder))
+        self.store, self.ear, _ = opened(folder, entries_in_memory=1)
+        self.offered = self.store.make_snapshot().result(WAIT_S)
+        settle(self.store, self.ear, ENTRIES[FLUSHED:])
+
+    def damage(self, kind, pages, draw):
+        disk = self.folder / "disk"
+        if kind in PAGE_KINDS:
+            file = self.folder / DATABASE
+            offset = (draw.choice(pages[kind]) - 1) * PAGE_BYTES + draw.randrange(PAGE_BYTES)
+        elif kind == "wal":
+            file = disk / "settlement.db-wal"
+            offset = draw.randrange(file.stat().st_size)
+        elif kind == "high-water":
+            file, offset = disk / kind, draw.choice((0, 4096)) + draw.randrange(128)
+        else:
+            file = self.offered.path if kind == "snapshot" else disk / kind
+            offset = draw.randrange(file.stat().st_size)
+        flip(file, offset, 1 << draw.randrange(8))
+
+    def crash_and_restart(self):
+        copy = Path(shutil.copytree(self.folder, self.folder.with_suffix(".copy")))
+        self.store.close()
+        for name in ("settlement.db", "settlement.db-wal", "high-water", "audit.db"):
+            (self.folder / "disk" / name).write_bytes((copy / "disk" / name).read_bytes())
+        self.store, self.ear, recovered = opened(self.folder, entries_in_memory=1)
+        self.store.apply(ENTRIES[recovered.meta.applied_index :])
+        self.ear.until(lambda ear: ear.index == WRITTEN or ear.failures)
+        self.offered = self.store.make_snapshot().result(WAIT_S)
+
+    def answer_retries(self):
+        return self.store.admit(SALES), self.store.interim("T0000001", 1).totals
+
+    def send_log(self):
+        return self.store.read_log(PRUNED + 1, 10**9)
+
+    def back_up_log(self):
+        _, entries = self.store.read_committed(PRUNED + 1, 10**9)
+        return entries[: FLUSHED - PRUNED]
+
+    def send_snapshot(self):
+        sent = self.folder / "sent"
+        with self.offered.path.open("rb") as file, sent.open("wb") as out, self.store.guard():
+            while data := self.offered.read(file, out.tell()):
+                out.write(data)
+        return restored(sent)
+
+    def back_up_snapshot(self):
+        _, file = self.store.open_snapshot().result(WAIT_S)
+        with file:
+            (self.folder / "backup").write_bytes(file.read())
+        return restored(self.folder / "backup")
+
+    def audit(self):
+        with suppress(CheckpointDamaged):  # it is rebuilt, and the node keeps running
+            self.store.audit(0, AuditJob(incremental=True)).result(WAIT_S)
+        report = self.store.audit(0, AuditJob(incremental=True)).result(WAIT_S)
+        return report.problem, report.chain_hash
+
+    def apply_retries(self):
+        """An entry that repeats every sale, which must all be replays."""
+        payload, last = encode_batch(STAMP_MS + 99, tuple(SALES)), ENTRIES[-1]
+        entry = Entry(WRITTEN + 1, 1, payload, chain_hash(last.hash, WRITTEN + 1, 1, payload))
+        self.store.write(Write(99, 1, 1, None, (entry,)))
+        self.store.apply([entry])
+        self.ear.until(lambda ear: ear.index == entry.index or ear.failures)
+        if self.ear.index != entry.index:
+            raise StoreFailed(self.ear.failures[0])
+        return self.ear.receipts[-1]
+
+    def scan(self):
+        """Runs one page scan now, and returns what it reports."""
+        found = []
+        scanner = scrub.PageScanner(self.store._database, found.append, 10**12)
+        scanner._pause_s = lambda: 1e6 * scanner.passes
+        self.store._scanners.append(scanner)
+        scanner.start()
+        await_pass(scanner)
+        return found
+
+
+def restored(file):
+    """What a restore of this snapshot and of the log after it gives."""
+    with closing(LedgerImage(file)) as image:
+        image.replay(ENTRIES[image.meta.applied_index :])
+        with closing(snapshot.freeze(file, None)) as view:
+            return view.last, digest(view.rows)
+
+
+READS = ("answer_retries", "send_log", "back_up_log", "send_snapshot", "back_up_snapshot", "audit")
+
+
+def run_trials(template, tmp_path, seeds):
+    pages = pages_by_kind(template / DATABASE)
+    assert set(pages) == set(PAGE_KINDS)
+    intact = Replica(template, tmp_path / "intact")
+    expected = {name: getattr(intact, name)() for name in (*READS, "apply_retries")}
+    assert intact.scan() == intact.ear.failures == []
+    intact.store.close()
+
+    outcomes = Counter()
+    for seed in seeds:
+        draw = random.Random(seed)
+        kind, role = KINDS[seed % len(KINDS)], ROLES[seed % len(ROLES)]
+        trial = f"seed {seed}: {kind} on a {role} replica"
+        replica = Replica(template, tmp_path / f"seed-{seed}")
+        replica.damage(kind, pages, draw)
+        reads = draw.sample(READS, len(READS)) if role != "follower" else READS[2:]
+        try:
+            if role == "restarted":
+                replica.crash_and_restart()
+            else:
+                # This scan does not halt the store, so the reads below meet the damage too.
+                found = replica.scan()
+                assert bool(found) == (kind in (*PAGE_KINDS, "wal")), trial
+                assert all(reason.startswith(DAMAGED) for reason in found), (trial, found)
+            for name in (*reads, "apply_retries"):
+                assert getattr(replica, name)() == expected[name], f"{trial}: {name}"
+            outcomes["unaffected"] += 1
+        except (StoreFailed, StoreRefused):
+            assert kind not in ("high-water", "audit.db"), trial
+            outcomes["halted"] += 1
+        replica.store.close()
+        for folder in tmp_path.glob(f"seed-{seed}*"):
+            shutil.rmtree(folder)
+    print(dict(outcomes))
+    assert outcomes["halted"] > len(seeds) / 3
+
+
+def test_one_flipped_bit_gives_no_wrong_result(template, tmp_path):
+    run_trials(template, tmp_path, range(len(KINDS) * len(ROLES)))
+
+
+@pytest.mark.soak
+def test_one_flipped_bit_gives_no_wrong_result_in_500_trials(template, tmp_path):
+    run_trials(template, tmp_path, range(1000, 1500))
