@@ -74,9 +74,7 @@ def read_verified(
     if after >= last:
         return ()
     before = _stored_entry(connection, meta, after)
-    entries = first_of(
-        follow(log_after(connection, after, last - after), before), after + 1, max_bytes
-    )
+    entries = first_verified(log_after(connection, after, last - after), before, max_bytes)
     if not entries:
         raise StoreDamaged(f"log: entry {after + 1} is missing")
     return entries
