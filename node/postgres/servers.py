@@ -32,7 +32,7 @@ SYSTEM_CA_FILES: Final = (
 )
 
 _ANY: Final = ("writable", "read-only", "a standby")
-_PREFERENCES: Final = {
+_PREFERENCES: Final[dict[str, list[tuple[str, ...]]]] = {
     "any": [_ANY],
     "read-write": [("writable",)],
     "read-only": [("read-only", "a standby")],

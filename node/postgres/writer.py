@@ -194,6 +194,8 @@ class Writer:
         return session
 
     def _on_warning(self, sqlstate: str, message: str) -> None:
+        if sqlstate.startswith("57"):  # a shutdown or crash, which the lost connection reports
+            return
         code = alarms.DAMAGED if sqlstate in ("XX001", "XX002") else alarms.SERVER_WARNING
         self.alarms.report(code, f"PostgreSQL warns: {message}")
 

@@ -70,6 +70,17 @@ async def test_server_warning_raises_alarm_without_failing_the_commit(database):
     assert "vacuum" in dict(node.alarms.active())["database-warning"]
 
 
+async def test_immediate_shutdown_raises_no_warning_alarm(postgres, database):
+    with closing(writer(database)) as node:
+        await node.commit(Work())
+        postgres.stop()
+        postgres.start()
+        with pytest.raises(DatabaseError):
+            await node.commit(Work())
+        approved(*(await node.commit(Work([sale("A")]))).answers)
+    assert not dict(node.alarms.active())
+
+
 def test_shared_clock_jump_is_ignored_with_an_alarm():
     alarms, now_ms, day_ms = [], wall_ms(), 86_400_000
     clock = LedgerClock(alarms.append)
