@@ -65,7 +65,7 @@ class SnapshotContents:
     entries: tuple[Entry, ...]
 
 
-class SimSnapshot(SnapshotFile, frozen=True):
+class SimSnapshot(SnapshotFile, frozen=True, kw_only=True):
     """A snapshot file on a simulated disk, with its contents held in memory."""
 
     contents: SnapshotContents

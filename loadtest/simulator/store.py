@@ -212,7 +212,7 @@ class SimStore(Storage):
             last.hash,
             self._file / f"{last.index}-{last.hash.hex()}.snapshot",
             sum(len(entry.payload) for entry in log),
-            SnapshotContents(meta, rows, log),
+            contents=SnapshotContents(meta, rows, log),
         )
 
     def snapshot_part(self, index: int, chain: bytes) -> Path:
