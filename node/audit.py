@@ -106,7 +106,7 @@ async def since(store: Storage, after_index: int) -> AsyncIterator[list[str]]:
             entries = await asyncio.to_thread(store.read_log, first, LOG_BYTES)
         if not entries:
             return
-        yield [line for entry in entries for line in _possible(entry)]
+        yield [line for entry in entries for line in possible_lines(entry)]
         first = entries[-1].index + 1
 
 
@@ -121,7 +121,7 @@ def _store_errors() -> Iterator[None]:
         raise StorageDown(str(problem)) from problem
 
 
-def _possible(entry: Entry) -> Iterator[str]:
+def possible_lines(entry: Entry) -> Iterator[str]:
     """The commands of an entry that is in the log and not in the ledger."""
     if not entry.payload:
         return

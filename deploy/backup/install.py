@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -13,7 +13,13 @@ from coordinator.identity import CertificateError
 from coordinator.keyvalue import EtcdRequestError, KeyValueStore, Put
 from coordinator.records import Keys
 from coordinator.revocations import REVOKED_FILE, RevocationList, parse_time, save_revocations
-from deploy.backup import BackupError
+from deploy.backup import BackupError, ObjectDamaged
+from deploy.backup.retained import (
+    RetainedState,
+    read_local_copies,
+    read_revocation_lists,
+    read_stopped_etcd,
+)
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import with_etcd
 from deploy.hosts.cluster import SshCluster
@@ -23,10 +29,14 @@ from deploy.local.processes import ProcessCluster
 from deploy.operations import etcd_auth
 from deploy.topology import Topology
 from node.storage import StoreRefused
+from node.storage.database import DATABASE
+from node.storage.recovery import DISK
 from node.storage.restore import check_unused, install_disk
 
 _ADVICE: Final = "after `kessai down`, --replace archives the data and restores in its place"
 _START_ERRORS: Final = (CertificateError, ClusterError, EtcdRequestError, InitialiseError)
+
+OnDamage = Callable[[ObjectDamaged], None]
 
 
 class StartFailed(BackupError):
@@ -43,7 +53,13 @@ class Destination(Protocol):
     def check(self) -> None:
         """Refuses a destination that is in use, before anything is downloaded."""
 
-    def install(self, image: Path, revoked: RevocationList) -> None:
+    def retained_state(self, on_damage: OnDamage, *, start_etcd: bool) -> RetainedState:
+        """Reads what must survive the restore. Without `start_etcd`, it only reads files."""
+
+    def replaced_disks(self) -> list[Path] | None:
+        """The databases that `install` would archive; None if they cannot be read from here."""
+
+    def install(self, image: Path, state: RetainedState) -> None:
         """Gives every node a copy of a forked `LedgerImage`."""
 
 
@@ -51,6 +67,8 @@ class Directories:
     """A data directory per node under `root`, for the operator to copy to the nodes."""
 
     def __init__(self, topology: Topology, root: Path, say: Callable[[str], None]) -> None:
+        self._topology = topology
+        self._root = root
         self._folders = [root / node.name for node in topology.nodes]
         self._say = say
 
@@ -58,10 +76,17 @@ class Directories:
         for folder in self._folders:
             check_unused(folder)
 
-    def install(self, image: Path, revoked: RevocationList) -> None:
+    def retained_state(self, on_damage: OnDamage, *, start_etcd: bool) -> RetainedState:
+        copies = read_local_copies(self._root)
+        return read_revocation_lists(self._topology, copies, on_damage, self._say)
+
+    def replaced_disks(self) -> list[Path] | None:
+        return []
+
+    def install(self, image: Path, state: RetainedState) -> None:
         for folder in self._folders:
             self._say(f"writing {folder}")
-            _write_node(image, revoked, folder)
+            _write_node(image, state.revoked, folder)
 
 
 class LocalNodes:
@@ -88,15 +113,34 @@ class LocalNodes:
             if etcd.has_data(self._data / member.name):
                 raise BackupError(f"etcd member {member.name} holds data: {_ADVICE}")
 
-    def install(self, image: Path, revoked: RevocationList) -> None:
+    def retained_state(self, on_damage: OnDamage, *, start_etcd: bool) -> RetainedState:
+        cluster, copies = self._cluster, read_local_copies(self._data)
+        if not copies:  # an interrupted restore may have archived them already
+            archives = list(itertools.takewhile(Path.exists, self._archives()))
+            copies = read_local_copies(archives[-1]) if archives else {}
+        state = read_revocation_lists(cluster.topology, copies, on_damage, self._say)
+        if start_etcd and self._replace:
+            with Folder(cluster.root).lock("restore"):
+                _require_stopped(cluster)
+                read_stopped_etcd(cluster, state, self._say)
+        return state
+
+    def replaced_disks(self) -> list[Path] | None:
+        if not self._replace:
+            return []
+        return None if self._cluster.running() else sorted(self._data.glob(f"*/{DISK}/{DATABASE}"))
+
+    def install(self, image: Path, state: RetainedState) -> None:
         with Folder(self._cluster.root).lock("restore"):
             self.check()
             if self._replace and self._data.exists():
-                names = (self._data.with_name(f"data-aside-{n}") for n in itertools.count(1))
-                archive = self._data.rename(next(each for each in names if not each.exists()))
+                archive = self._data.rename(next(p for p in self._archives() if not p.exists()))
                 self._say(f"archived the previous data in {archive}")
-            self._directories.install(image, revoked)
-        _start(self._cluster, revoked, self._say)
+            self._directories.install(image, state)
+        _start(self._cluster, state, self._say)
+
+    def _archives(self) -> Iterator[Path]:
+        return (self._data.with_name(f"data-aside-{number}") for number in itertools.count(1))
 
 
 class HostNodes:
@@ -113,7 +157,22 @@ class HostNodes:
         if (used := self._with_data()) and not self._replace:
             raise BackupError(f"there is data on {', '.join(used)}: {_ADVICE}")
 
-    def install(self, image: Path, revoked: RevocationList) -> None:
+    def retained_state(self, on_damage: OnDamage, *, start_etcd: bool) -> RetainedState:
+        topology = self._cluster.topology
+        copies: dict[str, bytes | None] = {}
+        for node in topology.nodes:
+            where = f"{REVOKED_FILE} of {node.name}"
+            try:
+                if content := self._cluster.read_json(node.name, REVOKED_FILE):
+                    copies[where] = content
+            except ClusterError as problem:
+                copies[f"{where} ({problem})"] = None
+        return read_revocation_lists(topology, copies, on_damage, self._say)
+
+    def replaced_disks(self) -> list[Path] | None:
+        return None if self._replace and self._with_data() else []
+
+    def install(self, image: Path, state: RetainedState) -> None:
         cluster = self._cluster
         self.check()
         for name in self._with_data():
@@ -122,9 +181,9 @@ class HostNodes:
         for node in cluster.topology.nodes:
             self._say(f"copying the ledger to {node.name}")
             with tempfile.TemporaryDirectory(dir=image.parent) as folder:
-                _write_node(image, revoked, Path(folder))
+                _write_node(image, state.revoked, Path(folder))
                 cluster.put_data(node.name, Path(folder))
-        _start(cluster, revoked, self._say)
+        _start(cluster, state, self._say)
 
     def _with_data(self) -> list[str]:
         topology = self._cluster.topology
@@ -133,7 +192,7 @@ class HostNodes:
 
 
 def _start(
-    cluster: ProcessCluster | SshCluster, revoked: RevocationList, say: Callable[[str], None]
+    cluster: ProcessCluster | SshCluster, state: RetainedState, say: Callable[[str], None]
 ) -> None:
     """Raises `StartFailed`. The revocations reach etcd even if some process does not start."""
     say("every node has the ledger; starting the cluster")
@@ -145,12 +204,27 @@ def _start(
     except _START_ERRORS as problem:
         failure = problem
     try:
-        publish_revocations(cluster.topology, revoked)
+        publish_revocations(cluster.topology, state.revoked)
+        _restore_etcd_settings(cluster.topology, state, say)
     except _START_ERRORS as problem:
         failure = failure or problem
         remedy += ", then `kessai backup restore --revocations-only`"
+        remedy += " and `kessai init --etcd-auth`" * state.has_etcd_auth
+        remedy += " and `kessai pause`" * bool(state.pause)
     if failure:
         raise StartFailed(failure, remedy) from failure
+
+
+def _restore_etcd_settings(
+    topology: Topology, state: RetainedState, say: Callable[[str], None]
+) -> None:
+    if pause := state.pause:
+        key = Keys(topology.cluster).pause
+        with_etcd(topology, lambda client: client.transact((), [Put(key, pause)]))
+        say("automatic failover is paused, as before")
+    if state.has_etcd_auth:
+        etcd_auth.enable(topology)
+        say("etcd authentication is enabled, as before")
 
 
 def _require_stopped(cluster: ProcessCluster | SshCluster) -> None:

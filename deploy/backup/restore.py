@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import takewhile
 from pathlib import Path
@@ -40,6 +40,7 @@ class Restored:
     index: int
     last_entry_ms: int
     records: int
+    timeline: Timeline | None = None
 
 
 def from_snapshot_file(file: Path, folder: Path, used_serial: int = 0) -> Restored:
@@ -111,7 +112,7 @@ class BackupReader:
                 self.repository.record_restore(restored.cluster_id, image.meta.applied_index)
         except BackupError as problem:
             raise BackupError(f"{problem}; --read-only restores without this record") from problem
-        return restored
+        return replace(restored, timeline=snapshots[0].timeline)
 
     def choose(self, number: int | None, until_ms: int | None) -> list[Snapshot]:
         """The snapshots up to `until_ms` in the newest timeline that has any, newest first."""

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
+import time
+from collections.abc import Callable
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -11,17 +14,22 @@ import click
 from click.core import ParameterSource
 
 from deploy.backup import BackupError, ObjectDamaged, install
+from deploy.backup.left_out import LeftOut
 from deploy.backup.restore import BackupReader, Restored, format_time, from_snapshot_file
+from deploy.backup.retained import RetainedState
 from deploy.cli import backup_options as options
 from deploy.cli import params
-from deploy.cli.actions import record_action
+from deploy.cli.actions import dry_run_option, record_action
 from deploy.cli.json_output import json_option, print_result, progress_printer
 from deploy.cli.options import cli_errors, cluster_of, topology_or_default
+from deploy.clusters import ClusterError
 from deploy.hosts.cluster import SshCluster
 from deploy.inputs import values
 from deploy.local import started
+from deploy.operations.forced_promotion import LossReport
 from deploy.topology import Topology
 from node.ledger.references import serial_of
+from node.storage import StoreRefused
 from node.storage.restore import highest_serial
 
 
@@ -45,6 +53,7 @@ from node.storage.restore import highest_serial
     type=params.Parsed("rrn", lambda text: serial_of(values.clean(text))),
     help="Issue only reference numbers above this one, from the newest receipt.",
 )
+@dry_run_option
 @options.scratch_option
 @options.credentials_option
 @json_option
@@ -63,15 +72,16 @@ def restore(
     scratch: Path | None,
     instance_credentials: bool,
     as_json: bool,
+    dry_run: bool = False,
 ) -> None:
     """Start an empty cluster from a backup.
 
     TARGET may also be a snapshot file from `kessai database dump`. Nodes that hold data are
-    refused. See docs/operations/backup.md.
+    refused. The payments that are left out are listed in a file. See docs/operations/backup.md.
     """
     is_file, say = os.path.isfile(target), progress_printer(as_json)
-    if is_file and (until or timeline or revocations_only):
-        raise click.UsageError(f"{target} is a snapshot file: it has no log and no revocations")
+    if is_file and (until or timeline):
+        raise click.UsageError(f"{target} is a snapshot file: it has no log")
     if sum((replace, out is not None, revocations_only)) > 1:
         raise click.UsageError("--replace, --out and --revocations-only exclude each other")
     is_default = (
@@ -82,28 +92,40 @@ def restore(
             topology = started.current(topology)
     with options.scratch_folder(scratch) as folder:
         rebuild, is_rehearsal = partial(from_snapshot_file, Path(target)), False
+        on_damage, reader, backup = _warn if skip_damaged else _refuse, None, None
         if not is_file:
             repository = options.open_repository(target, instance_credentials)
-            keys = options.read_identities(identities)
-            reader = BackupReader(repository, keys, _warn if skip_damaged else _refuse, say)
+            backup = repository, options.read_identities(identities)
+            reader = BackupReader(*backup, on_damage, say)
             if is_default and (owner := repository.label().cluster) != topology.cluster:
                 raise BackupError(
                     f"{repository.url} holds backups of {owner}, but the default cluster is "
                     f"{topology.cluster}: name the cluster to restore with --topology"
                 )
-            if revocations_only:
-                _restore_revocations(reader, topology, timeline, as_json)
-                return
             until_ms = round(until.timestamp() * 1000) if until else None
-            rebuild = partial(reader.restore, timeline, until_ms, record=not read_only)
+            rebuild = partial(reader.restore, timeline, until_ms, record=not (read_only or dry_run))
             is_rehearsal = read_only and repository.label().cluster != topology.cluster
         destination = _destination(topology, out, replace, as_json)
-        destination.check()
+        if revocations_only:
+            state = destination.retained_state(_warn, start_etcd=False)
+            _restore_revocations(reader, state, topology, timeline, dry_run, as_json)
+            return
+        refusal = _check(destination, dry_run)
+        state = destination.retained_state(on_damage, start_etcd=not dry_run)
         # Repeated rehearsals on one spare cluster must not use up its reference numbers.
-        replaced = _replaced_serial(topology) if replace and not is_rehearsal else 0
+        replaced = _replaced_serial(topology) if replace and not (is_rehearsal or refusal) else 0
         restored = rebuild(folder, used_serial=max(replaced, after_reference or 0))
+        state.add_revocations(restored.revoked)
+        restored = dataclasses.replace(restored, revoked=state.revoked)
+        left_out = LeftOut(restored, backup)
+        path = _list_path(out or cluster_of(topology).root / "given-up", dry_run)
+        loss = _list_left_out(left_out, destination, path, say)
+        result = _result(restored, topology, loss, left_out.gaps)
+        if dry_run:
+            _report_preview(restored, result, refusal, as_json)
+            return
         try:
-            destination.install(restored.image, restored.revoked)
+            destination.install(restored.image, state)
         except install.StartFailed as problem:
             raise BackupError(
                 f"{problem}\n{_summary(restored)}\nDo not restore again: {topology.cluster} may "
@@ -111,7 +133,43 @@ def restore(
             ) from problem
     if out is None:
         record_action(topology, "restored", f"up to entry {restored.index} of {target}")
-    _report(restored, topology, out, as_json)
+        if loss.path:
+            record_action(topology, "given-up", f"the restore left out {loss.words()}")
+    end = f"The data directories are in {out}." if out else f"{topology.cluster} is serving."
+    print_result(as_json, result, _summary(restored), end)
+
+
+def _check(destination: install.Destination, dry_run: bool) -> str:
+    """Raises for a destination in use. A preview goes on, and gets the reason."""
+    try:
+        destination.check()
+    except (ClusterError, StoreRefused) as problem:
+        if not dry_run:
+            raise
+        return str(problem)
+    return ""
+
+
+def _list_path(folder: Path, dry_run: bool) -> Path:
+    """A new file name, so that an earlier list is never overwritten."""
+    stem, suffix = time.strftime("restore-%Y%m%d-%H%M%S"), "-preview" * dry_run + ".jsonl"
+    while (folder / f"{stem}{suffix}").exists():
+        stem += "+"
+    return folder / f"{stem}{suffix}"
+
+
+def _list_left_out(
+    left_out: LeftOut, destination: install.Destination, path: Path, say: Callable[[str], None]
+) -> LossReport:
+    say("looking for later payments")
+    disks = destination.replaced_disks()
+    if disks is None:
+        left_out.gaps.append("the nodes' disks were not read: they are in use or on other hosts")
+    loss = left_out.write(disks or [], path)
+    say(f"Left out: {loss.words()}" if loss.path else "No later payment was found.")
+    for gap in left_out.gaps:
+        click.echo(f"Warning: more payments may be left out: {gap}", err=True)
+    return loss
 
 
 def _destination(
@@ -135,12 +193,19 @@ def _replaced_serial(topology: Topology) -> int:
 
 
 def _restore_revocations(
-    reader: BackupReader, topology: Topology, timeline: int | None, as_json: bool
+    reader: BackupReader | None,
+    state: RetainedState,
+    topology: Topology,
+    timeline: int | None,
+    dry_run: bool,
+    as_json: bool,
 ) -> None:
-    revoked = reader.revocations_since(reader.choose(timeline, None)[0].timeline)
-    install.publish_revocations(topology, revoked)
-    text = f"etcd has the backup's {len(revoked):,} revocations"
-    print_result(as_json, {"revocations": len(revoked)}, text)
+    if reader is not None:
+        state.add_revocations(reader.revocations_since(reader.choose(timeline, None)[0].timeline))
+    if not dry_run:
+        install.publish_revocations(topology, state.revoked)
+    text = f"etcd {'would get' if dry_run else 'has'} {len(state.revoked):,} revocations"
+    print_result(as_json, {"revocations": len(state.revoked), "dry_run": dry_run}, text)
 
 
 def _refuse(damage: ObjectDamaged) -> None:
@@ -151,26 +216,38 @@ def _warn(damage: ObjectDamaged) -> None:
     click.echo(f"Warning: {damage}; restoring without it", err=True)
 
 
-def _summary(restored: Restored) -> str:
+def _summary(restored: Restored, verb: str = "Restored") -> str:
     until = f" up to {format_time(restored.last_entry_ms)}" if restored.last_entry_ms else ""
     return (
-        f"Restored {restored.records:,} records{until} (entry {restored.index}), and "
+        f"{verb} {restored.records:,} records{until} (entry {restored.index}), and "
         f"{len(restored.revoked):,} revocations. Any later payment is lost."
     )
 
 
-def _report(restored: Restored, topology: Topology, out: Path | None, as_json: bool) -> None:
-    result = {
+def _result(
+    restored: Restored, topology: Topology, loss: LossReport, gaps: list[str]
+) -> dict[str, object]:
+    return {
         "cluster": topology.cluster,
         "cluster_id": restored.cluster_id,
         "index": restored.index,
         "last_entry_ms": restored.last_entry_ms,
         "records": restored.records,
         "revocations": len(restored.revoked),
+        "left_out": dataclasses.asdict(loss) | {"path": loss.path and str(loss.path)},
+        "unlisted": gaps,
     }
+
+
+def _report_preview(
+    restored: Restored, result: dict[str, object], refusal: str, as_json: bool
+) -> None:
+    """Exits with 1 if the restore would be refused."""
     print_result(
         as_json,
-        result,
-        _summary(restored),
-        f"The data directories are in {out}." if out else f"{topology.cluster} is serving.",
+        result | {"cluster_id": None, "dry_run": True, "refusal": refusal},
+        _summary(restored, "Would restore"),
+        f"The restore would be refused: {refusal}" if refusal else "Nothing was changed.",
     )
+    if refusal:
+        raise SystemExit(1)

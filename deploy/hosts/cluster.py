@@ -24,7 +24,7 @@ from deploy.clusters.live import LiveCluster
 from deploy.clusters.node_client import leader_of
 from deploy.hosts.agent.fault import NETWORK
 from deploy.hosts.agent.firewall import DropRule
-from deploy.hosts.agent.system import BIN, unit_name
+from deploy.hosts.agent.system import BIN, DATA, unit_name
 from deploy.hosts.archive import host_archive, kind_of
 from deploy.hosts.bundle import host_archives
 from deploy.hosts.network import by_host, drop_rules
@@ -354,6 +354,12 @@ class SshCluster(LiveCluster):
     def replace_disk(self, node: str) -> None:
         """Also accepts an etcd member. The archive stays in /var/lib/kessai/NAME."""
         self._call(self._host(node), "admin", "new-disk", node)
+
+    def read_json(self, node: str, name: str) -> bytes:
+        """A JSON file in a node's data directory, as one line; empty if it does not exist."""
+        script = 'echo; [ ! -e "$1" ] || tr -d "\\n" <"$1"'
+        words = ["sh", "-c", script, "sh", str(DATA / node / name)]
+        return self._ssh.run(self._host(node), words, root=True).rpartition(b"\n")[2]
 
     def put_data(self, node: str, folder: Path) -> None:
         """Copies a local data directory to a stopped node that has no data."""

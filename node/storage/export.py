@@ -99,7 +99,7 @@ def _objects(frozen: FrozenLedger, node: str) -> Iterator[dict[str, object]]:
 
 def _ledger(rows: LedgerStorage) -> Iterator[dict[str, object]]:
     for _, value in rows.scan(Table.RECORD):
-        yield _record(decode_record(value))
+        yield record_fields(decode_record(value))
     for key, value in rows.scan(Table.BALANCE):
         account = decode_account(value)
         service, _, card_token = key.partition(":")
@@ -146,7 +146,8 @@ def _entry(entry: Entry) -> dict[str, object]:
     }
 
 
-def _record(record: Record) -> dict[str, object]:
+def record_fields(record: Record) -> dict[str, object]:
+    """The fields of a `record` line."""
     receipt = record.receipt
     # What an advice takes back is booked where the original was.
     booked = terminal_of(record.original_key if record.type == Type.ADVICE else receipt.key)

@@ -128,7 +128,7 @@ class Scene:
             self.out = self.root / f"out-{next(self._numbers)}"
             shared += ("-t", "one-site-3node", "--out", self.out)
         result = kessai("backup", name, self.url, *shared, *arguments)
-        assert not list(self.root.glob("restore-*"))
+        assert not list(self.root.glob("restore-*/"))
         return result.exit_code, json.loads(result.stdout)
 
     def restored_digest(self, *arguments):

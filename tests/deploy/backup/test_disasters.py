@@ -15,6 +15,7 @@ from contextlib import closing, contextmanager, suppress
 import pytest
 
 from coordinator.clocks import wall_ms
+from deploy.operations import etcd_auth
 from kessai import Client, KessaiError
 from tests.deploy.runbooks import Checkout, Runbook, command_blocks
 from tests.deploy.small import leading
@@ -163,11 +164,21 @@ def test_the_runbook_restores_the_history_after_a_forced_failover(checkout, book
         kept = client.sale(200, "tok-demo-0001")
         await_current()
     assert "timeline 2: 2" in book.run(2)
+    checkout.shell("./kessai init --etcd-auth && ./kessai pause")
+    checkout.shell("./kessai certificates revoke terminal/M1/LATE")  # after the last upload
+    (cluster.root / "certificates/revoked.json").unlink()
+    with terminal(cluster, "T1") as client:
+        late = client.sale(300, "tok-demo-0001")
     assert "is running" in checkout.shell(f"{RESTORE} --replace", status=1)
     book.run(3)
     with terminal(cluster, "T2") as client:
         assert client.inquire(kept.key)
         assert not client.inquire(discarded.key)
+    (listed,) = cluster.root.glob("given-up/restore-*[0-9].jsonl")
+    assert [json.loads(line)["key"] for line in listed.read_text().splitlines()] == [late.key]
+    assert "M1/LATE" in (cluster.root / "data/a1/revoked.json").read_text()
+    assert etcd_auth.is_enabled(cluster.topology)
+    assert cluster.view().pause
     assert (cluster.root / "data-aside-1/a1/disk").exists()
     checkout.shell(f"{RESTORE} --revocations-only")
 

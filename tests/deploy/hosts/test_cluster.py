@@ -161,9 +161,10 @@ def test_a_restore_whose_start_fails_is_not_taken_for_a_failed_one(hosts, monkey
     monkeypatch.setattr("deploy.backup.install.publish_revocations", publish)
     monkeypatch.setattr("deploy.cli.backup_restore.cluster_of", lambda *_: hosts)
     monkeypatch.setattr(hosts, "running", tuple)
+    monkeypatch.setattr(hosts, "read_json", lambda *_: b'{"watcher/noc": "2026-01-01T00:00:00Z"}')
     source = (FIXTURE, "-i", KEY, "--read-only", "--scratch", hosts.root)
     result = kessai("backup", "restore", *source, "--replace", "-t", hosts.root / "t.toml")
     assert result.exit_code == 1
     assert re.search(r"extra exited.*4 records up to 20.*Do not restore again", result.stderr, re.S)
-    assert len(publish.call_args.args[1]) == 1
+    assert len(publish.call_args.args[1]) == 2  # the backup's and the hosts'
     assert ("--revocations-only" in result.stderr) == bool(etcd_error)

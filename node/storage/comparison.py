@@ -1,0 +1,63 @@
+"""Finds the payments that one stopped ledger has and another lacks."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from node.ledger.tables import Record, Table, decode_record
+from node.replication.log import Entry
+from node.storage import ledger_tables, log_table, snapshot
+from node.storage.errors import SnapshotFailed, StoreDamaged, refusing
+
+_BATCH_ROWS: Final = 5000
+
+
+class LedgerFile:
+    """A read-only view of a replica's database or a `LedgerImage`. See `open_ledger`."""
+
+    def __init__(self, view: snapshot.ReadView) -> None:
+        self._view = view
+
+    def unapplied_entries(self) -> list[Entry]:
+        """The end of the log, which may or may not have been committed."""
+        last = self._view.last
+        return list(log_table.follow(log_table.log_after(self._view.connection, last.index), last))
+
+    def log_end(self) -> tuple[int, int]:
+        """The epoch and index of the last entry."""
+        last = [self._view.last, *self.unapplied_entries()][-1]
+        return last.epoch, last.index
+
+    def known_keys(self, keys: Collection[str]) -> Collection[str]:
+        """Those of `keys` that have a record."""
+        return self._view.rows.get(Table.RECORD, keys).keys()
+
+    def records_missing_from(self, other: LedgerFile) -> Iterator[Record]:
+        """The records whose key is unknown to `other`, or was settled there as another payment."""
+        connection = self._view.connection
+        for after in range(0, ledger_tables.last_rowid(connection), _BATCH_ROWS):
+            rows = ledger_tables.read_range(connection, after, after + _BATCH_ROWS)
+            ours = dict(row for table, row in rows if table is Table.RECORD)
+            theirs = other._view.rows.get(Table.RECORD, ours)
+            for key, value in ours.items():
+                if theirs.get(key) != value:
+                    record = decode_record(value)
+                    if key not in theirs or decode_record(theirs[key]).receipt != record.receipt:
+                        yield record
+
+
+@contextmanager
+def open_ledger(file: Path) -> Iterator[LedgerFile]:
+    """Storage errors, also those within the block, are raised as `StoreRefused`."""
+    with refusing(file, "cannot be read"):
+        try:
+            view = snapshot.freeze(file, None)
+            try:
+                yield LedgerFile(view)
+            finally:
+                view.close()
+        except (SnapshotFailed, ValueError) as problem:
+            raise StoreDamaged(str(problem)) from problem
