@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from coordinator.cluster_id import ClusterIdFile
 from coordinator.configuration import Configuration, ConfigurationError, ReplicaId
 from coordinator.etcd import EtcdClient
 from coordinator.keyvalue import (
@@ -32,9 +33,33 @@ _POLL_S: Final = 0.2
 WAIT_MS: Final = 20_000
 """Maximum time to wait for the nodes to register in etcd."""
 
+EXIT_LEDGER_LOST: Final = 3
+"""The command's exit status for `LedgerLost`, which a retry cannot resolve."""
+
 
 class InitialiseError(Exception):
     """The cluster cannot be initialised, or not yet. The message gives the reason."""
+
+
+class LedgerLost(InitialiseError):
+    """The cluster has had a ledger, and initialising it again would create an empty one."""
+
+    def __init__(
+        self, cluster: str, former_id: str, *, database: bool = False, command: str = "up"
+    ) -> None:
+        found = "its database has none" if database else "its nodes are empty"
+        recover = (
+            "Check the DSN, or restore the database (docs/operations/database.md)"
+            if database
+            else "Bring the data directories back, or run `kessai backup restore` "
+            "(docs/operations/backup.md)"
+        )
+        super().__init__(
+            f"{cluster} has had a ledger (cluster id {former_id}), but {found}. An empty ledger "
+            f"would charge retries again and repeat reference numbers. {recover}. To abandon all "
+            f"earlier payments instead, run `kessai {command} --new-ledger`"
+        )
+        self.former_id = former_id
 
 
 class BootstrapPlan(msgspec.Struct, frozen=True):
@@ -65,7 +90,12 @@ async def existing(registry: KeyValueStore, cluster: str) -> Configuration | Non
 
 
 async def initialise(
-    registry: KeyValueStore, cluster: str, plan: BootstrapPlan, wait_ms: int = WAIT_MS
+    registry: KeyValueStore,
+    cluster: str,
+    plan: BootstrapPlan,
+    wait_ms: int = WAIT_MS,
+    *,
+    former_id: str = "",
 ) -> Configuration:
     """Create the initial configuration once all planned nodes are registered and empty.
 
@@ -73,6 +103,8 @@ async def initialise(
     An existing configuration is returned unchanged; its cluster id shows whether this plan created
     it. Raises `InitialiseError` for nodes that are not empty or still missing after `wait_ms`, or
     `EtcdRequestError` if etcd is unavailable.
+
+    `former_id` is the id of the cluster's earlier ledger. Empty nodes then raise `LedgerLost`.
     """
     if not plan.sites.get(plan.active_site):
         raise InitialiseError(f"the active site {plan.active_site!r} has no nodes")
@@ -89,6 +121,8 @@ async def initialise(
         nodes = {record.node: record for record in records if record is not None}
         missing = [name for name in planned.values() if name not in nodes]
         if not missing:
+            if former_id and not any(node.last_index for node in nodes.values()):
+                raise LedgerLost(cluster, former_id)
             put = Put(keys.configuration, _configuration(plan, nodes).to_json())
             # If there is still none, and no node has said anything new meanwhile.
             guards = [Unchanged(pair.key, pair.mod_revision) for pair in pairs]
@@ -147,27 +181,39 @@ def _restored_cluster_id(nodes: Sequence[NodeRecord]) -> str:
 
 
 class BootstrapRequest(msgspec.Struct, frozen=True):
-    """The bootstrap command's input file: a plan, etcd endpoints and a certificate directory."""
+    """The bootstrap command's input file: a plan, etcd endpoints and a certificate directory.
+
+    `id_file` is an optional `ClusterIdFile`, with which a second initialisation is refused.
+    """
 
     cluster: str
     etcd: tuple[str, ...]
     deadline_ms: int
     tls: str
     plan: BootstrapPlan
+    id_file: str = ""
 
 
 async def _bootstrap(order: BootstrapRequest) -> Configuration:
     registry = EtcdClient(order.etcd, order.deadline_ms, credentials(order.tls))
+    record = ClusterIdFile(Path(order.id_file)) if order.id_file else None
     try:
-        return await initialise(registry, order.cluster, order.plan)
+        former_id = record.read() if record else ""
+        made = await initialise(registry, order.cluster, order.plan, former_id=former_id)
     finally:
         await registry.close()
+    if record:
+        record.write(made.cluster_id)
+    return made
 
 
 if __name__ == "__main__":
     order = msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=BootstrapRequest)
     try:
         made = asyncio.run(_bootstrap(order))
-    except (InitialiseError, EtcdRequestError) as problem:
+    except LedgerLost as problem:
+        print(LedgerLost(order.cluster, problem.former_id, command="compose"), file=sys.stderr)
+        sys.exit(EXIT_LEDGER_LOST)
+    except (InitialiseError, EtcdRequestError, OSError) as problem:
         sys.exit(str(problem))
     print("made" if made.cluster_id == order.plan.cluster_id else "was there already")

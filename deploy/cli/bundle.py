@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from deploy.cli import params
+from deploy.cli.identity import record_observed_id
 from deploy.cli.json_output import json_option, print_result, progress_printer
 from deploy.cli.options import TopologyFile, cli_errors, topology_option
 from deploy.clusters import ClusterError
@@ -63,6 +64,7 @@ def bundle(
         {"directory": str(out.resolve()), "version": built.version, "hosts": hosts},
         f"wrote {out}: kessai {built.version} for {', '.join(hosts)}",
         f"Next: {shlex.join(install)}",
+        f"If the hosts have another version, run {out}/upgrade.yml first.",
     )
 
 
@@ -83,4 +85,5 @@ def plan(topology: Topology, folder: Path, force: bool, as_json: bool) -> None:
         check_log_format(status, new)
         hosts = [host.name for host in topology.hosts] if force else host_order(status)
     text = f"upgrade order for {new.version}: {', '.join(hosts)}"
-    print_result(as_json, {"version": new.version, "hosts": hosts}, text)
+    cluster_id = record_observed_id(topology, status.leader)
+    print_result(as_json, {"version": new.version, "hosts": hosts, "cluster_id": cluster_id}, text)

@@ -14,7 +14,7 @@ from coordinator.identity import MERCHANT_ROLES, CertificateError, Role, serial_
 from coordinator.keyvalue import EtcdRequestError, KeyValueStore, Listing, Put
 from coordinator.records import Keys
 from coordinator.revocations import REVOKED_FILE, RevocationList, Revocations, read_revocations
-from coordinator.trust import read_certificates
+from coordinator.trust import BUNDLES, read_certificates
 from deploy.cli.actions import record_action
 from deploy.cli.json_output import json_option, print_result
 from deploy.cli.options import cli_errors, topology_or_default
@@ -70,9 +70,17 @@ def create(topology: Topology, folder: Path | None, as_json: bool) -> None:
 
     A second run keeps the CAs and replaces those certificates; no restart is needed.
     """
-    folder = _resolve(topology, folder)
+    is_own = folder is None
+    folder = _writable(topology, folder)
+    has_new_ca = not all((folder / name).exists() for name in BUNDLES)
     with cli_errors():
         directory.create(folder, topology)
+    if has_new_ca and is_own and topology.hosts:
+        click.echo(
+            f"These CAs are new. If {topology.cluster} is installed already, its hosts will refuse "
+            f"them: replace {folder} with that cluster's certificate directory.",
+            err=True,
+        )
     print_result(
         as_json,
         {"directory": str(folder)},
@@ -99,10 +107,10 @@ def issue(topology: Topology, folder: Path | None, holder: Holder, as_json: bool
         raise click.UsageError(f"use `kessai certificates create` for the role {holder.role}")
     with cli_errors():
         issued = str(
-            directory.issue(_resolve(topology, folder), topology.cluster, holder.role, holder.name)
+            directory.issue(_writable(topology, folder), topology.cluster, holder.role, holder.name)
         )
     print_result(as_json, {"directory": issued}, issued)
-    if topology.hosts and topology.etcd and holder.role not in MERCHANT_ROLES:
+    if topology.hosts and topology.etcd and holder.role not in {*MERCHANT_ROLES, Role.BACKUP}:
         click.echo("Run `kessai init` to create its etcd user.", err=True)
 
 
@@ -113,7 +121,7 @@ def issue(topology: Topology, folder: Path | None, holder: Holder, as_json: bool
 @click.option("--offline", is_flag=True, help="Use the directory's revocation list, not etcd's.")
 def renew(topology: Topology, folder: Path | None, offline: bool, as_json: bool) -> None:
     """Renew every certificate in the directory, except revoked ones."""
-    folder = _resolve(topology, folder)
+    folder = _writable(topology, folder)
     if not directory.has_ca_key(folder):
         raise click.ClickException(f"{folder} has no CA key: renew with the CA that issued them")
     with cli_errors():
@@ -132,6 +140,8 @@ def renew(topology: Topology, folder: Path | None, offline: bool, as_json: bool)
             results.append((holder, False, str(result)))
         else:
             results.append((holder, True, "renewed" if result else "revoked: not renewed"))
+    if topology.hosts:
+        click.echo("The hosts keep the old ones until you run `bundle` and install.yml.", err=True)
     _report(results, as_json)
 
 
@@ -205,6 +215,14 @@ def _resolve(topology: Topology, folder: Path | None) -> Path:
         return (folder or Path(topology.tls)).expanduser()
     except RuntimeError as problem:
         raise click.UsageError(f"{folder}: no such home directory") from problem
+
+
+def _writable(topology: Topology, folder: Path | None) -> Path:
+    """Like `_resolve`, for a command that replaces certificates."""
+    folder = _resolve(topology, folder)
+    with cli_errors():
+        directory.refuse_other_cluster(folder, topology.cluster)
+    return folder
 
 
 def _report(results: list[tuple[Holder, bool, str]], as_json: bool) -> None:

@@ -7,6 +7,7 @@ import os
 import subprocess
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -15,9 +16,11 @@ import click
 from coordinator.event_log import events as recorded
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.records import EventRecord
+from coordinator.tls import CertificateError
 from deploy.cli import extras, options, params
 from deploy.cli.actions import confirm, is_interactive, record_action, yes_option
 from deploy.cli.bundle import plan as upgrade_plan
+from deploy.cli.identity import cluster_with_record, new_ledger_option, record_observed_id
 from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
 from deploy.cli.options import (
     cli_errors,
@@ -27,9 +30,11 @@ from deploy.cli.options import (
     topology_or_default,
     topology_or_none,
 )
+from deploy.cli.processes import started_cluster
 from deploy.clusters import ClusterError
-from deploy.clusters.cluster_status import fetch_status, with_etcd
+from deploy.clusters.cluster_status import ClusterStatus, fetch_status, with_etcd
 from deploy.clusters.etcd_health import describe_alarm
+from deploy.clusters.interface import Cluster
 from deploy.clusters.live import resolve_names
 from deploy.clusters.node_client import Control, leader_of
 from deploy.hosts.cluster import SshCluster
@@ -38,14 +43,15 @@ from deploy.local.etcd_startup import EtcdDegraded
 from deploy.local.folder import Folder
 from deploy.local.migrations import move_legacy_folder
 from deploy.local.ports import PortBusy
-from deploy.local.processes import first_configuration
+from deploy.local.processes import ProcessCluster
 from deploy.operations import etcd_auth
 from deploy.operations.damage import require_undamaged
-from deploy.operations.database_schema import initialise_schema
+from deploy.operations.initialisation import RecordedCluster, initialise_database, initialise_etcd
 from deploy.operations.service_windows import local
 from deploy.topology import Topology
 
 _FOLLOW_INTERVAL_S: Final = 0.5
+_ELECTION_WAIT_S: Final = 10.0
 
 
 @click.command()
@@ -57,11 +63,14 @@ _FOLLOW_INTERVAL_S: Final = 0.5
     default=None,
     help="Enable etcd authentication and create missing users. Default: with [[hosts]].",
 )
-def init(topology: Topology, auth: bool | None, as_json: bool) -> None:
+@new_ledger_option
+def init(topology: Topology, auth: bool | None, new_ledger: bool, as_json: bool) -> None:
     """Write a running cluster's initial configuration to etcd. `kessai up` does this too.
 
     With PostgreSQL, create or migrate the database schema instead. With a `dsn` and without
     etcd authentication, the cluster need not be running.
+
+    A cluster that has had a ledger is not initialised again without --new-ledger.
     """
     if auth and not etcd_auth.applies(topology):
         raise click.UsageError(
@@ -72,37 +81,46 @@ def init(topology: Topology, auth: bool | None, as_json: bool) -> None:
     if topology.hosts and (auth or not topology.postgres):
         options.require_reachable(topology)
     with cli_errors():
-        result, text = _init_schema(topology) if topology.postgres else _init_etcd(topology)
+        cluster = cluster_with_record(topology, as_json)
+        if new_ledger:
+            cluster.allow_new_ledger()
+        result, text = _init_schema(cluster) if topology.postgres else _init_etcd(cluster)
         if auth and etcd_auth.applies(topology):
             etcd_auth.enable(topology)
             text += "\netcd authentication is enabled, and its users are up to date"
     print_result(as_json, result, text)
 
 
-def _init_schema(topology: Topology) -> tuple[dict[str, object], str]:
-    text = f"the database schema of {topology.cluster} is up to date"
-    return {"cluster_id": initialise_schema(topology)}, text
+def _init_schema(cluster: RecordedCluster) -> tuple[dict[str, object], str]:
+    cluster_id = initialise_database(cluster)
+    if cluster.topology.hosts:  # locally, `init` also tries out a DSN, and `up` makes the record
+        cluster.record_id(cluster_id)
+    text = f"the database schema of {cluster.topology.cluster} is up to date"
+    return {"cluster_id": cluster_id}, text
 
 
-def _init_etcd(topology: Topology) -> tuple[dict[str, object], str]:
-    configuration, is_new = first_configuration(topology)
+def _init_etcd(cluster: RecordedCluster) -> tuple[dict[str, object], str]:
+    configuration, is_new = initialise_etcd(cluster)
     state = "was created" if is_new else "already exists and is unchanged"
     members = sorted(map(str, configuration.members))
-    text = f"the configuration of {topology.cluster} {state}; in sync: {', '.join(members)}"
+    text = f"the configuration of {cluster.topology.cluster} {state}; in sync: {', '.join(members)}"
     return {"changed": is_new, "in_sync": members}, text
 
 
 @click.command()
 @topology_or_default
 @json_option
-def up(topology: Topology, as_json: bool) -> None:
+@new_ledger_option
+def up(topology: Topology, new_ledger: bool, as_json: bool) -> None:
     """Start etcd, nodes and coordinators in the background.
 
     Starts only the processes that are not running. Other commands then default to this cluster,
     unless it is installed on hosts.
+
+    A cluster that has lost all its data is refused: use `kessai backup restore`.
     """
     if topology.hosts:
-        _up_on_hosts(topology, as_json)
+        _up_on_hosts(topology, new_ledger, as_json)
         return
     cluster = cluster_of(topology, as_json)
     with cli_errors():
@@ -118,7 +136,7 @@ def up(topology: Topology, as_json: bool) -> None:
     running = cluster.running()
     with cli_errors():
         try:
-            cluster.start()
+            _start(cluster, new_ledger)
         except EtcdDegraded:
             started.mark_up(cluster.root)
             raise
@@ -154,13 +172,26 @@ def up(topology: Topology, as_json: bool) -> None:
     click.echo("Next: kessai status, kessai pay, kessai load. To stop: kessai down")
 
 
-def _up_on_hosts(topology: Topology, as_json: bool) -> None:
+def _start(cluster: ProcessCluster | SshCluster, new_ledger: bool) -> None:
+    if not new_ledger:
+        cluster.start()
+        return
+    former_id = cluster.recorded_id()
+    cluster.allow_new_ledger()
+    cluster.start()
+    if former_id and cluster.recorded_id() == former_id:
+        click.echo("Warning: the ledger still exists, so --new-ledger changed nothing", err=True)
+    elif former_id:
+        record_action(cluster.topology, "ledger-abandoned", f"cluster id {former_id}")
+
+
+def _up_on_hosts(topology: Topology, new_ledger: bool, as_json: bool) -> None:
     if topology.postgres:
         extras.require("postgres")
     cluster = cluster_of(topology, as_json)
     with cli_errors():
         running = cluster.running()
-        cluster.start()
+        _start(cluster, new_ledger)
         new = [name for name in cluster.running() if name not in running]
     if new:
         record_action(topology, "started", ", ".join(new))
@@ -201,9 +232,14 @@ def down(topology: Topology | None, yes: bool, as_json: bool) -> None:
         if not is_interactive():
             raise click.UsageError(f"{warning} Confirm with --yes.")
         confirm([warning])
+    if not topology.hosts:
+        topology = _as_started(topology)
     cluster = cluster_of(topology, as_json)
     with cli_errors():
         running = cluster.running()
+        if running:
+            with suppress(CertificateError):  # stopping needs no certificate
+                record_observed_id(topology, leader_of(cluster.statuses()))
         if topology.hosts and running:
             record_action(topology, "stop-requested", ", ".join(running))
         cluster.stop()
@@ -213,6 +249,17 @@ def down(topology: Topology | None, yes: bool, as_json: bool) -> None:
     if (cluster.root / started.CUT_OVER).exists():
         lines.append(f"`kessai up -t {topology.cluster}` starts it again, as it is now")
     print_result(as_json, {"stopped": running}, *lines)
+
+
+def _as_started(topology: Topology) -> Topology:
+    """The topology that the local cluster runs. An edited file may lack some of its processes."""
+    folder = Folder(options.CLUSTERS / topology.cluster)
+    with cli_errors():
+        folder.check_owner(topology)
+    try:
+        return folder.topology()
+    except ClusterError:
+        return topology
 
 
 @click.command()
@@ -347,16 +394,17 @@ def handover(topology: Topology, target: str, as_json: bool) -> None:
 @click.command("new-disk")
 @topology_option
 @click.argument("node")
+@click.option("--force", is_flag=True, help="Also if payments may depend on this replica.")
 @json_option
-def new_disk(topology: Topology, node: str, as_json: bool) -> None:
+def new_disk(topology: Topology, node: str, force: bool, as_json: bool) -> None:
     """Reinitialise NODE with an empty data directory, and archive the old one.
 
     Use it when a node rejects its data at startup, or after a forced failover discarded its data.
     The node rejoins the in-sync set as a new replica once it has caught up.
     """
-    cluster = cluster_of(topology, as_json)
     with cli_errors():
         resolve_names(topology, [node])
+        cluster = started_cluster(topology, [node], as_json)
         if node not in topology.terminal_endpoints:
             raise ClusterError(f"{node} is not a settlement node")
         current = fetch_status(topology)
@@ -368,6 +416,8 @@ def new_disk(topology: Topology, node: str, as_json: bool) -> None:
                 "If its disk is faulty, stop the node first: "
                 f"`kessai stop {node}`"
             )
+        if not force:
+            _refuse_needed_replica(cluster, current, node)
         record_action(topology, "reinit-requested", node)
         cluster.stop([node])
         cluster.replace_disk(node)
@@ -375,6 +425,25 @@ def new_disk(topology: Topology, node: str, as_json: bool) -> None:
         status = cluster.statuses()[node]
     result = {"node": node, "replica": status.replica if status else None}
     print_result(as_json, result, f"reinitialised {node}; `kessai status` shows its catch-up")
+
+
+def _refuse_needed_replica(cluster: Cluster, current: ClusterStatus, node: str) -> None:
+    """Without a serving leader, an in-sync disk may hold the only copy of a payment."""
+    if current.leader or cluster.topology.postgres:
+        return
+    configuration = current.records.configuration if current.records else None
+    if configuration and node not in {each.node for each in configuration.members}:
+        return
+    if current.statuses.get(node) and configuration:
+        return  # it reports a disk that is not the member
+    if cluster.has_empty_disk(node):
+        return
+    if not cluster.wait(lambda: leader_of(cluster.statuses()), _ELECTION_WAIT_S, 0.2):
+        raise ClusterError(
+            f"no leader is serving, and the disk of {node} may be the copy that the cluster needs. "
+            "An empty replica cannot end the outage: see docs/operations/two-nodes-lost.md. "
+            "--force archives the disk anyway"
+        )
 
 
 @click.group(commands=[upgrade_plan])

@@ -8,6 +8,7 @@ from itertools import pairwise
 import click
 import msgspec
 
+from deploy.cli.identity import new_ledger_option
 from deploy.cli.options import CLUSTERS, cli_errors, topology_or_default
 from deploy.local.docker import engine, image
 from deploy.local.docker.compose import document, require_supported
@@ -34,7 +35,8 @@ def docker(arguments: tuple[str, ...]) -> None:
 @click.command()
 @topology_or_default
 @click.option("--image", "name", default="", help="Image for all services. Default: build one.")
-def compose(topology: Topology, name: str) -> None:
+@new_ledger_option
+def compose(topology: Topology, name: str, new_ledger: bool) -> None:
     """Print a Docker Compose file for a topology.
 
     Settings and data go under .kessai. Other commands know the cluster as NAME-compose.
@@ -46,7 +48,9 @@ def compose(topology: Topology, name: str) -> None:
                 engine.check_local(found.client)
                 name = image.build(found.client, _say)
         # Not beside the data of a cluster that `up` starts: etcd knows its members by address.
-        made = document(topology, CLUSTERS / f"{topology.cluster}-compose", name)
+        made = document(
+            topology, CLUSTERS / f"{topology.cluster}-compose", name, new_ledger=new_ledger
+        )
     click.echo(msgspec.json.format(msgspec.json.encode(made)).decode())
 
 

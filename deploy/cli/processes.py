@@ -36,7 +36,7 @@ def stop(topology: Topology, names: tuple[str, ...], as_json: bool) -> None:
     A leader hands over first. `kessai restart NODE` or `kessai up` starts them again.
     """
     with cli_errors():
-        cluster = _started_cluster(topology, names, as_json)
+        cluster = started_cluster(topology, names, as_json)
         running = [name for name in names if name in cluster.running()]
         if running:
             record_action(topology, "stop-requested", ", ".join(running))
@@ -68,7 +68,7 @@ def restart(
     if not names and not rolling:
         raise click.UsageError("Missing argument 'NODE...' (or --rolling).")
     with cli_errors():
-        cluster = _started_cluster(topology, names, as_json)
+        cluster = started_cluster(topology, names, as_json)
         if rolling:
             services = [each for host in topology.hosts for each in host.services]
             groups = (topology.nodes, topology.coordinators, topology.etcd, services)
@@ -100,7 +100,7 @@ def _when_safe(topology: Topology, names: Sequence[str]) -> Iterator[str]:
         names = names[1:]
 
 
-def _started_cluster(topology: Topology, names: Sequence[str], as_json: bool) -> Cluster:
+def started_cluster(topology: Topology, names: Sequence[str], as_json: bool) -> Cluster:
     """The cluster that `up` started. Checks every name before anything is stopped."""
     cluster = cluster_of(topology, as_json)
     if not topology.hosts and Folder(cluster.root).topology() != cluster.topology:

@@ -12,6 +12,7 @@ from rich.text import Text
 
 from deploy.cli import params, view
 from deploy.cli.errors import CannotRunError
+from deploy.cli.identity import record_observed_id
 from deploy.cli.json_output import json_option
 from deploy.cli.language import tr
 from deploy.cli.options import cli_errors, topology_option
@@ -52,6 +53,7 @@ def status(topology: Topology, check: bool, wait_s: float | None, as_json: bool)
         if check or wait_s is not None:  # exit status 1 would mean "degraded, but serving"
             raise CannotRunError(problem.message) from problem
         raise
+    record_observed_id(topology, cluster.leader)
     if as_json:
         click.echo(view.document(cluster, windows).decode())
     else:

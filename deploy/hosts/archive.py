@@ -14,6 +14,7 @@ import tomlkit
 from msgspec.structs import replace
 
 from coordinator.addresses import split_address
+from coordinator.identity import ALL
 from coordinator.settings import dump
 from coordinator.tls import CERTIFICATE, Role
 from deploy.clusters import ClusterError
@@ -117,7 +118,8 @@ def _service_files(topology: Topology, service: HostService) -> Files:
         if holder.partition("/")[0] not in set(Role) - SERVER_ROLES:
             roles = ", ".join(sorted(set(Role) - SERVER_ROLES))
             raise ClusterError(f"certificates of {service.name}: {holder} is not one of {roles}")
-        yield from _certificate_files(topology, holder)
+        is_program = holder in topology.programs  # a service must not get that program's key
+        yield from _certificate_files(topology, f"{holder}/{ALL}" if is_program else holder)
     hosts = tuple(replace(host, services=()) for host in topology.hosts)
     installed = yield from _relocate(replace(topology, hosts=hosts, ssh_config=""), service.name)
     yield "topology.toml", topology_toml(installed)

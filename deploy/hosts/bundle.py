@@ -4,6 +4,7 @@ bundle.json                 format number, cluster and package version
 kessai.deb                  the same for every host; has no secrets
 hosts/NAME.tar              a host's settings and private keys
 inventory.json, *.yml       for Ansible
+trust.py                    the playbooks' check of the installed CAs
 topology.toml               for the health checks of upgrade.yml
 monitoring/                 for Prometheus, Alertmanager and Grafana
 """
@@ -13,7 +14,7 @@ from __future__ import annotations
 import json
 import shlex
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final, Literal
 
@@ -22,6 +23,9 @@ import msgspec
 from coordinator.settings import SettingsError, dump, read
 from deploy.clusters import ClusterError
 from deploy.hosts import package
+from deploy.hosts.agent import trust
+from deploy.hosts.agent.configure import read_archive
+from deploy.hosts.agent.system import CONFIG
 from deploy.hosts.archive import host_archive, topology_toml
 from deploy.monitoring import config as monitoring
 from deploy.state import PROJECT
@@ -63,7 +67,10 @@ def host_archives(topology: Topology) -> dict[str, bytes]:
     if topology.patroni:
         raise ClusterError("Kessai does not install PostgreSQL on hosts: set `postgres.dsn`")
     if not Path(topology.tls).exists():
-        raise ClusterError(f"{topology.tls} does not exist: run `kessai certificates create` first")
+        raise ClusterError(
+            f"{topology.tls} does not exist. If {topology.cluster} is installed already, copy its "
+            "certificate directory there. Only for a new cluster, run `kessai certificates create`"
+        )
     require_usable(Path(topology.tls), topology)
     add_new_servers(Path(topology.tls), topology)
     return {host.name: host_archive(topology, host) for host in topology.hosts}
@@ -77,8 +84,10 @@ def write_bundle(
     servers_from: Path | None = None,
 ) -> Bundle:
     """Creates or updates the bundle in `folder`. Raises `ClusterError` or `CertificateError`."""
-    files = {f"hosts/{name}.tar": content for name, content in host_archives(topology).items()}
+    archives = host_archives(topology)
+    files = {f"hosts/{name}.tar": content for name, content in archives.items()}
     files |= {each.name: each.read_bytes() for each in Path(__file__).parent.glob("*.yml")}
+    files["trust.py"] = Path(trust.__file__).read_bytes()
     files["topology.toml"] = topology_toml(topology)
     try:
         if any(each.name not in (_PACKAGE, package.PARTIAL) for each in folder.glob("*")):
@@ -87,7 +96,9 @@ def write_bundle(
         built = package.build(folder / _PACKAGE, python, say, servers_from)
         bundle = Bundle(topology.cluster, built.version, built.log_format)
         (folder / _INDEX).write_bytes(dump(bundle))
-        files["inventory.json"] = json.dumps(_inventory(topology, bundle), indent=2).encode()
+        files["inventory.json"] = json.dumps(
+            _inventory(topology, bundle, archives), indent=2
+        ).encode()
         for stale in folder.glob("hosts/*.tar"):
             stale.unlink()
         for name, content in files.items():
@@ -100,11 +111,16 @@ def write_bundle(
     return bundle
 
 
-def _inventory(topology: Topology, bundle: Bundle) -> dict[str, object]:
-    hosts = {}
+def _inventory(
+    topology: Topology, bundle: Bundle, archives: Mapping[str, bytes]
+) -> dict[str, object]:
+    hosts: dict[str, dict[str, object]] = {}
     for host in topology.hosts:
         user, _, address = host.ssh.rpartition("@")
-        hosts[host.name] = {"ansible_host": address} | ({"ansible_user": user} if user else {})
+        files = read_archive(archives[host.name])[1]
+        cas = trust.fingerprints({path.relative_to(CONFIG): each for path, each in files.items()})
+        hosts[host.name] = {"ansible_host": address, "kessai_cas": cas}
+        hosts[host.name] |= {"ansible_user": user} if user else {}
     variables = {
         "ansible_pipelining": True,
         # The default adds compression, which only slows the transfer of the package.

@@ -30,10 +30,14 @@ from deploy.hosts.bundle import host_archives
 from deploy.hosts.network import by_host, drop_rules
 from deploy.hosts.ssh import HostUnreachable, Ssh, on_each
 from deploy.local import etcd
-from deploy.local.processes import first_configuration
+from deploy.local.folder import Folder
 from deploy.operations import etcd_auth
 from deploy.operations.alarms import fresh
-from deploy.operations.database_schema import initialise_schema
+from deploy.operations.initialisation import (
+    initialise_database,
+    initialise_etcd,
+    refuse_lost_ledger,
+)
 from deploy.topology import EtcdMember, Host, Node, Topology
 
 _POLL_INTERVAL_S: Final = 0.1
@@ -110,12 +114,14 @@ class SshCluster(LiveCluster):
             self._start(self._resolve(names), wait_s)
             return
         with self._reachable() as of_kind:
+            if not self._unobserved:  # otherwise a silent host may have the data
+                refuse_lost_ledger(self)
             self._say(f"starting the stopped processes of {self.topology.cluster}")
             alarm = self._start_etcd(of_kind("etcd"), of_kind("node"), wait_s)
             if not alarm:
                 etcd_auth.add_users(self.topology)
             if self.topology.postgres:
-                initialise_schema(self.topology)
+                self.record_id(initialise_database(self))
             clients = [*of_kind("coordinator"), *of_kind("service")]
             try:
                 self._start(of_kind("node"), wait_s)
@@ -200,7 +206,7 @@ class SshCluster(LiveCluster):
         if cluster_status.read(self.topology).configuration is None:
             etcd_auth.enable(self.topology)
         if not self.topology.postgres:
-            first_configuration(self.topology)
+            initialise_etcd(self)
 
     def _responds(self, node: str) -> bool:
         return self._poll_statuses(2.0, [node])[node] is not None
@@ -345,6 +351,39 @@ class SshCluster(LiveCluster):
         if all(host in self._unobserved for host in self.topology.hosts):
             raise ClusterError("\n".join(sorted(self._unobserved.values())))
         return {name: state for each in results.values() for name, state in each.items()}
+
+    # Identity -----------------------------------------------------------------------------------
+
+    def recorded_id(self) -> str:
+        """The id of the ledger that the cluster should have; empty if it may create one.
+
+        This machine's record outlives the hosts, and the hosts' records serve other operators.
+        """
+        own = Folder(self.root).id_file(self.topology).read()
+        return own or max(self._on_responding_hosts("cluster-id"), default="")
+
+    def record_id(self, cluster_id: str) -> None:
+        """Record the id of the ledger that the cluster has, here and on the hosts."""
+        Folder(self.root).record_id(self.topology, cluster_id)
+        self._on_responding_hosts("record-id", cluster_id)
+
+    def allow_new_ledger(self) -> None:
+        """Forget the cluster's ledger, so that a start without data creates an empty one."""
+        self._on_responding_hosts("forget-id")
+        Folder(self.root).record_id(self.topology, "")
+
+    def _on_responding_hosts(self, *words: str) -> list[str]:
+        """Skips a host that is down, or whose package predates the action."""
+
+        def call(host: Host) -> str:
+            try:
+                return str(self._call(host, "admin", *words) or "")
+            except ClusterError as problem:
+                if "invalid choice" not in str(problem) and host not in self._unobserved:
+                    self._say(f"warning: cannot reach the record of the cluster id: {problem}")
+                return ""
+
+        return list(on_each(self.topology.hosts, call).values())
 
     # Data ---------------------------------------------------------------------------------------
 

@@ -5,6 +5,8 @@
   become: true
   gather_facts: false
   tasks:
+    - ansible.builtin.import_tasks: trust-tasks.yml
+
     - name: Install the software
       tags: package
       block:
@@ -25,8 +27,13 @@
         mode: "0600"
       diff: false
 
+    # The agent of an older package has neither the check nor the option.
     - name: Apply them
-      ansible.builtin.shell: /usr/lib/kessai/bin/admin {{ kessai_cluster | quote }} configure </etc/kessai/host.tar
+      ansible.builtin.shell: >-
+        {{ admin }} configure </etc/kessai/host.tar
+        {% if allow_foreign_ca | default(false) | bool %}$({{ admin }} configure --help | grep -om1 -e --allow-foreign-ca){% endif %}
+      vars:
+        admin: /usr/lib/kessai/bin/admin {{ kessai_cluster | quote }}
       register: configured
       changed_when: configured.stdout != "[]"
 

@@ -6,6 +6,8 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
+    - ansible.builtin.import_tasks: trust-tasks.yml
+
     - ansible.builtin.import_tasks: version-tasks.yml
 
     - name: Check the cluster and order its hosts
@@ -22,6 +24,7 @@
       ansible.builtin.set_fact:
         outdated: "{{ (plan.stdout | from_json).hosts | select('in', ansible_play_hosts) | map('extract', hostvars)
           | rejectattr('installed_version', 'eq', kessai_version) | map(attribute='inventory_hostname') }}"
+        cluster_id: "{{ (plan.stdout | from_json).cluster_id | default('') }}"
       delegate_to: localhost
       delegate_facts: true
       run_once: true
@@ -34,6 +37,13 @@
   tasks:
     - ansible.builtin.import_tasks: package-tasks.yml
       become: true
+
+    - name: Record the cluster id on the host
+      ansible.builtin.command:
+        argv: [/usr/lib/kessai/bin/admin, "{{ kessai_cluster }}", record-id, "{{ hostvars.localhost.cluster_id }}"]
+      become: true
+      changed_when: false
+      when: hostvars.localhost.cluster_id != ""
 
     # A coordinator's report counts as current for five seconds after the process has stopped.
     - name: Let the old processes' reports expire

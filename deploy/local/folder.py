@@ -1,6 +1,7 @@
 """The layout of a local cluster's state directory.
 
 topology.json   what was started, for commands that attach later
+identity/       the cluster id, which outlives a loss of the data (coordinator/cluster_id.py)
 settings/       one file per node or coordinator
 data/ log/      one directory or file per process
 run/            one pid file per process (deploy/local/program.py)
@@ -20,7 +21,9 @@ from typing import IO
 
 import msgspec
 
+from coordinator.cluster_id import ClusterIdFile
 from coordinator.settings import dump
+from coordinator.tls import CLUSTER_CA
 from deploy.clusters import ClusterError
 from deploy.tls import certificates
 from deploy.tls.checks import require_usable
@@ -32,6 +35,7 @@ class Folder:
 
     def __init__(self, root: Path) -> None:
         self.root = root.resolve()
+        self.identity = self.root / "identity"
 
     def settings(self, name: str) -> Path:
         """The settings file of a node or coordinator."""
@@ -40,6 +44,22 @@ class Folder:
     def data(self, name: str) -> Path:
         """The data folder of a node or etcd member."""
         return self.root / "data" / name
+
+    def id_file(self, topology: Topology) -> ClusterIdFile:
+        """The record of the cluster id. A cluster on hosts may have the name of a local one."""
+        name = "hosts-cluster-id" if topology.hosts else "cluster-id"
+        return ClusterIdFile(self.identity / name)
+
+    def record_id(self, topology: Topology, cluster_id: str) -> None:
+        """Record the cluster id, or delete the record if it is empty. Raises `ClusterError`."""
+        file = self.id_file(topology)
+        try:
+            if cluster_id:
+                file.write(cluster_id)
+            else:
+                file.delete()
+        except OSError as problem:
+            raise ClusterError(f"cannot write {file.path}: {problem.strerror}") from problem
 
     def disk_fault(self, node: str) -> Path:
         """The file that holds a node's injected disk fault."""
@@ -75,6 +95,12 @@ class Folder:
             )
         self.check_certificates(topology)
         if self._issues_certificates(topology):
+            if in_use and not Path(topology.tls, CLUSTER_CA).exists():
+                raise ClusterError(
+                    f"{topology.cluster} is running, but {topology.tls} has lost its CA: put the "
+                    "directory back. After `kessai down`, `kessai up` creates a new CA, and every "
+                    "client then needs a new certificate"
+                )
             certificates.create(Path(topology.tls), topology)
         elif topology.secured:
             certificates.add_new_servers(Path(topology.tls), topology)
@@ -98,9 +124,24 @@ class Folder:
         for beside in ("harm", "log"):
             (self.root / beside).mkdir(exist_ok=True)
 
+    def is_compose_twin(self, topology: Topology) -> bool:
+        """Whether `topology` describes the Compose cluster that has this cluster's name."""
+        return (
+            Path(topology.tls) == self.root.with_name(f"{self.root.name}-compose") / "certificates"
+        )
+
+    def check_owner(self, topology: Topology) -> None:
+        """Raise `ClusterError` if acting on `topology` here would change another cluster."""
+        if self.is_compose_twin(topology):
+            raise ClusterError(
+                f"{self.root.name}-compose runs in containers: start and stop its processes with "
+                "`kessai docker compose` (docs/containers.md)"
+            )
+
     def check_certificates(self, topology: Topology) -> None:
         """Raise `CertificateError` if the topology names a certificate directory of the user's on
         which it cannot start. No file in such a directory is ever replaced."""
+        self.check_owner(topology)
         if topology.secured and not self._issues_certificates(topology):
             require_usable(Path(topology.tls), topology)
 
@@ -132,8 +173,8 @@ class Folder:
         incomplete.rename(path)
 
     def clear(self) -> None:
-        """Deletes data, logs, settings, pid files and faults. Stop all processes first."""
-        for name in ("data", "log", "settings", "run", "harm"):
+        """Deletes everything but the certificates. Stop all processes first."""
+        for name in ("data", "identity", "log", "settings", "run", "harm"):
             shutil.rmtree(self.root / name, ignore_errors=True)
         (self.root / "topology.json").unlink(missing_ok=True)
 

@@ -6,7 +6,6 @@ State is kept on disk (see folder.py), so later commands can attach to the clust
 from __future__ import annotations
 
 import random
-import secrets
 import signal
 import sys
 import time
@@ -19,9 +18,7 @@ from typing import IO, ClassVar, Final
 import msgspec
 
 from coordinator import log_rotation
-from coordinator.bootstrap import BootstrapPlan, existing, initialise
-from coordinator.configuration import Configuration
-from deploy.clusters import ClusterError, cluster_status
+from deploy.clusters import ClusterError
 from deploy.clusters.interface import Ability, Corruption
 from deploy.clusters.live import LiveCluster
 from deploy.clusters.node_client import leader_of
@@ -35,6 +32,7 @@ from deploy.local.migrations import EtcdPeerMigration
 from deploy.local.ports import check_free
 from deploy.local.program import ClusterWatchdog, Program, ProgramFailed, end_all
 from deploy.local.tools import faketime
+from deploy.operations.initialisation import initialise_etcd, refuse_lost_ledger
 from deploy.state import PROJECT
 from deploy.topology import Topology, with_certificates
 from node.storage import StoreRefused, set_aside
@@ -52,29 +50,6 @@ def node_command(settings: Path, python: str = sys.executable) -> list[str]:
 def coordinator_command(settings: Path, python: str = sys.executable) -> list[str]:
     """A coordinator's command line."""
     return [python, "-m", "coordinator.monitor", str(settings)]
-
-
-def plan_of(topology: Topology) -> BootstrapPlan:
-    """The first configuration (rule E1) that a topology asks for, with a new cluster id."""
-    return BootstrapPlan(
-        sites={site.name: [node.name for node in site.nodes] for site in topology.sites},
-        active_site=topology.active_site,
-        copies_min=topology.copies_min,
-        cluster_id=secrets.token_hex(8),
-        in_batches=frozenset(site.name for site in topology.sites if site.batch_every_ms),
-    )
-
-
-def first_configuration(topology: Topology) -> tuple[Configuration, bool]:
-    """Creates the initial configuration unless one exists. Returns it and whether it is new.
-
-    Raises `InitialiseError` unless all nodes are up and empty, and `EtcdRequestError` if etcd is
-    unavailable.
-    """
-    plan = plan_of(topology)
-    before = cluster_status.with_etcd(topology, lambda etcd: existing(etcd, topology.cluster))
-    made = cluster_status.with_etcd(topology, lambda etcd: initialise(etcd, topology.cluster, plan))
-    return made, before is None
 
 
 class ProcessCluster(DeprecatedMethods, LiveCluster):
@@ -105,7 +80,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         *,
         needs: Collection[Ability] = (),
         owned: bool = False,
-        initialise: Callable[[Topology], object] = first_configuration,
+        initialise: Callable[[Topology], object] | None = None,
         command: Callable[[Path], Sequence[str]] = node_command,
         watcher: Callable[[Path], Sequence[str]] = coordinator_command,
         say: Callable[[str], None] = lambda line: None,
@@ -119,7 +94,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         """From the last start of all nodes until a leader served."""
         self._folder = Folder(root)
         self._owned = owned
-        self._initialise = initialise
+        self._initialise = initialise or (lambda _: self._initialise_ledger())
         self._command, self._coordinator_command = command, watcher
         self._say = say
         self._programs: dict[str, Program] = {}
@@ -139,6 +114,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
 
         `wait_s` is the timeout of each step. With names, 0 means do not wait.
         """
+        self._folder.check_owner(self.topology)
         if names:
             chosen = self._resolve(names)
             nodes = [name for name in self._nodes if name in chosen]
@@ -154,6 +130,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
             return
         with self._locked("start"):
             before = self.running()
+            self._check_ledger()
             self._prepare(in_use=bool(before))
             if self._etcd:
                 _ = self._etcd_binary  # download tools before starting any process
@@ -172,6 +149,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
 
     def stop(self, names: Sequence[str] = (), *, grace_s: float = 10.0) -> None:
         """SIGTERM, and SIGKILL for what is left after `grace_s`."""
+        self._folder.check_owner(self.topology)
         if names:
             self._stop(self._resolve(names), grace_s)
             return
@@ -215,15 +193,37 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         self._programs = {name: before.get(name) or self._program_of(name) for name in names}
         self._close_poll()
 
-    def _prepare(self, *, in_use: bool) -> None:
+    def _check_ledger(self) -> None:
+        """Refuse a start that would put an empty ledger in place of a moved or lost one."""
         imported = any(any(self._folder.data(node).glob(f"{IMPORTED}*")) for node in self._nodes)
         if imported and not self.topology.postgres and all(map(self.has_empty_disk, self._nodes)):
             raise ClusterError(
                 f"the ledger of {self.topology.cluster} was moved to PostgreSQL: "
                 "start the new topology, or move the ledger back (docs/postgres.md)"
             )
+        refuse_lost_ledger(self)
+
+    def _prepare(self, *, in_use: bool) -> None:
         faulty_disks = Ability.DISK_FAULTS in self.abilities
         self._folder.prepare(self.topology, in_use=in_use, faulty_disks=faulty_disks)
+
+    # Identity -----------------------------------------------------------------------------------
+
+    def recorded_id(self) -> str:
+        """The id of the ledger that the cluster should have; empty if it may create one."""
+        return self._folder.id_file(self.topology).read()
+
+    def record_id(self, cluster_id: str) -> None:
+        """Record the id of the ledger that the cluster has. A temporary cluster keeps no record."""
+        if not self._owned:
+            self._folder.record_id(self.topology, cluster_id)
+
+    def allow_new_ledger(self) -> None:
+        """Forget the cluster's ledger, so that a start without data creates an empty one."""
+        self._folder.record_id(self.topology, "")
+
+    def _initialise_ledger(self) -> None:
+        initialise_etcd(self)
 
     # Status -------------------------------------------------------------------------------------
 

@@ -19,6 +19,16 @@ def initialise_schema(topology: Topology) -> str:
         return schema.initialise(topology.database_dsn, topology.cluster)
 
 
+def has_schema(topology: Topology) -> bool:
+    """Whether the database holds a ledger, even an empty one. Raises `ClusterError`."""
+    with using_database():
+        from node.postgres import schema
+        from node.postgres.connection import connect
+
+        with connect(topology.database_dsn) as connection:
+            return connection.execute(schema.HAS_META).fetchone() == (True,)
+
+
 def require_psycopg() -> None:
     """Raises `ClusterError` unless the optional driver is installed."""
     if find_spec("psycopg") is None:

@@ -5,6 +5,8 @@ revoked.json                    a copy of the revocation list
 a1/, e1/, ...                   one directory per server process (see coordinator/tls.py)
 operator/, watcher/, gateway/   the default client certificates, named `all`
 ROLE/NAME/                      other clients, such as terminal/M42/T7/
+
+If a server has the name of a role, such as `backup`, that role's default client is in ROLE/all/.
 """
 
 from __future__ import annotations
@@ -91,8 +93,9 @@ def inventory(folder: Path, topology: Topology) -> list[Holder]:
             found.append(default)
         for path in sorted((folder / role).glob("*/*" if role is Role.TERMINAL else "*")):
             # Kubernetes mounts a secret's files through hidden directories.
-            if not path.name.startswith(".") and (path / CERTIFICATE).exists():
-                found.append(Holder(role, path.relative_to(folder / role).as_posix()))
+            name = path.relative_to(folder / role).as_posix()
+            if name != ALL and not path.name.startswith(".") and (path / CERTIFICATE).exists():
+                found.append(Holder(role, name))
     return found
 
 
@@ -100,12 +103,36 @@ def folder_of(folder: Path, role: Role, name: str = ALL) -> Path:
     """A holder's own directory."""
     if role in SERVER_ROLES:
         return folder / name
-    return folder / role if name == ALL else folder / role / name
+    nested = folder / role / name
+    if name == ALL and not nested.exists() and not _belongs_to_server(folder / role):
+        return folder / role
+    return nested
+
+
+def _belongs_to_server(directory: Path) -> bool:
+    try:
+        return read_identity(read_certificates(directory / CERTIFICATE)[0]).role in SERVER_ROLES
+    except CertificateError:
+        return False
 
 
 def has_ca_key(folder: Path) -> bool:
     """Whether Kessai can issue certificates in `folder`."""
     return any((folder / name).with_suffix(".key").exists() for name in BUNDLES)
+
+
+def refuse_other_cluster(folder: Path, cluster: str) -> None:
+    """Raise `CertificateError` if `folder` is the certificate directory of another cluster."""
+    path = Holder(Role.OPERATOR, ALL).file(folder)
+    try:
+        owner = read_identity(read_certificates(path)[0]).cluster
+    except CertificateError:
+        return
+    if owner != cluster:
+        raise CertificateError(
+            f"{folder} has the certificates of cluster {owner}, not {cluster}: give each cluster "
+            f"its own directory. If {owner} no longer exists, delete {path.parent} first"
+        )
 
 
 def create(folder: Path, topology: Topology) -> None:
@@ -149,7 +176,10 @@ def issue(folder: Path, cluster: str, role: Role, name: str, hosts: Iterable[str
     holder, bundle = Holder(role, name, tuple(hosts)), folder / bundle_for(role)
     _refuse_foreign(folder, holder)
     if not bundle.exists():
-        raise CertificateError(f"{folder} has no CA: run `kessai certificates create` first")
+        raise CertificateError(
+            f"{folder} has no CA. If {cluster} exists already, copy its certificates there. "
+            "Only for a new cluster, run `kessai certificates create` first"
+        )
     if role is Role.TERMINAL and not holder.file(folder).exists():
         terminal = name.partition("/")[2]
         for other in (folder / role).glob(f"*/{terminal}/{CERTIFICATE}"):

@@ -63,7 +63,8 @@ def require_usable(folder: Path, topology: Topology) -> None:
     if problems:
         raise CertificateError(
             f"the certificates in {folder} cannot be used:\n{''.join(problems)}"
-            "Issue them with your own CA, or with `kessai certificates create --topology FILE`."
+            "If the cluster exists already, use its certificate directory. Otherwise issue them "
+            "with your own CA, or with `kessai certificates create --topology FILE`."
         )
 
 

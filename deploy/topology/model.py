@@ -254,6 +254,8 @@ class Topology(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def certificate(self, holder: str) -> str:
         """The directory of `holder`'s certificate; empty without TLS."""
+        if isinstance(holder, Role) and holder in self.programs:
+            holder = f"{holder}/all"  # the program of that name has the role's directory
         return str(Path(self.tls) / holder) if self.secured else ""
 
     def places(self) -> tuple[str, ...]:

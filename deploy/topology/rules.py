@@ -11,7 +11,6 @@ from typing import Final
 from coordinator.addresses import split_address
 from coordinator.configuration import majority
 from coordinator.settings import WILDCARDS, bind_addresses, path_addresses
-from coordinator.tls import Role
 from deploy.topology.model import Coordinator, EtcdMember, Node, Topology, listen_host
 from deploy.topology.values import is_host_name
 from node.ledger.commands import Service
@@ -21,6 +20,18 @@ NAMESPACES: Final = ipaddress.ip_network("198.18.0.0/15")
 
 WITNESS: Final = "witness"
 """The third failure domain, which has no nodes and breaks ties between the two sites."""
+
+_RESERVED_NAMES: Final = (
+    "node",
+    "coordinator",
+    "etcd",
+    "operator",
+    "watcher",
+    "gateway",
+    "terminal",
+)
+"""Certificate roles, which share a directory with the programs. A newer role is not reserved:
+existing topologies may use its name, so its default client moves to `ROLE/all` instead."""
 
 
 def broken(topology: Topology) -> Iterator[str]:
@@ -52,7 +63,7 @@ def _names(topology: Topology) -> Iterator[str]:
     services = [each.name for host in topology.hosts for each in host.services]
     for what, names in (
         ("site", [*sites, WITNESS]),
-        ("program", [*Role, *programs]),  # they share the certificate directory
+        ("program", [*_RESERVED_NAMES, *programs]),
         ("service", [*programs, *services]),
         ("host", [each.name for each in topology.hosts]),
         ("gateway", [each.name for each in topology.gateways]),

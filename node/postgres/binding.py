@@ -13,7 +13,7 @@ from node.postgres.errors import DatabaseError
 from node.postgres.numbering import MAX_INDEX, SKIP_MARGIN
 from node.storage.recovery import DISK, sync_folder
 
-_LEDGER_ID_FILE: Final = "postgres-ledger-id"
+LEDGER_ID_FILE: Final = "postgres-ledger-id"
 _HIGH_WATER_FILE: Final = "postgres-high-water"
 
 SAVE_EVERY_MS: Final = 5000
@@ -28,7 +28,7 @@ class LedgerBinding:
 
     def __init__(self, folder: Path) -> None:
         self._disk = folder / DISK
-        self._file = folder / _LEDGER_ID_FILE
+        self._file = folder / LEDGER_ID_FILE
         self._accepted = ""
         self._saved = False
 
@@ -96,7 +96,7 @@ class HighWaterMark:
 
 def bind(folder: Path, cluster_id: str) -> None:
     """Let the node of this data directory serve only that ledger. Raises `OSError`."""
-    _write(folder / _LEDGER_ID_FILE, cluster_id)
+    _write(folder / LEDGER_ID_FILE, cluster_id)
 
 
 def _try_write(path: Path, line: str) -> None:

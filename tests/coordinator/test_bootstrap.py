@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from coordinator.bootstrap import BootstrapPlan, InitialiseError, existing, initialise
+from coordinator.bootstrap import BootstrapPlan, InitialiseError, LedgerLost, existing, initialise
+from coordinator.cluster_id import UNKNOWN, ClusterIdFile
 from coordinator.configuration import Configuration, ReplicaId, plan
 from coordinator.records import NodeRecord
 from tests.coordinator.conftest import SITE, World
@@ -123,3 +124,29 @@ async def test_e1_only_identical_unused_restored_disks_are_accepted(
     else:
         with pytest.raises(InitialiseError, match="one restore must cover all nodes"):
             await made(world)
+
+
+async def test_E1_empty_nodes_are_refused_if_the_cluster_has_had_a_ledger(world: World) -> None:
+    for node in ("a", "b"):
+        await publish(world, node)
+    with pytest.raises(LedgerLost, match="id-0"):
+        await initialise(world.registry, world.cluster, PLAN, 0, former_id="id-0")
+    assert await existing(world.registry, world.cluster) is None
+
+
+async def test_E1_restored_nodes_are_accepted_if_the_cluster_has_had_a_ledger(world: World) -> None:
+    for node in ("a", "b"):
+        record = NodeRecord(node, f"disk-{node}", SITE, "h:1", "h:2", 7, "ok", restored=("id-2", 7))
+        await world.registry.put(world.keys.node(node), record.to_json())
+    done = await initialise(world.registry, world.cluster, PLAN, 0, former_id="id-0")
+    assert done.cluster_id == "id-2"
+
+
+@pytest.mark.parametrize("content", [b"", b"\n", b"\xff", b"\0\0"])
+def test_damaged_cluster_id_file_still_counts_as_a_record(tmp_path, content) -> None:
+    file = ClusterIdFile(tmp_path / "identity" / "cluster-id")
+    assert file.read() == ""
+    file.write("id-1")
+    assert (file.read(), list(file.path.parent.iterdir())) == ("id-1", [file.path])
+    file.path.write_bytes(content)
+    assert file.read() == UNKNOWN

@@ -12,6 +12,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from coordinator.cluster_id import ClusterIdFile
 from deploy.hosts.agent import fault
 from deploy.hosts.agent.configure import configure
 from deploy.hosts.agent.system import (
@@ -32,6 +33,7 @@ from deploy.hosts.agent.system import (
 DATA_DIRECTORIES: Final = {"node": "disk", "etcd": "member"}
 """Where each kind of server keeps its data, within its state directory."""
 
+_POSTGRES_LEDGER_ID: Final = "postgres-ledger-id"  # importing it would load the storage engine
 _JOINING: Final = Path("/run/kessai-join")
 
 
@@ -39,9 +41,16 @@ def main() -> None:
     """The entry point of /usr/lib/kessai/bin/admin."""
     parser, add_action = command_line(__doc__)
     add_action("identify", help="show the machine's identity, unless it has another cluster")
-    add_action("configure", help="apply a host archive from standard input").add_argument(
+    apply = add_action("configure", help="apply a host archive from standard input")
+    apply.add_argument(
         "--force", action="store_true", help="stop the running programs that the archive omits"
     )
+    apply.add_argument(
+        "--allow-foreign-ca", action="store_true", help="accept CAs that the host does not trust"
+    )
+    add_action("cluster-id", help="show the id of the ledger that the cluster last had")
+    add_action("record-id", help="record that id").add_argument("id")
+    add_action("forget-id", help="let the cluster start on an empty ledger")
     for action, text in (
         ("start", "start processes, now and at boot"),
         ("join", "start etcd members that were added to a running etcd cluster"),
@@ -60,11 +69,22 @@ def main() -> None:
 
 def _dispatch(arguments: argparse.Namespace) -> object:
     if arguments.action == "configure":
-        return configure(arguments.cluster, sys.stdin.buffer.read(), force=arguments.force)
+        return configure(
+            arguments.cluster,
+            sys.stdin.buffer.read(),
+            force=arguments.force,
+            allow_foreign_ca=arguments.allow_foreign_ca,
+        )
     if arguments.action == "identify":
         return _identify(arguments.cluster)
     manifest = Manifest.installed(arguments.cluster)
     match arguments.action:
+        case "cluster-id":
+            return _id_file().read()
+        case "record-id":
+            _id_file().write(arguments.id)
+        case "forget-id":
+            _forget_id(manifest)
         case "has-data":
             return _has_data(manifest, arguments.name)
         case "start" | "join":
@@ -87,6 +107,16 @@ def _identify(cluster: str) -> str:
         Manifest.installed(cluster)
     # Machines that were cloned from one image may share the ID.
     return f"{Path('/etc/machine-id').read_text().strip()} {os.uname().nodename}"
+
+
+def _id_file() -> ClusterIdFile:
+    return ClusterIdFile(CONFIG / "cluster.id")
+
+
+def _forget_id(manifest: Manifest) -> None:
+    _id_file().delete()
+    for name in manifest.kinds:
+        (DATA / name / _POSTGRES_LEDGER_ID).unlink(missing_ok=True)
 
 
 def _start(manifest: Manifest, names: list[str], *, join: bool) -> None:

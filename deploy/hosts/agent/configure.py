@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
+from deploy.hosts.agent import trust
 from deploy.hosts.agent.system import (
     CONFIG,
     MANIFEST,
@@ -51,17 +52,23 @@ def read_archive(archive: bytes) -> tuple[Manifest, dict[Path, bytes]]:
     return Manifest.decode(files[CONFIG / MANIFEST]), files
 
 
-def configure(cluster: str, archive: bytes, *, force: bool = False) -> list[str]:
+def configure(
+    cluster: str, archive: bytes, *, force: bool = False, allow_foreign_ca: bool = False
+) -> list[str]:
     """Installs the files, and returns the paths that changed. Starts nothing.
 
     A process that the host no longer runs is stopped and loses its keys, but keeps its data.
     Stopping anything but a service needs `force`: a playbook would do it on all hosts at once.
+    An archive that keeps none of the installed CAs needs `allow_foreign_ca`.
     """
     manifest, files = read_archive(archive)
     if manifest.cluster != cluster:
         raise AgentError(f"the archive is for cluster {manifest.cluster}, not {cluster}")
     if (CONFIG / MANIFEST).exists():
-        _retire(Manifest.installed(cluster), manifest, force=force)
+        before = Manifest.installed(cluster)
+        if not allow_foreign_ca:
+            _refuse_foreign_ca(files)
+        _retire(before, manifest, force=force)
     copy = CONFIG / "host.tar"  # left by install.yml; an outdated one may hold retired keys
     if copy.exists() and copy.read_bytes() != archive:
         copy.unlink()
@@ -88,6 +95,12 @@ def write_file(path: Path, content: bytes) -> bool:
     run("sync", part)
     part.replace(path)
     return True
+
+
+def _refuse_foreign_ca(files: Mapping[Path, bytes]) -> None:
+    offered = trust.fingerprints({path.relative_to(CONFIG): each for path, each in files.items()})
+    if problem := trust.conflict(trust.installed(CONFIG), offered):
+        raise AgentError(f"{problem}. To proceed anyway, add --allow-foreign-ca")
 
 
 def _retire(before: Manifest, after: Manifest, *, force: bool) -> None:

@@ -11,14 +11,16 @@ from zlib import crc32
 
 import msgspec
 
-from coordinator.bootstrap import BootstrapRequest
+from coordinator.bootstrap import EXIT_LEDGER_LOST, BootstrapRequest, LedgerLost
 from coordinator.configuration import majority
 from coordinator.log_rotation import BACKUPS, MAX_MIB
 from deploy.clusters import ClusterError
 from deploy.local import etcd
 from deploy.local.folder import Folder
-from deploy.local.processes import coordinator_command, node_command, plan_of
+from deploy.local.processes import coordinator_command, node_command
+from deploy.operations.initialisation import plan_of
 from deploy.topology import Topology, readdressed
+from node.storage.recovery import DISK
 
 ETCD: Final = Path("/usr/bin/etcd")
 PYTHON: Final = "python3"
@@ -38,6 +40,8 @@ def mounts(root: Path, name: str) -> dict[Path, str]:
         root / "certificates" / ("operator" if name == INIT else name): "ro",
         folder.data(name): "rw",
     }
+    if name == INIT:
+        own[folder.identity] = "rw"
     return {path: mode for path, mode in own.items() if path.exists()}
 
 
@@ -60,21 +64,34 @@ def require_supported(topology: Topology) -> None:
         raise ClusterError("Compose runs only the embedded engine: use `kessai up` with [postgres]")
 
 
-def document(topology: Topology, root: Path, image: str) -> dict[str, Any]:
-    """Prepares settings, certificates and data directories, and returns the Compose file."""
+def document(
+    topology: Topology, root: Path, image: str, *, new_ledger: bool = False
+) -> dict[str, Any]:
+    """Prepares settings, certificates and data directories, and returns the Compose file.
+
+    Raises `LedgerLost` if the cluster has lost all its data, unless `new_ledger` is set.
+    """
     require_supported(topology)
     root = root.resolve()
     hosts = addresses(topology, subnet(topology.cluster))
     topology = readdressed(topology, {name: (address,) for name, address in hosts.items()})
     topology = msgspec.structs.replace(topology, tls=str(root / "certificates"))
     folder = Folder(root)
+    if new_ledger:
+        folder.record_id(topology, "")
+    id_file = folder.id_file(topology)
+    has_data = any((folder.data(node.name) / DISK).exists() for node in topology.nodes)
+    if (former_id := id_file.read()) and not has_data:
+        raise LedgerLost(topology.cluster, former_id, command="compose")
     folder.prepare(topology, in_use=False)
+    folder.identity.mkdir(exist_ok=True)
     order = BootstrapRequest(
         topology.cluster,
         topology.etcd_endpoints,
         topology.timings.etcd_deadline_ms,
         str(root / "certificates" / "operator"),
         plan_of(topology),
+        str(id_file.path),
     )
     folder.write(folder.settings(INIT), msgspec.json.encode(order))
     # A member without data beside a majority with data is a replacement.
@@ -107,7 +124,8 @@ def document(topology: Topology, root: Path, image: str) -> dict[str, Any]:
         test = _escape(f'at=$(stat -c %Y {alive}) && [ "$(date +%s)" -lt $((at + 10)) ]')
         services[node.name]["healthcheck"] = {"test": ["CMD-SHELL", test], "interval": "10s"}
     make = [PYTHON, "-m", "coordinator.bootstrap", str(folder.settings(INIT))]
-    with_retries = ["sh", "-c", 'until "$@"; do sleep 1; done', "sh", *make]
+    loop = f'until "$@"; do [ $? -ne {EXIT_LEDGER_LOST} ] || exit {EXIT_LEDGER_LOST}; sleep 1; done'
+    with_retries = ["sh", "-c", loop, "sh", *make]
     services[INIT] = _service(root, INIT, image, with_retries) | {"networks": ["centre"]}
     for each in topology.coordinators:  # before initialisation they would see a failed site
         services[each.name]["depends_on"] = {INIT: {"condition": "service_completed_successfully"}}

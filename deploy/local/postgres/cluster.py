@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import cached_property
 from pathlib import Path
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
 import msgspec
 
@@ -25,10 +25,11 @@ from deploy.local.postgres.roles import with_database_roles
 from deploy.local.postgres.server import PatroniServer
 from deploy.local.processes import ProcessCluster
 from deploy.local.program import ProgramFailed
-from deploy.operations.database_schema import initialise_schema, require_psycopg
-from deploy.topology import Topology
+from deploy.operations.database_schema import require_psycopg
+from deploy.operations.initialisation import initialise_database
 from deploy.topology.postgres import LOCAL_ROLE
 from kessai_wire.control_pb2 import MoveReply
+from node.postgres.binding import LEDGER_ID_FILE
 from node.storage.recovery import DISK
 
 _POLL_INTERVAL_S: Final = 0.25
@@ -47,10 +48,24 @@ class PostgresCluster(ProcessCluster):
 
     ABLE: ClassVar = frozenset({Ability.KILL, Ability.PAUSE})
 
-    def __init__(self, topology: Topology, root: Path, **options: Any) -> None:
-        """`initialise` prepares the database, and runs before the nodes start."""
-        options.setdefault("initialise", initialise_schema)
-        super().__init__(topology, root, **options)
+    def recorded_id(self) -> str:
+        """Empty also if the nodes await an import, or were unbound from their ledger by hand."""
+        folders = [self._folder.data(name) for name in self._nodes]
+        awaits_import = any((each / DISK).exists() for each in folders)
+        # A node that has run here leaves `alive`, so its directory was not lost.
+        unbound = all(
+            (each / "alive").exists() and not (each / LEDGER_ID_FILE).exists() for each in folders
+        )
+        return "" if awaits_import or unbound else super().recorded_id()
+
+    def allow_new_ledger(self) -> None:
+        super().allow_new_ledger()
+        for name in self._nodes:
+            (self._folder.data(name) / LEDGER_ID_FILE).unlink(missing_ok=True)
+
+    def _initialise_ledger(self) -> None:
+        """Prepares the database, before the nodes start."""
+        self.record_id(initialise_database(self))
 
     def _prepare(self, *, in_use: bool) -> None:
         require_psycopg()

@@ -5,12 +5,14 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 import tarfile
 
 import pytest
 
-from deploy.hosts.agent import configure, fault, system
+from deploy.hosts.agent import admin, configure, fault, system
 from deploy.hosts.agent.system import AgentError, Manifest
+from node.postgres.binding import LEDGER_ID_FILE
 
 
 class Systemd:
@@ -45,7 +47,7 @@ def archive(**kinds):
 def systemd(tmp_path, monkeypatch):
     monkeypatch.setattr(subprocess, "run", Systemd())
     monkeypatch.setattr(shutil, "chown", lambda *path, **owner: None)
-    for module in (system, configure):
+    for module in (system, configure, admin):
         monkeypatch.setattr(module, "CONFIG", tmp_path / "etc")
     monkeypatch.setattr(configure, "_UNITS", tmp_path / "units")
     monkeypatch.setattr(fault, "_ACTIVE", tmp_path)
@@ -92,3 +94,24 @@ def test_no_copy_of_a_retired_key_stays_on_the_host(systemd, tmp_path):
     left = b"".join(each.read_bytes() for each in tmp_path.rglob("*") if each.is_file())
     assert b"key of a1" in left
     assert b"key of extra" not in left
+
+
+def test_cluster_id_survives_reconfiguration_until_it_is_forgotten(
+    systemd, tmp_path, monkeypatch, capsys
+):
+    def call(*words):
+        monkeypatch.setattr(sys, "argv", ["admin", "c", *words])
+        admin.main()
+        return json.loads(capsys.readouterr().out)
+
+    monkeypatch.setattr(os, "umask", lambda mask: mask)
+    monkeypatch.setattr(admin, "DATA", tmp_path)
+    binding = tmp_path / "a1" / LEDGER_ID_FILE
+    binding.parent.mkdir()
+    binding.touch()
+    assert call("cluster-id") == ""
+    call("record-id", "id-1")
+    configure.configure("c", archive(a1="node"))
+    assert call("cluster-id") == "id-1"
+    call("forget-id")
+    assert (call("cluster-id"), binding.exists()) == ("", False)

@@ -31,6 +31,7 @@ class Hosts(SshCluster):
         super().__init__(*arguments)
         self.time_s, self.calls, self.empty = 0.0, [], ()
         self.crashes, self.errors, self.machines = {}, {}, {}
+        self.recorded = {}  # the cluster id, by host
         self.failing = None  # the actions to which `errors` apply, if not to all
         self._ssh = Mock(run=self.respond)
 
@@ -43,6 +44,7 @@ class Hosts(SshCluster):
         responses = {
             "status": dict.fromkeys(host.processes, "running") | crashed,
             "has-data": words[-1] not in self.empty,
+            "cluster-id": self.recorded.get(host.name, ""),
             "journal": {"text": "its last words\n", "cursor": ""},
         }
         return json.dumps(responses.get(action, self.machines.get(host.name, host.name))).encode()
@@ -65,7 +67,7 @@ def hosts(tmp_path, monkeypatch):
     loaded = topology.load(tmp_path / "t.toml")
     certificates.create(Path(loaded.tls), loaded)
     monkeypatch.setattr(etcd_health, "health", lambda *_: etcd_health.Health())
-    for name in ("etcd", "etcd_auth", "cluster_status", "first_configuration"):
+    for name in ("etcd", "etcd_auth", "cluster_status", "initialise_etcd"):
         monkeypatch.setattr(module, name, Mock())
     monkeypatch.setattr(Hosts, "_await_reports", Mock())
     return Hosts(loaded, tmp_path)
@@ -93,6 +95,28 @@ def test_members_that_lost_their_data_do_not_form_a_new_etcd(hosts):
     hosts.empty += tuple(hosts.topology.terminal_endpoints)  # an interrupted first start
     hosts.start()
     assert "start e2" in hosts.calls
+
+
+@pytest.mark.parametrize("recorded_on", ["the witness", "this machine"])
+def test_start_after_total_data_loss_is_refused_before_any_process_starts(hosts, recorded_on):
+    hosts.empty = hosts.topology.programs
+    if recorded_on == "the witness":
+        hosts.recorded["nagoya-1"] = "c1"
+    else:
+        hosts.record_id("c1")
+    with pytest.raises(ClusterError, match=r"cluster id c1.*backup restore.*--new-ledger"):
+        hosts.start()
+    assert not [call for call in hosts.calls if call.startswith("start")]
+
+
+def test_start_succeeds_on_hosts_whose_package_keeps_no_cluster_id(hosts):
+    hosts.failing, messages = ["cluster-id", "record-id"], []
+    hosts.errors = {host.name: "invalid choice: 'cluster-id'" for host in hosts.topology.hosts}
+    hosts._say = messages.append
+    hosts.start()
+    hosts.record_id("c1")
+    assert hosts.recorded_id() == "c1"
+    assert not [each for each in messages if "warning" in each]
 
 
 def test_what_would_interrupt_a_change_is_found_before_it(hosts, tmp_path):

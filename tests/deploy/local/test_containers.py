@@ -41,6 +41,7 @@ def test_a_compose_file_has_every_program_and_shows_each_only_what_is_its_own(
         seen = {Path(each.split(":")[0]) for each in service["volumes"]}
         key = root / "certificates" / ("operator" if name == "init" else name)
         own = {key, root / "settings" / f"{name}.json", root / "data" / name}
+        own |= {root / "identity"} if name == "init" else set()
         assert seen == {path for path in own if path.exists()}
         assert key in seen
         assert service["read_only"]
