@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import math
-import socket
 import tarfile
 import tempfile
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import IO, Any, ClassVar, Final
 
 import msgspec
 
-from coordinator.addresses import split_address
 from coordinator.bootstrap import InitialiseError
 from coordinator.configuration import majority
 from deploy.clusters import ClusterError, cluster_status, etcd_health
@@ -28,6 +26,7 @@ from deploy.hosts.agent.system import BIN, DATA, unit_name
 from deploy.hosts.archive import host_archive, kind_of
 from deploy.hosts.bundle import host_archives
 from deploy.hosts.network import by_host, drop_rules
+from deploy.hosts.probes import clock_offset_ms, ip_addresses
 from deploy.hosts.ssh import HostUnreachable, Ssh, on_each
 from deploy.local import etcd
 from deploy.local.folder import Folder
@@ -38,13 +37,12 @@ from deploy.operations.initialisation import (
     initialise_etcd,
     refuse_lost_ledger,
 )
-from deploy.topology import EtcdMember, Host, Node, Topology
+from deploy.topology import Host, Topology
 
 _POLL_INTERVAL_S: Final = 0.1
 _CRASH_CHECK_INTERVAL_S: Final = 3.0
 _SERVICE_WATCH_S: Final = 5.0
 _RECONNECT_AFTER_S: Final = 60.0
-_CLOCK_SAMPLES: Final = 3
 
 
 class SshCluster(LiveCluster):
@@ -322,17 +320,7 @@ class SshCluster(LiveCluster):
 
     def clock_offsets_ms(self) -> dict[str, int]:
         """By program, its host's wall clock minus ours, to within one SSH round trip."""
-
-        def measure(host: Host) -> int:
-            lowest, highest = -math.inf, math.inf
-            for _ in range(_CLOCK_SAMPLES):
-                sent = time.time()
-                theirs = float(self._ssh.run(host, ["date", "+%s.%N"]).split()[-1])
-                lowest, highest = max(lowest, theirs - time.time()), min(highest, theirs - sent)
-            # The possible offset nearest to zero: NTP is more accurate than this measurement.
-            return round(1000 * max(lowest, min(0.0, highest)))
-
-        offsets = on_each(self.topology.hosts, measure)
+        offsets = on_each(self.topology.hosts, partial(clock_offset_ms, self._ssh))
         return {name: offset for host, offset in offsets.items() for name in host.programs}
 
     def _states(self, hosts: Iterable[Host]) -> dict[str, str]:
@@ -433,7 +421,8 @@ class SshCluster(LiveCluster):
         for each in wrong:
             if not isinstance(each, Cut | Loss):
                 self._lacks(each.needs)
-            self._addresses = self._addresses or on_each(self.topology.hosts, self._ip_addresses)
+            probe = partial(ip_addresses, self._ssh, self.topology)
+            self._addresses = self._addresses or on_each(self.topology.hosts, probe)
             counter = self._counters.setdefault(each, len(self._counters))
             for host, rule in drop_rules(self.topology, self._addresses, each, counter):
                 rules.setdefault(host, []).append(rule)
@@ -472,16 +461,6 @@ class SshCluster(LiveCluster):
         self._faulted.update(by_host(self.topology, names))
         if not any(self._for_names("fault", [action, self._lifetime], names)) and action != "stop":
             raise ClusterError(f"not running: {', '.join(names)}")
-
-    def _ip_addresses(self, host: Host) -> list[str]:
-        """Those of its interfaces, and the advertised ones, which differ behind NAT."""
-        found = set(self._ssh.run(host, ["hostname", "-I"]).decode().splitlines()[-1].split())
-        servers: tuple[Node | EtcdMember, ...] = (*self.topology.nodes, *self.topology.etcd)
-        for server in (each for each in servers if each.name in host.programs):
-            with suppress(OSError):
-                resolved = socket.getaddrinfo(*split_address(server.peers))
-                found.update(str(each[4][0]) for each in resolved)
-        return sorted(found)
 
     # Calling the programs in deploy/hosts/agent -------------------------------------------------
 
