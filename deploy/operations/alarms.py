@@ -16,6 +16,7 @@ from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.clusters.database import DatabaseStatus
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.database_alarms import (
+    INDEX_ALARM,
     NODE_REPORTED,
     database_conditions,
     outage_conditions,
@@ -66,6 +67,7 @@ ALARM_TYPES: Final = {
     "coordinator-down": AlarmType("warning", "coordinator-lost", "監視役 {} が応答なし"),
     "certificate-expiring": AlarmType("warning", "certificates", "{} の証明書の期限が間近"),
     "clock-skew": AlarmType("warning", "clock-wrong", "{} の時刻がずれています"),
+    "reference-numbers-low": AlarmType("warning", "disk-sizing", "取引の参照番号の残りが僅少"),
     "failover-paused": AlarmType("warning", "pause-failover", "自動サイト切替を一時停止中（{}）"),
     "database-unavailable": AlarmType("critical", "database", "DB を利用できず決済停止"),
     "database-unreachable": AlarmType("warning", "database", "{} が DB を利用できません"),
@@ -90,6 +92,7 @@ _ADVISORY: Final = {
     "failover-paused",
     "no-redundancy",
     "page-checksums-off",
+    "reference-numbers-low",
     "services-limited",
 }
 
@@ -149,6 +152,7 @@ def alarms(cluster: ClusterStatus) -> list[Alarm]:
         *_coordinators(cluster),
         *_clocks(cluster),
         *_certificates(cluster),
+        *_reference_numbers(cluster),
         *_pause(cluster),
     ]
 
@@ -177,7 +181,10 @@ def _availability(cluster: ClusterStatus) -> Iterator[Alarm]:
     if cluster.leader is None:
         reasons = sorted({each.reason for each in statuses.values() if each and each.reason})
         if not any(statuses.values()):
-            reasons = ["no node is reachable; `kessai up` starts stopped nodes"]
+            reasons = [
+                "no node is reachable; `kessai up` starts stopped nodes that still have their "
+                "data, and after a loss of all data, `kessai backup restore` recovers the ledger"
+            ]
         text = "; ".join(reasons) or "no leader is serving"
         yield Alarm("unavailable", f"payments unavailable: {text}")
 
@@ -207,6 +214,15 @@ def _services(cluster: ClusterStatus) -> Iterator[Alarm]:
                 f"refused: {', '.join(refused)}",
                 cluster.leader.site,
             )
+
+
+def _reference_numbers(cluster: ClusterStatus) -> Iterator[Alarm]:
+    if cluster.leader and cluster.leader.index_used >= INDEX_ALARM:
+        yield Alarm(
+            "reference-numbers-low",
+            f"{cluster.leader.index_used:.0%} of the reference numbers are used; when they run "
+            "out, restores are refused and new numbers have 13 digits",
+        )
 
 
 def _pause(cluster: ClusterStatus) -> Iterator[Alarm]:

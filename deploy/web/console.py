@@ -285,7 +285,10 @@ def _witness(cluster: ClusterStatus) -> list[tuple[Pair, str, str]]:
 # --- alarms --------------------------------------------------------------------------------------
 
 _NEXT_STEPS: Final[dict[str, Pair]] = {
-    "unavailable": ("Next: start the stopped nodes.", "次に停止中のノードを起動します。"),
+    "unavailable": (
+        "Next: start the stopped nodes. If all data is lost, restore a backup instead.",
+        "次に停止中のノードを起動します。全データを失った場合はバックアップから復元します。",
+    ),
     "standby-down": ("Next: start the standby's nodes.", "次に待機系のノードを起動します。"),
     "standby-out-of-sync": (
         "Next: if the standby's nodes are running, check the link. Do not switch over.",
