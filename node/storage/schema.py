@@ -10,7 +10,7 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -42,6 +42,7 @@ LEDGER_INDEX: Final = "CREATE UNIQUE INDEX ledger_key ON ledger (tab, key)"
 _MAGIC: Final = b"SQLite format 3\0"
 _HEADER: Final = struct.Struct(">16s44xI4xI")
 """Magic, user version, application id."""
+_USER_VERSION: Final = slice(60, 64)
 
 _LOG: Final = """log (
     idx INTEGER PRIMARY KEY, epoch INTEGER NOT NULL, payload BLOB NOT NULL, hash BLOB NOT NULL
@@ -201,13 +202,25 @@ def check_header(file: Path, application_id: int) -> None:
     Raises `StoreDamaged`, `OSError`.
     """
     with file.open("rb") as stream:
-        header = stream.read(_HEADER.size)
+        header = stream.read(pages.PAGE_BYTES)
     if len(header) < _HEADER.size or not header.startswith(_MAGIC):
         raise StoreDamaged("page 1: this is not the header of a SQLite database")
-    _, version, application = _HEADER.unpack(header)
+    _, version, application = _HEADER.unpack_from(header)
     if application != application_id:
         raise StoreDamaged(f"application id {application}, not {application_id}: wrong file type")
+    if version != FORMAT_VERSION and _was_written_in_this_format(header):
+        raise StoreDamaged("page 1: the format version does not match the page's checksum")
     check_format(version, FORMAT_VERSION)
+
+
+def _was_written_in_this_format(first_page: bytes) -> bool:
+    """Whether the page's checksum is the one that it would have with `FORMAT_VERSION` in it."""
+    page = bytearray(first_page)
+    page[_USER_VERSION] = FORMAT_VERSION.to_bytes(4, "big")
+    with closing(apsw.Connection(":memory:")) as connection:
+        return len(page) == pages.PAGE_BYTES and not pages.find_mismatches(
+            connection, [bytes(page)]
+        )
 
 
 def check_pages(connection: apsw.Connection) -> None:

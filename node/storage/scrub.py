@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
@@ -140,14 +140,18 @@ def scan_pages(
     connection: apsw.Connection,
     reader: PageReader,
     pace: Callable[[int], None] = lambda page_count: None,
+    *,
+    superseded: Container[int] = (),
 ) -> None:
     """Verify every page of the file, in use or free. Raises `StoreDamaged`, `OSError`.
 
-    `pace` is called with the number of pages after each read.
+    `pace` is called with the number of pages after each read. The pages whose numbers are in
+    `superseded` are skipped.
     """
     first = 0
     while chunk := reader.read(first):
-        suspects = set(find_mismatches(connection, chunk))
+        mismatches = find_mismatches(connection, chunk)
+        suspects = {at for at in mismatches if first + at + 1 not in superseded}
         # A read that overlaps a checkpoint's write may return parts of two versions of a page.
         for _ in range(_REREADS):
             if suspects:

@@ -94,7 +94,9 @@ class Store(Storage):
                     with errors.refusing(database.file, "SQLite cannot read it"):
                         read_all(database.connection)
                         if database.has_checksums:
-                            scan_pages(database.connection, database.page_reader)
+                            # A power loss may have torn these pages during a checkpoint.
+                            logged = database.wal.page_numbers(database.connection)
+                            scan_pages(database.connection, database.page_reader, superseded=logged)
                 elif recovery.lost_power(database):
                     recovery.check_recent_rows(database)
                 snapshot.sweep(disk, recovered.meta.applied_index)

@@ -22,6 +22,7 @@ _FRAME_BYTES: Final = _FRAME_HEADER_BYTES + PAGE_BYTES
 _LITTLE_ENDIAN_MAGIC: Final = bytes.fromhex("377f0682")
 
 # Positions in a frame's header.
+_PAGE_NUMBER: Final = slice(0, 4)
 _COMMIT: Final = slice(4, 8)
 _SALT: Final = slice(8, 16)
 
@@ -85,6 +86,12 @@ class WriteAheadLog:
             last += 1
             is_commit = is_commit or any(frame[_COMMIT])
         return is_commit
+
+    def page_numbers(self, connection: apsw.Connection) -> set[int]:
+        """The pages that a checkpoint would overwrite. No other thread may write meanwhile."""
+        frames = range(frame_counts(connection)[0])
+        headers = (self._read(frame, _FRAME_HEADER_BYTES) for frame in frames)
+        return {int.from_bytes(header[_PAGE_NUMBER], "big") for header in headers}
 
     def _read_header(self) -> bytes:
         return os.pread(self._descriptor, _HEADER_BYTES, 0)

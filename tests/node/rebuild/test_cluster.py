@@ -1,8 +1,10 @@
 """Real nodes whose data is damaged: the alarm, the metrics and the rebuild."""
 
 import subprocess
+from contextlib import closing
 from http.client import HTTPConnection
 
+import apsw
 import grpc
 import pytest
 from msgspec.structs import replace
@@ -89,9 +91,8 @@ def test_damage_at_startup_is_reported_and_rebuilt_until_the_limit(tmp_path):
 def test_unknown_format_is_refused_and_never_rebuilt(tmp_path):
     topology = replace(small.topology(), rebuild=Rebuild(automatic=True, delay_s=0))
     Store.open(tmp_path, node="a1")[0].close()
-    with (tmp_path / "disk/settlement.db").open("r+b") as database:
-        database.seek(60)  # SQLite's user_version
-        database.write((99).to_bytes(4, "big"))
+    with closing(apsw.Connection(str(tmp_path / "disk/settlement.db"))) as database:
+        database.pragma("user_version", 99)
     (tmp_path / "a1.json").write_bytes(dump(topology.settings("a1", tmp_path)))
     done = subprocess.run(node_command(tmp_path / "a1.json"), capture_output=True, timeout=300)
     assert done.returncode == 2

@@ -157,7 +157,7 @@ def test_what_a_restart_finds_is_covered_before_it_can_be_vouched_for(stopped: P
         (0, "page 1: this is not the header of a SQLite database"),
         (17, "SQLite cannot"),
         (71, "application id"),
-        (63, "is in format 0"),
+        (63, "format version"),
         (4096, "SQLite"),
         (4096 + 4, "the checksum of a page"),
     ],
