@@ -95,7 +95,7 @@ def open_checkpoint(folder: Path, poll: Callable[[], None]) -> Iterator[Checkpoi
             connection.set_busy_handler(wait)
             with _own_errors():
                 pages.reserve_checksums(connection)
-                connection.execute(f"BEGIN IMMEDIATE; {_SCHEMA}").fetchall()
+                connection.execute(f"{_SCHEMA}; BEGIN IMMEDIATE").fetchall()
                 connection.pragma("cache_size", -32768)
             yield Checkpoint(connection, poll)
     except CheckpointDamaged:

@@ -63,22 +63,35 @@ def add_page_checksums(disk: Path) -> str:
 
 
 def _write_verified_copy(database: Database, copy: Path) -> None:
-    source = database.connection
     with refusing(database.file, "cannot be given page checksums"):
         _remove(copy)
-        size = source.pragma("page_count") * pages.PAGE_BYTES
+        size = database.connection.pragma("page_count") * pages.PAGE_BYTES
         errors.check_room(copy.parent, size, "a copy of the database")
-        source.execute("VACUUM INTO ?", (_with_checksums(copy),)).fetchall()
+        copy_with_checksums(database.file, copy)
         with closing(schema.connect(copy, None, _CACHE_KIB)) as connection:
-            read_all(connection)
             connection.pragma("journal_mode", "wal")
+            read_all(connection)
             connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
         with copy.open("rb") as written:
             os.fsync(written)
 
 
-def _with_checksums(file: Path) -> str:
-    return f"{file.absolute().as_uri()}?vfs={pages.CHECKSUM_VFS}&reserve={pages.CHECKSUM_BYTES}"
+def copy_with_checksums(source: Path, target: Path) -> None:
+    """Copy a replica's database to a new file with page checksums. Raises `apsw.Error`.
+
+    The result is not synced. VACUUM cannot do this: it writes the header last, and the VFS computes
+    no checksums until it has seen the header.
+    """
+    schema.create(target, disk_id="")
+    with closing(schema.connect(target, None, _CACHE_KIB)) as connection:
+        connection.pragma("journal_mode", "off")
+        connection.pragma("synchronous", "off")
+        address = f"{source.absolute().as_uri()}?mode=ro&vfs={pages.PLAIN_VFS}"
+        connection.execute("ATTACH ? AS source", (address,)).fetchall()
+        connection.execute("DELETE FROM main.meta").fetchall()
+        for table in ("meta", "log", "ledger"):
+            # Into an empty table, SQLite copies rows and index entries in order, without sorting.
+            connection.execute(f"INSERT INTO main.{table} SELECT * FROM source.{table}").fetchall()
 
 
 def _remove(copy: Path) -> None:

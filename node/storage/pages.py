@@ -24,7 +24,6 @@ PAGE_BYTES: Final = 4096
 CHECKSUM_BYTES: Final = 8
 CHUNK_PAGES: Final = 256
 
-CHECKSUM_VFS: Final = "cksmvfs"
 PLAIN_VFS: Final = "unix"
 """For a database whose checksums may be outdated, because an earlier release wrote to it."""
 
@@ -39,7 +38,10 @@ with closing(apsw.Connection(":memory:")) as _loader:
 
 
 def reserve_checksums(connection: apsw.Connection) -> None:
-    """Enable checksums for a database that is still empty, or from its next VACUUM on."""
+    """Enable checksums for an empty database.
+
+    Keep its first transaction small: pages that are written before the header get no checksum.
+    """
     connection.reserve_bytes("main", CHECKSUM_BYTES)
 
 

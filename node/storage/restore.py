@@ -26,6 +26,7 @@ from node.storage.audit import AuditReport, Progress
 from node.storage.database import DATABASE, HIGH_WATER
 from node.storage.errors import AuditFailed, StoreDamaged, StoreRefused, refusing
 from node.storage.ledger_tables import PendingRows, WriteRows
+from node.storage.migration import copy_with_checksums
 from node.storage.recovery import DISK, Lock, sync_folder
 from node.storage.routine_audit import audit_changes
 
@@ -56,7 +57,12 @@ class LedgerImage:
             self.meta = schema.read_meta(connection)
             ledger_tables.check_rows(connection)
             ledger_tables.check_tallies(connection, self.meta.tallies)
-            self._execute_with_scratch_files(schema.SNAPSHOT_TO_DISK)
+            # All keys are sorted on disk, and /tmp may be in memory. The setting is process-wide.
+            connection.pragma("temp_store_directory", str(file.parent))
+            try:
+                connection.execute(schema.SNAPSHOT_TO_DISK).fetchall()
+            finally:
+                connection.pragma("temp_store_directory", "")
             opened.pop_all()
         self._rows = WriteRows(connection, self.meta.tallies)
 
@@ -87,7 +93,7 @@ class LedgerImage:
                 raise StoreRefused(self.file, str(problem)) from problem
 
     def fork(self, highest_index: int = 0, age_ms: int = 0) -> None:
-        """Makes this the first state of a new cluster, ready for `install_disk`.
+        """Makes this the first state of a new cluster, ready for `install_disk`, and closes it.
 
         `highest_index` is the highest serial that any cluster with this ledger is known to have
         used, and `age_ms` the age of the restore's source (node/ledger/references.py).
@@ -100,20 +106,17 @@ class LedgerImage:
         stamp_ms, self.meta = self.meta.prune_stamp_ms, schema.Meta("", cluster_id)
         with refusing(self.file, "cannot be restored"):
             self._flush({}, base, stamp_ms)
-            pages.reserve_checksums(self._connection)
-            self._execute_with_scratch_files("VACUUM")
+            self.close()
+            copy = self.file.with_name(f"{self.file.name}.new")
+            try:
+                copy_with_checksums(self.file, copy)
+                copy.replace(self.file)
+            finally:
+                copy.unlink(missing_ok=True)
 
     def close(self) -> None:
         """Closes the file."""
         self._connection.close()
-
-    def _execute_with_scratch_files(self, statements: str) -> None:
-        # They are as large as the ledger, and /tmp may be in memory. The setting is process-wide.
-        self._connection.pragma("temp_store_directory", str(self.file.parent))
-        try:
-            self._connection.execute(statements).fetchall()
-        finally:
-            self._connection.pragma("temp_store_directory", "")
 
     def _flush(self, changes: ledger_tables.Changes, last: Entry, stamp_ms: int) -> None:
         self._connection.execute("BEGIN").fetchall()

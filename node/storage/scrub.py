@@ -5,8 +5,9 @@ from __future__ import annotations
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterator
 from contextlib import closing, suppress
+from itertools import chain, repeat
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +24,8 @@ from node.storage.wal import frame_counts
 SCAN_BYTES_S: Final = 8 * 1024 * 1024
 """The default I/O budget of the page scan."""
 
+FIRST_PAGE_SCAN_S: Final = 30.0
+"""The pause after a start that has itself verified every page."""
 PAGE_SCAN_PAUSE_S: Final = 3.0
 SCRUB_PAUSE_S: Final = 3600.0
 
@@ -51,19 +54,23 @@ Throttle = Callable[[float, float], None]
 class Scanner(threading.Thread, ABC):
     """A background thread that repeats a scan until it is stopped, or finds damage."""
 
-    def __init__(self, name: str, file: Path, on_failure: Callable[[str], None]) -> None:
+    def __init__(
+        self, name: str, file: Path, on_failure: Callable[[str], None], pauses_s: Iterator[float]
+    ) -> None:
+        """`pauses_s` gives the time to wait before each scan."""
         super().__init__(name=name, daemon=True)
         self.passes = 0
         """The number of scans that have finished."""
         self._file = file
         self._on_failure = on_failure
+        self._pauses_s = pauses_s
         self._stopped = threading.Event()
 
     def run(self) -> None:
         """Scan repeatedly, and report damage or a read error."""
         try:
-            while True:
-                self._sleep(self._pause_s())
+            for pause_s in self._pauses_s:
+                self._sleep(pause_s)
                 # Without a free file descriptor, or during a long lock, try again after the pause.
                 with suppress(apsw.CantOpenError, apsw.BusyError):
                     with closing(connect(self._file, None, _CACHE_KIB, readonly=True)) as reader:
@@ -81,10 +88,6 @@ class Scanner(threading.Thread, ABC):
             self.join()
 
     @abstractmethod
-    def _pause_s(self) -> float:
-        """The time to wait before the next scan."""
-
-    @abstractmethod
     def _scan(self, connection: apsw.Connection) -> None:
         """Run one scan."""
 
@@ -97,13 +100,19 @@ class Scanner(threading.Thread, ABC):
 class PageScanner(Scanner):
     """Verifies the checksums of all pages and write-ahead log frames, within an I/O budget."""
 
-    def __init__(self, database: Database, on_failure: Callable[[str], None], bytes_s: int) -> None:
-        super().__init__("store-page-scanner", database.file, on_failure)
+    def __init__(
+        self,
+        database: Database,
+        on_failure: Callable[[str], None],
+        bytes_s: int,
+        *,
+        starts_now: bool,
+    ) -> None:
+        first_s = 0.0 if starts_now else FIRST_PAGE_SCAN_S
+        pauses_s = chain([first_s], repeat(PAGE_SCAN_PAUSE_S))
+        super().__init__("store-page-scanner", database.file, on_failure, pauses_s)
         self._database = database
         self._bytes_s = bytes_s
-
-    def _pause_s(self) -> float:
-        return PAGE_SCAN_PAUSE_S
 
     def _scan(self, connection: apsw.Connection) -> None:
         frames, _ = frame_counts(connection)
@@ -120,12 +129,9 @@ class Scrubber(Scanner):
     """Runs `read_all` within a CPU budget. It finds stale pages, whose checksums are valid."""
 
     def __init__(self, file: Path, on_failure: Callable[[str], None], *, starts_now: bool) -> None:
-        super().__init__("store-scrubber", file, on_failure)
-        self._first_pause_s = [0.0] if starts_now else []
+        pauses_s = chain([0.0 if starts_now else SCRUB_PAUSE_S], repeat(SCRUB_PAUSE_S))
+        super().__init__("store-scrubber", file, on_failure, pauses_s)
         self._used_s = 0.0
-
-    def _pause_s(self) -> float:
-        return self._first_pause_s.pop() if self._first_pause_s else SCRUB_PAUSE_S
 
     def _scan(self, connection: apsw.Connection) -> None:
         read_all(connection, self._rest)

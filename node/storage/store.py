@@ -115,7 +115,9 @@ class Store(Storage):
             snapshot.sweep(disk)  # so that the next try may do
             raise
         store._scanners.append(Scrubber(database.file, store._fail, starts_now=not at_once))
-        store._scanners.append(PageScanner(database, store._fail, scrub_bytes_s))
+        store._scanners.append(
+            PageScanner(database, store._fail, scrub_bytes_s, starts_now=not at_once)
+        )
         return store, recovered
 
     @property

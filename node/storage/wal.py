@@ -26,9 +26,8 @@ _PAGE_NUMBER: Final = slice(0, 4)
 _COMMIT: Final = slice(4, 8)
 _SALT: Final = slice(8, 16)
 
-_BLOCK_BYTES: Final = 65536
-_BLOCK_FRAMES: Final = 15
-_CHUNK_FRAMES: Final = 16 * _BLOCK_FRAMES
+_BLOCK_BYTES: Final = 2 * PAGE_BYTES
+_CHUNK_FRAMES: Final = 256
 
 _STORED: Final = struct.Struct(">II")
 _WORDS: Final = struct.Struct("<II")
@@ -77,15 +76,15 @@ class WriteAheadLog:
         If a checkpoint had already copied it, the database is now a mix of old and new pages.
         """
         header = self._read_header()
-        recovered = frame_counts(connection)[0]
-        last, is_commit = recovered, False
-        while frame := self._read(last, _FRAME_HEADER_BYTES):
+        number, _ = frame_counts(connection)
+        while frame := self._read(number, _FRAME_HEADER_BYTES):
             salt = frame[_SALT]
             if salt[:4] != header[16:20] and salt[4:] != header[20:24]:
                 break  # left over from an earlier use of the file
-            last += 1
-            is_commit = is_commit or any(frame[_COMMIT])
-        return is_commit
+            if any(frame[_COMMIT]):
+                return True
+            number += 1
+        return False
 
     def page_numbers(self, connection: apsw.Connection) -> set[int]:
         """The pages that a checkpoint would overwrite. No other thread may write meanwhile."""
@@ -96,41 +95,39 @@ class WriteAheadLog:
     def _read_header(self) -> bytes:
         return os.pread(self._descriptor, _HEADER_BYTES, 0)
 
-    def _read(self, after: int, size: int, lead: int = 0) -> bytes:
-        return os.pread(self._descriptor, size, _HEADER_BYTES + after * _FRAME_BYTES - lead)
+    def _read(self, after: int, size: int) -> bytes:
+        return os.pread(self._descriptor, size, _HEADER_BYTES + after * _FRAME_BYTES)
 
     def _is_valid(self, connection: apsw.Connection, header: bytes, after: int, last: int) -> bool:
         if len(header) < _HEADER_BYTES or not header.startswith(_LITTLE_ENDIAN_MAGIC):
             return False
-        blocks = [_block(bytes(8), [header[:24]], header[24:])]
+        salt = header[16:24]
+        blocks = [_block(bytes(8), header[:24], b"", header[24:])]
         checksum = self._read(after - 1, _FRAME_HEADER_BYTES)[16:] if after else header[24:]
         for first in range(after, last, _CHUNK_FRAMES):
             size = min(_CHUNK_FRAMES, last - first) * _FRAME_BYTES
-            chunk = memoryview(self._read(first, size))
+            chunk = self._read(first, size)
             if len(chunk) < size:
                 return False
-            for start in range(0, size, _BLOCK_FRAMES * _FRAME_BYTES):
-                covered: list[bytes | memoryview] = []
-                before = checksum
-                for at in range(start, size, _FRAME_BYTES)[:_BLOCK_FRAMES]:
-                    if chunk[at + 8 : at + 16] != header[16:24]:
-                        return False
-                    covered += chunk[at : at + 8], chunk[at + 24 : at + _FRAME_BYTES]
-                    checksum = bytes(chunk[at + 16 : at + 24])
-                blocks.append(_block(before, covered, checksum))
+            for at in range(0, size, _FRAME_BYTES):
+                if chunk[at + 8 : at + 16] != salt:
+                    return False
+                before, checksum = checksum, chunk[at + 16 : at + 24]
+                page = chunk[at + _FRAME_HEADER_BYTES : at + _FRAME_BYTES]
+                blocks.append(_block(before, chunk[at : at + 8], page, checksum))
             if find_mismatches(connection, blocks):
                 return False
             blocks = []
         return True
 
 
-def _block(before: bytes, covered: list[bytes | memoryview], after: bytes) -> bytes:
-    """A block that `find_mismatches` accepts if `covered` takes checksum `before` to `after`.
+def _block(before: bytes, header: bytes, page: bytes, after: bytes) -> bytes:
+    """A block that `find_mismatches` accepts if header and page take checksum `before` to `after`.
 
     Pages and frames use the same running checksum, so SQLite can do the arithmetic: leading zeros
     keep it at zero, and the next two words set it to `before`.
     """
     first, second = _STORED.unpack(before)
     start = _WORDS.pack(first, (second - first) % 2**32)
-    padding = bytes(_BLOCK_BYTES - sum(map(len, covered)) - 2 * _WORDS.size)
-    return b"".join((padding, start, *covered, _WORDS.pack(*_STORED.unpack(after))))
+    end = _WORDS.pack(*_STORED.unpack(after))
+    return b"".join((start, header, page, end)).rjust(_BLOCK_BYTES, b"\0")

@@ -52,9 +52,10 @@ def test_node_data_of_a_release_opens_with_its_records(tmp_path, release):
     stored = [each["reply"] for each in checks if each["reply"].get("found")]
     assert len(stored) >= 41
     reports = set()
-    for node in ("a1", "a2", "a3", "a1"):  # a1 again, after its migration
+    for node, migrations_run in (("a1", 1), ("a2", 1), ("a3", 1), ("a1", 0)):
         store, _, recovered = opened(tmp_path / "data" / node)
-        assert recovered.notes == ()
+        assert len(recovered.notes) == migrations_run
+        assert all("added page checksums" in note for note in recovered.notes)
         for expected in stored:
             record = store.inquire(expected["reply"]["idempotency_key"])
             assert record.receipt.rrn == expected["reply"]["rrn"]

@@ -31,7 +31,6 @@ from tests.node.storage.parts import (
     DATABASE,
     STAMP_MS,
     WAIT_S,
-    await_pass,
     flip,
     log,
     opened,
@@ -61,10 +60,9 @@ ROLES = ("leader", "follower", "restarted")
 
 
 @pytest.fixture(autouse=True)
-def large_disk_and_prompt_scan(monkeypatch):
+def large_disk_without_background_scans(monkeypatch):
     monkeypatch.setattr(recovery, "READ_AT_ONCE_BYTES", 0)
-    monkeypatch.setattr(scrub, "SHARE", 1e-9)  # only the page scan may find the damage
-    monkeypatch.setattr(scrub, "PAGE_SCAN_PAUSE_S", 1e6)
+    monkeypatch.setattr(scrub.Scanner, "start", lambda self: None)
 
 
 @pytest.fixture(scope="module")
@@ -167,11 +165,9 @@ class Replica:
     def scan(self):
         """Runs one page scan now, and returns what it reports."""
         found = []
-        scanner = scrub.PageScanner(self.store._database, found.append, 10**12)
-        scanner._pause_s = lambda: 1e6 * scanner.passes
-        self.store._scanners.append(scanner)
-        scanner.start()
-        await_pass(scanner)
+        scanner = scrub.PageScanner(self.store._database, found.append, 10**12, starts_now=True)
+        scanner._pauses_s = iter([0.0])
+        scanner.run()
         return found
 
 
