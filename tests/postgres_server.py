@@ -103,6 +103,18 @@ class PostgresServer:
         standby._wait(lambda: (name,) in self.execute(streaming))
         return standby
 
+    def dump_schema(self, file: Path) -> Path:
+        """Writes Kessai's schema and its rows to `file` with pg_dump, and returns `file`."""
+        self._run("pg_dump", "-d", self.dsn(), "--schema=kessai", "--no-sync", "-f", file)
+        return file
+
+    def restore_schema(self, file: Path) -> None:
+        """Replaces Kessai's schema with a file that `dump_schema` wrote."""
+        options = ("-X", "--single-transaction", "-v", "ON_ERROR_STOP=1")
+        self._run(
+            "psql", "-d", self.dsn(), *options, "-c", "DROP SCHEMA kessai CASCADE", "-f", file
+        )
+
     def promote(self) -> None:
         assert self.execute("SELECT pg_promote()") == [(True,)]
 

@@ -2,11 +2,15 @@
 
 import asyncio
 import json
+from contextlib import suppress
 
+import grpc
 import pytest
 from msgspec.structs import replace
 
-from node.engine import Overloaded
+from coordinator.clocks import wall_ms
+from kessai_wire.settlement_pb2_grpc import SettlementStub
+from node.engine import Overloaded, StorageDown
 from node.ledger import registry, windows
 from node.ledger.admission import RefusalKind
 from node.ledger.commands import Service, ServiceTotal, State, Type, newest_format
@@ -15,20 +19,35 @@ from node.postgres import snapshot
 from node.postgres.clock import LedgerClock
 from node.postgres.writer import Writer
 from node.settings import Limits
+from tests.node.api import front
 from tests.node.driver.alone import leading
+from tests.node.engine_faults import EmbeddedNode, EmbeddedReplicas, PostgresNode, PostgresReplicas
 from tests.node.ledger.days import day
 from tests.node.ledger.desk import START_MS, Desk, approved, declined
 from tests.node.postgres.nodes import serving
+from tests.waiting import until
 
 CREDIT = Service.CREDIT
+DAY_MS = 86_400_000
 
 
 @pytest.fixture(params=["embedded", "postgres"])
-def start(request, tmp_path):
+def node(request, tmp_path, monkeypatch):
     if request.param == "embedded":
-        return lambda: leading(tmp_path, eviction_ms=600_000)
-    dsn = request.getfixturevalue("database")
-    return lambda: serving(dsn)
+        return EmbeddedNode(tmp_path, monkeypatch)
+    request.getfixturevalue("database")
+    return PostgresNode(request.getfixturevalue("postgres"), tmp_path, monkeypatch)
+
+
+@pytest.fixture(params=[EmbeddedReplicas, PostgresReplicas], ids=["embedded", "postgres"])
+def replicas(request, tmp_path):
+    with request.param.running(tmp_path) as running:
+        yield running
+
+
+@pytest.fixture
+def start(node):
+    return node.start
 
 
 @pytest.fixture
@@ -145,3 +164,74 @@ async def test_the_same_batches_give_the_same_receipts_and_digest(tmp_path, data
         report = await embedded.audit(0)
     assert report.records > 100
     assert snapshot.audit(database).ledger_digest == report.ledger_digest
+
+
+async def test_retry_is_not_charged_again_when_its_index_page_is_damaged(node, command):
+    sales = [command(CREDIT, Type.SALE) for _ in range(1000)]
+    async with node.start() as engine:
+        await asyncio.gather(*map(engine.submit, sales))
+    node.damage_index(sales[500].key)
+    async with node.start() as engine:
+        with pytest.raises(StorageDown, match="damaged"):
+            await engine.submit(sales[500])
+
+
+@pytest.mark.parametrize("days", [10, -10])
+async def test_ledger_time_ignores_a_clock_jump(node, command, days):
+    async with node.start() as engine:
+        before = approved(await engine.submit(command(CREDIT, Type.SALE)))
+        node.set_clock(days * DAY_MS)
+        after = approved(await engine.submit(command(CREDIT, Type.SALE)))
+    assert before.settled_at_ms <= after.settled_at_ms <= wall_ms() + 1000
+
+
+async def test_rrn_of_a_lost_payment_is_not_reissued_after_a_restore(node, command):
+    kept, lost, new = (command(CREDIT, Type.SALE) for _ in range(3))
+    async with node.start() as engine:
+        kept_rrn = approved(await engine.submit(kept)).rrn
+        backup = await node.back_up(engine)
+        for _ in range(20):
+            await engine.submit(command(CREDIT, Type.SALE))
+        lost_rrn = approved(await engine.submit(lost)).rrn
+    node.restore(backup)
+    async with node.start() as engine:
+        assert approved(await engine.submit(new)).rrn > lost_rrn
+        assert (await engine.inquire(lost.key)).record is None
+        assert (await engine.submit(kept)).rrn == kept_rrn
+
+
+def try_sale(replicas, stan):
+    """Send a sale to each node in turn. Returns the first reply, or None."""
+    for address in replicas.cluster.topology.terminal_endpoints.values():
+        with grpc.insecure_channel(address) as channel, suppress(grpc.RpcError):
+            return SettlementStub(channel).Settle(front.sale(stan=stan), timeout=10)
+    return None
+
+
+def pay(replicas, stan):
+    reply = until(lambda: try_sale(replicas, stan), "a node settles the sale")
+    assert reply.response_code == "00"
+    return reply
+
+
+def test_approved_payments_survive_a_failover(replicas):
+    before = [pay(replicas, stan) for stan in range(1, 6)]
+    replicas.fail_over()
+    for stan, original in enumerate(before, 1):
+        retry = pay(replicas, stan)
+        assert (retry.replayed, retry.rrn) == (True, original.rrn)
+    assert pay(replicas, 6).rrn > before[-1].rrn
+
+
+def test_other_payments_continue_when_a_page_is_damaged(replicas):
+    first, *_, last = (pay(replicas, stan) for stan in range(1, 51))  # more than one page
+    replicas.damage_payment(first.idempotency_key)
+
+    def is_reported_after_retry():
+        retry = try_sale(replicas, 1)
+        assert retry is None or (retry.replayed, retry.rrn) == (True, first.rrn)
+        return replicas.is_damage_reported()
+
+    until(is_reported_after_retry)
+    assert pay(replicas, 50).rrn == last.rrn
+    assert pay(replicas, 51).rrn > last.rrn

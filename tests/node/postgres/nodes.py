@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 
 import psycopg
@@ -12,6 +13,7 @@ import psycopg
 from node.postgres.ledger import PostgresLedger
 from node.postgres.writer import Writer
 from node.settings import Limits, Peer, Postgres, Settings
+from tests.postgres_server import PostgresServer
 from tests.waiting import LIMIT_S
 
 CLUSTER = "tokyo"
@@ -24,8 +26,13 @@ def sql(dsn: str, query: Any) -> list[tuple[Any, ...]]:
         return cursor.fetchall() if cursor.description else []
 
 
-def writer(dsn: str, node: str = "a1", **options: Any) -> Writer:
-    return Writer(Postgres(dsn, **DEFAULTS | options), CLUSTER, node)
+def writer(dsn: str, node: str = "a1", folder: Path | None = None, **options: Any) -> Writer:
+    return Writer(Postgres(dsn, **DEFAULTS | options), CLUSTER, node, folder)
+
+
+def require_standby(server: PostgresServer, name: str) -> None:
+    server.configure(synchronous_standby_names=name)
+    server.execute("CHECKPOINT")  # the checkpointer is what publishes the setting to sessions
 
 
 async def eventually(condition: Callable[[], object]) -> object:

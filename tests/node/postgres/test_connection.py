@@ -1,5 +1,8 @@
 """Connection strings, privileges, TLS and the secrecy of passwords."""
 
+import select
+import socket
+import ssl
 import traceback
 from contextlib import closing, suppress
 from ipaddress import ip_address
@@ -9,11 +12,18 @@ import pytest
 from cryptography import x509
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from psycopg.errors import UndefinedObject
 
 from node.ledger.commands import Service, Type
-from node.postgres import schema
+from node.postgres import schema, servers
 from node.postgres.batch import Work
-from node.postgres.connection import check_dsn, check_encryption, with_defaults
+from node.postgres.connection import (
+    SESSION_SETUP,
+    check_dsn,
+    check_encryption,
+    connect,
+    with_defaults,
+)
 from node.postgres.errors import DatabaseError
 from node.postgres.locks import LEDGER_LOCK
 from node.postgres.session import Session
@@ -21,6 +31,7 @@ from tests.node.ledger.desk import Desk, approved
 from tests.node.postgres.nodes import CLUSTER, writer
 from tests.pki import minimal_pair
 from tests.ports import free_port
+from tests.waiting import until
 
 SECRET = "hunter2"
 
@@ -137,25 +148,79 @@ async def test_each_missing_privilege_is_named_before_any_payment(postgres, empt
         approved(*(await node.commit(Work([Desk().command(Service.CREDIT, Type.SALE)]))).answers)
 
 
-async def test_large_batches_commit_over_verified_tls(postgres, database, tmp_path):
-    ca, other = (minimal_pair(f"CN={name}", x509.BasicConstraints(True, 0)) for name in "AB")
+@pytest.fixture
+def server_ca(postgres):
+    """Turns TLS on, and gives the certificate of the CA that has signed the server's."""
+    ca = minimal_pair("CN=A", x509.BasicConstraints(True, 0))
     names = x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))])
-    server, root = minimal_pair("CN=db", names, ca=ca), tmp_path / "root.crt"
+    server = minimal_pair("CN=db", names, ca=ca)
     for name, content in (("server.crt", server.certificate_pem), ("server.key", server.key_pem)):
         (postgres.data / name).touch(0o600)
         (postgres.data / name).write_bytes(content)
-    desk = Desk()
-    work = Work([desk.command(Service.CREDIT, Type.SALE) for _ in range(1000)])
-    node = writer(f"{database} sslmode=verify-full sslrootcert={root}")
     postgres.configure(ssl="on")
-    try:
-        root.write_bytes(other.certificate_pem)
+    yield ca.certificate_pem
+    postgres.configure(ssl="off")
+
+
+@pytest.mark.parametrize("is_system_ca", [False, True])
+async def test_large_batches_commit_over_verified_tls(
+    database, server_ca, tmp_path, monkeypatch, is_system_ca
+):
+    desk, root = Desk(), tmp_path / "root.crt"
+    monkeypatch.setattr(ssl, "get_default_verify_paths", lambda: SimpleNamespace(cafile=None))
+    monkeypatch.setattr(servers, "SYSTEM_CA_FILES", (str(tmp_path / "missing"), str(root)))
+    work = Work([desk.command(Service.CREDIT, Type.SALE) for _ in range(1000)])
+    dsn = f"{database} sslmode=verify-full sslrootcert={'system' if is_system_ca else root}"
+    with closing(writer(dsn)) as node:
+        root.write_bytes(minimal_pair("CN=B", x509.BasicConstraints(True, 0)).certificate_pem)
         with pytest.raises(DatabaseError, match="certificate verify failed"):
             await node.commit(work)
-        root.write_bytes(ca.certificate_pem)
+        root.write_bytes(server_ca)
         for replayed in (False, True):
             answers = (await node.commit(work)).answers
             assert {approved(each).replayed for each in answers} == {replayed}
-    finally:
-        node.close()
-        postgres.configure(ssl="off")
+    with connect(dsn) as connection:
+        assert connection.pgconn.ssl_in_use
+
+
+def test_hung_server_in_a_service_file_is_passed_over(postgres, tmp_path, monkeypatch):
+    dsn = f"service=kessai passfile={postgres.passfile} load_balance_hosts=disable"
+    monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
+
+    def connected_port():
+        with suppress(DatabaseError), connect(dsn) as connection:
+            return connection.info.port
+
+    with socket.create_server(("127.0.0.1", 0)) as hung:
+        (tmp_path / "services").write_text(
+            "[kessai]\nuser=postgres\ndbname=postgres\nhost=127.0.0.1,127.0.0.1\n"
+            f"port={hung.getsockname()[1]},{postgres.port}\n"
+        )
+        # On a busy machine, the healthy server can miss its timeout too.
+        assert until(connected_port, "the second server is tried") == postgres.port
+        assert select.select([hung], [], [], 0)[0], "the hung server was tried first"
+
+
+def test_session_overrides_the_timeouts_that_the_server_has(postgres):
+    query = (
+        "SELECT name, setting FROM pg_settings "
+        "WHERE name IN ('statement_timeout', 'idle_session_timeout', 'transaction_timeout')"
+    )
+    names = dict(postgres.execute(query))
+    assert {"statement_timeout", "idle_session_timeout"} <= names.keys()
+    options = " ".join(f"-c {name}=1h" for name in names)
+    with connect(f"{postgres.dsn()} options='{options}'") as connection:
+        assert dict(connection.execute(query).fetchall()) == dict.fromkeys(names, "0")
+
+
+def test_session_sets_transaction_timeout_if_the_server_lists_it(postgres):
+    """A temporary view lists it on any version. Before 17, the attempt to set it then fails."""
+    with connect(postgres.dsn()) as connection:
+        connection.execute("CREATE TEMP VIEW pg_settings AS SELECT 'transaction_timeout' AS name")
+        if connection.info.server_version < 170_000:
+            with pytest.raises(UndefinedObject, match="transaction_timeout"):
+                connection.execute(SESSION_SETUP)
+        else:
+            connection.execute("SET transaction_timeout = '1h'")
+            connection.execute(SESSION_SETUP)
+            assert connection.execute("SHOW transaction_timeout").fetchone() == ("0",)

@@ -21,7 +21,7 @@ from node.postgres.errors import CommitInDoubt, DatabaseError
 from node.postgres.position import Position
 from node.settings import Postgres
 from tests.node.ledger.desk import Desk, approved
-from tests.node.postgres.nodes import CLUSTER, eventually, serving, writer
+from tests.node.postgres.nodes import CLUSTER, eventually, require_standby, serving, writer
 from tests.postgres_server import PostgresServer
 
 SALE = Desk().command(Service.CREDIT, Type.SALE)
@@ -70,11 +70,6 @@ def test_quoted_standby_names_round_trip(names, count):
 )
 def test_one_wrong_clock_moves_time_neither_back_nor_far_ahead(database_ms, node_ms, stamp_ms):
     assert Position("", "", "", 2, 1, 50_000, database_ms, "").stamp_ms(node_ms) == stamp_ms
-
-
-def require_standby(server, name):
-    server.configure(synchronous_standby_names=name)
-    server.execute("CHECKPOINT")  # the checkpointer is what publishes the setting to sessions
 
 
 @pytest.fixture

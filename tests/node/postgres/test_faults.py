@@ -13,9 +13,10 @@ from node.postgres.batch import Work
 from node.postgres.clock import LedgerClock
 from node.postgres.durability import Safeguards, ServerSettings, check_standbys
 from node.postgres.errors import DatabaseError
+from node.postgres.numbering import SKIP_MAX
 from node.settings import Postgres
 from tests.node.ledger.desk import Desk, approved
-from tests.node.postgres.nodes import CLUSTER, serving, sql, writer
+from tests.node.postgres.nodes import CLUSTER, eventually, serving, sql, writer
 
 
 def sale(terminal):
@@ -33,6 +34,52 @@ async def test_restore_repeats_no_rrn(database, replaced):
         (following,) = (await node.commit(Work([sale("C")]))).answers
     assert following.index < new.index + 10, "the cluster skips only once"
     assert "database-rolled-back" in dict(node.alarms.active())
+
+
+async def pay(node, terminal):
+    return approved(*(await node.commit(Work([sale(terminal)]))).answers)
+
+
+async def test_restarted_node_remembers_its_highest_index_after_a_pg_dump_restore(
+    postgres, database, tmp_path
+):
+    """The lost history is longer than any skip that is estimated from the backup's age."""
+    with closing(writer(database, folder=tmp_path)) as node:
+        kept = await pay(node, "A")
+        backup = postgres.dump_schema(tmp_path / "backup.sql")
+        sql(database, f"SELECT setval('kessai.batch_index', {2 * SKIP_MAX})")
+        lost = await pay(node, "B")
+        for _ in range(2):  # the mark is saved in the background, one write at a time
+            await eventually(node._high_water._saving.done)
+            await node.commit(Work())
+    postgres.restore_schema(backup)
+    with closing(writer(database, folder=tmp_path)) as node:
+        assert (await pay(node, "C")).rrn > lost.rrn
+        assert (await pay(node, "A")).rrn == kept.rrn
+    assert "database-rolled-back" in dict(node.alarms.active())
+
+
+async def test_role_that_cannot_skip_raises_alarm_and_stops_only_after_a_restore(
+    postgres, database, tmp_path
+):
+    postgres.execute(
+        f"CREATE ROLE cannot_skip LOGIN PASSWORD '{postgres.password}';"
+        "GRANT USAGE ON SCHEMA kessai TO cannot_skip;"
+        "GRANT SELECT, INSERT, UPDATE ON ALL TABLES IN SCHEMA kessai TO cannot_skip;"
+        "GRANT USAGE ON kessai.batch_index TO cannot_skip"
+    )
+    grant = "GRANT UPDATE ON SEQUENCE kessai.batch_index"
+    with closing(writer(f"{database} user=cannot_skip")) as node:
+        await pay(node, "A")
+        assert grant in dict(node.alarms.active())["database-grant-missing"]
+        backup = postgres.dump_schema(tmp_path / "backup.sql")
+        lost = await pay(node, "B")
+        postgres.restore_schema(backup)
+        with pytest.raises(DatabaseError, match=f"went back.*{grant}"):
+            await pay(node, "C")
+        postgres.execute(f"{grant} TO cannot_skip")
+        assert (await pay(node, "C")).rrn > lost.rrn
+    assert list(dict(node.alarms.active())) == ["database-rolled-back"]
 
 
 async def test_damaged_row_fails_only_its_terminal(database):
