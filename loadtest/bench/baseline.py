@@ -1,4 +1,4 @@
-"""Runs a cluster until its input closes: `python -I baseline.py TOPOLOGY FOLDER [RTT_MS]`.
+"""Runs a cluster until EOF: `python -I baseline.py TOPOLOGY FOLDER PAYMENTS [RTT_MS]`.
 
 `kessai bench --baseline` runs this script with the interpreter of another checkout. The imports
 below then come from that checkout, so its nodes get its own settings and defaults. Use only
@@ -22,11 +22,18 @@ except ModuleNotFoundError:  # its location in release a6be0eb
 
 if __name__ == "__main__":
     kind, topology = Kind.PROCESSES, find(sys.argv[1])
-    if len(sys.argv) > 3:
+    if len(sys.argv) > 4:
         if not hasattr(topology, "rtt_ms"):
             sys.exit("this release cannot emulate a round trip between the sites")
-        kind, topology = Kind.NETNS, replace(topology, rtt_ms=float(sys.argv[3]))
-    with opened(kind, topology, Path(sys.argv[2])) as cluster:
+        kind, topology = Kind.NETNS, replace(topology, rtt_ms=float(sys.argv[4]))
+    root, payments = Path(sys.argv[2]), int(sys.argv[3])
+    with opened(kind, topology, root) as cluster:
         cluster.start()
+        if payments:
+            from loadtest.bench.ledger import fill
+
+            cluster.stop()
+            fill([root / "data" / node.name / "disk" for node in topology.nodes], payments)
+            cluster.start()
         print(cluster.served_after_s, flush=True)
         sys.stdin.read()

@@ -96,7 +96,7 @@ def etcd_target(
 
 
 def baseline_target(
-    name: str, checkout: Path, topology: str, rtt_ms: float | None = None
+    name: str, checkout: Path, topology: str, rtt_ms: float | None = None, payments: int = 0
 ) -> Target:
     """A cluster run by another checkout; `topology` is a file, or a name known there.
 
@@ -113,7 +113,7 @@ def baseline_target(
     def start() -> Iterator[Ready]:
         with (
             _folder() as root,
-            _child(name, [*command, str(root), *delay]) as (_, started_s),
+            _child(name, [*command, str(root), str(payments), *delay]) as (_, started_s),
         ):
             cluster = ProcessCluster(Folder(root).topology(), root)
             cluster.served_after_s = float(started_s)

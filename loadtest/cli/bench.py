@@ -247,6 +247,9 @@ def _cluster_targets(
         ):
             rtt_ms = topology.rtt_ms if kind is Kind.NETNS else None
             yield clusters.baseline_target(f"{name}, baseline", baseline, source, rtt_ms)
+            if settled and not topology.postgres:
+                label = f"{name}, baseline, {settled:,} payments"
+                yield clusters.baseline_target(label, baseline, source, rtt_ms, settled)
     if plain:
         topologies = _with_plain(topologies)
     for name, topology in clusters.named(topologies).items():
