@@ -26,7 +26,9 @@ from node.storage.restore import LedgerImage
 
 
 def format_time(at_ms: int) -> str:
-    """A time in the form that `--until` accepts."""
+    """A time in the form that `--until` accepts. 0 means that no leader or payment gave one."""
+    if not at_ms:
+        return "an unknown time"
     return local(at_ms, f"%Y-%m-%d %H:%M:%S.{at_ms % 1000:03d} JST")
 
 

@@ -163,7 +163,8 @@ def test_the_runbook_restores_the_history_after_a_forced_failover(checkout, book
         checkout.shell("./kessai site switch --to b --allow-data-loss --confirm b --confirm-off a")
         kept = client.sale(200, "tok-demo-0001")
         await_current()
-    assert "timeline 2: 2" in book.run(2)
+    # The new timeline may start before the service reaches the new leader, at an unknown time.
+    assert re.search("timeline 2: .+ to 2", book.run(2))
     checkout.shell("./kessai init --etcd-auth && ./kessai pause")
     checkout.shell("./kessai certificates revoke terminal/M1/LATE")  # after the last upload
     (cluster.root / "certificates/revoked.json").unlink()

@@ -23,7 +23,7 @@ from deploy.cli.backup import parse_retention
 from deploy.inputs.values import InputError
 from node.storage import schema
 from tests.compatibility.command_line import kessai
-from tests.deploy.backup.replicas import DAY_S
+from tests.deploy.backup.replicas import DAY_S, Scene
 from tests.deploy.backup.test_service import no_space, running
 from tests.waiting import until
 
@@ -222,6 +222,17 @@ def test_backup_of_an_isolated_replica_has_the_time_of_its_last_entry(scene, mon
         status, result = scene.command("verify", "--max-age", "1h")
         assert (status, result["until_ms"]) == (1, last_ms)
         store_unverified(scene, stored(scene)[0])
+
+
+def test_backup_time_is_unknown_without_a_leader_or_a_payment(tmp_path):
+    (root := tmp_path / "empty").mkdir()
+    with closing(Scene(root)) as empty:
+        empty.a2.commit(b"")
+        empty.stop("a1")
+        empty.service().run_once()
+        assert "snapshot an unknown time" in kessai("backup", "list", empty.url).stdout
+        status, result = empty.command("verify", "--max-age", "1h")
+    assert (status, result["until_ms"]) == (1, 0)
 
 
 @pytest.mark.parametrize("text", ["6M", "6 M", "\uff16\uff2d", "1M15d"])
