@@ -64,7 +64,7 @@ class DamagedNode:
         self._rebuilder = Rebuilder(settings, etcd, self._report)
         self._report("halted", self._damage)
         background = [self._events.run(), etcd.tend(), self._keep_alive()]
-        tasks = [asyncio.create_task(each) for each in background]
+        tasks: list[asyncio.Task[object]] = [asyncio.create_task(each) for each in background]
         server = None
         try:
             if tls is not None:

@@ -58,7 +58,7 @@ def find_mismatches(connection: apsw.Connection, blocks: Sequence[bytes]) -> lis
     if not blocks:
         return []
     ((found,),) = connection.execute(_MISMATCHES, (apsw.carray(tuple(blocks)),)).fetchall()
-    return [int(position) for position in found.split(",")] if found else []
+    return [int(position) for position in str(found).split(",")] if found else []
 
 
 class PageReader:

@@ -35,7 +35,7 @@ _WORDS: Final = struct.Struct("<II")
 
 def frame_counts(connection: apsw.Connection) -> tuple[int, int]:
     """The number of committed frames, and how many of them are already in the database."""
-    ((_, committed, copied),) = connection.execute("PRAGMA wal_checkpoint(NOOP)").fetchall()
+    ((_, committed, copied),) = connection.execute("PRAGMA wal_checkpoint(NOOP)")
     return max(0, committed), max(0, copied)
 
 
