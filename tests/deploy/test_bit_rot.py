@@ -190,7 +190,8 @@ def run_trial(cluster, terminal, seed):
     return role, bit.file.name, "rebuilt" if archives else "overwritten"
 
 
-def test_one_flipped_bit_gives_no_wrong_response_and_does_not_spread(tmp_path):
+@pytest.fixture
+def cluster(tmp_path):
     topology = small.topology()
     topology = replace(
         topology,
@@ -200,22 +201,45 @@ def test_one_flipped_bit_gives_no_wrong_response_and_does_not_spread(tmp_path):
         timings=Timings(suspicion_ms=600, eviction_ms=1200, etcd_deadline_ms=2000),
         limits=Limits(log_keep_entries=50),  # so that a rebuild installs a snapshot
     )
+    with ProcessCluster(topology, tmp_path, owned=True) as started:
+        started.start(wait_s=LIMIT_S)
+        yield started
+
+
+@pytest.fixture
+def terminal(cluster):
+    with Client(
+        list(cluster.topology.terminal_endpoints.values()),
+        merchant="M1",
+        terminal="T1",
+        journal=cluster.root / "journal",
+        tls=cluster.topology.certificate("gateway"),
+        retry=RetryPolicy(deadline_ms=LIMIT_S * 1000),
+    ) as client:
+        made = Terminal(client)
+        made.pay(JOURNALED, random.Random(FIRST_SEED))
+        yield made
+
+
+def test_one_flipped_bit_gives_no_wrong_response_and_does_not_spread(cluster, terminal):
     outcomes = Counter()
-    with ProcessCluster(topology, tmp_path, owned=True) as cluster:
-        cluster.start(wait_s=LIMIT_S)
-        with Client(
-            list(cluster.topology.terminal_endpoints.values()),
-            merchant="M1",
-            terminal="T1",
-            journal=tmp_path / "journal",
-            tls=cluster.topology.certificate("gateway"),
-            retry=RetryPolicy(deadline_ms=LIMIT_S * 1000),
-        ) as client:
-            terminal = Terminal(client)
-            terminal.pay(JOURNALED, random.Random(FIRST_SEED))
-            for seed in range(FIRST_SEED, FIRST_SEED + TRIALS):
-                outcome = run_trial(cluster, terminal, seed)
-                print(f"seed {seed}:", *outcome, flush=True)
-                outcomes[outcome] += 1
+    for seed in range(FIRST_SEED, FIRST_SEED + TRIALS):
+        outcome = run_trial(cluster, terminal, seed)
+        print(f"seed {seed}:", *outcome, flush=True)
+        outcomes[outcome] += 1
     print(dict(outcomes))
     assert any(result == "rebuilt" for _, _, result in outcomes)
+
+
+def test_node_that_starts_damaged_is_rebuilt_only_once_two_copies_are_intact(cluster, terminal):
+    draw = random.Random(FIRST_SEED)
+    before = until(lambda: is_healthy(statuses := cluster.statuses()) and statuses)
+    cluster.stop(["a2", "a3"])
+    bit = FlippedBit(cluster.root / "data/a2", False, draw)
+    cluster.start(["a2"])
+    until(lambda: (status := cluster.statuses()["a2"]) and "rebuild waits" in status.reason)
+    assert bit.is_present()
+    cluster.start(["a3"])
+    await_recovery(cluster, before, "a2", bit)
+    assert (cluster.root / "data/a2/aside-1" / DAMAGE_FILE).exists()
+    terminal.check_history(draw)
