@@ -1,14 +1,12 @@
 """Verifies every row of a new snapshot before it leaves the node.
 
-A large one is read by `python -m node.storage.snapshot_check FILE`, because a thread would compete
-with payments for the GIL. That process prints any damage, and exits when its input is closed.
+A large one is read by another process (`snapshot_worker`), because a thread would compete with
+payments for the GIL.
 """
 
 from __future__ import annotations
 
-import os
 import subprocess
-import sys
 from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
@@ -16,7 +14,7 @@ from typing import Final
 
 import apsw
 
-from node.storage import errors, ledger_tables, workers
+from node.storage import ledger_tables, workers
 from node.storage.errors import SnapshotFailed, StoreDamaged
 from node.storage.schema import read_meta
 
@@ -37,9 +35,9 @@ def verify(file: Path, check_open: Callable[[], None]) -> None:
     check cannot run. `check_open` is called often, and raises to cancel it.
     """
     if file.stat().st_size <= INLINE_BYTES:
-        _check_file(file)
+        check_file(file)
         return
-    with workers.running(__name__, str(file)) as worker:
+    with workers.running("node.storage.snapshot_worker", str(file)) as worker:
         while worker.returncode is None:
             check_open()
             with suppress(subprocess.TimeoutExpired):
@@ -51,22 +49,7 @@ def verify(file: Path, check_open: Callable[[], None]) -> None:
             raise SnapshotFailed(f"the snapshot check exited with status {worker.returncode}")
 
 
-def _check_file(file: Path) -> None:
+def check_file(file: Path) -> None:
+    """Run `check_contents` on a snapshot file, in this thread."""
     with closing(apsw.Connection(str(file), flags=apsw.SQLITE_OPEN_READONLY)) as connection:
         check_contents(connection)
-
-
-def main(file: str) -> None:
-    """Check the snapshot, and print what is damaged."""
-    workers.exit_with_parent()
-    os.nice(workers.NICENESS)
-    try:
-        _check_file(Path(file))
-    except (StoreDamaged, apsw.Error) as problem:
-        if not errors.is_damage(problem):
-            raise
-        sys.stdout.buffer.write(errors.describe(problem)[:1000].encode(errors="replace"))
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])

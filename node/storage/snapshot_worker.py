@@ -1,0 +1,32 @@
+"""The process that verifies a large snapshot: `python -m node.storage.snapshot_worker FILE`.
+
+It prints any damage, and exits when its input is closed.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+import apsw
+
+from node.storage import errors, workers
+from node.storage.errors import StoreDamaged
+from node.storage.snapshot_check import check_file
+
+
+def main(file: str) -> None:
+    """Check the snapshot, and print what is damaged."""
+    workers.exit_with_parent()
+    os.nice(workers.NICENESS)
+    try:
+        check_file(Path(file))
+    except (StoreDamaged, apsw.Error) as problem:
+        if not errors.is_damage(problem):
+            raise
+        sys.stdout.buffer.write(errors.describe(problem)[:1000].encode(errors="replace"))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
