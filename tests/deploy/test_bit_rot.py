@@ -191,7 +191,17 @@ def run_trial(cluster, terminal, seed):
 
 
 @pytest.fixture
-def cluster(tmp_path):
+def prompt_first_scan(tmp_path_factory, monkeypatch):
+    """Shorten the pause before a node's first page scan, also after it re-executes itself."""
+    folder = tmp_path_factory.mktemp("site")
+    (folder / "sitecustomize.py").write_text(
+        "from node.storage import scrub\nscrub.FIRST_PAGE_SCAN_S = scrub.PAGE_SCAN_PAUSE_S\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
+
+
+@pytest.fixture
+def cluster(tmp_path, prompt_first_scan):
     topology = small.topology()
     topology = replace(
         topology,
