@@ -7,6 +7,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container, Iterator
 from contextlib import closing, suppress
+from functools import partial
 from itertools import chain, repeat
 from pathlib import Path
 from typing import Final
@@ -113,13 +114,24 @@ class PageScanner(Scanner):
         super().__init__("store-page-scanner", database.file, on_failure, pauses_s)
         self._database = database
         self._bytes_s = bytes_s
+        self._wal_due = 0.0
 
     def _scan(self, connection: apsw.Connection) -> None:
+        self._check_wal(connection)
+        if self._database.has_checksums:
+            scan_pages(connection, self._database.page_reader, partial(self._advance, connection))
+
+    def _advance(self, connection: apsw.Connection, page_count: int) -> None:
+        """Pace the scan. It can take hours, so ledger pages in the write-ahead log do not wait."""
+        self._pace(page_count)
+        if self._database.has_unprotected_rows and time.monotonic() >= self._wal_due:
+            self._check_wal(connection)
+
+    def _check_wal(self, connection: apsw.Connection) -> None:
         frames, _ = frame_counts(connection)
         self._database.wal.check_committed(connection)
         self._pace(frames)
-        if self._database.has_checksums:
-            scan_pages(connection, self._database.page_reader, self._pace)
+        self._wal_due = time.monotonic() + PAGE_SCAN_PAUSE_S
 
     def _pace(self, page_count: int) -> None:
         self._sleep(page_count * PAGE_BYTES / self._bytes_s)

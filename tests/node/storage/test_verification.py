@@ -125,6 +125,24 @@ def test_page_scan_repeats_and_halts_the_store_on_later_damage(tmp_path, monkeyp
     assert ear.until_failed().startswith(DAMAGED)
 
 
+def test_page_scan_rechecks_ledger_pages_that_a_reader_keeps_in_the_wal(tmp_path, monkeypatch):
+    monkeypatch.setattr(scrub, "PAGE_SCAN_PAUSE_S", 0.0)
+    store, ear, entries = settled_and_flushed(tmp_path, 4)
+    older, _ = store.open_view().result(WAIT_S)
+    settle(store, ear, log(2, after=entries[-1]), first_number=5)
+    store.audit(0).result(WAIT_S)
+    scanner, pauses = store._scanners[1], []
+
+    def damage_after_the_first_check(seconds):
+        if not pauses:
+            flip(tmp_path / WAL, 32 + 24 + 2000)
+        pauses.append(seconds)
+
+    scanner._sleep = damage_after_the_first_check
+    with closing(older), pytest.raises(StoreDamaged, match="write-ahead log"):
+        scanner._scan(apsw.Connection(str(tmp_path / DATABASE), flags=apsw.SQLITE_OPEN_READONLY))
+
+
 def test_row_scan_repeats_and_halts_the_store_on_later_damage(tmp_path, monkeypatch):
     monkeypatch.setattr(scrub, "SCRUB_PAUSE_S", 0.01)
     monkeypatch.setattr(scrub, "SHARE", 1.0)
