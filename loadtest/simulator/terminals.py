@@ -10,6 +10,7 @@ so that it drains quickly after an outage.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -65,7 +66,7 @@ class SimTerminal(ExternalHost):
         self._till = TrafficGenerator(
             seed=rngs.seed, number=number, tag=TAG, business_date=BUSINESS_DATE
         )
-        self._policy = RetryPolicy()
+        self.policy = RetryPolicy()
         self._selector = self._new_selector()
         self._schedule = arrivals(
             seed=rngs.seed,
@@ -161,7 +162,7 @@ class SimTerminal(ExternalHost):
             action.request,
             intended_ms=slot.intended_ms,
             selector=self._selector,
-            policy=self._policy,
+            policy=self.policy,
             context=self._call_context,
             again=action.again,
         )
@@ -202,21 +203,51 @@ class SimTerminal(ExternalHost):
             self._do(call, call.on_timer())
 
     def _send(self, call: RecordedCall, send: Send) -> None:
-        """Send one attempt, which ends in exactly one response, error or timeout."""
+        """Send one attempt and its hedges. The losers are not cancelled, and may still settle."""
+        timeline, hedged = self._sim.timeline, call.hedge(send)
+        decided = False
+
+        def schedule_hedge() -> None:
+            if (due_ms := hedged.due_ms) < math.inf:
+                timeline.at(due_ms, lambda: send_hedge(due_ms))
+
+        def send_hedge(due_ms: float) -> None:
+            if not (decided or call.done) and due_ms == hedged.due_ms:
+                if hedge := hedged.next_hedge(timeline.now):
+                    self._start_rpc(call, hedge, on_result)
+                schedule_hedge()
+
+        def on_result(sent: Send, result: AttemptResult) -> None:
+            nonlocal decided
+            if decided:
+                return
+            if final := hedged.on_result(sent, result, timeline.now):
+                decided = True
+                self._do(call, call.on_attempt(final))
+            else:
+                schedule_hedge()
+
+        self._start_rpc(call, send, on_result)
+        schedule_hedge()
+
+    def _start_rpc(
+        self, call: RecordedCall, send: Send, on_result: Callable[[Send, AttemptResult], None]
+    ) -> None:
+        """Start one RPC, which ends in exactly one response, error or timeout."""
         method = METHODS[call.request.call]
         waiting = True
 
-        def hear(answer: Answer) -> None:
+        def receive(answer: Answer) -> None:
             nonlocal waiting
             if waiting and not call.done:
                 waiting = False
                 alarm.cancel()
-                self._do(call, call.on_attempt(_decode_attempt(call.request, answer)))
+                on_result(send, _decode_attempt(call.request, answer))
 
-        alarm = self._sim.timeline.after(send.timeout_ms, lambda: hear(_TIMED_OUT))
+        alarm = self._sim.timeline.after(send.timeout_ms, lambda: receive(_TIMED_OUT))
         data = method.serialize(encode(call.request))
         attempt: Attempt[NodeIncarnation] = Attempt(
-            self.name, settlement(method.path, data), send.timeout_ms, hear
+            self.name, settlement(method.path, data), send.timeout_ms, receive
         )
         self._sim.nodes[send.endpoint].front.call(attempt, f"{call.call_id} #{send.attempt}")
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from kessai_client.endpoints import EndpointSelector
+from kessai_client.hedging import HedgedAttempt
 from kessai_client.records import Intent, Reply, Result, ResultRecord
 from kessai_client.request import Request
 from kessai_client.retry import (
@@ -74,6 +75,8 @@ class RecordedCall:
         self.last_error = ""
         self._sent_ms = 0.0
         self._send: Send | None = None
+        self._hedged: HedgedAttempt | None = None
+        self._hedges = 0
         self.attempt = AttemptResult(Begin())
 
     def now_ms(self) -> float:
@@ -92,13 +95,20 @@ class RecordedCall:
 
     @property
     def in_doubt(self) -> bool:
-        """Whether a failed attempt may have taken effect."""
+        """Whether a failed or abandoned attempt may have taken effect."""
         return self._retry.in_doubt
 
     def begin(self) -> Send | WaitUntil | None:
         """Record the intent and return the first action."""
         self._write_intent()
         return self._step(Begin())
+
+    def hedge(self, send: Send) -> HedgedAttempt:
+        """Start hedging a `Send`. Pass its one result to `on_attempt`."""
+        self._hedged = HedgedAttempt(
+            send, self._selector, self._policy, self.now_ms(), self._retry.deadline_ms
+        )
+        return self._hedged
 
     def on_attempt(self, attempt: AttemptResult) -> Send | WaitUntil | None:
         """Handle the result of a `Send`."""
@@ -134,6 +144,7 @@ class RecordedCall:
         retry, overdue = self._retry, self._retry.overdue
         if retry.done:
             return None
+        self._end_hedging()
         now_ms = self._context.clock()
         action = retry.step(event, now_ms, self._context.random)
         if retry.done:
@@ -148,6 +159,19 @@ class RecordedCall:
                 self._sent_ms = now_ms
             self._send = action
         return action
+
+    def _end_hedging(self) -> None:
+        hedged, self._hedged = self._hedged, None
+        if hedged is None:
+            return
+        hedged.stop()
+        if not hedged.hedges:
+            return
+        self._hedges += hedged.hedges
+        self._retry.in_doubt |= hedged.in_doubt
+        self._send, sent_ms = hedged.decided_by
+        if self._send is not hedged.first:
+            self._retry.adopt(self._send, sent_ms)
 
     def _write_intent(self) -> None:
         self._context.record(
@@ -178,5 +202,6 @@ class RecordedCall:
             code=self.attempt.code,
             detail=self.attempt.detail,
             resolved=resolved,
+            hedges=self._hedges,
         )
         self._context.record(self.last)

@@ -7,11 +7,15 @@ through another node, which relays.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import zip_longest
+from typing import Final
 
 import msgspec
+
+_LATENCY_SAMPLES: Final = 7
 
 
 class Directory(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -29,6 +33,33 @@ class Directory(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def selector(self, first: int = 0) -> EndpointSelector:
         """Return a new selector for these nodes; see `EndpointSelector.create`."""
         return EndpointSelector.create(self.endpoints, first, self.sites, self.paths)
+
+
+@dataclass(slots=True)
+class HedgeBudget:
+    """A token bucket that limits the hedges of all the calls of one terminal.
+
+    Attributes:
+        full_at_ms: When the bucket will be full again.
+        next_at_ms: The earliest next hedge. Concurrent calls take turns, and share what they learn.
+        paused_until_ms: No hedges before this time, because a node has reported overload.
+    """
+
+    full_at_ms: float = -math.inf
+    next_at_ms: float = -math.inf
+    paused_until_ms: float = -math.inf
+
+    def spend(self, now_ms: float, per_s: float, burst: float) -> bool:
+        """Take one token if possible. The bucket holds `burst` and gains `per_s` a second."""
+        missing = max(0.0, self.full_at_ms - now_ms) * per_s / 1000.0
+        if now_ms < self.next_at_ms or missing + 1 > burst:
+            return False
+        self.full_at_ms = max(self.full_at_ms, now_ms) + 1000.0 / per_s
+        return True
+
+    def pause(self, until_ms: float) -> None:
+        """Allow no hedges before this time."""
+        self.paused_until_ms = max(self.paused_until_ms, until_ms)
 
 
 @dataclass(slots=True)
@@ -59,6 +90,8 @@ class EndpointSelector:
     unreachable_until_ms: dict[str, float] = field(default_factory=dict)
     relay_until_ms: float = 0.0
     peak_latency_ms: float = 0.0
+    recent_latencies_ms: tuple[float, ...] = ()
+    hedge_budget: HedgeBudget = field(default_factory=HedgeBudget)
 
     @classmethod
     def create(
@@ -121,6 +154,13 @@ class EndpointSelector:
     def record_latency(self, ms: float) -> None:
         """Record the latency of a successful attempt."""
         self.peak_latency_ms = max(ms, self.peak_latency_ms / 2)
+        self.recent_latencies_ms = (ms, *self.recent_latencies_ms[: _LATENCY_SAMPLES - 1])
+
+    @property
+    def median_latency_ms(self) -> float:
+        """The median of the latest latencies, which one stall does not move; 0 without any."""
+        ordered = sorted(self.recent_latencies_ms)
+        return ordered[(len(ordered) - 1) // 2] if ordered else 0.0
 
     def record_hint(self, hint: str) -> None:
         """Record the leader that a node has named."""

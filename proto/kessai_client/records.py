@@ -66,6 +66,7 @@ class ResultRecord(msgspec.Struct, frozen=True, tag="heard", tag_field="kind", o
     """The result of a call, or UNKNOWN if its deadline has passed.
 
     A late response adds a second record, with `resolved` set. `code` is a refusal's gRPC status.
+    `attempts` does not include `hedges`.
     """
 
     ask: str
@@ -80,3 +81,4 @@ class ResultRecord(msgspec.Struct, frozen=True, tag="heard", tag_field="kind", o
     code: str = ""
     detail: str = ""
     resolved: str = ""
+    hedges: int = 0

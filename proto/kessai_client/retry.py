@@ -7,6 +7,7 @@ same idempotency key, until the driver sends `GiveUp`.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
@@ -16,7 +17,7 @@ from kessai_client.endpoints import EndpointSelector
 
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
-    """Timeouts and backoff for one request.
+    """Timeouts, backoff and hedging for one request.
 
     Attributes:
         attempt_timeout_ms: Timeout of one attempt, or three times the recent peak latency if that
@@ -27,6 +28,10 @@ class RetryPolicy:
         overdue_backoff_cap_ms: The same, for drivers that keep retrying after the deadline.
         suspect_ms: How long a node and its site are avoided after a timeout.
         relay_ms: How long to use a relay before calling an unreachable leader directly again.
+        hedge_after_ms: When a late attempt is also sent to another node, or after three times the
+            median recent latency if that is longer. The default, `math.inf`, sends no hedges.
+        hedges_per_s: The sustained rate of hedges, for all the calls of one terminal.
+        hedge_burst: How many hedges the terminal can save up.
     """
 
     attempt_timeout_ms: float = 600.0
@@ -36,6 +41,14 @@ class RetryPolicy:
     overdue_backoff_cap_ms: float = 1_000.0
     suspect_ms: float = 800.0
     relay_ms: float = 3_000.0
+    hedge_after_ms: float = math.inf
+    hedges_per_s: float = 3.0
+    hedge_burst: float = 30.0
+
+    def __post_init__(self) -> None:
+        for name in ("hedge_after_ms", "hedges_per_s", "hedge_burst"):
+            if not (value := getattr(self, name)) > 0:
+                raise ValueError(f"{name} must be positive, not {value}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +136,7 @@ class RetryState:
     Attributes:
         done: There are no more actions.
         overdue: The deadline has passed without a result.
-        in_doubt: A failed attempt may have taken effect.
+        in_doubt: A failed or abandoned attempt may have taken effect.
         needs_reversal: The request was refused temporarily while in doubt, so it must be reversed.
     """
 
@@ -169,6 +182,16 @@ class RetryState:
                 return self._retry(event, now_ms, random)
         self.done = True
         return None
+
+    @property
+    def deadline_ms(self) -> float:
+        """The time by which the current attempt must end; infinite once the call is overdue."""
+        return math.inf if self.overdue else self._began_ms + self._policy.deadline_ms
+
+    def adopt(self, hedge: Send, sent_ms: float) -> None:
+        """Attribute the next event to this hedge instead of the attempt that it overtook."""
+        self._endpoint = self._selector.preferred = hedge.endpoint
+        self._address, self._relay, self._sent_ms = hedge.address, hedge.relay, sent_ms
 
     def _record_response(self, now_ms: float) -> None:
         took_ms = now_ms - self._sent_ms

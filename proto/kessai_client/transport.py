@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import queue
 import threading
 import time
 from collections.abc import Callable
@@ -18,6 +19,7 @@ import grpc.aio
 
 from kessai_client import wire
 from kessai_client.call import RecordedCall
+from kessai_client.hedging import HedgedAttempt
 from kessai_client.request import Call, Request
 from kessai_client.retry import GiveUp, Send
 from kessai_client.wire import AttemptResult
@@ -40,17 +42,18 @@ class _BasePool:
         self._tls = tls
         self._lock = threading.Lock()
         self._channels: list[Any] = []
-        self._stubs: dict[str, dict[Call, Callable[..., Any]]] = {}
+        self._stubs: dict[str, dict[Call, Any]] = {}
 
-    def _start(self, request: Request, send: Send, within_ms: float) -> Any:
+    def _start(self, request: Request, send: Send, until_ms: float, *, future: bool = False) -> Any:
         stubs = self._stubs.get(send.address) or self._connect(send.address)
-        return stubs[request.call](
+        stub = stubs[request.call]
+        return (stub.future if future else stub)(
             wire.encode(request),
-            timeout=min(send.timeout_ms, within_ms) / 1000.0,
+            timeout=min(send.timeout_ms, until_ms - monotonic_ms()) / 1000.0,
             metadata=wire.metadata(send),
         )
 
-    def _connect(self, address: str) -> dict[Call, Callable[..., Any]]:
+    def _connect(self, address: str) -> dict[Call, Any]:
         with self._lock:
             if self.closed:
                 raise ValueError("the channel pool is closed")
@@ -86,15 +89,40 @@ class ChannelPool(_BasePool):
         self.close()
 
     def send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
-        """Make one attempt."""
+        """Make one attempt, and hedge it if it is late."""
+        hedged, until_ms = call.hedge(send), monotonic_ms() + within_ms
         try:
-            return wire.decode(self._start(call.request, send, within_ms))
-        except grpc.RpcError as error:
-            return wire.decode_error(error)
+            if hedged.due_ms < math.inf:
+                return self._send_hedged(call, hedged, until_ms)
+            return _decode(lambda: self._start(call.request, send, until_ms))
         except ValueError:
             if self.closed:
                 return _CLOSED
             raise
+
+    def _send_hedged(
+        self, call: RecordedCall, hedged: HedgedAttempt, until_ms: float
+    ) -> AttemptResult:
+        finished: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        in_flight: dict[Any, Send] = {}
+        send: Send | None = hedged.first
+        try:
+            while True:
+                if send is not None:
+                    rpc = self._start(call.request, send, until_ms, future=True)
+                    in_flight[rpc], send = send, None
+                    rpc.add_done_callback(finished.put)
+                try:
+                    rpc = finished.get(timeout=_seconds_until_hedge(call, hedged))
+                except queue.Empty:
+                    send = hedged.next_hedge(call.now_ms())
+                    continue
+                result = hedged.on_result(in_flight.pop(rpc), _decode(rpc.result), call.now_ms())
+                if result is not None:
+                    return result
+        finally:
+            for rpc in in_flight:
+                rpc.cancel()
 
     def close(self) -> None:
         """Close the channels. Calls in flight end with an unknown outcome."""
@@ -108,9 +136,33 @@ class AsyncChannelPool(_BasePool):
     _api = grpc.aio
 
     async def send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
-        """Make one attempt."""
+        """Make one attempt, and hedge it if it is late."""
+        hedged, until_ms = call.hedge(send), monotonic_ms() + within_ms
+        if hedged.due_ms == math.inf:
+            return await self._send_one(call.request, send, until_ms)
+        in_flight = {asyncio.create_task(self._send_one(call.request, send, until_ms)): send}
         try:
-            return wire.decode(await self._start(call.request, send, within_ms))
+            while True:
+                finished, _ = await asyncio.wait(
+                    in_flight,
+                    timeout=_seconds_until_hedge(call, hedged),
+                    return_when=asyncio.FIRST_COMPLETED,
+                )
+                for task in finished:
+                    if result := hedged.on_result(
+                        in_flight.pop(task), task.result(), call.now_ms()
+                    ):
+                        return result
+                if not finished and (hedge := hedged.next_hedge(call.now_ms())):
+                    task = asyncio.create_task(self._send_one(call.request, hedge, until_ms))
+                    in_flight[task] = hedge
+        finally:
+            for task in in_flight:
+                task.cancel()
+
+    async def _send_one(self, request: Request, send: Send, until_ms: float) -> AttemptResult:
+        try:
+            return wire.decode(await self._start(request, send, until_ms))
         except grpc.RpcError as error:
             return wire.decode_error(error)
         except (ValueError, asyncio.CancelledError):  # closing a channel cancels its calls
@@ -169,3 +221,14 @@ async def run_call_async(call: RecordedCall, channels: AsyncChannelPool, within_
 
 def _seconds_until(at_ms: float) -> float:
     return max(0.0, at_ms - monotonic_ms()) / 1000.0
+
+
+def _seconds_until_hedge(call: RecordedCall, hedged: HedgedAttempt) -> float | None:
+    return max(0.0, hedged.due_ms - call.now_ms()) / 1000.0 if hedged.due_ms < math.inf else None
+
+
+def _decode(wait_for_response: Callable[[], wire.Response]) -> AttemptResult:
+    try:
+        return wire.decode(wait_for_response())
+    except grpc.RpcError as error:
+        return wire.decode_error(error)

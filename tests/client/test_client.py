@@ -115,6 +115,32 @@ async def test_it_fails_over_to_nodes_learned_from_one_address(connect, centre):
     assert (await client.sale(2, CARD)).approved
 
 
+async def test_hedge_settles_at_the_new_leader_while_the_first_attempt_hangs(connect, centre):
+    settle, released = centre.settle, threading.Event()
+
+    def hang_at_first_node(door, *rest):
+        if door == 0:
+            centre.leader = 2
+            released.wait()
+        return settle(door, *rest)
+
+    centre.settle = hang_at_first_node
+    client = connect(retry=RetryPolicy(600_000, 600_000, hedge_after_ms=20))
+    try:
+        receipts = [await client.sale(yen, CARD) for yen in (1, 2)]
+    finally:
+        released.set()
+    assert list(centre.ledger) == [each.key for each in receipts]
+    assert (centre.relayed, await client.pending()) == ([], [])
+
+
+async def test_closing_the_client_ends_a_hedged_payment(connect, centre):
+    centre.silent = {0, 1, 2}
+    client = connect(retry=RetryPolicy(600_000, 600_000, hedge_after_ms=20))
+    key = await interrupted_sale(client, centre)
+    assert [each.key for each in await connect().pending()] == [key]
+
+
 async def test_an_older_node_is_tolerated_and_asked_again_later(
     connect, centre, caplog, monkeypatch
 ):

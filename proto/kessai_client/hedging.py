@@ -1,0 +1,164 @@
+"""Hedged requests: while an attempt is late, send the same key to other nodes. No I/O.
+
+A hedge never asks for relaying. A follower therefore only names its leader, so hedges neither get
+stuck behind a hung leader nor add to the load of a slow one. They continue until some node settles
+the request or names another leader.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from typing import Final
+
+from kessai_client.endpoints import EndpointSelector
+from kessai_client.retry import AttemptFailed, Refused, RetryPolicy, Send
+from kessai_client.wire import AttemptResult
+
+_LATENCY_FACTOR: Final = 3.0
+_OVERLOAD_PAUSE_MS: Final = 1_000.0
+
+
+class HedgedAttempt:
+    """One attempt and its hedges, which together have one result.
+
+    The driver sends `first`, calls `next_hedge` whenever `due_ms` has come, and passes the result
+    of every `Send` to `on_result`. When that returns a result, it cancels whatever is still open.
+
+    Attributes:
+        due_ms: When to call `next_hedge`; infinite if there will be no more hedges.
+        hedges: How many hedges were sent.
+        decided_by: The `Send` whose result counts, and when it was sent.
+    """
+
+    def __init__(
+        self,
+        first: Send,
+        selector: EndpointSelector,
+        policy: RetryPolicy,
+        now_ms: float,
+        deadline_ms: float,
+    ) -> None:
+        self.first = first
+        self.hedges = 0
+        self.decided_by = first, now_ms
+        self._selector = selector
+        self._policy = policy
+        self._began_ms = now_ms
+        self._deadline_ms = deadline_ms
+        self._delay_ms = max(policy.hedge_after_ms, _LATENCY_FACTOR * selector.median_latency_ms)
+        self.due_ms = now_ms + self._delay_ms if len(selector.endpoints) > 1 else math.inf
+        self._open = {first.endpoint: now_ms}  # the time of sending, by endpoint
+        self._stalled = {first.endpoint, selector.leader if first.relay else ""}
+        self._responder = selector.last_responder
+        self._leader = ""  # a leader that is not stalled, once one is known
+        self._followed: set[str] = set()
+        self._sent: Counter[str] = Counter()
+        self._not_before_ms: dict[str, float] = {}
+        self._result: AttemptResult | None = None
+        self._failed_in_doubt = False
+
+    @property
+    def in_doubt(self) -> bool:
+        """Whether a `Send` that is still open, or one that failed, may take effect."""
+        return self._failed_in_doubt or bool(self._open)
+
+    def stop(self) -> None:
+        """Send no more hedges, because the call was given up."""
+        self._deadline_ms = -math.inf
+
+    def next_hedge(self, now_ms: float) -> Send | None:
+        """Return the hedge to send now, if the budget allows one, and advance `due_ms`."""
+        selector, budget = self._selector, self._selector.hedge_budget
+        if now_ms >= self._deadline_ms:
+            self.due_ms = math.inf
+            return None
+        self.due_ms = now_ms + self._interval_ms(now_ms)
+        if selector.last_responder != self._responder:  # a concurrent call has found the leader
+            self._responder = selector.last_responder
+            self._learn_leader(self._responder, now_ms)
+        endpoint = self._choose(now_ms)
+        if endpoint is None or now_ms < budget.paused_until_ms:
+            return None
+        if endpoint == self._leader and endpoint not in self._followed:
+            self._followed.add(endpoint)  # free: it is the next retry, sent early
+        elif not budget.spend(now_ms, self._policy.hedges_per_s, self._policy.hedge_burst):
+            return None
+        else:
+            budget.next_at_ms = self.due_ms
+        self.hedges += 1
+        self._sent[endpoint] += 1
+        self._open[endpoint] = now_ms
+        self.due_ms = max(self.due_ms, now_ms + self._delay_ms)
+        address = selector.address(endpoint)
+        timeout_ms = max(1.0, min(self.first.timeout_ms, self._deadline_ms - now_ms))
+        return Send(
+            endpoint, self.first.attempt, timeout_ms, address if address != endpoint else ""
+        )
+
+    def on_result(self, send: Send, result: AttemptResult, now_ms: float) -> AttemptResult | None:
+        """Handle the end of one `Send`. Return the result of the whole attempt, once it is known.
+
+        A response decides at once. A refusal waits for every other `Send`, which may yet settle.
+        """
+        sent_ms, event = self._open.pop(send.endpoint), result.event
+        if isinstance(event, AttemptFailed):
+            self._on_failure(send, event, now_ms)
+        if not isinstance(event, AttemptFailed) or (send is self.first and self._result is None):
+            self._result, self.decided_by = result, (send, sent_ms)
+            self.due_ms = math.inf
+        return None if self._result is None or self._must_wait(self._result) else self._result
+
+    def _must_wait(self, result: AttemptResult) -> bool:
+        event = result.event
+        if isinstance(event, AttemptFailed) and event.outcome_unknown:
+            return self._leader in self._open
+        # Cancelling a hedge would put an outcome in doubt that is otherwise certain.
+        return isinstance(event, AttemptFailed | Refused) and bool(self._open)
+
+    def _on_failure(self, send: Send, event: AttemptFailed, now_ms: float) -> None:
+        self._failed_in_doubt |= event.outcome_unknown
+        if event.overloaded:
+            pause_ms = max(event.retry_after_ms, _OVERLOAD_PAUSE_MS)
+            self._selector.hedge_budget.pause(now_ms + pause_ms)
+        unreachable = event.timed_out or event.disconnected
+        wait_ms = self._policy.suspect_ms if unreachable else event.retry_after_ms
+        self._not_before_ms[send.endpoint] = now_ms + wait_ms
+        if send.endpoint == self._leader:
+            self._leader = ""
+        self._learn_leader(event.leader_endpoint, now_ms)
+        if self._result is None and self._leader not in self._open:
+            at_once = self._leader and self._leader not in self._followed
+            self.due_ms = min(self.due_ms, now_ms + (0.0 if at_once else self._interval_ms(now_ms)))
+
+    def _learn_leader(self, endpoint: str, now_ms: float) -> None:
+        selector = self._selector
+        if endpoint and endpoint not in self._stalled and not selector.is_suspect(endpoint, now_ms):
+            self._leader = endpoint
+
+    def _choose(self, now_ms: float) -> str | None:
+        """Prefer the known leader, then the stalled node's site, where the next one is elected."""
+        selector = self._selector
+        site = selector.sites.get(self.first.endpoint)
+        return min(
+            (
+                each
+                for each in (*selector.endpoints, self._leader)
+                if each
+                and each not in self._stalled
+                and each not in self._open
+                and now_ms >= self._not_before_ms.get(each, now_ms)
+            ),
+            key=lambda each: (
+                each != self._leader,
+                selector.is_suspect(each, now_ms),
+                selector.is_site_suspect(each, now_ms),
+                selector.sites.get(each) != site,
+                self._sent[each],
+            ),
+            default=None,
+        )
+
+    def _interval_ms(self, now_ms: float) -> float:
+        """The pause between hedges. It grows, so that it adds about a tenth to any wait."""
+        return max(self._policy.hedge_after_ms / 4, (now_ms - self._began_ms) / 10)

@@ -1,0 +1,265 @@
+"""Hedged requests, driven in virtual time against scripted nodes."""
+
+import heapq
+import itertools
+import math
+import random
+
+import msgspec
+import pytest
+
+from kessai_client.call import CallContext, RecordedCall
+from kessai_client.endpoints import EndpointSelector, HedgeBudget
+from kessai_client.records import Result, ResultRecord
+from kessai_client.request import Request, Type
+from kessai_client.retry import AttemptFailed, Refused, Responded, RetryPolicy, Send
+from kessai_client.wire import AttemptResult
+from tests.loadtest.simulator.test_terminals import SALE, Town
+
+NODES = ("a1", "a2", "a3", "b1", "b2", "b3")
+APPROVED = AttemptResult(Responded(), Result.OK)
+STOPPED = AttemptResult(Refused(temporary=True), Result.REFUSED)
+SHED = AttemptResult(AttemptFailed(retry_after_ms=50, outcome_unknown=False, overloaded=True))
+TIMED_OUT = AttemptResult(AttemptFailed(timed_out=True))
+HANGS = (math.inf, None)
+HEDGING = RetryPolicy(hedge_after_ms=100)
+
+
+def redirect(leader, retry_after_ms=0):
+    event = AttemptFailed(False, leader, retry_after_ms, outcome_unknown=False)
+    return AttemptResult(event)
+
+
+class Terminal:
+    """Runs calls. `respond(endpoint, now_ms)` returns a node's latency and result."""
+
+    def __init__(self, policy=HEDGING):
+        paths = {each: (f"{each}-second-path",) for each in NODES}
+        self.selector = EndpointSelector.create(NODES, 0, {n: n[0] for n in NODES}, paths)
+        self.policy = policy
+        self.now_ms = 0.0
+        self.sent = []
+
+    def new_call(self):
+        return RecordedCall(
+            "T1/1",
+            Request("M1", "T1", 20261123, 1, type=Type.SALE),
+            intended_ms=self.now_ms,
+            selector=self.selector,
+            policy=self.policy,
+            context=CallContext(lambda: self.now_ms, lambda: 0.5, lambda line: None),
+        )
+
+    def call(self, respond):
+        self.sent.clear()
+        call = self.new_call()
+        action = call.begin()
+        while action is not None:
+            if isinstance(action, Send):
+                action = call.on_attempt(self._attempt(call.hedge(action), respond))
+            elif call.last:
+                call.give_up()
+                break
+            else:
+                self.now_ms = action.at_ms
+                action = call.on_timer()
+        return call
+
+    def _attempt(self, hedged, respond):
+        self.in_flight, order, send = [], itertools.count(), hedged.first
+        while True:
+            if send is not None:
+                self.sent.append((self.now_ms, send))
+                ms, result = respond(send.endpoint, self.now_ms)
+                if ms > send.timeout_ms:
+                    ms, result = send.timeout_ms, TIMED_OUT
+                heapq.heappush(self.in_flight, (self.now_ms + ms, next(order), send, result))
+            if hedged.due_ms < self.in_flight[0][0]:
+                self.now_ms = max(self.now_ms, hedged.due_ms)
+                send = hedged.next_hedge(self.now_ms)
+                continue
+            send = None
+            self.now_ms, _, ended, result = heapq.heappop(self.in_flight)
+            if final := hedged.on_result(ended, result, self.now_ms):
+                return final
+
+    def times_sent_to(self, endpoint):
+        return [at_ms for at_ms, send in self.sent if send.endpoint == endpoint]
+
+
+def failover(at_ms, leader, hung=("a1",), rtt_ms=2):
+    def respond(endpoint, now_ms):
+        if endpoint in hung:
+            return HANGS
+        if now_ms < at_ms:
+            return rtt_ms, redirect("a1")
+        return rtt_ms, APPROVED if endpoint == leader else redirect(leader)
+
+    return respond
+
+
+def slow_leader(ms, result=APPROVED):
+    return lambda endpoint, _: (ms, result) if endpoint == "a1" else (2, redirect("a1"))
+
+
+@pytest.mark.parametrize("rtt_ms", [1, 8, 20])
+@pytest.mark.parametrize("election_ms", [120, 250, 340, 500])
+@pytest.mark.parametrize("leader", ["a2", "a3"])
+def test_hung_leader_costs_little_more_than_the_election(leader, election_ms, rtt_ms):
+    terminal = Terminal()
+    call = terminal.call(failover(election_ms, leader, rtt_ms=rtt_ms))
+    assert (call.last.result, call.last.endpoint, call.last.attempts) == (Result.OK, leader, 1)
+    assert call.last.heard_ms <= election_ms + 50 + 3 * rtt_ms
+    assert call.last.hedges == len(terminal.sent) - 1
+    assert call.in_doubt
+    assert terminal.selector.preferred == leader
+
+
+def test_hedges_reach_the_other_site_when_a_whole_site_hangs():
+    call = Terminal().call(failover(400, "b2", hung=("a1", "a2", "a3")))
+    assert (call.last.endpoint, call.last.attempts) == ("b2", 1)
+
+
+def test_hedges_neither_reach_a_slow_leader_nor_ask_for_relaying():
+    terminal = Terminal()
+    call = terminal.call(slow_leader(500))
+    assert call.last.hedges > 5
+    assert terminal.times_sent_to("a1") == [0]
+    assert not any(send.relay for _, send in terminal.sent)
+    assert not call.in_doubt
+
+
+def test_default_policy_sends_no_hedge():
+    terminal = Terminal(RetryPolicy())
+    call = terminal.call(failover(200, "a2"))
+    assert (call.last.hedges, call.last.heard_ms > 600) == (0, True)
+    assert len(terminal.sent) == call.last.attempts
+    assert b"hedges" not in msgspec.json.encode(call.last)
+
+
+@pytest.mark.parametrize("value", [0, -1, math.nan])
+@pytest.mark.parametrize("name", ["hedge_after_ms", "hedges_per_s", "hedge_burst"])
+def test_policy_refuses_a_hedge_setting_that_is_not_positive(name, value):
+    with pytest.raises(ValueError, match=name):
+        RetryPolicy(**{name: value})
+
+
+@pytest.mark.parametrize(("policy", "hedged"), [(HEDGING, True), (RetryPolicy(), False)])
+def test_simulated_terminal_overtakes_a_hung_leader_only_with_hedging(policy, hedged):
+    cluster = Town()
+    cluster.terminal.policy = policy
+    cluster.nodes["a1"].engine.hold = True
+    cluster.terminal.switch_on()
+    cluster.terminal.ask(SALE)
+    cluster.run(200)
+    cluster.nodes["a2"].engine.raise_at_once = None
+    cluster.run(5_000)
+    (record,) = cluster.of(ResultRecord)
+    assert (record.result, record.endpoint) == (Result.OK, "a2")
+    assert (record.hedges > 0, record.heard_ms < policy.attempt_timeout_ms) == (hedged, hedged)
+    assert cluster.terminal.idle
+
+
+@pytest.mark.parametrize(
+    ("latencies", "first_hedge_ms"), [([], 100), ([80] * 7, 240), ([10, 10, 500], 100)]
+)
+def test_first_hedge_follows_the_median_latency(latencies, first_hedge_ms):
+    terminal = Terminal()
+    for ms in latencies:
+        terminal.selector.record_latency(ms)
+    terminal.call(slow_leader(500))
+    assert terminal.sent[1][0] == first_hedge_ms
+
+
+def test_hedges_stay_within_the_budget_during_a_long_outage():
+    terminal = Terminal(RetryPolicy(hedge_after_ms=100, hedges_per_s=1, hedge_burst=5))
+    call = terminal.call(failover(math.inf, ""))
+    assert 5 < call.last.hedges <= 5 + call.last.heard_ms / 1000
+    assert call.last.heard_ms == pytest.approx(terminal.policy.deadline_ms, abs=1)
+
+
+def test_budget_refills_only_up_to_its_burst():
+    budget = HedgeBudget()
+    for now_ms, expected in ((0, 4), (1_000, 2), (60_000, 4)):
+        assert sum(budget.spend(now_ms, 2, 4) for _ in range(10)) == expected
+
+
+def test_overload_pauses_the_hedges_of_later_calls():
+    terminal = Terminal()
+    terminal.call(lambda _, now_ms: (1, APPROVED if now_ms else SHED))
+    assert terminal.call(slow_leader(500)).last.hedges == 0
+    terminal.now_ms += 1_000
+    assert terminal.call(slow_leader(500)).last.hedges > 0
+
+
+def test_shed_hedge_is_the_last_one():
+    call = Terminal().call(lambda node, _: (500, APPROVED) if node == "a1" else (1, SHED))
+    assert call.last.hedges == 1
+
+
+def test_hedges_honour_each_nodes_retry_delay():
+    terminal = Terminal()
+    terminal.call(lambda node, _: (590, APPROVED) if node == "a1" else (1, redirect("", 200)))
+    times = terminal.times_sent_to("a2")
+    assert min(after - before for before, after in itertools.pairwise(times)) >= 200
+
+
+def test_concurrent_calls_share_one_search_for_the_leader():
+    terminal = Terminal()
+    calls = [terminal.new_call() for _ in range(50)]
+    attempts = [call.hedge(call.begin()) for call in calls]
+    hedge, *others = [each.next_hedge(100) for each in attempts]
+    assert others == [None] * 49
+    calls[0].on_attempt(attempts[0].on_result(hedge, APPROVED, 110))
+    assert {each.next_hedge(125).endpoint for each in attempts[1:]} == {hedge.endpoint}
+
+
+def test_call_that_was_given_up_sends_no_hedge():
+    call = Terminal().new_call()
+    hedged = call.hedge(call.begin())
+    call.give_up()
+    assert (hedged.next_hedge(100), hedged.due_ms) == (None, math.inf)
+
+
+@pytest.mark.parametrize(
+    ("first", "result", "needs_reversal"),
+    [
+        ((400, APPROVED), Result.OK, False),
+        ((400, redirect("a2")), Result.REFUSED, False),
+        (HANGS, Result.REFUSED, True),
+    ],
+)
+def test_refused_hedge_waits_for_the_first_attempt(first, result, needs_reversal):
+    call = Terminal().call(lambda node, _: first if node == "a1" else (2, STOPPED))
+    assert (call.last.result, call.needs_reversal) == (result, needs_reversal)
+
+
+def test_refusal_by_a_slow_leader_is_not_put_in_doubt_by_hedges():
+    call = Terminal().call(slow_leader(101, STOPPED))
+    assert (call.last.result, call.last.hedges, call.in_doubt) == (Result.REFUSED, 1, False)
+
+
+def test_hedge_at_the_new_leader_outlives_the_first_attempt():
+    nodes = {"a1": HANGS, "a2": (2, redirect("a3")), "a3": (550, APPROVED)}
+    call = Terminal().call(lambda node, _: nodes.get(node, HANGS))
+    assert (call.last.heard_ms > 600, call.last.attempts) == (True, 1)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_refusal_is_certain_only_if_no_other_send_can_settle(seed):
+    rng, certain = random.Random(seed), 0
+    may_settle = [APPROVED, AttemptResult(AttemptFailed(disconnected=True))]
+    results = [*may_settle, STOPPED, SHED, *map(redirect, ("", *NODES))]
+    for _ in range(200):
+        terminal, drawn = Terminal(), []
+
+        def respond(*_, drawn=drawn):
+            drawn.append((rng.choice([1, 30, 150, 400, math.inf]), rng.choice(results)))
+            return drawn[-1]
+
+        call = terminal.call(respond)
+        if call.last.result is Result.REFUSED and not call.in_doubt:
+            certain += 1
+            assert not terminal.in_flight
+            assert all(ms < math.inf and result not in may_settle for ms, result in drawn)
+    assert certain
