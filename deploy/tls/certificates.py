@@ -111,9 +111,10 @@ def folder_of(folder: Path, role: Role, name: str = ALL) -> Path:
 
 def _belongs_to_server(directory: Path) -> bool:
     try:
-        return read_identity(read_certificates(directory / CERTIFICATE)[0]).role in SERVER_ROLES
+        identity = read_identity(read_certificates(directory / CERTIFICATE)[0])
     except CertificateError:
         return False
+    return identity.role in SERVER_ROLES and identity.name == directory.name
 
 
 def has_ca_key(folder: Path) -> bool:
