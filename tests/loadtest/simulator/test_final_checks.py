@@ -110,7 +110,10 @@ def test_what_was_given_up_is_left_out_and_nothing_else(world: World) -> None:
     gone = Entry(entry.index, entry.epoch, payload, chain_hash(b"", entry.index, 1, payload))
     lost = [
         msgspec.structs.replace(
-            line, reply=msgspec.structs.replace(line.reply, settled_at_ms=stamp_ms, rrn="0")
+            line,
+            reply=msgspec.structs.replace(
+                line.reply, settled_at_ms=stamp_ms, rrn=f"0{line.reply.rrn}"
+            ),
         )
         for line in world.history.heard
         if line.reply is not None and line.reply.index == entry.index
