@@ -49,8 +49,10 @@ from deploy.operations.damage import require_undamaged
 from deploy.operations.initialisation import RecordedCluster, initialise_database, initialise_etcd
 from deploy.operations.service_windows import local
 from deploy.topology import Topology
+from node.ledger.commands import newest_format
 
 _FOLLOW_INTERVAL_S: Final = 0.5
+_OUTAGE_RUNBOOK = "docs/operations/two-nodes-lost.md"
 _ELECTION_WAIT_S: Final = 10.0
 
 
@@ -415,6 +417,7 @@ def new_disk(topology: Topology, node: str, force: bool, as_json: bool) -> None:
                 f"reinitialising {node} would remove an in-sync replica of site {status.site}. "
                 "If its disk is faulty, stop the node first: "
                 f"`kessai stop {node}`"
+                + ("" if current.leader else f". But no leader serves: see {_OUTAGE_RUNBOOK}")
             )
         if not force:
             _refuse_needed_replica(cluster, current, node)
@@ -441,7 +444,7 @@ def _refuse_needed_replica(cluster: Cluster, current: ClusterStatus, node: str) 
     if not cluster.wait(lambda: leader_of(cluster.statuses()), _ELECTION_WAIT_S, 0.2):
         raise ClusterError(
             f"no leader is serving, and the disk of {node} may be the copy that the cluster needs. "
-            "An empty replica cannot end the outage: see docs/operations/two-nodes-lost.md. "
+            f"An empty replica cannot end the outage: see {_OUTAGE_RUNBOOK}. "
             "--force archives the disk anyway"
         )
 
@@ -460,6 +463,11 @@ def finish(topology: Topology, as_json: bool) -> None:
     Rollback to the old release is impossible afterwards.
     """
     with cli_errors(), connect_to_leader(topology, "finish the upgrade") as control:
+        if 0 < (known := control.status().log_format_max) < newest_format():
+            raise ClusterError(
+                f"the upgrade is not finished: the leader runs an earlier release, which reads "
+                f"log format {known}, not {newest_format()}. Upgrade every node first"
+            )
         reply = control.finish_upgrade()
         if reply.refused:
             raise ClusterError(f"the upgrade is not finished: {reply.refused}")

@@ -104,7 +104,10 @@ def started_cluster(topology: Topology, names: Sequence[str], as_json: bool) -> 
     """The cluster that `up` started. Checks every name before anything is stopped."""
     cluster = cluster_of(topology, as_json)
     if not topology.hosts and Folder(cluster.root).topology() != cluster.topology:
-        raise ClusterError(f"`kessai up` started {topology.cluster} from a different topology")
+        raise ClusterError(
+            f"`kessai up` started {topology.cluster} from a different topology: use that one, "
+            "or apply the new one with `kessai down` and `kessai up`"
+        )
     known = process_names(topology)
     for name in names:
         if name not in known:

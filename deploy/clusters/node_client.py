@@ -94,6 +94,7 @@ class NodeStatus:
     clock_skew_ms: int = 0  # not in the message: `StatusPoll` measures it
     damaged: bool = False
     page_checksums_off: bool = False
+    log_format_max: int = 0
 
     @property
     def replica(self) -> str:

@@ -32,6 +32,7 @@ from deploy.local.migrations import EtcdPeerMigration
 from deploy.local.ports import check_free
 from deploy.local.program import ClusterWatchdog, Program, ProgramFailed, end_all
 from deploy.local.tools import faketime
+from deploy.operations.damage import require_undamaged
 from deploy.operations.initialisation import initialise_etcd, refuse_lost_ledger
 from deploy.state import PROJECT
 from deploy.topology import Topology, with_certificates
@@ -394,7 +395,11 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         self._initialise(self.topology)
         if leader_of(self.statuses()) is None:
             self._say("waiting for a leader")
-            self._await("a leader", (), wait_s, lambda: leader_of(self.statuses()) is not None)
+            try:
+                self._await("a leader", (), wait_s, lambda: leader_of(self.statuses()) is not None)
+            except ProgramFailed:
+                require_undamaged(self, self.topology.terminal_endpoints)
+                raise
 
     def _environment(self) -> dict[str, str]:
         return child_environment()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,6 +17,7 @@ import deploy.cli.options
 from coordinator.event_log import record as record_event
 from coordinator.records import EventRecord
 from deploy.clusters.cluster_status import with_etcd
+from deploy.clusters.node_client import Control
 from deploy.topology import PLAIN, Endpoint, Topology, find
 from kessai import main
 from kessai_wire.control_pb2 import MoveReply
@@ -65,6 +67,19 @@ def test_E6_an_upgrade_is_finished_or_the_reason_is_said(etcd: EtcdCluster) -> N
         "Error: the upgrade is not finished: a2 is away\n",
     )
     assert (done.exit_code, done.output) == (0, f"{two.topology.cluster} writes log format 2\n")
+
+
+def test_E6_upgrade_is_not_finished_while_the_leader_runs_an_earlier_release(etcd, monkeypatch):
+    status = Control.status
+    monkeypatch.setattr(
+        Control,
+        "status",
+        lambda *args, **options: dataclasses.replace(status(*args, **options), log_format_max=4),
+    )
+    with two_sites(etcd) as two, known(two.topology) as option:
+        refused = CliRunner().invoke(main, ["upgrade", "finish", *option])
+    assert refused.exit_code == 1
+    assert "log format 4" in refused.output
 
 
 def test_promotion_with_loss_asks_for_the_name(etcd: EtcdCluster, home: Path) -> None:

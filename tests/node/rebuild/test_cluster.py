@@ -86,6 +86,9 @@ def test_damage_at_startup_is_reported_and_rebuilt_until_the_limit(tmp_path):
             with pytest.raises(ControlError, match=DAMAGED) as refused:
                 list(control.export())
             assert refused.value.code is grpc.StatusCode.UNAVAILABLE
+        cluster.kill(["a1", "a3"])
+        with pytest.raises(ClusterError, match="a2 has halted"):
+            cluster._await_serving(0)
 
 
 def test_unknown_format_is_refused_and_never_rebuilt(tmp_path):
