@@ -245,7 +245,7 @@ def decode_batch(payload: bytes) -> Batch:
     """The inverse of `encode_batch`. Raises `PayloadError` on unknown formats and other bytes."""
     try:
         batch = _decoder.decode(payload)
-    except msgspec.MsgspecError as problem:
+    except (msgspec.MsgspecError, UnicodeDecodeError) as problem:
         raise PayloadError(f"log payload cannot be read: {problem}") from problem
     if batch.log_format not in LOG_FORMATS:
         raise PayloadError(

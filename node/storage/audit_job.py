@@ -67,6 +67,9 @@ class AuditJob:
         Raises `AuditFailed` or `IndexPassed`; for a damaged ledger `StoreDamaged` or `apsw.Error`.
         """
         try:
+            # Otherwise a damaged frame would be reported as an inconsistent ledger.
+            with suppress(apsw.BusyError, apsw.CantOpenError, OSError):
+                _check_wal(view)
             if last_rowid(view.connection) > INLINE_ROWS:
                 return self._run_worker(view, release_flushes)
             release_flushes()
@@ -134,12 +137,17 @@ def _wal_has_grown(view: ReadView) -> bool:
 def _drain_wal(view: ReadView) -> None:
     """Checkpoints what accumulated during a long audit, which would stall the writer thread."""
     if _wal_has_grown(view) and view.connection.in_transaction:
-        with (
-            suppress(apsw.BusyError, apsw.LockedError, apsw.FullError, OSError),
-            closing(WriteAheadLog(view.connection)) as wal,
+        with suppress(
+            apsw.BusyError, apsw.LockedError, apsw.FullError, apsw.CantOpenError, OSError
         ):
-            # On another connection, because the view must keep the writer from copying them first.
-            file = Path(view.connection.filename)
-            with closing(connect(file, None, 64, readonly=True)) as connection:
-                wal.check_committed(connection)
+            _check_wal(view)  # while the view still keeps the writer from copying the frames
             view.connection.execute("COMMIT; PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+
+
+def _check_wal(view: ReadView) -> None:
+    """Verify the write-ahead log, on another connection because the view is in a transaction."""
+    with (
+        closing(connect(Path(view.connection.filename), None, 64, readonly=True)) as connection,
+        closing(WriteAheadLog(connection)) as wal,
+    ):
+        wal.check_committed(connection)

@@ -62,6 +62,7 @@ ROLES = ("leader", "follower", "restarted")
 @pytest.fixture(autouse=True)
 def large_disk_without_background_scans(monkeypatch):
     monkeypatch.setattr(recovery, "READ_AT_ONCE_BYTES", 0)
+    monkeypatch.setattr("node.storage.audit_job.INLINE_ROWS", 10**6)
     monkeypatch.setattr(scrub.Scanner, "start", lambda self: None)
 
 

@@ -87,6 +87,14 @@ def test_checkpoint_of_a_damaged_frame_halts_the_store(tmp_path):
     assert "write-ahead log" in ear.until_failed()
 
 
+def test_audit_halts_the_store_on_a_damaged_frame_before_reading_it(tmp_path):
+    store, ear, entries = settled_and_flushed(tmp_path, 4)
+    flip(tmp_path / WAL, (tmp_path / WAL).read_bytes().rindex(entries[-1].payload) + 40, 0x80)
+    with pytest.raises(StoreFailed):
+        store.audit(0).result(WAIT_S)
+    assert ear.until_failed().startswith(DAMAGED)
+
+
 @pytest.mark.parametrize("seed", range(5))
 def test_frame_check_fails_exactly_for_ranges_with_the_damaged_frame(tmp_path, seed):
     draw = random.Random(seed)
