@@ -245,6 +245,7 @@ def test_leadership_moves_away_from_a_wrong_clock(book, cluster, checkout):
     skewed.set_clock("a2", 3600)
     until(lambda: checkout.shell(PAY) and "s ahead of" in book.inline("kessai events"))
     book.inline("kessai handover")
+    skewed.set_clock("a2", 0)  # the runbook's next step, which ends the clock-skew alarm
     assert await_healthy(cluster).leader.node != "a2"
     cluster.stop(["a2"])
 
