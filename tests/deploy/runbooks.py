@@ -4,6 +4,7 @@ The only change to a command is its loopback address, so that other clusters can
 """
 
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -116,6 +117,13 @@ def await_state(cluster, reached):
         return sight if reached(sight) else time.sleep(0.3)
 
     return until(poll, f"the cluster in {cluster.root} is in the expected state")
+
+
+def prevent_unplanned_failovers(root):
+    """Relaxes a checkout's topologies, so that a busy machine causes no failover."""
+    for path in (root / "deploy/topologies").glob("*.toml"):
+        text = path.read_text().replace('mode = "automatic"', 'mode = "manual"')
+        path.write_text(re.sub(r"(?m)^((?:suspicion|eviction)_ms = \d+)", r"\g<1>0", text))
 
 
 def await_healthy(cluster):

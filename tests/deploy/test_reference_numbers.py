@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import shutil
 from contextlib import closing
 from itertools import count
@@ -14,7 +13,13 @@ from coordinator.clocks import wall_ms
 from deploy.backup.restore import format_time
 from node.ledger.references import RESTORE_GAP, serial_of
 from tests.deploy.backup.test_disasters import terminal
-from tests.deploy.runbooks import Checkout, Runbook, await_healthy, await_state
+from tests.deploy.runbooks import (
+    Checkout,
+    Runbook,
+    await_healthy,
+    await_state,
+    prevent_unplanned_failovers,
+)
 from tests.deploy.small import leading
 from tests.postgres_server import PostgresServer
 
@@ -27,10 +32,7 @@ RESTORE = "./kessai down && ./kessai backup restore backups -i backup-key.txt --
 @pytest.fixture
 def checkout(tmp_path):
     with closing(Checkout(tmp_path)) as made:
-        for path in (tmp_path / "deploy/topologies").glob("*.toml"):
-            # A busy machine must not cause a failover that the test did not ask for.
-            text = path.read_text().replace('mode = "automatic"', 'mode = "manual"')
-            path.write_text(re.sub(r"(?m)^((?:suspicion|eviction)_ms = \d+)", r"\g<1>0", text))
+        prevent_unplanned_failovers(tmp_path)
         yield made
 
 

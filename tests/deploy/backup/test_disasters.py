@@ -17,7 +17,7 @@ import pytest
 from coordinator.clocks import wall_ms
 from deploy.operations import etcd_auth
 from kessai import Client, KessaiError
-from tests.deploy.runbooks import Checkout, Runbook, command_blocks
+from tests.deploy.runbooks import Checkout, Runbook, command_blocks, prevent_unplanned_failovers
 from tests.deploy.small import leading
 from tests.ports import free_port
 from tests.waiting import LIMIT_S, until
@@ -30,10 +30,7 @@ RESTORE = "./kessai backup restore backups -i backup-key.txt"
 @pytest.fixture
 def checkout(tmp_path):
     with closing(Checkout(tmp_path)) as made:
-        for path in (tmp_path / "deploy/topologies").glob("*.toml"):
-            # A busy machine must not cause a failover that the test did not ask for.
-            text = path.read_text().replace('mode = "automatic"', 'mode = "manual"')
-            path.write_text(re.sub(r"(?m)^((?:suspicion|eviction)_ms = \d+)", r"\g<1>0", text))
+        prevent_unplanned_failovers(tmp_path)
         yield made
 
 
