@@ -29,6 +29,7 @@ from node.storage.ledger_tables import PendingRows, WriteRows
 from node.storage.migration import copy_with_checksums
 from node.storage.recovery import DISK, Lock, sync_folder
 from node.storage.routine_audit import audit_changes
+from node.storage.snapshot_check import check_contents
 
 INDEX_GAP: Final = RESTORE_GAP
 """The least number of indexes that a restore skips."""
@@ -55,8 +56,7 @@ class LedgerImage:
             connection.pragma("synchronous", "off")
             schema.check_pages(connection)
             self.meta = schema.read_meta(connection)
-            ledger_tables.check_rows(connection)
-            ledger_tables.check_tallies(connection, self.meta.tallies)
+            check_contents(connection)
             # All keys are sorted on disk, and /tmp may be in memory. The setting is process-wide.
             connection.pragma("temp_store_directory", str(file.parent))
             try:
