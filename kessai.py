@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from kessai_client.api import *  # noqa: F403
-    from loadtest.command_line import main as main
+    from loadtest.cli.main import main as main
 else:
 
     def __getattr__(name: str) -> object:
         if name == "main":
-            return import_module("loadtest.command_line").main
+            return import_module("loadtest.cli.main").main
         if name == "__all__":
             return [*import_module("kessai_client.api").__all__, "main"]
         if name[:1].isupper() and hasattr(api := import_module("kessai_client.api"), name):
@@ -27,6 +27,6 @@ else:
 
 
 if __name__ == "__main__":
-    from loadtest.command_line import main
+    from loadtest.cli.main import main
 
     main(prog_name="kessai")

@@ -1,4 +1,4 @@
-"""The client, load generator, drills, checkers and simulator."""
+"""The load generator, drills, checkers, simulator and the root command."""
 
 import sys
 

@@ -1,1 +1,1 @@
-"""Operator commands and shared CLI conventions. `loadtest.command_line` mounts the commands."""
+"""Operator commands and shared CLI conventions. `loadtest.cli.main` mounts the commands."""

@@ -21,8 +21,8 @@ from deploy.state import STATE
 from deploy.topology import Topology
 from loadtest.bench import etcd_peer, ledger
 from loadtest.bench.rounds import ECHO, Ready, Server, Target
-from loadtest.drills.watch import ClusterObserver, WaitTimeout, replication_gaps
 from loadtest.evidence.events import EventLog
+from loadtest.runs.watch import ClusterObserver, WaitTimeout, replication_gaps
 from loadtest.stress.closed_loop import BenchError
 from node.storage.recovery import DISK
 

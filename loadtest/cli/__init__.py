@@ -1,1 +1,1 @@
-"""Drill, load test and developer commands. `loadtest.command_line` mounts them."""
+"""Drill, load test and developer commands. `loadtest.cli.main` mounts them."""

@@ -18,20 +18,20 @@ from deploy.cli.json_output import json_option, print_json, progress_printer
 from deploy.local.open import Kind, choose, enter
 from deploy.state import PROJECT, STATE
 from deploy.topology import find as find_topology
-from loadtest.before_after import (
+from loadtest.cli.console import keep_open, start_live_page, watch_option
+from loadtest.cli.drill import DrillCommand
+from loadtest.cli.drill_options import PagePath, rate_option, repeat_option, seed_option
+from loadtest.cli.output import show_markdown
+from loadtest.client.request import JST
+from loadtest.compare.runner import (
     ClusterDrillRunner,
     ComparisonPlan,
     ComparisonRun,
     DrillNotRun,
     chosen,
 )
-from loadtest.cli.console import keep_open, start_live_page, watch_option
-from loadtest.cli.drill import DrillCommand
-from loadtest.cli.drill_options import PagePath, rate_option, repeat_option, seed_option
-from loadtest.cli.output import show_markdown
-from loadtest.client.request import JST
 from loadtest.drills.drill import catalogue, find
-from loadtest.drills.verdict import Ruling
+from loadtest.evidence.ruling import Ruling
 from loadtest.reports import page
 from loadtest.reports.compare import count, gap, services, verdict
 from loadtest.reports.markdown import Markers, escape_markdown, markdown

@@ -29,8 +29,8 @@ from loadtest.drills.drill import find as find_drill
 from loadtest.drills.operators import BACK
 from loadtest.drills.renewal.step import Renewal
 from loadtest.drills.survey import sell_and_reverse
-from loadtest.drills.verdict import Ruling
 from loadtest.evidence.events import CutoverStepDone
+from loadtest.evidence.ruling import Ruling
 
 
 def _test_payments(topology: Topology, at_ms: int) -> Sequence[str]:

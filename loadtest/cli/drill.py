@@ -42,13 +42,14 @@ from loadtest.drills.drill import FOLDER, STEPS, Drill, DrillError, catalogue, f
 from loadtest.drills.faults import FAULTS
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.file_traffic import FileTraffic
-from loadtest.drills.runner import CurrentStep, DrillResult, ProgressReporter, RunOptions, run_drill
-from loadtest.drills.verdict import Ruling, worst
+from loadtest.drills.runner import DrillResult, RunOptions, run_drill
+from loadtest.evidence.ruling import Ruling, worst
 from loadtest.load.generator import GeneratorFailed
 from loadtest.load.plan import Progress
 from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
+from loadtest.runs.progress import CurrentStep, ProgressReporter
 
 
 def runs_as_json(drill: Drill, played: Sequence[DrillResult], ruling: Ruling) -> str:

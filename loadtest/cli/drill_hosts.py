@@ -26,8 +26,9 @@ from loadtest.drills.attached.lock import DrillLock
 from loadtest.drills.attached.runner import AttachedDrillRunner, stop_drill
 from loadtest.drills.drill import Drill, DrillError, catalogue, find
 from loadtest.drills.file_traffic import FileTraffic
-from loadtest.drills.runner import DrillResult, ProgressReporter, RunOptions
+from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.steps import MeasureCapacity
+from loadtest.runs.progress import ProgressReporter
 
 
 @dataclass(frozen=True, slots=True)

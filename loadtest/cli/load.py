@@ -38,7 +38,6 @@ from loadtest.cli.load_options import (
 from loadtest.cli.output import progress_line
 from loadtest.cli.params import OutputFile, refuse_options
 from loadtest.client.request import JST, date_of
-from loadtest.drills.runner import ProgressReporter
 from loadtest.evidence.bundle import EvidenceError
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.ruling import Ruling
@@ -57,6 +56,7 @@ from loadtest.load.preflight import certificate_problem
 from loadtest.load.schedule import Profile
 from loadtest.load.verdict import Check, LoadThresholds
 from loadtest.reports.junit import load_junit_xml
+from loadtest.runs.progress import ProgressReporter
 
 _INTERRUPTED: Final = 130
 _EXIT: Final = {Ruling.PASS: 0, Ruling.FAIL: 1, Ruling.INCONCLUSIVE: 2}

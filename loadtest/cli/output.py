@@ -13,9 +13,9 @@ from deploy.cli.language import tr
 from deploy.cli.terminal import plain_console
 from loadtest.checkers import Finding, Verdict
 from loadtest.drills.runner import DrillResult
-from loadtest.drills.verdict import Ruling
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Spread
+from loadtest.evidence.ruling import Ruling
 from loadtest.load.plan import Progress
 from loadtest.reports.compare import seconds
 from loadtest.reports.words import word

@@ -20,7 +20,6 @@ from deploy.state import STATE
 from loadtest.cli.drill_options import PagePath
 from loadtest.cli.output import print_finding
 from loadtest.drills import record
-from loadtest.drills.verify import VerificationResult
 from loadtest.drills.verify import verify as verify_evidence
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import EvidenceError
@@ -29,6 +28,7 @@ from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
 from loadtest.reports.model import DrillReport
+from loadtest.runs.seal import EVENTS, VerificationResult
 
 _SHOWN: Final = 20
 _LATEST: Final = "latest"
@@ -103,7 +103,7 @@ def _folder(name: str, *, load_tests: bool = False) -> Path:
         sealed = [each.parent for each in kept.glob(f"*/{bundle.MANIFEST}")]
         if load_tests:
             runs = (each.parent for each in STATE.glob(f"load/*/{bundle.MANIFEST}"))
-            sealed += [each for each in runs if (each / record.EVENTS).exists()]
+            sealed += [each for each in runs if (each / EVENTS).exists()]
         if not sealed:
             raise EvidenceError("no drill has run here yet: try `kessai demo`")
         return max(sealed, key=lambda each: each.name)

@@ -20,13 +20,13 @@ from loadtest.client.services import OFFERED
 from loadtest.drills.drill import Drill, DrillError, Thresholds
 from loadtest.drills.load_control import LoadControl
 from loadtest.drills.steps import MeasureCapacity, Rate, RollOver, describe_step
-from loadtest.drills.watch import POLL_INTERVAL_S, DrillFailed, StepCheckFailed
 from loadtest.evidence.events import EventLog, Injected, now_ms
 from loadtest.evidence.metrics import SLOW_MS, measure
 from loadtest.load.generator import Generator
 from loadtest.load.plan import LoadPlan, Progress, new_tag
 from loadtest.load.timed_file import TimedFile
 from loadtest.load.verdict import MIN_RATE_SHARE
+from loadtest.runs.watch import POLL_INTERVAL_S, DrillFailed, StepCheckFailed
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,10 +10,10 @@ from typing import Final, Protocol
 
 from deploy.clusters.interface import Cluster
 from loadtest.client.request import following
-from loadtest.drills.watch import DrillFailed, WaitTimeout
 from loadtest.evidence.events import EventLog, LoadFitted, Steady
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, SLOW_MS
 from loadtest.load.plan import Progress
+from loadtest.runs.watch import DrillFailed, WaitTimeout
 
 STEADY_SHARE: Final = 0.8
 """A steady state is two consecutive seconds at this share of the rate, without a backlog."""

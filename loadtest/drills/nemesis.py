@@ -11,8 +11,8 @@ from deploy.clusters.interface import NETWORK, Ability, Cluster
 from loadtest.drills import targets
 from loadtest.drills.faults import Fault
 from loadtest.drills.targets import NoTarget, RoleSnapshot, within
-from loadtest.drills.watch import POLL_INTERVAL_S, ClusterObserver, DrillFailed
 from loadtest.evidence.events import EventLog, Healed, Injected, Observed
+from loadtest.runs.watch import POLL_INTERVAL_S, ClusterObserver, DrillFailed
 
 _LEADER_WITHIN_MS: Final = 5_000.0  # a busy machine may not answer at the first look
 _CONFIRM_WITHIN_S: Final = 5.0

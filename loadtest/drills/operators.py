@@ -22,8 +22,8 @@ from deploy.operations.cutover_steps import CutoverRunner
 from deploy.operations.forced_promotion import Promotion
 from deploy.topology import Topology
 from loadtest.drills.faults import Fault
-from loadtest.drills.watch import ClusterObserver
 from loadtest.evidence.events import CutoverStepDone, EventLog, OperatorCommand
+from loadtest.runs.watch import ClusterObserver
 from node.ledger.windows import TERMINAL_ACTS, Stop, Window
 
 OPERATOR_NAME: Final = "on-duty@drill"

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import fcntl
-import importlib.metadata
 import math
 import os
-import platform
-import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -31,10 +28,9 @@ from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.events import AnyEvent, Entry
 from loadtest.evidence.ledger import Evidence
 from loadtest.evidence.metrics import NothingMeasured
+from loadtest.runs.seal import EVENTS, VERDICT, versions, write_json
 
-VERDICT: Final = "verdict.json"
 DRILL: Final = "drill.json"
-EVENTS: Final = "events.ndjson"
 TOPOLOGY: Final = "topology.json"
 CLOCK_OFFSETS: Final = "clock-offsets.json"
 """For a drill on hosts: each process's wall clock minus the runner's, in milliseconds."""
@@ -188,7 +184,7 @@ def judge_evidence(
 def begin(folder: Path, drill: Drill, topology: Topology) -> None:
     """Write the drill definition and topology."""
     for name, content in ((DRILL, drill), (TOPOLOGY, topology)):
-        (folder / name).write_bytes(msgspec.json.format(msgspec.json.encode(content), indent=2))
+        write_json(folder / name, content)
 
 
 class RunLock:
@@ -236,15 +232,5 @@ def seal(
 ) -> None:
     """Write verdict, drill and topology, then the manifest over everything."""
     begin(folder, drill, topology)
-    (folder / VERDICT).write_bytes(msgspec.json.format(msgspec.json.encode(judged), indent=2))
+    write_json(folder / VERDICT, judged)
     bundle.seal(folder, Manifest(drill.name, command, started_at, seed, versions()))
-
-
-def versions() -> dict[str, str]:
-    """The Python, system and library versions for the manifest."""
-    packages = ("grpcio", "locust", "gevent", "apsw", "protobuf")
-    return {
-        "python": sys.version.split()[0],
-        "system": platform.platform(),
-        **{name: importlib.metadata.version(name) for name in packages},
-    }

@@ -21,7 +21,6 @@ from deploy.local.open import choose, opened
 from deploy.topology import Topology, find
 from loadtest.client.request import JST, date_of
 from loadtest.drills import record
-from loadtest.drills.collect import gather
 from loadtest.drills.drill import Drill
 from loadtest.drills.faults import Fault
 from loadtest.drills.file_traffic import FilePlayer, FileTraffic
@@ -32,13 +31,6 @@ from loadtest.drills.steps import Steady, Step, StepContext, describe_step
 from loadtest.drills.survey import one_of_each, probe_services, sell_and_reverse
 from loadtest.drills.targets import NoTarget
 from loadtest.drills.verdict import DrillVerdict
-from loadtest.drills.watch import (
-    POLL_INTERVAL_S,
-    ClusterObserver,
-    DrillFailed,
-    StepCheckFailed,
-    WaitTimeout,
-)
 from loadtest.evidence.events import (
     ENDED,
     CheckFailed,
@@ -51,6 +43,16 @@ from loadtest.evidence.events import (
 )
 from loadtest.load.generator import Generator
 from loadtest.load.plan import LoadPlan, Progress
+from loadtest.runs.collect import gather
+from loadtest.runs.progress import CurrentStep, ProgressReporter
+from loadtest.runs.seal import EVENTS
+from loadtest.runs.watch import (
+    POLL_INTERVAL_S,
+    ClusterObserver,
+    DrillFailed,
+    StepCheckFailed,
+    WaitTimeout,
+)
 
 _LEADER_WITHIN_S: Final = 10.0
 _ALARM_REPEAT_S: Final = 5.0  # a library may have swallowed the first one
@@ -77,15 +79,6 @@ def time_limit(within_s: float) -> Iterator[None]:
     finally:  # the alarm may have gone off just before it was turned off
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)
-
-
-@dataclass(frozen=True, slots=True)
-class CurrentStep:
-    """The step that a drill is running: its description and position (`number` of `of`)."""
-
-    words: str
-    number: int
-    of: int
 
 
 def run_steps(
@@ -148,15 +141,6 @@ _TO_HEAL_S: Final = 120.0  # the load continues while a timed-out drill is heale
 
 
 @dataclass(frozen=True, slots=True)
-class ProgressReporter:
-    """Callbacks for a running drill's messages, per-second metrics and current step."""
-
-    say: Callable[[str], None]
-    progress: Callable[[Progress], None] = lambda progress: None
-    doing: Callable[[CurrentStep], None] = lambda doing: None
-
-
-@dataclass(frozen=True, slots=True)
 class DrillResult:
     """A finished drill's verdict and evidence directory."""
 
@@ -195,7 +179,7 @@ class DrillRunner:
         self._reporter = reporter
         self._started = datetime.datetime.now(JST)
         self.folder = run_options.evidence / f"{self._started:%Y%m%d-%H%M%S}-{drill.name}"
-        self._log = EventLog(self.folder / record.EVENTS, reporter.say)
+        self._log = EventLog(self.folder / EVENTS, reporter.say)
         self._load = LoadControl(
             cluster,
             drill.load.rate,

@@ -21,16 +21,6 @@ from loadtest.drills.load_control import LoadControl
 from loadtest.drills.nemesis import Nemesis
 from loadtest.drills.old_drill_files import alarm_contains
 from loadtest.drills.operators import CutoverRehearsal, ScriptedOperator
-from loadtest.drills.watch import (
-    POLL_INTERVAL_S,
-    ClusterObserver,
-    DrillFailed,
-    StepCheckFailed,
-    WaitTimeout,
-    all_caught_up,
-    describe_leader,
-    replication_gaps,
-)
 from loadtest.evidence.events import (
     CapacityMeasured,
     DateEnded,
@@ -41,6 +31,16 @@ from loadtest.evidence.events import (
     RateChanged,
     ServicesProbed,
     journal,
+)
+from loadtest.runs.watch import (
+    POLL_INTERVAL_S,
+    ClusterObserver,
+    DrillFailed,
+    StepCheckFailed,
+    WaitTimeout,
+    all_caught_up,
+    describe_leader,
+    replication_gaps,
 )
 
 _SHORTEST_MS: Final = 50.0

@@ -13,8 +13,8 @@ from loadtest.client import history_file
 from loadtest.client.history import Result, ResultRecord
 from loadtest.client.request import Dcc, Request, Type
 from loadtest.client.services import OFFERED, Service, label
-from loadtest.drills.watch import DrillFailed
 from loadtest.evidence.events import ServicesProbed
+from loadtest.runs.watch import DrillFailed
 
 HISTORIES: Final = "history-services-*.ndjson"
 """The evidence has one such history per round of probes."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import textwrap
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -36,7 +36,7 @@ from loadtest.evidence.events import (
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.overload import OverloadResult
-from loadtest.evidence.ruling import Ruling as Ruling
+from loadtest.evidence.ruling import Ruling
 
 _REASON_WIDTH: Final = 70
 _NOBODY: Final = "nobody"
@@ -55,12 +55,6 @@ _LABELS: Final = {
     "services still offered": "services available",
     "carries": "capacity",
 }
-
-
-def worst(rulings: Iterable[Ruling]) -> Ruling:
-    """The worst result: FAIL, then INCONCLUSIVE, then PASS (also for no results)."""
-    found = set(rulings)
-    return next((each for each in (Ruling.FAIL, Ruling.INCONCLUSIVE) if each in found), Ruling.PASS)
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,61 +8,17 @@ The manifest is not signed. To detect a rewritten one, store its hash elsewhere.
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Final
 
 from loadtest.checkers import Finding
 from loadtest.drills import record
-from loadtest.drills.verdict import DrillVerdict, Row, Ruling
+from loadtest.drills.verdict import DrillVerdict, Row
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import EvidenceError
-
-_TOLERANCE_MS: Final = 0.001
-
-
-@dataclass(frozen=True, slots=True)
-class Difference:
-    """A recomputed value that differs from the sealed one."""
-
-    what: str
-    sealed: str
-    now: str
-
-
-@dataclass(frozen=True, slots=True)
-class VerificationResult:
-    """The result of verifying an evidence directory.
-
-    `sealed` is None if the sealed verdict is unreadable. `altered`: changed, added and missing
-    files. `notes`: why something could not be recomputed.
-    """
-
-    folder: str
-    seal: str
-    files: int
-    altered: dict[str, str]
-    notes: tuple[str, ...] = ()
-    sealed: Ruling | None = None
-    now: Ruling | None = None
-    findings: tuple[Finding, ...] = ()
-    differences: tuple[Difference, ...] = ()
-
-    @property
-    def holds(self) -> bool:
-        """Whether all files are intact and all recomputed results match."""
-        same = self.sealed is not None and self.sealed is self.now
-        return same and not self.altered and not self.differences
-
-
-def check_seal(folder: Path) -> VerificationResult:
-    """Compare the files with the manifest. Raises `EvidenceError`."""
-    files = len(bundle.read_manifest(folder).files)
-    seal = bundle.digest(folder / bundle.MANIFEST)
-    return VerificationResult(str(folder), seal, files, bundle.altered(folder))
+from loadtest.runs.seal import Difference, VerificationResult, check_seal, describe_value, differing
 
 
 def verify(folder: Path) -> VerificationResult:
@@ -125,15 +81,7 @@ def _differences(sealed: DrillVerdict, again: DrillVerdict) -> Iterator[Differen
     if sealed.latencies:  # earlier evidence has none
         pairs += (({"fault latency": sealed.latencies}, {"fault latency": again.latencies}),)
     for before, after in pairs:
-        yield from differing(before, after)
-
-
-def differing(sealed: Mapping[str, object], again: Mapping[str, object]) -> Iterator[Difference]:
-    """The named values that are not the same when recomputed."""
-    for name in {**sealed, **again}:
-        was, now = sealed.get(name), again.get(name)
-        if not _alike(was, now):
-            yield Difference(name, _words(was), _words(now))
+        yield from differing(before, after, _describe)
 
 
 def _figures(verdict: DrillVerdict) -> dict[str, object]:
@@ -144,18 +92,7 @@ def _by_checker(findings: Iterable[Finding]) -> dict[str, Finding]:
     return {finding.checker: finding for finding in findings}
 
 
-def _words(told: object) -> str:
-    match told:
-        case None:
-            return "missing"
-        case Finding():
-            return "; ".join((f"{told.verdict}, {told.looked_at:,} compared", *told.problems[:1]))
-        case Row():
-            return f"{told.value} (threshold {told.limit})" if told.limit else told.value
-    return str(told)
-
-
-def _alike(one: object, other: object) -> bool:
-    if isinstance(one, int | float) and isinstance(other, int | float):
-        return math.isclose(one, other, rel_tol=0.0, abs_tol=_TOLERANCE_MS)
-    return one == other
+def _describe(value: object) -> str:
+    if isinstance(value, Row):
+        return f"{value.value} (threshold {value.limit})" if value.limit else value.value
+    return describe_value(value)

@@ -1,6 +1,7 @@
 """The overall result of a drill or load test."""
 
 import enum
+from collections.abc import Iterable
 
 
 class Ruling(enum.StrEnum):
@@ -9,3 +10,9 @@ class Ruling(enum.StrEnum):
     PASS = "pass"
     FAIL = "fail"
     INCONCLUSIVE = "inconclusive"
+
+
+def worst(rulings: Iterable[Ruling]) -> Ruling:
+    """The worst result: FAIL, then INCONCLUSIVE, then PASS (also for no results)."""
+    found = set(rulings)
+    return next((each for each in (Ruling.FAIL, Ruling.INCONCLUSIVE) if each in found), Ruling.PASS)

@@ -11,10 +11,10 @@ import msgspec
 
 from deploy.inputs import files
 from deploy.inputs.values import InputError
-from loadtest.drills.record import VERDICT
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.verdict import Check, at_most, declined_percent, error_percent
+from loadtest.runs.seal import VERDICT
 
 DEFAULT_REGRESSION_PERCENT: Final = 20.0
 _LATENCY_NOISE_MS: Final = 5.0

@@ -12,20 +12,25 @@ import msgspec
 from loadtest.checkers import Finding, Verdict, ask_all
 from loadtest.client import history_file
 from loadtest.client.history import History, Result
-from loadtest.drills import record
-from loadtest.drills.verdict import worst
-from loadtest.drills.verify import VerificationResult, check_seal, differing
-from loadtest.evidence import bundle, format2
+from loadtest.evidence import bundle, events, format2
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.events import Stopped
 from loadtest.evidence.metrics import Figures, NothingMeasured, measure
-from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.ruling import Ruling, worst
 from loadtest.gate import ramp
 from loadtest.gate.baseline import Baseline, Workload, compare
 from loadtest.load.replay.compiler import Totals, add_to
 from loadtest.load.replay.script import SETUP_PREFIX
 from loadtest.load.schedule import Profile
 from loadtest.load.verdict import Check, LoadThresholds, check, error_percent, served_share
+from loadtest.runs.seal import (
+    EVENTS,
+    VERDICT,
+    VerificationResult,
+    check_seal,
+    differing,
+    write_json,
+)
 
 CRITERIA: Final = "load-test.json"
 HISTORY: Final = "history-load.ndjson"
@@ -116,7 +121,7 @@ def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FOR
 
 
 def _check_ledgers(folder: Path, evidence_format: int) -> tuple[tuple[Finding, ...], list[Check]]:
-    gaps = [each.why for each in record.read_events(folder) if isinstance(each, Stopped)]
+    gaps = [each.why for each in _read_events(folder) if isinstance(each, Stopped)]
     try:
         findings = ask_all(replace(bundle.read(folder), before_format_3=evidence_format < 3))
     except EvidenceError as problem:
@@ -125,6 +130,13 @@ def _check_ledgers(folder: Path, evidence_format: int) -> tuple[tuple[Finding, .
     if gaps:
         checks.append(Check(Ruling.INCONCLUSIVE, f"evidence: {'; '.join(gaps)}"))
     return findings, checks
+
+
+def _read_events(folder: Path) -> tuple[events.AnyEvent, ...]:
+    try:
+        return events.read(folder / EVENTS)
+    except (OSError, msgspec.MsgspecError) as problem:
+        raise EvidenceError(f"{folder / EVENTS}: {problem}") from problem
 
 
 def _describe(finding: Finding) -> str:
@@ -154,8 +166,8 @@ def _check_totals(approved: Totals, expected: Totals) -> Iterator[Check]:
 
 def seal(folder: Path, criteria: Criteria, result: LoadResult, manifest: Manifest) -> None:
     """Write the criteria and the result, then the manifest over everything."""
-    for name, content in ((CRITERIA, criteria), (record.VERDICT, result)):
-        (folder / name).write_bytes(msgspec.json.format(msgspec.json.encode(content), indent=2))
+    for name, content in ((CRITERIA, criteria), (VERDICT, result)):
+        write_json(folder / name, content)
     bundle.seal(folder, manifest)
 
 
@@ -168,7 +180,7 @@ def recheck(folder: Path) -> VerificationResult:
     """Check the hashes and recompute the result. Raises `EvidenceError`."""
     found = check_seal(folder)
     try:
-        sealed = bundle.read_json(folder / record.VERDICT, LoadResult)
+        sealed = bundle.read_json(folder / VERDICT, LoadResult)
         criteria = bundle.read_json(folder / CRITERIA, Criteria)
         again = evaluate(folder, criteria, bundle.read_manifest(folder).format)
     except EvidenceError as problem:

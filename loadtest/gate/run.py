@@ -12,14 +12,15 @@ from pathlib import Path
 
 from deploy.clusters.interface import Cluster
 from loadtest.client.request import JST
-from loadtest.drills import collect, record
-from loadtest.drills.runner import ProgressReporter
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.events import EventLog
 from loadtest.gate.ramp import RAMP, SaturationDetector
 from loadtest.gate.result import Criteria, LoadResult, evaluate, seal
 from loadtest.load.generator import Generator, GeneratorFailed
 from loadtest.load.plan import LoadPlan, Progress
+from loadtest.runs import collect
+from loadtest.runs.progress import ProgressReporter
+from loadtest.runs.seal import EVENTS, versions
 
 
 def run_load_test(
@@ -39,7 +40,7 @@ def run_load_test(
     try:
         _generate(plan, criteria, reporter, locust_options)
         if criteria.verify:
-            log = EventLog(folder / record.EVENTS, reporter.say)
+            log = EventLog(folder / EVENTS, reporter.say)
             log.note("exporting and auditing the ledgers")
             collect.gather(folder, open_cluster(), log, plan.seed, start_index)
     except KeyboardInterrupt:
@@ -51,7 +52,7 @@ def run_load_test(
             raise KeyboardInterrupt from None
         raise
     command = shlex.join(["kessai", *sys.argv[1:]])
-    seal(folder, criteria, result, Manifest("load", command, started, plan.seed, record.versions()))
+    seal(folder, criteria, result, Manifest("load", command, started, plan.seed, versions()))
     return result
 
 

@@ -15,11 +15,13 @@ from deploy.topology import Topology, find
 from loadtest.checkers import Verdict
 from loadtest.drills import drill as drills
 from loadtest.drills.drill import Drill
-from loadtest.drills.runner import ProgressReporter, RunOptions, run_drill
-from loadtest.drills.verdict import DrillVerdict, Ruling
+from loadtest.drills.runner import RunOptions, run_drill
+from loadtest.drills.verdict import DrillVerdict
+from loadtest.evidence.ruling import Ruling
 from loadtest.load.generator import GeneratorFailed
 from loadtest.mutants.mutant import Mutant
 from loadtest.reports.markdown import Markers, markdown
+from loadtest.runs.progress import ProgressReporter
 
 MARKERS: Final = Markers(
     "<!-- mutants: made by `kessai mutants --drills --write` -->",

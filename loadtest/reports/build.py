@@ -15,7 +15,7 @@ from deploy.topology import Topology
 from loadtest.checkers import Verdict
 from loadtest.client.history import SETTLED, History, Result
 from loadtest.drills.record import DrillEvidence
-from loadtest.drills.verdict import DrillVerdict, Ruling
+from loadtest.drills.verdict import DrillVerdict
 from loadtest.evidence.events import (
     AnyEvent,
     DateEnded,
@@ -27,6 +27,7 @@ from loadtest.evidence.events import (
     sentence,
 )
 from loadtest.evidence.metrics import Figures, acknowledgements, payments_of, quantile
+from loadtest.evidence.ruling import Ruling
 from loadtest.reports.model import (
     DowntimeEnd,
     DrillReport,

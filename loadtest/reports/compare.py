@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from loadtest.drills.verdict import Ruling, worst
 from loadtest.evidence.metrics import Spread
+from loadtest.evidence.ruling import Ruling, worst
 from loadtest.reports.model import (
     Comparison,
     ComparisonCell,

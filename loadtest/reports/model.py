@@ -10,10 +10,11 @@ from dataclasses import dataclass
 
 from deploy.topology import Topology
 from loadtest.checkers import Finding
-from loadtest.drills.verdict import Row, Ruling
+from loadtest.drills.verdict import Row
 from loadtest.evidence.bundle import Manifest
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Figures, Spread
+from loadtest.evidence.ruling import Ruling
 from loadtest.reports.words import BilingualText
 
 

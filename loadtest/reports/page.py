@@ -12,7 +12,7 @@ from markupsafe import Markup, escape
 
 from deploy.state import PROJECT
 from loadtest.checkers import Finding, checkers
-from loadtest.drills.verdict import Ruling, worst
+from loadtest.evidence.ruling import Ruling, worst
 from loadtest.reports import charts, compare
 from loadtest.reports.model import Comparison, DrillReport
 from loadtest.reports.old_keys import add_old_keys

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from deploy.state import STATE
 from loadtest.drills import record
 from loadtest.drills.record import DrillEvidence
-from loadtest.drills.runner import ProgressReporter, RunOptions, run_drill
+from loadtest.drills.runner import RunOptions, run_drill
 from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
@@ -24,6 +24,7 @@ from loadtest.review.plan import Job
 from loadtest.review.scenarios import CAPACITY, drill_of
 from loadtest.review.store import EVIDENCE, REPORTS, ReviewStore
 from loadtest.review.words import describe
+from loadtest.runs.progress import ProgressReporter
 
 _CLUSTER_S, _FAULT_S, _CAPACITY_S = 20.0, 10.0, 30.0  # first estimates of the time left
 _ROOT: Final = STATE / "runs" / "review"

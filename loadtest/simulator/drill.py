@@ -18,10 +18,10 @@ from loadtest.drills.runner import run_steps
 from loadtest.drills.steps import StepContext
 from loadtest.drills.survey import one_of_each, surveyed
 from loadtest.drills.verdict import DrillVerdict, summarise_events
-from loadtest.drills.watch import ClusterObserver
 from loadtest.evidence.events import EventLog, ServicesProbed
 from loadtest.evidence.metrics import quantile
 from loadtest.load.plan import Progress
+from loadtest.runs.watch import ClusterObserver
 from loadtest.simulator import final_checks
 from loadtest.simulator.cluster import SimulatedCluster
 from loadtest.simulator.terminals import BUSINESS_DATE

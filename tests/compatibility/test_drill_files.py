@@ -10,12 +10,12 @@ from deploy.topology import find as find_topology
 from loadtest.drills.drill import from_plain, load
 from loadtest.drills.faults.network import Lossy, LossySwitch
 from loadtest.drills.steps import Alarm, Await, AwaitInSync, Heal, Operators
-from loadtest.drills.verdict import Ruling
 from loadtest.evidence.events import sentence
+from loadtest.evidence.ruling import Ruling
 from loadtest.simulator.drill import play_drill
 from tests.compatibility.releases import FIRST, unpack
 from tests.deploy.operations.test_status import both, seen
-from tests.loadtest.test_steps import Play
+from tests.loadtest.drills.test_steps import Play
 
 
 def old_drill(*steps, **keys):

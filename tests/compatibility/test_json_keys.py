@@ -14,8 +14,8 @@ from tests.compatibility.releases import RELEASES, lines, unpack
 from tests.deploy.cli.test_site_cli import audited
 from tests.deploy.fakes import FakeReplica, serving
 from tests.deploy.operations.test_status import both, seen
+from tests.loadtest.bench.test_bench import comparison
 from tests.loadtest.conftest import centre, shop  # noqa: F401
-from tests.loadtest.test_bench import comparison
 
 KEYED_BY_NAME = ("status .nodes", ".rounds")
 DATA_AS_KEYS = ("files", "pairs", "refused_why", "rules", "totals", "unknown_resolved")

@@ -22,6 +22,7 @@ from loadtest.drills.faults.process import Kill
 from loadtest.drills.steps import Heal, Steady
 from loadtest.evidence import events
 from loadtest.evidence.events import AnyEvent
+from loadtest.runs.seal import EVENTS
 from tests.loadtest.small_town import live
 
 UNIX_AT_ZERO_MS: Final = 1_700_000_000_000
@@ -78,7 +79,7 @@ def play(folder: Path, drill: Drill = DRILL) -> Path:
 
 
 def add_events(folder: Path, *more: AnyEvent) -> None:
-    with (folder / record.EVENTS).open("ab") as file:
+    with (folder / EVENTS).open("ab") as file:
         file.writelines(msgspec.json.encode(event) + b"\n" for event in more)
 
 

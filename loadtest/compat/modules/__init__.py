@@ -10,6 +10,7 @@ from types import ModuleType
 from typing import Final
 
 ALIASES: Final = {
+    "loadtest.before_after": "loadtest.compare.runner",
     "loadtest.checkers.evidence": "loadtest.evidence.ledger",
     "loadtest.checkers.finding": f"{__name__}.checkers",
     "loadtest.checkers.panel": f"{__name__}.checkers",
@@ -20,6 +21,11 @@ ALIASES: Final = {
     "loadtest.client.routing": f"{__name__}.routing",
     "loadtest.client.transport": f"{__name__}.client",
     "loadtest.client.wire": f"{__name__}.client",
+    "loadtest.command_line": "loadtest.cli.main",
+    "loadtest.drills.collect": "loadtest.runs.collect",
+    "loadtest.drills.database_evidence": "loadtest.runs.database_evidence",
+    "loadtest.drills.exports": "loadtest.runs.exports",
+    "loadtest.drills.watch": "loadtest.runs.watch",
 }
 REPLACED: Final = {
     "loadtest.compass": "loadtest.client.routing",

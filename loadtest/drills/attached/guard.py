@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from deploy.clusters.interface import Cluster
-from loadtest.drills.watch import DrillFailed, StepCheckFailed
 from loadtest.evidence.events import EventLog, Healed, Injected
 from loadtest.load.plan import Progress
+from loadtest.runs.watch import DrillFailed, StepCheckFailed
 
 _LOCK_POLL_MS: Final = 2000.0
 

@@ -12,20 +12,16 @@ from coordinator.keyvalue import EtcdRequestError
 from coordinator.tls import CertificateError
 from deploy.clusters import ClusterError
 from deploy.hosts.cluster import SshCluster
-from loadtest.drills import collect, record
+from loadtest.drills import record
 from loadtest.drills.attached.guard import AbortGuard, SafetyLimits
 from loadtest.drills.attached.lock import DrillLock
 from loadtest.drills.attached.preflight import require_ready
 from loadtest.drills.drill import Drill
-from loadtest.drills.runner import (
-    CurrentStep,
-    DrillResult,
-    DrillRunner,
-    ProgressReporter,
-    RunOptions,
-)
+from loadtest.drills.runner import DrillResult, DrillRunner, RunOptions
 from loadtest.evidence.events import Stopped
 from loadtest.load.plan import Progress, new_tag
+from loadtest.runs import collect
+from loadtest.runs.progress import CurrentStep, ProgressReporter
 
 _LEASE_MARGIN_S: Final = 120.0  # for the checks before the first step
 _ETCD_RETURNS_WITHIN_S: Final = 30.0

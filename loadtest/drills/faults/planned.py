@@ -11,7 +11,7 @@ from deploy.clusters.interface import SITE, Cluster
 from deploy.clusters.node_client import leader_of
 from loadtest.drills.faults import Fault
 from loadtest.drills.targets import TargetKind
-from loadtest.drills.watch import StepCheckFailed
+from loadtest.runs.watch import StepCheckFailed
 
 _HANDOVER_S: Final = 10.0
 _ATTEMPTS: Final = 3

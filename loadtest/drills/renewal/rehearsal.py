@@ -28,7 +28,7 @@ from loadtest.drills.operators import BACK
 from loadtest.drills.renewal import expectations, probes
 from loadtest.drills.renewal.receiver import LocalReceiver, run_in_thread
 from loadtest.drills.steps import Cutover, StepContext
-from loadtest.drills.watch import DrillFailed, StepCheckFailed
+from loadtest.runs.watch import DrillFailed, StepCheckFailed
 from node.ledger.windows import Stop, Window
 
 _WITHIN_MS: Final = 60_000

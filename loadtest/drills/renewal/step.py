@@ -15,7 +15,7 @@ from deploy.merchants import EXAMPLE, registry_file
 from deploy.merchants.registry import Registry
 from deploy.operations import service_windows
 from loadtest.drills.steps import Step, StepContext
-from loadtest.drills.watch import DrillFailed
+from loadtest.runs.watch import DrillFailed
 from node.ledger.windows import Window
 
 

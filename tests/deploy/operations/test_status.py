@@ -27,7 +27,7 @@ from deploy.operations.alarms import faults
 from deploy.operations.rolling_restart import restart_order
 from deploy.topology import DEFAULT, FOLDER, Topology, load
 from loadtest.drills.old_drill_files import alarm_contains
-from loadtest.drills.watch import replication_gaps
+from loadtest.runs.watch import replication_gaps
 from node.ledger.windows import Window
 from tests.compatibility.command_line import kessai
 from tests.coordinator.monitor.test_failover_policy import report as what_is_seen_from

@@ -10,8 +10,8 @@ from deploy.clusters import ClusterError
 from deploy.clusters.interface import NotAble
 from deploy.topology import find as topology
 from loadtest.drills.drill import find
-from loadtest.drills.verdict import Ruling
 from loadtest.evidence.events import sentence
+from loadtest.evidence.ruling import Ruling
 from loadtest.simulator.cluster import SimulatedCluster
 from loadtest.simulator.drill import play_drill
 from node.storage.faults import DiskFault

@@ -1,0 +1,232 @@
+"""Runs the same drills on two topologies, for `kessai compare`."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import click
+from msgspec.structs import replace
+
+from deploy.cli.options import cli_errors
+from deploy.local.open import Kind
+from deploy.topology import find as find_topology
+from loadtest.drills import record
+from loadtest.drills.drill import Drill, DrillError, unsupported_steps
+from loadtest.drills.runner import RunOptions, run_drill
+from loadtest.drills.steps import Operators, Steady
+from loadtest.evidence import bundle
+from loadtest.load.generator import GeneratorFailed
+from loadtest.reports import compare
+from loadtest.reports.build import build
+from loadtest.reports.model import Comparison, DrillReport
+from loadtest.runs.progress import ProgressReporter
+
+QUICK: Final = (
+    "leader-crash",
+    "both-at-once",
+    "leader-disk-error",
+    "switch-down",
+    "switch-lossy",
+    "site-loss",
+    "power-loss",
+    "date-rollover-at-failover",
+)
+"""The drills of a quick comparison: one of each kind of loss."""
+
+_TRIAL: Final = Drill(
+    title="Capacity measurement",
+    title_ja="処理能力の確認",
+    steps=(Steady(1.0),),
+    name="capacity",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ComparisonPlan:
+    """The drills, topologies, seed and rate (requests/s) of a comparison.
+
+    `files`: the paths of drills outside the catalogue, by name. `exact`: the user chose the rate,
+    so it is never reduced.
+    """
+
+    drills: tuple[Drill, ...]
+    before: str
+    after: str
+    seed: int = 1
+    repeat: int = 1
+    rate: float = 150.0
+    files: Mapping[str, str] = field(default_factory=dict)
+    exact: bool = False
+
+    def runs(self) -> list[tuple[Drill, int]]:
+        """Every run with its seed, alternating between the old and the new system."""
+        lacking = self.lacking()
+        return [
+            (self.on(system, drill), self.seed + again)
+            for drill in self.drills
+            for again in range(self.repeat)
+            for system in (self.before, self.after)
+            if (drill.name, system) not in lacking
+        ]
+
+    def on(self, system: str, drill: Drill) -> Drill:
+        """Adapt a drill to a system. Both systems get network namespaces and the same rate."""
+        load = replace(drill.load, rate=self.rate)
+        return replace(drill, on=Kind.NETNS, topology=system, load=load)
+
+    def lacking(self) -> dict[tuple[str, str], str]:
+        """The missing equipment, by drill and system."""
+        return {
+            (drill.name, system): absent
+            for drill in self.drills
+            for system in (self.before, self.after)
+            for _, absent in unsupported_steps(drill, find_topology(system))
+        }
+
+    def command(self, drills: Sequence[str], seed: int, repeat: int) -> str:
+        """The command that reruns the named drills."""
+        words = ["kessai", "compare"]
+        if tuple(drills) == QUICK:
+            words.append("--quick")
+        else:
+            for name in drills:
+                words += ["--drill", self.files.get(name, name)]
+        words += ["--before", self.before, "--after", self.after, "--seed", str(seed)]
+        if repeat > 1:
+            words += ["--repeat", str(repeat)]
+        return shlex.join([*words, "--rate", f"{self.rate:g}"])
+
+    @property
+    def whole_command(self) -> str:
+        """The command that reproduces the whole comparison."""
+        return self.command([drill.name for drill in self.drills], self.seed, self.repeat)
+
+
+def comparable(drills: Sequence[Drill]) -> tuple[Drill, ...]:
+    """The drills with an `operators` step, which also work without automatic failover."""
+    return tuple(each for each in drills if any(isinstance(step, Operators) for step in each.steps))
+
+
+def chosen(drills: Sequence[Drill], names: Sequence[str], *, quick: bool) -> tuple[Drill, ...]:
+    """The drills asked for by name, else the quick ones, else every one that is comparable.
+
+    Raises `DrillError` for a name that is not among them.
+    """
+    found = {drill.name: drill for drill in comparable(drills)}
+    wanted = tuple(dict.fromkeys(names)) or (QUICK if quick else tuple(found))
+    unknown = [name for name in wanted if name not in found]
+    if unknown:
+        raise DrillError(
+            f"cannot be compared: {', '.join(unknown)}; available: {', '.join(found) or 'none'}"
+        )
+    return tuple(found[name] for name in wanted)
+
+
+class DrillNotRun(Exception):
+    """A drill run produced no verdict; the message says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterDrillRunner:
+    """Runs a comparison's drills on real clusters below `root`, each in its own network.
+
+    Progress goes to `say`, and each run's evidence below `evidence`.
+    """
+
+    plan: ComparisonPlan
+    root: Path
+    evidence: Path
+    say: Callable[[str], None]
+
+    def __call__(self, drill: Drill, seed: int) -> DrillReport:
+        """Run one drill and build its report. Raises `DrillNotRun`."""
+        with _as_not_run():
+            folder = self._run(drill, seed, fitted=True)
+            return build(record.read(folder), bundle.altered(folder))
+
+    def rate(self) -> float:
+        """Measure the rate that this machine sustains on both systems. Raises `DrillNotRun`."""
+        if self.plan.exact:
+            return self.plan.rate
+        rates = []
+        for system in (self.plan.before, self.plan.after):
+            self.say(f"Calibrating the load on a temporary {system} cluster (about 30 s)")
+            with _as_not_run():
+                folder = self._run(self.plan.on(system, _TRIAL), self.plan.seed, fitted=False)
+                course = record.read_verdict(folder).course
+            if course.fit is None:
+                raise DrillNotRun(f"{system}: {course.unplayed}")
+            rates.append(course.fit.played)
+            if course.fit.played < self.plan.rate:
+                self.say(f"{system} limits the load: capacity {course.fit.served:.0f} requests/s")
+        return min(self.plan.rate, float(round(min(rates))))
+
+    def _run(self, drill: Drill, seed: int, *, fitted: bool) -> Path:
+        """Run one drill and return its evidence directory."""
+        wanted = RunOptions(
+            seed, self.evidence, self.plan.command([drill.name], seed, 1), fitted, self.plan.exact
+        )
+        topology = drill.changed(find_topology(drill.topology))
+        return run_drill(drill, topology, self.root, wanted, ProgressReporter(self.say)).folder
+
+
+@contextmanager
+def _as_not_run() -> Iterator[None]:
+    try:
+        with cli_errors():
+            yield
+    except (click.ClickException, GeneratorFailed, OSError, ValueError) as problem:
+        raise DrillNotRun(str(problem)) from problem
+
+
+@dataclass(slots=True)
+class ComparisonRun:
+    """Runs a comparison plan, collecting the reports and the reasons for any missing ones."""
+
+    plan: ComparisonPlan
+    reports: list[DrillReport] = field(default_factory=list)
+    unplayed: list[tuple[str, str]] = field(default_factory=list)
+    interrupted: bool = False
+
+    def run(self, runner: Callable[[Drill, int], DrillReport], say: Callable[[str], None]) -> None:
+        """Run all drills. Ctrl-C stops early and keeps the results so far."""
+        runs = self.plan.runs()
+        names = [f"{drill.name} on {drill.topology}" for drill, _ in runs]
+        say(f"Runs: {len(names)}, about a minute each")
+        for number, (drill, seed) in enumerate(runs):
+            say(f"{number + 1} of {len(names)}: {names[number]}, seed {seed}")
+            try:
+                report = runner(drill, seed)
+            except DrillNotRun as problem:
+                self.unplayed.append((names[number], str(problem)))
+                say(f"not run: {problem}")
+            except KeyboardInterrupt:
+                self.interrupted = True
+                self.unplayed += [(each, "interrupted") for each in names[number:]]
+                return
+            else:
+                self.reports.append(report)
+                gap = compare.seconds(report.outcome.gap_ms)
+                say(f"{report.ruling}: downtime {gap}, evidence {report.folder}")
+
+    def comparison(self) -> Comparison:
+        """The comparison of the runs completed so far."""
+        plan, lacking = self.plan, self.plan.lacking()
+        nowhere = [
+            (f"{drill.name} on {plan.after}", lacking[drill.name, plan.after])
+            for drill in plan.drills
+            if all((drill.name, each) in lacking for each in (plan.before, plan.after))
+        ]
+        return compare.before_after(
+            self.reports,
+            (plan.before, plan.after),
+            command=plan.whole_command,
+            decide_s=find_topology(plan.before).operators.decide_s,
+            lacking=lacking,
+            unplayed=[*self.unplayed, *nowhere],
+        )

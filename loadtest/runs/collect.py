@@ -1,0 +1,214 @@
+"""Collects evidence after the load: resolves unknown outcomes and exports the ledgers."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from deploy.clusters import ClusterError
+from deploy.clusters.directory import directory
+from deploy.clusters.interface import Cluster
+from deploy.clusters.node_client import NodeStatus, leader_of
+from deploy.operations.audit import ClusterAudit
+from deploy.operations.audit import audit as audit_cluster
+from deploy.topology import Endpoint, Topology
+from kessai_client.call import CallContext, RecordedCall, describe_resolution
+from kessai_client.retry import RetryPolicy
+from kessai_client.transport import monotonic_ms
+from loadtest.client import history_file
+from loadtest.client.batch import run_calls
+from loadtest.client.history import Line, Result, ResultRecord
+from loadtest.client.history_file import Recorder
+from loadtest.evidence import bundle
+from loadtest.evidence.bundle import Replicas
+from loadtest.evidence.events import EventLog, Stopped
+from loadtest.evidence.ledger import Audit
+from loadtest.evidence.scope import RunScope
+from loadtest.runs.database_evidence import export_database
+from loadtest.runs.exports import LineFilter, export_ledgers
+from loadtest.runs.watch import DrillFailed
+
+_GIVE_UP_MS: Final = 15_000.0
+_AUDIT_ATTEMPTS: Final = 3  # a node on a busy machine may miss a status request
+_STILL_S: Final = 15.0
+_DATABASE_FAILOVER_S: Final = 60.0
+_ATTACH_S: Final = 5.0
+
+
+def resolve(folder: Path, topology: Topology, seed: int) -> int:
+    """Retry every request whose outcome is unknown, and return how many there were.
+
+    The results go to a separate history, under their original request ids.
+    """
+    histories = sorted(folder.glob("history-*.ndjson"))
+    intents = history_file.read(histories).unresolved()
+    if not intents:
+        return 0
+    with Recorder(folder / "history-resolved.ndjson") as recorder:
+
+        def record(line: Line) -> None:
+            # The intent and its unknown result are already in the original history.
+            if isinstance(line, ResultRecord) and line.result is not Result.UNKNOWN:
+                words = line.resolved or describe_resolution(line.result, line.reply)
+                recorder.write(msgspec.structs.replace(line, resolved=f"after the load, {words}"))
+
+        call_context = CallContext(monotonic_ms, random.Random(f"resolve/{seed}").random, record)
+        nodes = directory(topology)
+        calls = [
+            RecordedCall(
+                intent.ask,
+                intent.request,
+                intended_ms=intent.intended_ms,
+                selector=nodes.selector(),
+                policy=RetryPolicy(),
+                context=call_context,
+            )
+            for intent in intents
+        ]
+        run_calls(calls, nodes, _GIVE_UP_MS)
+    return len(intents)
+
+
+def attach(cluster: Cluster) -> int:
+    """The log index at which a run on a running cluster starts. Raises `ClusterError`."""
+    leader = cluster.wait(lambda: leader_of(cluster.statuses()), _ATTACH_S, 0.1)
+    if leader is None:
+        raise ClusterError(
+            f"no leader of {cluster.topology.cluster} responds on its control port, so its ledger "
+            "cannot be checked: see `kessai status`"
+        )
+    return leader.applied_index
+
+
+def gather(
+    folder: Path, cluster: Cluster, log: EventLog, seed: int, start_index: int | None = None
+) -> None:
+    """Complete the evidence after the load. `start_index` is the result of `attach`, if used."""
+    if retried := resolve(folder, cluster.topology, seed):
+        log.note("retried after the load", f"{retried} requests with an unknown outcome")
+    try:
+        take_ledgers(folder, cluster, log, start_index)
+    except DrillFailed as problem:
+        log.add(Stopped(f"no ledgers: {problem}"))
+
+
+def take_ledgers(
+    folder: Path, cluster: Cluster, log: EventLog, start_index: int | None = None
+) -> None:
+    """Export every reachable replica, and audit the in-sync ones at a common index.
+
+    Other replicas are exported as they are. With `start_index`, other traffic may continue, and
+    only the rows of the folder's histories are kept. Raises `DrillFailed` if the in-sync replicas
+    do not converge.
+    """
+    take = _take_database if cluster.topology.postgres else _take_replicas
+    encoded = msgspec.json.encode(take(folder, cluster, log, start_index))
+    (folder / bundle.REPLICAS).write_bytes(msgspec.json.format(encoded, indent=2))
+
+
+def _run_filter(folder: Path, start_index: int | None, end_index: int) -> LineFilter:
+    if start_index is None:
+        return iter
+    history = history_file.read(sorted(folder.glob("history-*.ndjson")))
+    return RunScope.of(history, start_index, end_index).filter
+
+
+def _take_database(
+    folder: Path, cluster: Cluster, log: EventLog, start_index: int | None
+) -> Replicas:
+    def serving() -> NodeStatus | None:
+        return next((each for each in cluster.statuses().values() if each and each.serving), None)
+
+    node = cluster.wait(serving, _DATABASE_FAILOVER_S, 0.25)
+    if node is None:
+        raise DrillFailed("no node can commit to the database")
+    select = _run_filter(folder, start_index, node.applied_index)
+    names = export_database(folder, cluster, node, select)
+    audited = audit_all(cluster.topology.control_endpoints, log)
+    return Replicas(
+        states=msgspec.to_builtins(cluster.statuses()),
+        audits=msgspec.convert(audited.replicas, tuple[Audit, ...], from_attributes=True),
+        counted=tuple(f"{name}/" for name in names),  # a server has no disk id
+    )
+
+
+def _take_replicas(
+    folder: Path, cluster: Cluster, log: EventLog, start_index: int | None
+) -> Replicas:
+    statuses, leader, end_index = _converged(cluster, idle=start_index is None)
+    counted = frozenset(leader.counted)
+    found = {name: each for name, each in statuses.items() if each is not None}
+    endpoints = cluster.topology.control_endpoints
+    select = _run_filter(folder, start_index, end_index)
+    errors = export_ledgers(folder, {name: endpoints[name] for name in found}, select)
+    for name, error in errors.items():
+        log.note(f"no ledger of {name}", error)
+    # An audit needs a common index, which only in-sync replicas are sure to reach.
+    audited = audit_all(
+        {name: endpoints[name] for name, each in found.items() if each.replica in counted}, log
+    )
+    replicas = Replicas(
+        states=msgspec.to_builtins(statuses),
+        audits=msgspec.convert(audited.replicas, tuple[Audit, ...], from_attributes=True),
+        counted=leader.counted,
+        given_up=leader.given_up,
+    )
+    for name, each in statuses.items():
+        if each is None:
+            log.note(f"no ledger of {name}", "it is unreachable")
+        elif each.replica not in counted:
+            log.note(f"{name} is not in sync", _why(each, leader))
+    return replicas
+
+
+def audit_all(endpoints: Mapping[str, Endpoint], log: EventLog) -> ClusterAudit:
+    """Audit these replicas. The drill cannot pass if one of them gives no audit."""
+    for _ in range(_AUDIT_ATTEMPTS):
+        audited = audit_cluster(endpoints)
+        if not audited.silent:
+            break
+    for name, why in audited.silent.items():
+        log.add(Stopped(f"no audit of {name}: {why}"))
+    return audited
+
+
+def _why(status: NodeStatus, leader: NodeStatus) -> str:
+    if status.replica in leader.given_up:
+        return "discarded by a forced failover"
+    behind = leader.applied_index - status.applied_index
+    return f"catching up, {behind} entries behind" + (f"; {status.reason}" if status.reason else "")
+
+
+def _converged(
+    cluster: Cluster, *, idle: bool
+) -> tuple[Mapping[str, NodeStatus | None], NodeStatus, int]:
+    """Wait for the in-sync replicas to apply the leader's log; unless `idle`, it may keep growing.
+
+    Returns all statuses, the leader's, and the index that was reached.
+    """
+    end_of_epoch: dict[int, int] = {}
+    until_ms = cluster.now_ms() + _STILL_S * 1000
+    words = "no node responds"
+    while cluster.now_ms() < until_ms:
+        statuses = cluster.statuses()
+        leader = leader_of(statuses)
+        found = {name: each for name, each in statuses.items() if each is not None}
+        words = ", ".join(f"{name} at {each.applied_index}" for name, each in found.items())
+        if leader is not None:
+            there = [each for each in found.values() if each.replica in leader.counted]
+            first_seen = end_of_epoch.setdefault(leader.epoch, leader.last_index)
+            end = leader.last_index if idle else first_seen
+            reached = sum(
+                each.applied_index == end if idle else each.applied_index >= end for each in there
+            )
+            if reached == len(leader.counted):
+                return statuses, leader, end
+            words += f"; {len(there)} of {len(leader.counted)} in-sync replicas respond"
+        else:
+            words += "; no leader"
+        cluster.sleep(0.1)
+    raise DrillFailed(f"the replicas did not converge on one index: {words}")

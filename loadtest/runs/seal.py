@@ -1,0 +1,103 @@
+"""The files that every run seals, and the comparison of sealed results with recomputed ones."""
+
+from __future__ import annotations
+
+import importlib.metadata
+import math
+import platform
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from loadtest.checkers import Finding
+from loadtest.evidence import bundle
+from loadtest.evidence.ruling import Ruling
+
+VERDICT: Final = "verdict.json"
+EVENTS: Final = "events.ndjson"
+_TOLERANCE_MS: Final = 0.001
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """A recomputed value that differs from the sealed one."""
+
+    what: str
+    sealed: str
+    now: str
+
+
+@dataclass(frozen=True, slots=True)
+class VerificationResult:
+    """The result of verifying an evidence directory.
+
+    `sealed` is None if the sealed verdict is unreadable. `altered`: changed, added and missing
+    files. `notes`: why something could not be recomputed.
+    """
+
+    folder: str
+    seal: str
+    files: int
+    altered: dict[str, str]
+    notes: tuple[str, ...] = ()
+    sealed: Ruling | None = None
+    now: Ruling | None = None
+    findings: tuple[Finding, ...] = ()
+    differences: tuple[Difference, ...] = ()
+
+    @property
+    def holds(self) -> bool:
+        """Whether all files are intact and all recomputed results match."""
+        same = self.sealed is not None and self.sealed is self.now
+        return same and not self.altered and not self.differences
+
+
+def check_seal(folder: Path) -> VerificationResult:
+    """Compare the files with the manifest. Raises `EvidenceError`."""
+    files = len(bundle.read_manifest(folder).files)
+    seal = bundle.digest(folder / bundle.MANIFEST)
+    return VerificationResult(str(folder), seal, files, bundle.altered(folder))
+
+
+def write_json(path: Path, content: object) -> None:
+    """Write an evidence file as indented JSON."""
+    path.write_bytes(msgspec.json.format(msgspec.json.encode(content), indent=2))
+
+
+def versions() -> dict[str, str]:
+    """The Python, system and library versions for the manifest."""
+    packages = ("grpcio", "locust", "gevent", "apsw", "protobuf")
+    return {
+        "python": sys.version.split()[0],
+        "system": platform.platform(),
+        **{name: importlib.metadata.version(name) for name in packages},
+    }
+
+
+def describe_value(value: object) -> str:
+    """Format a sealed or recomputed value for a `Difference`."""
+    if isinstance(value, Finding):
+        return "; ".join((f"{value.verdict}, {value.looked_at:,} compared", *value.problems[:1]))
+    return "missing" if value is None else str(value)
+
+
+def differing(
+    sealed: Mapping[str, object],
+    recomputed: Mapping[str, object],
+    describe: Callable[[object], str] = describe_value,
+) -> Iterator[Difference]:
+    """Yield the named values that are not the same when recomputed."""
+    for name in {**sealed, **recomputed}:
+        was, now = sealed.get(name), recomputed.get(name)
+        if not _is_close(was, now):
+            yield Difference(name, describe(was), describe(now))
+
+
+def _is_close(one: object, other: object) -> bool:
+    if isinstance(one, int | float) and isinstance(other, int | float):
+        return math.isclose(one, other, rel_tol=0.0, abs_tol=_TOLERANCE_MS)
+    return one == other

@@ -1,0 +1,320 @@
+"""`kessai drill` as a person, or a program, uses it; what is played is made up."""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+from xml.etree import ElementTree
+
+import msgspec
+import pytest
+from click.testing import CliRunner, Result
+from rich.console import Console
+
+from deploy.clusters import ClusterError
+from kessai import main
+from loadtest.checkers import ask_all
+from loadtest.cli import drill as command
+from loadtest.cli import drill_batch
+from loadtest.cli.drill import progress_display
+from loadtest.cli.output import show_markdown
+from loadtest.drills.drill import STEPS, catalogue, load
+from loadtest.drills.faults import FAULTS
+from loadtest.drills.faults.process import Kill
+from loadtest.drills.runner import DrillResult, RunOptions
+from loadtest.drills.steps import MeasureCapacity
+from loadtest.drills.verdict import DrillVerdict, Row
+from loadtest.evidence import bundle
+from loadtest.evidence.metrics import measure
+from loadtest.evidence.ruling import Ruling
+from loadtest.load.generator import GeneratorFailed
+from loadtest.load.plan import Progress
+from loadtest.reports.markdown import escape_markdown, markdown
+from loadtest.runs.progress import CurrentStep, ProgressReporter
+from tests.loadtest import told_drill
+from tests.loadtest.load.test_traffic_files import EXAMPLES
+
+TABLE, REPLAY = f"--rate-table={EXAMPLES}/rates.csv", f"--replay={EXAMPLES}/sales.csv"
+SECOND = Progress(3.0, 59.0, 8.0, 31.0, 170, 1, 4)
+
+
+def kessai(*arguments: str) -> Result:
+    return CliRunner().invoke(main, ["drill", *arguments], catch_exceptions=False)
+
+
+# --- a drill of one's own -------------------------------------------------------------------------
+
+
+def test_all_that_a_drill_can_say_is_explained() -> None:
+    told = kessai("steps").output
+    for do in (*STEPS, *FAULTS):
+        assert re.search(rf"^  {do}\b.*\n      \S", told, re.MULTILINE), do
+    assert "  kill: target, also = []\n" in told
+
+
+def test_a_drill_is_shown_as_it_is_written(tmp_path: Path) -> None:
+    path = tmp_path / "copy.toml"
+    path.write_text(kessai("show", "leader-crash").output)
+    (original,) = (each for each in catalogue() if each.name == "leader-crash")
+    assert msgspec.structs.replace(load(path), name=original.name) == original
+    assert kessai("show", "tea-break").exit_code == 1
+
+
+# --- playing --------------------------------------------------------------------------------------
+
+
+class Pretended:
+    """Stands for `play`: rulings are given in turn, `trouble` is raised instead of playing."""
+
+    def __init__(self, folder: Path, rulings: list[Ruling]) -> None:
+        self.folder = told_drill.play(folder)
+        self.rulings = rulings
+        self.row = "what"
+        self.seeds: list[int] = []
+        self.trouble: Callable[[], None] = lambda: None
+
+    def __call__(
+        self, drill: Any, topology: Any, root: Path, wanted: RunOptions, teller: ProgressReporter
+    ) -> DrillResult:
+        self.exact, self.traffic, self.load = wanted.exact, wanted.traffic, drill.load
+        self.steps = drill.steps
+        self.seeds.append(wanted.seed)
+        teller.say("-- kill a1 (leader)")
+        teller.progress(SECOND)
+        self.trouble()
+        told = bundle.read(self.folder)
+        ruling = self.rulings.pop(0)
+        rows = (Row(self.row, "何", "3 ms"),)
+        verdict = DrillVerdict(ruling, rows, ask_all(told), measure(told.history))
+        return DrillResult(verdict, self.folder)
+
+
+@pytest.fixture
+def pretended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pretended:
+    play = Pretended(tmp_path / "evidence", [Ruling.PASS])
+    monkeypatch.setattr(command, "run_drill", play)
+    return play
+
+
+def test_a_verdict_for_people_has_notes_and_no_line_a_second(pretended: Pretended) -> None:
+    done = kessai("run", "leader-crash")
+    assert done.exit_code == 0
+    assert "-- kill a1 (leader)" in done.output
+    assert "PASS" in done.output
+    assert done.output.count("何") == done.output.count("合格") == 0
+    assert "59/s" not in done.output
+
+
+def test_a_verdict_for_programs_is_one_document_and_nothing_else(pretended: Pretended) -> None:
+    done = kessai("run", "leader-crash", "--json")
+    assert done.exit_code == 0
+    document = json.loads(done.stdout)
+    assert (document["drill"], document["ruling"]) == ("leader-crash", "pass")
+    (run,) = document["runs"]
+    assert run["rows"] == [
+        {"what": "what", "what_ja": "何", "value": "3 ms", "limit": "", "good": None}
+    ]
+    assert {finding["verdict"] for finding in run["findings"]} == {"pass"}
+    assert run["figures"]["longest_gap_ms"] > 0
+    assert run["evidence"] == str(pretended.folder)
+    assert "-- kill a1 (leader)" in done.stderr
+
+
+def test_repeated_drills_have_seeds_of_their_own_and_the_worst_counts(
+    pretended: Pretended,
+) -> None:
+    pretended.rulings = [Ruling.PASS, Ruling.FAIL, Ruling.INCONCLUSIVE]
+    done = kessai("run", "leader-crash", "--repeat", "3", "--seed", "7", "--json")
+    assert done.exit_code == 1
+    document = json.loads(done.stdout)
+    assert document["ruling"] == "fail"
+    assert [run["ruling"] for run in document["runs"]] == ["pass", "fail", "inconclusive"]
+    assert pretended.seeds == [7, 8, 9]
+    assert "1 of 3 passed" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("problem", "status", "words"),
+    [
+        (ClusterError("a1 does not start"), 3, "a1 does not start"),
+        (GeneratorFailed("locust ended early"), 3, "locust ended early"),
+        (KeyboardInterrupt(), 130, "interrupted; healed and stopped"),
+    ],
+)
+def test_what_was_not_played_is_no_verdict(
+    pretended: Pretended, problem: BaseException, status: int, words: str
+) -> None:
+    def trouble() -> None:
+        raise problem
+
+    pretended.trouble = trouble
+    done = kessai("run", "leader-crash", "--json")
+    assert done.exit_code == json.loads(done.stdout)["error"]["exit_code"] == status
+    assert words in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [
+        (("tea-break",), "unknown drill 'tea-break'"),
+        (("leader-crash", "--topology", "moon"), "moon"),
+        (("leader-crash", "tea-break"), "unknown drill"),
+        (("leader-crash", "--rate", "0"), "--rate"),
+        (("demo", "--fault-at=5"), "needs --replay"),
+        (("demo", REPLAY, "--rate=5"), "cannot be used with --replay"),
+        (("demo", REPLAY, "--fault-at=1m"), "too soon for a fault"),
+        (("burst-at-failover", TABLE), "controls the load"),
+    ],
+)
+def test_a_wrong_command_line_is_not_taken_for_a_verdict(
+    arguments: tuple[str, ...], words: str
+) -> None:
+    done = kessai("run", *arguments)
+    assert done.exit_code == 3
+    assert words in done.output
+
+
+@pytest.mark.parametrize("terminal", [True, False])
+def test_only_a_terminal_has_a_line_that_is_redrawn(terminal: bool) -> None:
+    written = io.StringIO()
+    console = Console(file=written, force_terminal=terminal, width=120, color_system=None)
+    with progress_display(console) as teller:
+        teller.say("-- kill a1 (leader)")
+        teller.doing(CurrentStep("hold for_s 4", 3, 9))
+        teller.progress(SECOND)
+        teller.say("-- a1 is gone")
+    assert "-- kill a1 (leader)\n" in written.getvalue()
+    for words in ("3/9 hold for_s 4", "59/s  p99 31 ms"):
+        assert (words in written.getvalue()) is terminal
+
+
+@pytest.mark.parametrize(("options", "exact"), [((), False), (("--rate", "5,000"), True)])
+def test_only_an_explicit_rate_must_be_reached(pretended, options, exact):
+    assert kessai("run", "leader-crash", *options).exit_code == 0
+    assert pretended.exact is exact
+
+
+def test_capacity_measures_a_system_that_cannot_reach_the_peak(pretended, tmp_path):
+    CliRunner().invoke(main, ["capacity", "--peak", "9000", "--out", str(tmp_path / "c.html")])
+    assert pretended.exact is False
+
+
+@pytest.mark.parametrize(("topology", "states"), [("one-site-3node", 2), ("renewed-3node", 3)])
+def test_capacity_loses_a_site_only_if_there_are_two(pretended, tmp_path, topology, states):
+    CliRunner().invoke(main, ["capacity", "--topology", topology, "--out", f"{tmp_path}/c.html"])
+    assert sum(isinstance(each, MeasureCapacity) for each in pretended.steps) == states
+    assert (Kill("active-site") in pretended.steps) == (states == 3)
+
+
+def test_users_text_is_printed_as_written(pretended, tmp_path):
+    file = tmp_path / "own.toml"
+    file.write_text('title = "[/b] :smile:"\nmethod = [{ do = "kill", target = "leader" }]')
+    pretended.row = "[/s] :cat:"
+    pretended.folder = pretended.folder.rename(tmp_path / "訓練 [draft] :dog:")
+    output = kessai("run", str(file)).output
+    for text in ("[/b] :smile:", pretended.row, str(pretended.folder)):
+        assert text in output
+
+
+def test_users_text_is_not_markdown(capsys):
+    title = r"*a* <b> [c](d) `e` f|g &amp; \_ :smile:"
+    show_markdown(markdown(["drill"], [[escape_markdown(title)]]))
+    assert title in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("arguments", [("report", "latest"), ("capacity",), ("compare",)])
+@pytest.mark.parametrize(
+    ("out", "error"), [("r.json", "r.html"), ("file/r.html", "cannot write"), (".", "a directory")]
+)
+def test_an_unusable_report_path_is_rejected_before_anything_runs(arguments, out, error, tmp_path):
+    (tmp_path / "file").touch()
+    done = CliRunner().invoke(main, [*arguments, "--out", str(tmp_path / out)])
+    assert done.exit_code in (2, 3)
+    assert error in done.output
+
+
+@pytest.mark.parametrize(
+    ("ruling", "status", "tag"),
+    [
+        (Ruling.PASS, 0, "system-out"),
+        (Ruling.FAIL, 1, "failure"),
+        (Ruling.INCONCLUSIVE, 2, "error"),
+        (None, 3, "error"),
+    ],
+)
+def test_several_drills_give_the_worst_status_and_junit(
+    pretended, tmp_path, monkeypatch, ruling, status, tag
+):
+    pretended.rulings, pretended.row = [Ruling.PASS, ruling], "<a> & \x1b"
+    for name in ("leader-crash", "demo") if ruling else ("leader-crash",):
+        (tmp_path / name).write_text(kessai("run", name, "--json").stdout)
+    monkeypatch.chdir(tmp_path)
+    replay = "import sys; print(open(sys.argv[-1]).read())"
+    monkeypatch.setattr(drill_batch, "COMMAND", (sys.executable, "-c", replay))
+    done = kessai("run", "demo", "leader-crash", "--junit", "junit.xml", "--json")
+    assert done.exit_code == status
+    assert [each["ruling"] for each in json.loads(done.stdout)["drills"]] == [
+        ruling or "not-run",
+        "pass",
+    ]
+    root = ElementTree.parse("junit.xml").getroot()
+    assert [case[0].tag for case in root.iter("testcase")] == [tag, "system-out"]
+    assert int(root.get("failures")) + int(root.get("errors")) == bool(status)
+
+
+def test_an_interrupted_batch_reports_the_remaining_drills_as_errors(tmp_path, monkeypatch):
+    monkeypatch.setattr(drill_batch, "_run_child", Mock(side_effect=KeyboardInterrupt))
+    assert kessai("run", "--all", "--junit", str(tmp_path / "j.xml")).exit_code == 130
+    errors = ElementTree.parse(tmp_path / "j.xml").getroot().get("errors")
+    assert int(errors) == len(list(drill_batch.runnable_drills("")))
+
+
+@pytest.mark.parametrize("arguments", [("tea-break",), ("demo", "--rate=x"), ("demo", "--mix=no")])
+def test_a_drill_that_cannot_start_replaces_an_earlier_junit_result(tmp_path, arguments):
+    (tmp_path / "j.xml").write_text('<testsuites errors="0"/>')
+    assert kessai("run", *arguments, "--junit", str(tmp_path / "j.xml")).exit_code == 3
+    assert ElementTree.parse(tmp_path / "j.xml").getroot().get("errors") == "1"
+
+
+@pytest.fixture
+def child(monkeypatch):
+    passing = Mock(return_value={"ruling": "pass"})
+    monkeypatch.setattr(drill_batch, "_run_child", passing)
+    return passing
+
+
+def test_all_skips_the_drills_that_topology_or_traffic_rule_out(child):
+    done = kessai("run", "--all", "--topology", "one-site-3node", TABLE)
+    assert done.exit_code == 0
+    assert "leader-crash" in [call.args[0][-1] for call in child.mock_calls]
+    for name in ("postgres-patroni-crash", "standby-node-loss", "burst-at-failover"):
+        assert f"skipping {name}: " in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("options", "peak", "fault_at_s"),
+    [
+        ((TABLE, "--speed=60", "--rate=500"), 500, 60),
+        ((TABLE, "--fault-at=2m"), 120, 120),
+        ((REPLAY, "--speed=0.6"), 1, 2),
+    ],
+)
+def test_a_batch_passes_its_traffic_to_each_drill(pretended, child, options, peak, fault_at_s):
+    kessai("run", "demo", "leader-crash", *options)
+    assert kessai("run", *child.call_args.args[0]).exit_code == 0
+    assert (pretended.traffic.file.peak_rate, pretended.traffic.fault_at_s) == (peak, fault_at_s)
+    assert (pretended.load.rate, pretended.exact) == (20, False)
+
+
+@pytest.mark.parametrize(
+    ("options", "peak", "mixed"), [((TABLE,), 120, False), ((REPLAY, "--speed=10"), 5, True)]
+)
+def test_capacity_takes_its_peak_from_a_file(pretended, tmp_path, options, peak, mixed):
+    CliRunner().invoke(main, ["capacity", *options, "--out", str(tmp_path / "c.html")])
+    assert (pretended.load.rate, bool(pretended.load.mix)) == (peak, mixed)

@@ -1,0 +1,190 @@
+"""One short drill on a real cluster: real nodes, a real etcd, a real locust, a real SIGKILL."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+from deploy.local.processes import ProcessCluster
+from deploy.state import PROJECT
+from deploy.topology import Topology
+from loadtest.drills import record, runner
+from loadtest.drills.drill import Drill, Load, Thresholds
+from loadtest.drills.faults import Fault
+from loadtest.drills.faults.process import Kill, Pause
+from loadtest.drills.runner import DrillResult, RunOptions
+from loadtest.drills.steps import (
+    AwaitInSync,
+    Heal,
+    Hold,
+    Operators,
+    Rate,
+    RollOver,
+    Services,
+    Steady,
+    Step,
+)
+from loadtest.drills.verify import verify
+from loadtest.evidence.ruling import Ruling
+from loadtest.reports.build import build
+from loadtest.reports.model import FailoverStage
+from loadtest.runs.progress import ProgressReporter
+from tests.deploy.small import topology
+
+
+def play(
+    folder: Path,
+    made_of: Topology,
+    say: Callable[[str], None],
+    *steps: Step | Fault,
+    **thresholds: Any,
+) -> DrillResult:
+    drill = Drill(
+        title="t",
+        title_ja="t",
+        name="short",
+        steps=steps,
+        thresholds=Thresholds(**thresholds),
+        load=Load(rate=60, terminals=20, min_rate=5),
+    )
+    wanted = RunOptions(5, folder / "evidence", "test")
+    teller = ProgressReporter(say, lambda second: say(f"second {second.at_s:.0f}"))
+    return runner.run_drill(drill, made_of, folder / "cluster", wanted, teller)
+
+
+@pytest.fixture(scope="module")
+def played(tmp_path_factory: pytest.TempPathFactory) -> tuple[DrillResult, list[str]]:
+    """The leader dies."""
+    told: list[str] = []
+    steps = (
+        Steady(1.0),
+        Rate(2.0),
+        RollOver(),
+        Kill("leader"),
+        Operators(),
+        Rate(1.0),
+        Hold(1.0),
+        Services(required=False),
+        Heal(),
+        AwaitInSync(),
+        Steady(1.0),
+    )
+    folder = tmp_path_factory.mktemp("drill")
+    limits = {"failed": 0, "unserved": 0, "new_leader": True, "services": 7}
+    return play(folder, topology(), told.append, *steps, **limits), told
+
+
+def test_the_drill_passes_and_says_what_it_did(played: tuple[DrillResult, list[str]]) -> None:
+    result, told = played
+    assert result.verdict.ruling is Ruling.PASS, (result.verdict, told)
+    figures = result.verdict.figures
+    assert figures is not None
+    assert figures.unserved == figures.unknown_at_end == 0
+    for words in (
+        *("-- kill", "second", "load changed to ", "-- 7 of 7 services available"),
+        "-- replicas in sync: ",
+    ):
+        assert any(words in each for each in told), words
+
+
+def test_the_report_knows_from_events_and_journals_how_the_lead_changed(
+    played: tuple[DrillResult, list[str]],
+) -> None:
+    report = build(record.read(played[0].folder))
+    assert report.timeline is not None
+    assert [span.kind for span in report.timeline.faults] == ["rate", "roll-over", "kill", "rate"]
+    former, *_, latter = report.timeline.reigns
+    assert former.epoch < latter.epoch
+    (recovery,) = report.recoveries
+    assert {phase.stage for phase in recovery.phases} >= {
+        FailoverStage.NOTICED,
+        FailoverStage.WON,
+        FailoverStage.SETTLED,
+    }
+
+
+def test_the_evidence_can_be_judged_again(played: tuple[DrillResult, list[str]]) -> None:
+    verified = verify(played[0].folder)
+    assert verified.holds, verified
+    assert verified.now is Ruling.PASS
+
+
+def test_an_interruption_heals_and_leaves_nothing_running(tmp_path: Path) -> None:
+    made_of = topology()
+
+    def say(words: str) -> None:
+        if words.startswith("-- pause"):
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        play(tmp_path, made_of, say, Steady(0.2), Pause("follower"), Hold(60), Steady(1))
+    assert ProcessCluster(made_of, tmp_path / "cluster").running() == ()
+    assert generators() == []
+    (events,) = (tmp_path / "evidence").glob("*/events.ndjson")
+    assert "KeyboardInterrupt" in events.read_text().splitlines()[-1]
+
+
+def generators() -> list[str]:
+    """Load generators of ours that still run: not one that ended and was not waited for."""
+    found = []
+    for process in psutil.Process().children(recursive=True):
+        with contextlib.suppress(psutil.NoSuchProcess):
+            found.append(" ".join(process.cmdline()))
+    return [command for command in found if "planned.py" in command]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("drill", "on", "rate"), [("switch-lossy", "netns", 60), ("clock-wrong", "processes", 20)]
+)
+def test_a_drill_of_the_catalogue_passes(drill: str, on: str, rate: int) -> None:
+    """Those with docker are in tests/deploy/local/test_containers.py."""
+    asked = ["drill", "run", drill, "--on", on, "--rate", str(rate)]
+    done = subprocess.run([sys.executable, "kessai.py", *asked], cwd=PROJECT, check=False)
+    assert done.returncode == 0
+
+
+FAULTS = (
+    '"pause", target = "follower"',
+    '"stop", target = "coordinator"',
+    '"slow-disk", target = "standby-node", delay_ms = 20',
+    '"full-disk", target = "follower"',
+    '"lose-disk", target = "standby-node"',
+    '"cut", target = "between-sites", way = "to"',
+    '"lossy", target = "terminals-link", share = 0.05',
+    '"slow", target = "between-sites", delay_ms = 5',
+    '"cut-off", target = "follower", others = "etcd"',
+    '"isolate", target = "site:witness"',
+    '"port-down", target = "leader"',
+    '"lossy-switch", target = "switch-2", share = 0.1',
+    '"handover", target = "leader"',
+    '"switch", target = "standby-site"',
+    '"busy", for_s = 0.1, longest_ms = 100',
+)
+
+
+@pytest.mark.soak
+def test_faults_are_confirmed_on_a_real_cluster_only_if_they_have_an_effect(tmp_path):
+    harmless = (
+        '"slow-disk", target = "leader", delay_ms = 0',
+        '"lossy", target = "between-sites", share = 1e-9',
+    )
+    steps = "".join(f'{{ do = {fault} }}, "heal", "whole", ' for fault in (*FAULTS, *harmless))
+    file = tmp_path / "faults.toml"
+    file.write_text(
+        'title = "Faults"\nload = { rate = 10, terminals = 10 }\n'
+        f'steps = [{{ do = "steady", for_s = 1 }}, {steps} {{ do = "steady", for_s = 1 }}]'
+    )
+    command = [sys.executable, "kessai.py", "drill", "run", str(file), "--json"]
+    done = subprocess.run(command, cwd=PROJECT, stdout=subprocess.PIPE, check=False)
+    observed = json.loads(done.stdout)["runs"][0]["course"]["observed"]
+    assert [each["took_effect"] for each in observed] == [True] * len(FAULTS) + [False] * 2
+    assert done.returncode == 2

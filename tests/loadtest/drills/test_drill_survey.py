@@ -1,0 +1,93 @@
+"""The survey of the services, before a payment centre in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from kessai_client.endpoints import Directory
+from loadtest.client import history_file
+from loadtest.client.batch import send_batch
+from loadtest.client.history import Intent, Result, ResultRecord
+from loadtest.client.history_file import Recorder
+from loadtest.client.request import Request
+from loadtest.client.services import Service
+from loadtest.drills.survey import (
+    min_services_available,
+    one_of_each,
+    probe_services,
+    sell_and_reverse,
+)
+from loadtest.evidence.events import ServicesProbed
+from loadtest.runs.watch import DrillFailed
+from tests.loadtest.fake_centre import FakeCentre
+from tests.ports import free_addresses
+
+(NOBODY,) = free_addresses(1)
+SEVEN = one_of_each(1, 20261123)
+HISTORY = "history-services-1.ndjson"
+
+
+def survey(folder: Path, nodes: Directory, within_s: float = 20.0) -> ServicesProbed:
+    return probe_services(SEVEN, folder / HISTORY, partial(send_batch, nodes), within_s)
+
+
+def test_the_seven_services_are_asked_under_keys_of_their_own() -> None:
+    both = (*SEVEN, *one_of_each(2, 20261123))
+    assert {request.service for request in SEVEN} == set(Service) - {Service.ALL}
+    assert len({request.key for request in both}) == 14
+    assert len({request.card_token for request in both}) == 14
+
+
+def test_all_seven_are_asked_for_and_put_on_record(centre: FakeCentre, tmp_path: Path) -> None:
+    found = survey(tmp_path, Directory(centre.endpoints))
+    assert {key for _, key in centre.asked} == {each.key for each in SEVEN}
+    assert " ".join(found.offered) == "CREDIT UNIONPAY J_DEBIT E_MONEY POINT COUPON DCC"
+    assert found.refused == ()
+    assert min_services_available(tmp_path) == 7
+    history = history_file.read([tmp_path / HISTORY])
+    assert {each.request for each in history.intents} == set(SEVEN)
+    assert history.unresolved() == ()
+
+
+def test_what_is_sold_is_taken_back(centre: FakeCentre, tmp_path: Path) -> None:
+    ask = partial(send_batch, Directory(centre.endpoints))
+    assert sell_and_reverse(2, 20261123, tmp_path, ask) == []
+    assert sum(key.endswith(".0400") for key in centre.ledger) == 7
+
+
+def test_a_node_is_asked_over_its_other_path(tmp_path: Path) -> None:
+    with FakeCentre(doors=1) as centre:
+        nodes = Directory((NOBODY,), paths={NOBODY: centre.endpoints})
+        assert len(survey(tmp_path, nodes).offered) == 7
+
+
+def test_where_terminals_meet_nobody_nothing_is_offered(tmp_path: Path) -> None:
+    found = survey(tmp_path, Directory((NOBODY,)), within_s=0.5)
+    assert found.offered == ()
+    assert len(found.refused) == 7
+    assert found.refused[0].startswith("CREDIT SALE: unknown")
+    assert min_services_available(tmp_path) == 0
+
+
+def test_where_nobody_asked_there_is_no_survey_and_else_what_was_written_down_counts(
+    tmp_path: Path,
+) -> None:
+    with pytest.raises(DrillFailed, match="probes were not sent"):
+        probe_services(SEVEN, tmp_path / HISTORY, lambda *given: None, 1.0)
+
+    def ask_halfway(requests: Sequence[Request], history: Path, within_s: float) -> None:
+        credit = requests[0]
+        with Recorder(history) as recorder:
+            for request in requests:
+                recorder.write(Intent(request.terminal, request.key, 0.0, 0.0, request))
+            heard = ResultRecord(credit.terminal, credit.key, Result.OK, 0.0, 0.0, 9.0, 1, NOBODY)
+            recorder.write(heard)
+
+    found = probe_services(SEVEN, tmp_path / HISTORY, ask_halfway, 0.1)
+    assert found.offered == ("CREDIT",)
+    assert found.refused[0] == "UNIONPAY SALE: no response"
+    assert min_services_available(tmp_path) == 1

@@ -1,0 +1,128 @@
+"""Faults are rejected on unsupported targets, and must be seen to take effect."""
+
+import pytest
+
+from deploy.clusters import ClusterError
+from deploy.local import observe
+from kessai_wire.control_pb2 import MoveReply
+from loadtest.drills import drill
+from loadtest.drills.drill import DrillError, Thresholds
+from loadtest.drills.faults import FAULTS, Fault, machine, network, planned
+from loadtest.drills.faults.process import Kill, LoseDisk, Pause, Stop
+from loadtest.drills.steps import Await, AwaitInSync, Heal, StarveCpu
+from loadtest.drills.verdict import judge
+from loadtest.evidence.ruling import Ruling
+from node.storage.faults import DiskFaults
+from tests.loadtest.drills.test_steps import Play
+from tests.loadtest.drills.test_verdict import PASSED, figures
+
+
+def run(*steps, **cluster_methods):
+    play = Play()
+    vars(play.cluster).update(cluster_methods)
+    return judge(Thresholds(), figures(), play.play(*steps), PASSED)
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        'do = "full-disk", target = "all-etcd"',
+        'do = "full-disk", target = "active-site"',
+        'do = "slow-disk", target = "etcd-leader", delay_ms = 5000',
+        'do = "wrong-clock", target = "coordinator", offset_s = 3600',
+        'do = "lose-disk", target = "e1"',
+        'do = "kill", target = "leader", also = ["switch-1"]',
+        'do = "cut", target = "leader"',
+        'do = "switch-down", target = "between-sites"',
+        'do = "switch", target = "b1"',
+    ],
+)
+def test_an_unsupported_target_is_rejected_on_loading(fault, tmp_path):
+    file = tmp_path / "own.toml"
+    file.write_text(f'title = "Own"\nmethod = [{{ {fault} }}]\n')
+    with pytest.raises(DrillError, match="not supported by this fault; expected a"):
+        drill.load(file)
+
+
+def test_every_shipped_fault_declares_its_targets_and_can_be_observed():
+    for kind in FAULTS.values():
+        assert "target_kinds" in vars(kind), kind
+        assert {"took_effect", "impairments"} & set(vars(kind)), kind
+
+
+@pytest.mark.parametrize("ending", [(), (Heal(),)])
+@pytest.mark.parametrize(
+    ("fault", "probe"),
+    [
+        (Pause("leader"), "is_paused"),
+        (StarveCpu(0.01), "is_paused"),
+        (LoseDisk("leader"), "has_empty_disk"),
+        (machine.SlowDisk("leader", 5), "disk_fault_hit"),
+        (machine.FullDisk("leader"), "disk_fault_hit"),
+        (machine.FailingDisk("leader"), "disk_fault_hit"),
+        (machine.WrongClock("leader", 60), "clock_is_offset"),
+        (network.Cut("between-sites"), "impairment_hit"),
+        (network.SwitchDown("switch-1"), "impairment_hit"),
+    ],
+)
+def test_a_fault_without_an_observed_effect_cannot_pass(fault, probe, ending):
+    assert run(fault, *ending, **{probe: lambda *_: True}).ruling is Ruling.PASS
+    verdict = run(fault, *ending, **{probe: lambda *_: False})
+    assert verdict.ruling is Ruling.INCONCLUSIVE
+    assert "no effect observed" in verdict.course.unplayed
+
+
+@pytest.mark.parametrize("fault", [Kill("active-site"), Stop("follower")])
+def test_a_process_that_survives_is_inconclusive_even_if_no_failover_follows(fault):
+    assert run(fault, Await(active="b"), running=lambda: ("a2",)).ruling is Ruling.INCONCLUSIVE
+
+
+def test_stopping_a_process_that_is_already_down_is_inconclusive():
+    assert run(Stop("a2")).ruling is Ruling.PASS
+    assert run(Stop("a2"), running=lambda: ("a1",)).ruling is Ruling.INCONCLUSIVE
+
+
+def test_a_probe_that_fails_confirms_nothing():
+    def broken(name):
+        raise ClusterError("no access")
+
+    assert run(Pause("leader"), is_paused=broken).ruling is Ruling.INCONCLUSIVE
+
+
+def test_faults_and_clusters_without_probes_still_run_and_are_reported_as_not_checked():
+    class Own(Fault, frozen=True, tag="own"):
+        pass
+
+    verdict = run(Own("all-switches"), Pause("leader"), Kill("follower"))
+    (row,) = (row for row in verdict.rows if row.what == "faults confirmed")
+    assert verdict.ruling is Ruling.PASS
+    assert row.value.startswith("1 of 4; own switch:a/1: not checked")
+
+
+@pytest.mark.parametrize("wait", [Await(active="b"), AwaitInSync()])
+def test_a_failover_that_never_happens_fails_the_drill(wait):
+    assert run(Kill("active-site"), wait).ruling is Ruling.FAIL
+
+
+def test_a_timeout_before_any_fault_is_inconclusive():
+    assert run(Await(active="b"), Kill("leader")).ruling is Ruling.INCONCLUSIVE
+
+
+def test_a_planned_move_must_move_the_leader():
+    def ignore(*_):
+        return MoveReply(started=True)
+
+    assert run(planned.HandOver("leader"), handover=ignore).ruling is Ruling.FAIL
+    assert run(planned.Switch("standby-site"), switch_site=ignore).ruling is Ruling.FAIL
+    assert run(planned.Switch("active-site")).ruling is Ruling.INCONCLUSIVE
+
+
+def test_a_disk_fault_is_confirmed_only_by_affected_io(tmp_path, capfdbinary):
+    file = tmp_path / "a1.disk"
+    file.write_text('{"full": true}')
+    disk = DiskFaults(file)
+    disk.before_read()
+    assert not observe.disk_fault_hit(file, capfdbinary.readouterr().err)
+    with pytest.raises(OSError, match="no space"):
+        disk.before_write()
+    assert observe.disk_fault_hit(file, capfdbinary.readouterr().err)

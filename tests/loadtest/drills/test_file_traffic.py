@@ -1,0 +1,74 @@
+"""Drills that follow a replay or rate table."""
+
+import tempfile
+
+import pytest
+from msgspec.structs import replace
+
+from loadtest.client import history_file
+from loadtest.client.history import Result, ResultRecord, gathered
+from loadtest.drills import record
+from loadtest.drills.drill import Drill, Load, Thresholds
+from loadtest.drills.faults.process import Kill
+from loadtest.drills.file_traffic import FileTraffic, check_traffic
+from loadtest.drills.runner import RunOptions, run_drill
+from loadtest.drills.steps import AwaitInSync, Heal, Steady
+from loadtest.drills.verify import verify
+from loadtest.evidence.events import Injected
+from loadtest.evidence.metrics import measure
+from loadtest.evidence.ruling import Ruling
+from loadtest.load.timed_file import TimedFile
+from loadtest.runs.progress import ProgressReporter
+from loadtest.runs.watch import DrillFailed, StepCheckFailed, WaitTimeout
+from tests.deploy.small import topology
+from tests.loadtest.drills.test_load_control import Machine
+from tests.loadtest.load.test_load_results import queued
+
+
+@pytest.mark.parametrize(
+    ("rate", "fault_ms", "result", "error", "message"),
+    [
+        (5, 10_001, Result.OK, DrillFailed, "ended before the last fault"),
+        (20, 5000, Result.OK, DrillFailed, "not reached: 110 of the file's 200"),
+        (0, 5000, Result.OK, DrillFailed, "not reached"),
+        (5, 5000, Result.UNKNOWN, DrillFailed, "not reached"),
+        (5, 5000, Result.REFUSED, StepCheckFailed, "50 requests were not approved"),
+        (5, 5000, Result.DECLINED, StepCheckFailed, "50 requests were not approved"),
+    ],
+)
+def test_a_drill_cannot_pass_without_the_files_traffic(rate, fault_ms, result, error, message):
+    check_traffic(gathered(queued(10 * [5], 10)), [5000], Thresholds(), replay=True)
+    lines = queued(10 * [rate], 10)
+    lines = [replace(e, result=result) if isinstance(e, ResultRecord) else e for e in lines]
+    with pytest.raises(DrillFailed, match=message) as raised:
+        check_traffic(gathered(lines), [fault_ms], Thresholds(), replay=True)
+    assert raised.type is error
+
+
+def test_a_backlog_of_the_file_is_no_steady_state():
+    control = Machine(2000, fitted=True).control
+    control.added_lagged()
+    with pytest.raises(WaitTimeout):
+        control.await_steady(1)
+    control.await_steady(5)
+
+
+@pytest.mark.soak
+def test_a_leader_is_killed_during_a_replay(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    (tmp_path / "in.csv").write_text("time,amount\n" + "".join(f"{n},5\n" for n in range(120)))
+    traffic = FileTraffic(TimedFile.of_replay(tmp_path / "in.csv", speed=4), fault_at_s=3)
+    steps = (Steady(0), Kill("leader"), Steady(0), Heal(), AwaitInSync())
+    drill = traffic.adapt(Drill("t", "t", steps, load=Load(terminals=20, min_rate=5), name="t"))
+    options = RunOptions(1, tmp_path / "evidence", "test", traffic=traffic)
+    done = run_drill(drill, topology(), tmp_path / "cluster", options, ProgressReporter(print))
+    assert done.verdict.ruling is Ruling.PASS
+    assert verify(done.folder).holds
+    history = history_file.read([done.folder / "history-traffic.ndjson"])
+    figures = measure(history)
+    assert figures.approved == 120
+    due_ms = sorted(round(each.intended_ms - figures.began_ms) for each in history.intents)
+    assert due_ms == list(range(0, 30_000, 250))
+    (kill,) = (each for each in record.read_events(done.folder) if isinstance(each, Injected))
+    assert kill.at_ms - figures.began_ms > 2900
+    assert not list(tmp_path.glob("kessai-drill-*"))

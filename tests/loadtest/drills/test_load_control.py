@@ -1,0 +1,126 @@
+"""A drill's load fits the machine that it is played on."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from deploy.topology import find
+from loadtest.drills import drill
+from loadtest.drills.load_control import DEFAULT_MIN_RATE, LoadControl
+from loadtest.evidence.events import EventLog, sentence
+from loadtest.load.plan import Progress
+from loadtest.runs.watch import DrillFailed
+from tests.loadtest.fake_cluster import FakeCluster
+
+TERMINALS = 100
+
+
+class Machine(FakeCluster):
+    """Serves up to `most` payments a second in good time, and is told what is due each second."""
+
+    def __init__(self, most: float, rate=300.0, refusing=0.0, **given: Any) -> None:
+        super().__init__()
+        self.log = EventLog()
+        self.control = LoadControl(self, rate, TERMINALS, 20261123, self.log, **given)
+        self.due = [self.control.first]
+        self.control.generator = Mock()
+        self.control.generator.change_rate = lambda times: self.due.append(rate * times)
+        self._most = most
+        self.refusing = refusing
+
+    def sleep(self, seconds: float) -> None:
+        """A second of load is over whenever somebody waits for it."""
+        super().sleep(seconds)
+        served, late = min(self.due[-1], self._most), self.due[-1] > self._most
+        waiting = TERMINALS if late else 3
+        refused = int(served * self.refusing)
+        p99_ms = 2000.0 if late else 40.0
+        self.control.hear(Progress(0.0, served - refused, 5.0, p99_ms, 0, 0, waiting, refused))
+
+
+@pytest.mark.parametrize(
+    ("most", "greatest", "played", "words"),
+    [
+        (2000, 1.0, 300, "300 requests/s"),
+        (200, 1.0, 45, "45 requests/s, reduced from 300 (capacity 134)"),
+        (1000, 4.0, 152, "152 requests/s, reduced from 300 (capacity 606)"),  # for its burst
+    ],
+)
+def test_a_machine_plays_what_it_serves_in_good_time_with_something_to_spare(
+    most: float, greatest: float, played: float, words: str
+) -> None:
+    machine = Machine(most, greatest=greatest)
+    machine.control.fit()
+    assert machine.due[-1] == pytest.approx(played, abs=1)
+    assert [sentence(event) for event in machine.log.events] == [f"load: {words}"]
+    assert machine.due[0] == machine.control.first == 20
+    assert max(machine.due) <= max(3.0, greatest) * 300
+
+
+def test_where_the_rate_is_known_to_suit_it_is_played_at_once() -> None:
+    machine = Machine(310, fitted=True)
+    machine.control.fit()
+    assert set(machine.due) == {300}
+
+
+def test_a_machine_that_serves_hardly_anything_plays_no_drill() -> None:
+    with pytest.raises(DrillFailed, match=f"a drill needs {DEFAULT_MIN_RATE:.0f}"):
+        Machine(15).control.fit()
+
+
+def test_a_system_carries_what_it_serves_in_time_at_the_most() -> None:
+    machine = Machine(500)
+    assert machine.control.most() == pytest.approx(300 * 1.1**5)
+    assert machine.due[-1] == 300
+
+
+def test_the_load_is_never_reduced_below_the_minimum_rate():
+    with pytest.raises(DrillFailed, match="a drill needs 20 requests/s"):
+        Machine(40).control.fit()
+    machine = Machine(80, greatest=10)
+    machine.control.fit()
+    assert machine.due[-1] == pytest.approx(20)
+
+
+def test_the_demo_runs_on_a_very_slow_machine():
+    machine = Machine(25, min_rate=drill.find("demo").load.min_rate)
+    machine.control.fit()
+    assert machine.due[-1] == pytest.approx(20 / 3)
+
+
+@pytest.mark.parametrize("rate", [1, 9, 10, 20])
+def test_a_low_rate_is_run_as_written(rate):
+    machine = Machine(24, rate)
+    machine.control.fit()
+    assert set(machine.due) == {rate}
+
+
+@pytest.mark.parametrize("fitted", [False, True])
+def test_an_explicit_rate_is_reached_or_the_drill_stops(fitted):
+    machine = Machine(310, exact=True, fitted=fitted)
+    machine.control.fit()
+    assert machine.due[-1] == 300
+    with pytest.raises(DrillFailed, match=r"300 requests/s were not reached \(250 served"):
+        Machine(250, exact=True, fitted=fitted).control.fit()
+
+
+@pytest.mark.parametrize("rate", [1, 300])
+def test_refusals_are_neither_capacity_nor_a_steady_state(rate):
+    with pytest.raises(DrillFailed):
+        Machine(2000, rate, refusing=1.0).control.await_steady(5)
+    assert Machine(2000, refusing=0.5).control.most() == 0
+
+
+def test_a_standby_with_limited_services_can_be_steady_unless_it_refuses_everything():
+    machine = Machine(2000, refusing=0.55)
+    machine.control.change_rate(1.0)
+    with pytest.raises(DrillFailed):
+        machine.control.await_steady(5)
+    machine.topology = find("legacy-2node")
+    machine.control.await_steady(5)
+    machine.refusing = 1.0
+    with pytest.raises(DrillFailed):
+        machine.control.await_steady(5)

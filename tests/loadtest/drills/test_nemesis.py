@@ -1,0 +1,250 @@
+"""Faults are done to whom a drill means, and healed in the reverse order, whatever happens."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from deploy.clusters import ClusterError
+from deploy.clusters.interface import Cut, Impairment, SwitchDown, SwitchLoss
+from deploy.topology import find as topology
+from loadtest.drills.faults import Fault, machine, network, planned, process
+from loadtest.drills.faults.process import Kill, Pause
+from loadtest.drills.nemesis import Nemesis
+from loadtest.drills.targets import NoTarget, RoleSnapshot, find, missing
+from loadtest.evidence.events import EventLog
+from loadtest.runs.watch import ClusterObserver, DrillFailed
+from tests.loadtest.fake_cluster import FakeCluster
+
+TWO = RoleSnapshot(topology("renewed-3node"), leader="a2", active="a", etcd_leader="e1")
+ONE = RoleSnapshot(topology("one-site-3node"), leader="a2", active="a")
+OLD = RoleSnapshot(topology("legacy-2node"), leader="a1", active="a")
+
+
+def test_parts_are_given_to_names() -> None:
+    expected = {
+        "leader": "a2",
+        "follower": "a1",
+        "standby-node": "b1",
+        "etcd-leader": "e1",
+        "etcd-member": "e2",
+        "all-etcd": "e1 e2 e3",
+        "coordinator": "ca",
+        "active-site": "site:a",
+        "standby-site": "site:b",
+        "between-sites": "between-sites",
+        "terminals-link": "terminals-link:a",
+        "switch-1": "switch:a/1",
+        "all-switches": "switch:a/1 switch:a/2",
+        "standby-switch-2": "switch:b/2",
+        "everything": "site:a site:b site:witness",
+        # Names stand for themselves.
+        **{name: name for name in ("b2", "e3", "cw", "site:witness", "terminals-link:b")},
+        "switch:b/1": "switch:b/1",
+    }
+    assert {part: " ".join(find([part], TWO)) for part in expected} == expected
+
+
+def test_after_a_switch_the_parts_have_changed_sides() -> None:
+    switched = replace(TWO, leader="b1", active="b")
+    parts = ["active-site", "standby-node", "follower", "terminals-link", "standby-switch-1"]
+    names = ("site:b", "a1", "b2", "terminals-link:b", "switch:a/1")
+    assert tuple(find([part], switched)[0] for part in parts) == names
+
+
+def test_several_at_one_moment_are_different_ones() -> None:
+    assert find(["follower", "follower"], TWO) == ("a1", "a3")
+    assert find(["leader", "follower", "standby-site"], TWO) == ("a2", "a1", "site:b")
+    with pytest.raises(NoTarget, match="no follower is left"):
+        find(["follower"] * 3, TWO)
+    # With a whole site goes the member of etcd that stands there.
+    assert find(["standby-site", "etcd-member"], TWO) == ("site:b", "e3")
+
+
+def test_one_that_stands_and_was_left_alone_is_preferred() -> None:
+    one_down = replace(ONE, down=frozenset({"a1"}), touched=frozenset({"a1"}))
+    assert find(["follower"], one_down) == ("a3",)
+    assert find(["follower"], replace(ONE, touched=frozenset({"a1"}))) == ("a3",)
+    assert find(["follower"], replace(ONE, touched=frozenset({"a1", "a3"}))) == ("a1",)
+    alone = replace(TWO, down=frozenset({"e2", "e3"}))
+    assert find(["etcd-member"], alone) == ("e1",)
+
+
+@pytest.mark.parametrize(
+    ("part", "moment", "words"),
+    [
+        ("leeder", TWO, "did you mean 'leader'"),
+        ("site:moon", TWO, "unknown target 'site:moon'"),
+        ("switch:a/3", TWO, "site a has no switch 3: it has 2"),
+        ("switch-2", OLD, "site a has no switch 2: it has 1"),
+        ("standby-site", ONE, "no standby site"),
+        ("between-sites", ONE, "only one site"),
+        ("coordinator", ONE, "the cluster has no coordinator"),
+    ],
+)
+def test_what_a_topology_does_not_have_is_missing_also_when_all_is_well(
+    part: str, moment: RoleSnapshot, words: str
+) -> None:
+    with pytest.raises(NoTarget, match=words):
+        find([part], moment)
+    assert words in missing([part], moment.topology, moment.active)
+
+
+# --- injecting and healing ------------------------------------------------------------------------
+
+
+class Stage:
+    """A nemesis and its cluster; each method returns what was done to that."""
+
+    def __init__(self) -> None:
+        self.cluster = FakeCluster()
+        self.notes: list[str] = []
+        log = EventLog(say=self.notes.append)
+        self.nemesis = Nemesis(self.cluster, ClusterObserver(self.cluster, log), log)
+
+    def inject(self, *faults: Fault) -> list[str]:
+        for fault in faults:
+            self.nemesis.inject(fault)
+        return self.cluster.taken()
+
+    def heal(self, target: str = "", *, everything: bool = False) -> list[str]:
+        self.nemesis.heal(target, everything=everything)
+        return self.cluster.taken()
+
+    def heal_whatever_happened(self) -> list[str]:
+        self.nemesis.heal_whatever_happened()
+        return self.cluster.taken()
+
+
+@pytest.fixture
+def stage() -> Stage:
+    return Stage()
+
+
+@pytest.mark.parametrize(
+    ("fault", "done", "healed"),
+    [
+        (Kill("active-site"), ["kill site:a"], ["start site:a"]),
+        (Kill("coordinator"), ["kill ca"], ["start ca"]),
+        (process.Stop("site:witness"), ["stop site:witness"], ["start site:witness"]),
+        (process.LoseDisk("follower"), ["kill a2", "replace-disk a2"], ["start a2"]),
+        (Pause("etcd-member"), ["pause e2"], ["resume e2"]),
+        (
+            machine.SlowDisk("leader", 300),
+            ["set-disk a1 slow_sync_ms=300"],
+            ["set-disk a1", "start a1"],
+        ),
+        (machine.FullDisk("follower"), ["set-disk a2 full=True"], ["set-disk a2", "start a2"]),
+        (
+            machine.FailingDisk("leader"),
+            ["set-disk a1 io_error=True"],
+            ["stop a1", "replace-disk a1", "set-disk a1", "start a1"],
+        ),
+        (machine.WrongClock("leader", 3600), ["set-clock a1 3600"], ["set-clock a1 0"]),
+        (planned.HandOver("leader"), ["handover a1"], []),
+        (planned.Switch("standby-site"), ["switch a1 b"], []),
+    ],
+)
+def test_a_fault_and_its_healing(
+    stage: Stage, fault: Fault, done: list[str], healed: list[str]
+) -> None:
+    stage.cluster.up += ("cw",)
+    assert stage.inject(fault) == done
+    assert stage.heal() == healed
+    assert stage.heal_whatever_happened() == []
+
+
+BOTH_WAYS = {Cut("site:a", "site:b"), Cut("site:b", "site:a")}
+
+
+@pytest.mark.parametrize(
+    ("fault", "wrong"),
+    [
+        (network.Cut("between-sites"), BOTH_WAYS),
+        (network.Cut("terminals-link", "from"), {Cut("terminals", "site:a")}),
+        (network.CutOff("leader", "etcd", "to"), {Cut("a1", each) for each in ("e1", "e2", "e3")}),
+        (network.SwitchDown("switch-2"), {SwitchDown("switch:a/2")}),
+        (network.PortDown("standby-node"), {SwitchDown("switch:b/1", "b1")}),
+        (network.LossySwitch("switch-1", 0.3), {SwitchLoss("switch:a/1", 0.3)}),
+    ],
+)
+def test_a_fault_of_the_network(stage: Stage, fault: Fault, wrong: set[Impairment]) -> None:
+    stage.inject(fault)
+    assert stage.cluster.wrong == wrong
+    assert {each.needs for each in stage.cluster.wrong} == fault.needs
+    stage.heal()
+    assert stage.cluster.wrong == set()
+
+
+def test_faults_that_overlap_end_each_for_itself(stage: Stage) -> None:
+    stage.inject(network.Isolate("active-site"), network.Cut("between-sites"))
+    both = stage.cluster.wrong
+    assert len(both) == 6  # there and back: the other site, the witness, the terminals
+    stage.heal()
+    assert stage.cluster.wrong == both
+    stage.inject(network.Cut("between-sites"))
+    stage.heal("site:a")
+    assert stage.cluster.wrong == BOTH_WAYS
+
+
+def test_what_is_done_together_is_healed_together_and_the_last_first(stage: Stage) -> None:
+    wanted = Kill("leader", also=("e3", "follower", "standby-site"))
+    assert stage.inject(wanted, Pause("all-etcd")) == ["kill a1 e3 a2 site:b", "pause e1 e2 e3"]
+    assert stage.notes[0] == "-- kill a1, e3, a2, site:b (leader, e3, follower, standby-site)"
+    assert stage.heal() == ["resume e1 e2 e3"]
+    assert stage.heal(everything=True) == ["start a1 e3 a2 site:b"]
+    assert stage.notes[-4:] == [f"-- {name} is healed" for name in ("a1", "e3", "a2", "site:b")]
+
+
+def test_some_of_those_that_were_hit_are_healed_before_the_others(stage: Stage) -> None:
+    stage.inject(Kill("active-site", also=("standby-site", "site:witness")))
+    stage.cluster.looks = [None]  # the site that was active last is known all the same
+    assert stage.heal("site:witness") == ["start site:witness"]
+    assert stage.heal("standby-site") == ["start site:b"]
+    assert stage.heal(everything=True) == ["start site:a"]
+
+
+def test_the_next_victim_is_another_one_and_none_of_a_site_that_is_down(stage: Stage) -> None:
+    assert stage.inject(Kill("standby-node")) == ["kill b1"]
+    stage.heal()
+    assert stage.inject(Kill("standby-node")) == ["kill b2"]
+    assert stage.inject(Kill("active-site"), Pause("etcd-member")) == ["kill site:a", "pause e2"]
+
+
+def test_where_the_absent_node_stood_and_where_its_log_ended_are_remembered(stage: Stage) -> None:
+    stage.inject(Kill("standby-node"))
+    assert stage.nemesis.absent_index == 70
+    stage.heal()
+    assert stage.nemesis.returned == ("b1", 7)
+
+
+def test_everything_is_healed_at_the_end_also_after_one_healing_failed(stage: Stage) -> None:
+    stage.inject(network.Isolate("active-site"), machine.SlowDisk("standby-node", 5), Pause("e1"))
+    stage.cluster.broken["set-disk b1"] = ClusterError("b1 is not there")
+    assert stage.heal_whatever_happened() == ["resume e1"]
+    assert stage.cluster.wrong == set()
+    assert "-- could not heal b1: b1 is not there" in stage.notes
+
+
+def test_what_was_interrupted_is_healed_at_the_next_call(stage: Stage) -> None:
+    stage.inject(Kill("standby-node"))
+    stage.cluster.broken = {"set-clock a1 9": KeyboardInterrupt(), "start b1": KeyboardInterrupt()}
+    with pytest.raises(KeyboardInterrupt):
+        stage.inject(machine.WrongClock("leader", 9))
+    with pytest.raises(KeyboardInterrupt):
+        stage.nemesis.heal_whatever_happened()
+    stage.cluster.broken.clear()
+    assert stage.heal_whatever_happened() == ["set-clock a1 0", "start b1"]
+
+
+def test_equipment_that_is_not_there_is_told_apart_from_nobody_at_this_moment(
+    stage: Stage,
+) -> None:
+    for fault in (network.SwitchDown("switch-3"), network.PortDown("leader", 3), Kill("a9")):
+        with pytest.raises(NoTarget):
+            stage.inject(fault)
+    stage.cluster.looks = [None]
+    with pytest.raises(DrillFailed, match="cannot determine the leader"):
+        stage.inject(Kill("leader"))
+    assert stage.heal_whatever_happened() == []

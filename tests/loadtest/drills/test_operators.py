@@ -1,0 +1,136 @@
+"""The people on duty: when they wait, when they act, and what of it is an operator's step."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from coordinator.configuration import SwitchRefused
+from coordinator.monitor.settings import Mode, Switching
+from deploy.clusters.node_client import NodeStatus
+from deploy.topology import Operators, Topology, find
+from loadtest.drills.faults import Fault
+from loadtest.drills.faults.network import Lossy, SwitchDown
+from loadtest.drills.faults.process import Kill
+from loadtest.drills.operators import NOTE_PREFIX, RecoveryPath, ScriptedOperator, recovery_path
+from loadtest.evidence.events import EventLog, sentence
+from loadtest.runs.watch import ClusterObserver
+from tests.loadtest.fake_cluster import FakeCluster, leader
+
+LEGACY = find("legacy-2node")
+RENEWED = find("renewed-3node")
+NETWORK: Sequence[Fault] = (SwitchDown("switch:a/1"),)
+NODES: Sequence[Fault] = (Kill("a1"), Kill("a2"))
+BY_HAND = msgspec.structs.replace(RENEWED, switching=Switching(mode=Mode.MANUAL), coordinators=())
+
+
+class People(ScriptedOperator):
+    """They do not touch a real site; `problem` is what every switch comes to."""
+
+    problem = ""
+
+    def lacks_something(self, to: str) -> bool:
+        return True
+
+    def promote(self, to: str) -> str:
+        if self.problem:
+            raise SwitchRefused(self.problem)
+        return "done"
+
+
+def act(
+    *looks: NodeStatus | None,
+    done: Sequence[Fault] = NODES,
+    decide_s: float = 0,
+    problem: str = "",
+) -> tuple[list[str], list[str]]:
+    """What is done to the cluster, and what the people put on record, who see the leader so at each
+    look."""
+    topology = msgspec.structs.replace(
+        LEGACY, operators=Operators(decide_s=decide_s, network_failures=False)
+    )
+    cluster, log = FakeCluster(*looks, topology=topology), EventLog()
+    people = People(cluster, ClusterObserver(cluster, log), log, Path("nowhere"))
+    people.problem = problem
+    people.act(2.0, done)
+    return cluster.done, [sentence(event) for event in log.events]
+
+
+TAKEOVER = "operator command: kessai site switch --to b --allow-data-loss"
+
+
+def settled(*counts: int) -> list[NodeStatus]:
+    """One leader, with so many settlements at each look."""
+    return [leader(settled=count) for count in counts]
+
+
+@pytest.mark.parametrize(
+    ("topology", "done", "way"),
+    [
+        (RENEWED, NODES, RecoveryPath.BY_ITSELF),
+        (RENEWED, NETWORK, RecoveryPath.BY_ITSELF),
+        (LEGACY, NETWORK, RecoveryPath.REPAIR),
+        (LEGACY, (Lossy("switch:a/1", 0.3),), RecoveryPath.REPAIR),
+        (LEGACY, NODES, RecoveryPath.PEOPLE),
+        (LEGACY, (*NETWORK, *NODES), RecoveryPath.PEOPLE),
+        (LEGACY, (), RecoveryPath.PEOPLE),
+        (BY_HAND, NODES, RecoveryPath.PEOPLE),
+        (find("one-site-3node"), NODES, RecoveryPath.ONE_SITE),
+    ],
+)
+def test_what_can_be_waited_for(
+    topology: Topology, done: Sequence[Fault], way: RecoveryPath
+) -> None:
+    assert recovery_path(topology, done) is way
+
+
+def test_where_settling_goes_on_nobody_does_anything() -> None:
+    assert act(*settled(10, 20, 30)) == ([], [])
+
+
+@pytest.mark.parametrize("counts", [(10,), (10, 20, 20), (20, 10, 30, 30)])
+def test_what_was_left_over_is_not_settling(counts: tuple[int, ...]) -> None:
+    assert TAKEOVER in act(*settled(*counts))[1]
+
+
+def test_a_person_lets_the_standby_take_over_with_one_command() -> None:
+    assert act(None)[1][1:] == [TAKEOVER, f"{NOTE_PREFIX}: done"]
+    refused = act(None, problem="etcd does not answer")[1]  # typed all the same
+    problem = f"{NOTE_PREFIX}: the standby cannot take over: etcd does not answer"
+    assert refused[1:] == [TAKEOVER, problem]
+
+
+def test_for_equipment_of_the_network_people_wait_for_the_repair() -> None:
+    assert act(None, done=NETWORK) == (
+        [],
+        [f"{NOTE_PREFIX}: payments have stopped; {RecoveryPath.REPAIR}"],
+    )
+
+
+def test_what_comes_back_before_the_decision_needs_no_person() -> None:
+    notes = act(*[None] * 9, *settled(1, 2, 3, 4), decide_s=60.0)[1]
+    assert TAKEOVER not in notes
+    assert notes[-1] == f"{NOTE_PREFIX}: payments resumed before the manual failover"
+
+
+def test_a_node_that_was_given_up_gets_a_new_disk() -> None:
+    looks = [leader(settled=n, given_up=("a1/da1",), in_sync=()) for n in (1, 2, 3)]
+    done, notes = act(*looks)
+    assert done == ["stop a1", "replace-disk a1", "start a1"]
+    assert "operator command: kessai new-disk a1" in notes
+    assert notes[-1].startswith(f"{NOTE_PREFIX}: a1 is not in sync after")
+
+
+@pytest.mark.parametrize(
+    ("running", "vouched"), [((), True), (("e1",), True), (("a2",), False), (("b1",), True)]
+)
+def test_a_person_vouches_for_what_can_be_seen(running: tuple[str, ...], vouched: bool) -> None:
+    cluster = FakeCluster(topology=LEGACY)
+    cluster.up = running
+    people = ScriptedOperator(
+        cluster, ClusterObserver(cluster, EventLog()), EventLog(), Path("nowhere")
+    )
+    assert people.is_off("a") is vouched

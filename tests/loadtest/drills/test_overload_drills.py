@@ -1,0 +1,66 @@
+"""An overload drill passes only if the cluster was overloaded and coped."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import msgspec
+import pytest
+
+from loadtest.drills.drill import Thresholds, find, from_plain
+from loadtest.drills.verdict import judge, summarise_events
+from loadtest.evidence.events import AnyEvent, Overloaded
+from loadtest.evidence.overload import OverloadResult
+from loadtest.evidence.ruling import Ruling
+from tests.loadtest.drills.test_verdict import PASSED, figures
+
+COPED = OverloadResult(
+    peak=1000,
+    target=2000,
+    offered=2000,
+    calls=2000,
+    goodput=700,
+    p99_ms=300,
+    shed=19_500,
+    timed_out=0,
+    leader_memory_mib=90,
+    leader_changes=0,
+    recovery_s=2.0,
+)
+
+
+@pytest.mark.parametrize(
+    ("drill", "changes", "ruling"),
+    [
+        ("overload", {}, Ruling.PASS),
+        ("overload", {"goodput": 699}, Ruling.FAIL),
+        ("overload", {"goodput": 0, "p99_ms": None, "shed": 0, "timed_out": 30_000}, Ruling.FAIL),
+        ("overload", {"leader_changes": 1}, Ruling.FAIL),
+        ("overload", {"recovery_s": 2.25}, Ruling.FAIL),
+        ("overload", {"recovery_s": None}, Ruling.FAIL),
+        ("overload", {"shed": 0}, Ruling.INCONCLUSIVE),
+        ("overload", {"offered": 1950}, Ruling.INCONCLUSIVE),
+        ("retry-storm-at-failover", {"leader_changes": 1}, Ruling.PASS),
+        ("retry-storm-at-failover", {"leader_changes": 2}, Ruling.FAIL),
+        ("retry-storm-at-failover", {"leader_changes": 1, "goodput": 100}, Ruling.FAIL),
+    ],
+)
+def test_the_verdict_follows_from_the_recorded_result(drill, changes, ruling):
+    thresholds = msgspec.structs.replace(find(drill).thresholds, new_leader=None, services=None)
+    line = msgspec.json.encode(Overloaded(replace(COPED, **changes)))
+    course = summarise_events([msgspec.json.decode(line, type=AnyEvent)])
+    assert judge(thresholds, figures(), course, PASSED).ruling is ruling
+
+
+@pytest.mark.parametrize("name", ["goodput_percent", "recovery_ms", "leader_changes"])
+def test_an_overload_threshold_fails_without_an_overload(name):
+    assert (
+        judge(Thresholds(**{name: 0}), figures(), summarise_events([]), PASSED).ruling
+        is Ruling.FAIL
+    )
+
+
+def test_the_leader_cannot_be_killed_after_the_overload():
+    step = {"do": "overload", "for_s": "5s", "kill_leader_after_s": "6s"}
+    with pytest.raises(ValueError, match="above kill_leader_after_s"):
+        from_plain({"title": "late", "method": [step]})

@@ -1,0 +1,305 @@
+"""Figures of what terminals heard, and the verdict that a drill or a load gets for them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import pytest
+
+from loadtest.checkers import Finding, Verdict, ask_all
+from loadtest.client.history import (
+    History,
+    Intent,
+    Mark,
+    Reply,
+    Result,
+    ResultRecord,
+    Stall,
+    Unsent,
+    gathered,
+)
+from loadtest.client.request import Request, Type
+from loadtest.drills.drill import Thresholds
+from loadtest.drills.verdict import DrillVerdict, RunSummary, judge, summarise_events
+from loadtest.evidence import bundle
+from loadtest.evidence.events import AnyEvent, CapacityMeasured, Healed, Injected, Steady
+from loadtest.evidence.metrics import Figures, measure
+from loadtest.evidence.ruling import Ruling, worst
+from tests.loadtest import small_town
+
+
+def history_of(*heard: ResultRecord, unsent: int = 0, asks: int | None = None) -> History:
+    """One ask every 100 ms from 1,000 on; arrivals stop at 2,000."""
+    request = Request("S", "T", 20261123, stan=1, service=1, type=3, amount_minor=5)
+    numbers = range(asks if asks is not None else len({line.ask for line in heard}))
+    intents = tuple(
+        Intent(f"T/{number}", "k", 1_000.0 + number * 100, 1_000.0, request) for number in numbers
+    )
+    return History(
+        headers=(),
+        intents=intents,
+        heard=heard,
+        unsent=(Unsent("T", unsent),) if unsent else (),
+        marks=(Mark("load began", 1_000.0), Mark("arrivals stopped", 2_000.0)),
+    )
+
+
+def heard_at(
+    number: int, at_ms: float, result: Result = Result.OK, resolved: str = ""
+) -> ResultRecord:
+    intended = 1_000.0 + number * 100
+    answer = Reply("k", 1, "00", "r", "a", 2, None, 1, 1, "") if result is Result.OK else None
+    times = (intended, intended, at_ms)
+    return ResultRecord(f"T/{number}", "k", result, *times, 1, "e", answer, resolved=resolved)
+
+
+def figures() -> Figures:
+    """Ten payments, each settled within 10 ms."""
+    return measure(history_of(*(heard_at(number, 1_010 + number * 100) for number in range(10))))
+
+
+def test_waits_count_from_the_intended_start_and_idle_time_is_no_downtime() -> None:
+    found = measure(history_of(*(heard_at(number, 1_010 + number * 100) for number in range(5))))
+    assert (found.slots, found.answered, found.approved) == (5, 5, 5)
+    assert found.p50_ms == found.longest_wait_ms == 10
+    # The last answer came at 1,410, and arrivals went on until 2,000.
+    assert (found.longest_gap_ms, found.longest_gap_at_ms) == (10, 1_400)
+
+
+def test_an_answer_after_the_deadline_is_a_failed_request_that_was_resolved() -> None:
+    found = measure(
+        history_of(
+            heard_at(0, 1_500, Result.UNKNOWN),
+            heard_at(0, 1_900, resolved="same key: settled before"),
+            heard_at(1, 1_200),
+        )
+    )
+    assert (found.failed, found.unknown_at_end, found.unserved) == (1, 0, 0)
+    assert found.unknown_resolved == {"same key: settled before": 1}
+    assert found.longest_wait_ms == 900
+
+
+def test_a_later_word_counts_wherever_it_was_read() -> None:
+    late, unheard = heard_at(0, 1_900, resolved="heard later"), heard_at(0, 1_500, Result.UNKNOWN)
+    told = gathered([late, unheard])
+    assert told.final()["T/0"] == late
+    assert gathered([unheard, late]).heard == told.heard
+
+
+def test_what_was_never_heard_or_sent_is_unserved() -> None:
+    told = measure(history_of(heard_at(0, 1_010), unsent=4, asks=2))
+    assert (told.slots, told.answered) == (6, 1)
+    assert (told.failed, told.unknown_at_end, told.unserved) == (1, 1, 5)
+    verdict = ruling(Thresholds(failed=0, unserved=0), told=told)
+    assert verdict.ruling is Ruling.FAIL
+    assert bad_rows(verdict) == [
+        "results unknown at the deadline",
+        "results unknown at the end",
+        "payments not served",
+    ]
+
+
+def test_the_longest_wait_is_of_the_steady_state_and_the_time_of_the_fault() -> None:
+    slow = heard_at(0, 1_400), heard_at(9, 1_990)
+    quick = [heard_at(number, 1_010 + number * 100) for number in range(1, 9)]
+    told = history_of(*slow, *quick, asks=10)
+    assert measure(told).longest_wait_ms == 400
+    assert measure(told, steady_ms=1_500.0).longest_wait_ms == 90
+    assert measure(told, disturbed=(1_100.0, 1_500.0)).longest_wait_ms == 10
+    assert measure(told, disturbed=(5_000.0, 6_000.0)).longest_wait_ms == 0
+
+
+def test_the_generators_own_stalls_are_told() -> None:
+    told = replace(history_of(heard_at(0, 1_010)), stalls=(Stall(1_100.0, 700.0), Stall(1.0, 9e9)))
+    found = measure(told, steady_ms=1_000.0)
+    assert found.generator_stall_ms == 700
+    (row,) = (row for row in ruling(Thresholds(), told=found).rows if "stall" in row.what)
+    assert (row.value, row.good) == ("700 ms", None)
+
+
+# --- the verdict ----------------------------------------------------------------------------------
+
+COURSE = RunSummary("a1", 5, "a2", 9, 0.0, 1_800.0, 150.0)
+PASSED = tuple(
+    Finding(name, "?", Verdict.PASS, 10)
+    for name in ("lost_approval", "double_effect", "divergence")
+)
+LOST = (Finding("lost_approval", "?", Verdict.FAIL, 10, ("x on a1", "x on a2"), 1),)
+UNKNOWN = (Finding("lost_approval", "?", Verdict.UNKNOWN, 0, ("crashed",)),)
+GENEROUS = Thresholds(
+    longest_gap_ms=150, longest_wait_ms=50, p99_ms=50, failed=0, new_leader=True, resumed_ms=200
+)
+
+
+def ruling(
+    limits: Thresholds,
+    *,
+    told: Figures | None = None,
+    findings: tuple[Finding, ...] = PASSED,
+    **course: Any,
+) -> DrillVerdict:
+    return judge(limits, told or figures(), replace(COURSE, **course), findings)
+
+
+def bad_rows(verdict: DrillVerdict) -> list[str]:
+    return [row.what for row in verdict.rows if row.good is False]
+
+
+@pytest.mark.parametrize(
+    ("limits", "course", "row"),
+    [
+        (GENEROUS, {}, ""),
+        (GENEROUS, {"resumed_ms": None}, "from the repair to the next settlement"),
+        (Thresholds(longest_gap_ms=5), {}, "time terminals could not settle"),
+        (Thresholds(longest_wait_ms=5), {}, "longest wait while disturbed"),
+        (Thresholds(p99_ms=5), {}, "p50 / p99 from the intended start"),
+        (Thresholds(new_leader=False), {}, "leader and epoch"),
+        (Thresholds(resumed_ms=100), {}, "from the repair to the next settlement"),
+        (Thresholds(services=7), {"services": 7}, ""),
+        (Thresholds(services=7), {"services": 1}, "services still offered"),
+        (Thresholds(services=7), {"services": None}, "services still offered"),
+        (Thresholds(), {"services": 1, "operator_steps": 3}, ""),  # told, not judged
+    ],
+)
+def test_each_limit_fails_its_own_row(limits: Thresholds, course: dict[str, Any], row: str) -> None:
+    verdict = ruling(limits, **course)
+    assert verdict.ruling is (Ruling.FAIL if row else Ruling.PASS)
+    assert bad_rows(verdict) == ([row] if row else [])
+
+
+@pytest.mark.parametrize(
+    ("findings", "course", "expected"),
+    [
+        (LOST, {}, Ruling.FAIL),
+        (UNKNOWN, {}, Ruling.INCONCLUSIVE),
+        ((), {}, Ruling.INCONCLUSIVE),
+        # Limits mean nothing where the drill was not played out; what was proved does.
+        (PASSED, {"unplayed": "nobody leads", "epoch_after": 5}, Ruling.INCONCLUSIVE),
+        (LOST, {"unplayed": "nobody leads"}, Ruling.FAIL),
+        (PASSED, {"broken": "no alarm says 'degraded'"}, Ruling.FAIL),
+    ],
+)
+def test_only_what_was_proved_and_played_out_is_a_pass(
+    findings: tuple[Finding, ...], course: dict[str, Any], expected: Ruling
+) -> None:
+    assert ruling(GENEROUS, findings=findings, **course).ruling is expected
+    assert judge(GENEROUS, None, COURSE, PASSED).ruling is Ruling.INCONCLUSIVE
+
+
+def test_approvals_lost_are_counted_once_for_all_replicas() -> None:
+    (row,) = (row for row in ruling(GENEROUS, findings=LOST).rows if row.good is False)
+    assert (row.what, row.value) == ("approvals lost", "1")
+
+
+def test_one_failure_weighs_more_than_what_could_not_be_judged() -> None:
+    assert worst([Ruling.PASS, Ruling.INCONCLUSIVE]) is Ruling.INCONCLUSIVE
+    assert worst([Ruling.INCONCLUSIVE, Ruling.FAIL, Ruling.PASS]) is Ruling.FAIL
+    assert worst([Ruling.PASS]) is Ruling.PASS
+
+
+def steady(at_ms: float) -> AnyEvent:
+    return Steady(100.0, at_ms=at_ms)
+
+
+FAULT = Injected(0, "kill", ("a1",), at_ms=1_000.0)
+HEALED = Healed(0, "a1", at_ms=2_000.0), Healed(0, "a2", at_ms=2_500.0)
+NEVER = float("inf")
+
+
+@pytest.mark.parametrize(
+    ("events", "steady_ms", "healed_ms", "disturbed"),
+    [
+        ([steady(500), FAULT, *HEALED, steady(3_000)], 500, 2_000, (800, 3_000)),
+        ([steady(500)], 500, None, (NEVER, NEVER)),
+        ([steady(500), FAULT], 500, None, (800, NEVER)),
+        # An outage before any steady state is not left out of the figures.
+        ([FAULT, *HEALED, steady(3_000)], None, 2_000, (800, 3_000)),
+    ],
+)
+def test_the_time_of_a_fault_ends_with_the_last_steady_state(
+    events: list[AnyEvent],
+    steady_ms: float | None,
+    healed_ms: float | None,
+    disturbed: tuple[float, float],
+) -> None:
+    course = summarise_events(events)
+    assert (course.steady_ms, course.healed_ms, course.disturbed) == (
+        steady_ms,
+        healed_ms,
+        disturbed,
+    )
+
+
+@pytest.mark.parametrize(("rate", "ruling"), [(150.0, Ruling.PASS), (149.0, Ruling.FAIL)])
+def test_a_system_that_does_not_carry_the_planned_peak_fails(rate: float, ruling: Ruling) -> None:
+    course = summarise_events([CapacityMeasured("a site is away", "", rate, 150.0)])
+    found = judge(Thresholds(), figures(), course, PASSED)
+    (row,) = [row for row in found.rows if row.what == "carries, a site is away"]
+    assert (row.limit, row.good) == (">= 150", ruling is Ruling.PASS)
+    assert found.ruling is ruling
+
+
+# --- no data, errors only, refusals ---------------------------------------------------------------
+
+
+@pytest.mark.parametrize("result", [None, Result.REFUSED, Result.UNKNOWN])
+@pytest.mark.parametrize(
+    ("thresholds", "row"),
+    [
+        (Thresholds(), "payment throughput"),
+        (Thresholds(failed=99, unserved=99, refused_percent=100), "payment throughput"),
+        (Thresholds(longest_gap_ms=500), "time terminals could not settle"),
+        (Thresholds(p99_ms=9e9), "p50 / p99 from the intended start"),
+        (Thresholds(longest_wait_ms=9e9), "longest wait while disturbed"),
+    ],
+)
+def test_no_data_and_errors_only_meet_no_threshold(result, thresholds, row):
+    heard = [heard_at(number, 1_010 + number * 100, result) for number in range(10) if result]
+    verdict = ruling(thresholds, told=measure(history_of(*heard)))
+    assert verdict.ruling is Ruling.FAIL
+    assert row in bad_rows(verdict)
+
+
+def test_a_run_in_which_every_payment_is_declined_fails():
+    declined = measure(history_of(heard_at(0, 1_010, Result.DECLINED)))
+    assert bad_rows(ruling(Thresholds(), told=declined)) == ["payment throughput"]
+
+
+@pytest.mark.parametrize(
+    ("thresholds", "code", "passes"),
+    [
+        (Thresholds(), "PERMISSION_DENIED", False),
+        (Thresholds(), "FAILED_PRECONDITION", False),
+        (Thresholds(services=7), "FAILED_PRECONDITION", False),
+        (Thresholds(services=1), "FAILED_PRECONDITION", True),
+        (Thresholds(services=1), "PERMISSION_DENIED", False),
+        (Thresholds(refused_percent=90), "PERMISSION_DENIED", True),
+        (Thresholds(refused_percent=89), "PERMISSION_DENIED", False),
+    ],
+)
+def test_refusals_fail_a_drill_unless_it_expects_them(thresholds, code, passes):
+    refused = [
+        msgspec.structs.replace(heard_at(number, 1_010 + number * 100, Result.REFUSED), code=code)
+        for number in range(1, 10)
+    ]
+    verdict = ruling(thresholds, told=measure(history_of(heard_at(0, 1_010), *refused)), services=7)
+    assert bad_rows(verdict) == ([] if passes else ["refused"])
+
+
+def test_a_new_epoch_without_a_leader_is_not_a_new_leader():
+    assert bad_rows(ruling(GENEROUS, leader_after="nobody")) == ["leader and epoch"]
+
+
+def test_a_sale_that_was_refused_but_charged_is_a_duplicate_charge(tmp_path):
+    town = small_town.live(actions=20)
+    sales = {e.key for e in town.history if isinstance(e, Intent) and e.request.type == Type.SALE}
+    town.history[:] = [
+        msgspec.structs.replace(line, result=Result.REFUSED, reply=None)
+        if isinstance(line, ResultRecord) and line.key in sales
+        else line
+        for line in town.history
+    ]
+    verdict = ruling(Thresholds(), findings=ask_all(bundle.read(town.write(tmp_path))))
+    assert (verdict.ruling, bad_rows(verdict)) == (Ruling.FAIL, ["double effects"])

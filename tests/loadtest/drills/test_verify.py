@@ -1,0 +1,193 @@
+"""A drill judged again from its files: the same verdict, or what is not as it was sealed."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from functools import reduce
+from operator import getitem
+from pathlib import Path
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+
+from loadtest.checkers import checkers
+from loadtest.cli.report import verify as command
+from loadtest.client.history import Intent, Result, ResultRecord
+from loadtest.client.history_file import Recorder
+from loadtest.drills.survey import min_services_available, one_of_each
+from loadtest.drills.verify import verify
+from loadtest.evidence import bundle
+from loadtest.evidence.bundle import read_manifest
+from loadtest.evidence.events import Admitted, AnyEvent, CheckFailed, OperatorCommand, Stopped
+from loadtest.evidence.ruling import Ruling
+from loadtest.runs.seal import VerificationResult
+from tests.loadtest.small_town import alter
+from tests.loadtest.told_drill import DRILL, add_events, seal
+
+
+@pytest.fixture
+def folder(played: Path, tmp_path: Path) -> Path:
+    return Path(shutil.copytree(played, tmp_path / "evidence"))
+
+
+def reseal(folder: Path) -> None:
+    """As a forger would: the manifest over what is there now."""
+    bundle.seal(folder, read_manifest(folder))
+
+
+def forge(folder: Path, changes: dict[str, object]) -> VerificationResult:
+    """Change the sealed verdict, at places as "figures.p99_ms", and the manifest with it."""
+    path = folder / "verdict.json"
+    document = json.loads(path.read_text())
+    for place, value in changes.items():
+        *above, name = place.split(".")
+        reduce(getitem, above, document)[name] = value
+    path.write_text(json.dumps(document))
+    reseal(folder)
+    return verify(folder)
+
+
+def what_differs(verified: VerificationResult) -> set[str]:
+    return {each.what for each in verified.differences}
+
+
+def test_what_was_sealed_comes_out_again(played: Path) -> None:
+    verified = verify(played)
+    assert verified.holds
+    assert verified.sealed is verified.now is Ruling.PASS
+    assert len(verified.findings) == len(checkers())
+    assert not verified.differences
+    assert not verified.notes
+
+
+def test_files_that_were_changed_or_added_or_are_missing_are_found(folder: Path) -> None:
+    for name in ("history-0.ndjson", "ledger-a2.ndjson"):
+        with (folder / name).open("ab") as file:
+            file.write(b"\n")
+    (folder / "log-a1.txt").unlink()
+    (folder / "more.txt").write_text("new")
+    verified = verify(folder)
+    assert verified.altered == {
+        "history-0.ndjson": "changed",
+        "ledger-a2.ndjson": "changed",
+        "log-a1.txt": "missing",
+        "more.txt": "added",
+    }
+    assert not verified.holds
+
+
+def test_a_sale_taken_out_of_every_ledger_is_found_even_if_sealed_again(folder: Path) -> None:
+    sale = re.compile(r'^.*"kind":"record".*"outcome":1[,}].*\n', re.MULTILINE)
+    for path in folder.glob("ledger-*.ndjson"):
+        path.write_text(sale.sub("", path.read_text(), count=1))
+        alter(folder, path.name, lambda line: line)
+    reseal(folder)
+    verified = verify(folder)
+    assert not verified.altered
+    assert (verified.sealed, verified.now) == (Ruling.PASS, Ruling.FAIL)
+    assert {"the verdict", "lost_approval"} <= what_differs(verified)
+
+
+@pytest.mark.parametrize("figure", ["longest_gap_ms", "longest_wait_ms"])
+def test_a_figure_made_better_in_the_verdict_is_found(folder: Path, figure: str) -> None:
+    verified = forge(folder, {f"figures.{figure}": 7.0})
+    assert figure in what_differs(verified)
+    assert not verified.holds
+
+
+def test_operator_steps_are_counted_again_from_the_record(folder: Path) -> None:
+    add_events(
+        folder, OperatorCommand("kessai site switch --to b --allow-data-loss", at_ms=9_000.0)
+    )
+    reseal(folder)
+    verified = verify(folder)
+    assert what_differs(verified) == {"operator steps"}
+    (difference,) = verified.differences
+    assert (difference.sealed, difference.now) == ("0", "1")
+
+
+def test_offered_services_are_counted_again_from_the_histories(folder: Path) -> None:
+    path = folder / "history-services-1.ndjson"
+    with Recorder(path) as recorder:
+        for number, result in enumerate((Result.OK, Result.OK, Result.UNKNOWN)):
+            ask, request = f"seven/{number}", one_of_each(1, 20261123)[number]
+            recorder.write(Intent(ask, request.key, 9_000.0, 9_000.0, request))
+            times = (9_000.0, 9_000.0, 9_100.0)
+            recorder.write(ResultRecord(ask, request.key, result, *times, 1, "town"))
+    assert min_services_available(folder) == 2
+    path.unlink()
+    assert min_services_available(folder) is None
+
+    rows = json.loads((folder / "verdict.json").read_text())["rows"]
+    assert "services still offered" not in {row["what"] for row in rows}
+    claimed = {"what": "services still offered", "what_ja": "", "value": "7 of 7"}
+    assert not forge(folder, {"course.services": 7, "rows": [*rows, claimed]}).holds
+
+
+def test_a_failure_told_as_a_pass_is_found(folder: Path) -> None:
+    strict = msgspec.structs.replace(
+        DRILL, thresholds=msgspec.structs.replace(DRILL.thresholds, longest_gap_ms=500.0)
+    )
+    seal(folder, strict)
+    assert verify(folder).sealed is Ruling.FAIL
+    assert verify(folder).holds
+
+    assert what_differs(forge(folder, {"ruling": "pass"})) == {"the verdict"}
+
+
+@pytest.mark.parametrize(
+    ("event", "now"),
+    [
+        (CheckFailed("a node that is cut off has committed"), Ruling.FAIL),
+        (Stopped("nobody leads"), Ruling.INCONCLUSIVE),
+        (Admitted("a3/d", 50), Ruling.PASS),
+        (Admitted("a3/d", 70), Ruling.FAIL),  # counted before it had caught up
+    ],
+)
+def test_what_the_events_say_counts_though_the_verdict_is_silent(
+    folder: Path, event: AnyEvent, now: Ruling
+) -> None:
+    add_events(folder, msgspec.structs.replace(event, at_ms=9_000.0))
+    reseal(folder)
+    assert verify(folder).now is now
+
+
+def test_a_drill_without_ledgers_is_inconclusive_and_a_broken_verdict_none(folder: Path) -> None:
+    (folder / "replicas.json").unlink()
+    assert verify(folder).now is Ruling.INCONCLUSIVE
+    (folder / "verdict.json").write_text("{")
+    assert verify(folder).sealed is None
+    assert not verify(folder).holds
+
+
+def test_exit_status_and_words(folder: Path) -> None:
+    runner = CliRunner()
+    good = runner.invoke(command, [str(folder)])
+    assert good.exit_code == 0
+    assert "CONFIRMED" in good.output
+    (folder / "drill.json").write_text("{}")
+    bad = runner.invoke(command, [str(folder), "--json"])
+    assert bad.exit_code == 1
+    said = json.loads(bad.output)
+    assert said["altered"] == {"drill.json": "changed"}
+    assert said["holds"] is False
+    none = runner.invoke(command, [str(folder / "nothing")])
+    assert none.exit_code == 2
+    assert "cannot be read" in none.output
+
+
+def test_latest_is_the_newest_of_the_evidence_at_home(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("loadtest.cli.report.STATE", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    assert CliRunner().invoke(command, ["latest"]).exit_code == 2
+    kept = tmp_path / "evidence"
+    folder.rename(tmp_path / "moved")
+    kept.mkdir()
+    (tmp_path / "moved").rename(kept / "20301231-235959-made-up")
+    (kept / "20300101-000000-older").mkdir()
+    assert CliRunner().invoke(command, ["latest"]).exit_code == 0

@@ -1,0 +1,82 @@
+"""Downtime that is still open when the load's arrivals stop."""
+
+import pytest
+from msgspec.structs import replace
+
+from loadtest.client.history import Mark, Result, gathered
+from loadtest.client.history_file import Recorder
+from loadtest.drills.drill import Thresholds
+from loadtest.drills.verdict import RunSummary, judge
+from loadtest.evidence import format2
+from loadtest.evidence.events import Healed, Injected
+from loadtest.evidence.metrics import measure
+from loadtest.evidence.ruling import Ruling
+from loadtest.gate.result import HISTORY, Criteria, evaluate, recheck, seal
+from loadtest.load.verdict import LoadThresholds, check_thresholds
+from loadtest.reports.build import gap_ended
+from loadtest.reports.model import DowntimeEnd
+from tests.loadtest.evidence.test_metrics import request
+from tests.loadtest.gate.test_gate import MANIFEST, STEADY, WORKLOAD
+
+
+def run(from_ms, until_ms, result=Result.OK, to_ms=10_000):
+    """Ten seconds of payments. Those due from `from_ms` to `to_ms` end at `until_ms`."""
+    lines = [Mark("load began", 0), Mark("arrivals stopped", 10_000)]
+    for due_ms in range(0, 10_000, 50):
+        hit = from_ms <= due_ms < min(to_ms, until_ms)
+        lines += request(due_ms, until_ms, result) if hit else request(due_ms, due_ms + 10)
+    return lines
+
+
+@pytest.mark.parametrize("from_ms", [1_000, 9_000, 9_950])
+def test_outage_has_the_same_length_wherever_it_starts(from_ms):
+    figures = measure(gathered(run(from_ms, from_ms + 8_000)))
+    assert (figures.longest_gap_ms, figures.longest_gap_at_ms) == (8_000, from_ms)
+    assert not figures.downtime_ongoing
+
+
+def test_outage_is_measured_when_it_starts_after_the_last_arrival():
+    lines = [*run(9_950, 18_000), *request(9_990, 10_005)]
+    assert measure(gathered(lines)).longest_gap_ms == 7_995
+
+
+@pytest.mark.parametrize("result", [Result.UNKNOWN, Result.REVERSED, Result.REFUSED])
+def test_outage_without_recovery_misses_any_threshold(result):
+    figures = measure(gathered(run(9_800, 10_100, result)))
+    assert (figures.downtime_ongoing, figures.longest_gap_ms) == (True, 300)
+    (check,) = check_thresholds(figures, LoadThresholds(max_gap_ms=1e9), defaults=False)
+    assert check.ruling is Ruling.FAIL
+    assert judge(Thresholds(longest_gap_ms=1e9), figures, RunSummary(), ()).rows[0].good is False
+    assert gap_ended(figures, [Injected(0, "kill", ("a1",), at_ms=9_790)]) is DowntimeEnd.NEVER
+
+
+def test_report_credits_the_repair_when_payments_resume_after_the_load():
+    events = [Injected(0, "kill", ("a1",), at_ms=5_000), Healed(0, "a1", at_ms=9_900)]
+    assert gap_ended(measure(gathered(run(5_000, 10_500))), events) is DowntimeEnd.REPAIR
+
+
+def test_single_refusal_at_the_end_is_not_an_outage():
+    figures = measure(gathered(run(9_950, 9_960, Result.REFUSED)))
+    assert (figures.downtime_ongoing, figures.longest_gap_ms) == (False, 50)
+
+
+@pytest.mark.parametrize("result", [Result.OK, Result.UNKNOWN])
+def test_old_payment_that_ends_after_the_load_is_a_wait_but_not_downtime(result):
+    figures = measure(gathered(run(2_000, 25_000, result, to_ms=2_050)))
+    assert not figures.downtime_ongoing
+    assert (figures.longest_gap_ms, figures.longest_wait_ms) == (60, 23_000)
+
+
+def test_format_2_leaves_unknown_outcomes_out_of_the_longest_wait():
+    assert format2.measure(gathered(run(9_000, 20_000, Result.UNKNOWN))).longest_wait_ms == 10
+
+
+@pytest.mark.parametrize(("number", "ruling"), [(2, Ruling.PASS), (3, Ruling.FAIL)])
+def test_load_test_is_verified_by_the_rules_of_its_format(tmp_path, number, ruling):
+    with Recorder(tmp_path / HISTORY) as recorder:
+        for line in run(9_000, 17_000):
+            recorder.write(line)
+    criteria = Criteria(WORKLOAD, STEADY, LoadThresholds(max_gap_ms=3_000))
+    seal(tmp_path, criteria, evaluate(tmp_path, criteria, number), replace(MANIFEST, format=number))
+    verified = recheck(tmp_path)
+    assert (verified.holds, verified.now) == (True, ruling)

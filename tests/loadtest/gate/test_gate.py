@@ -1,0 +1,150 @@
+"""Ramps, baselines, replay totals and the evidence of a load test."""
+
+import json
+import tarfile
+from dataclasses import replace
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+from deploy.inputs.values import InputError
+from loadtest.client.history import Intent, Mark, Result, ResultRecord, gathered
+from loadtest.client.history_file import Recorder
+from loadtest.client.request import Request, Type
+from loadtest.evidence import bundle
+from loadtest.evidence.events import EventLog, Stopped
+from loadtest.evidence.metrics import measure
+from loadtest.evidence.ruling import Ruling
+from loadtest.gate import ramp
+from loadtest.gate.baseline import Workload, compare, read_baseline
+from loadtest.gate.result import HISTORY, Criteria, evaluate, recheck, seal
+from loadtest.load.plan import Progress
+from loadtest.load.schedule import Profile
+from loadtest.load.verdict import LoadThresholds
+from tests.loadtest.load.test_load_results import queued
+from tests.loadtest.load.test_traffic_files import EXAMPLES
+
+STEADY = Profile("steady", "", 30, 9, 1)
+RAMP = ramp.rising_from(10, replace(STEADY, name="ramp"))
+WORKLOAD = Workload("steady", 30, 9, 1, "")
+MANIFEST = bundle.Manifest("load", "", "", 1, {})
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Seals a run of 100-yen sales. With `result` None, nothing was sent."""
+
+    def run(profile=STEADY, result=Result.OK, latency=lambda rate: 50, limits=None, **criteria):
+        (tmp_path / HISTORY).unlink(missing_ok=True)
+        with Recorder(tmp_path / HISTORY) as history:
+            history.write(Mark("load began", 0))
+            history.write(Mark("arrivals stopped", 9000))
+            for start_s, end_s, share in profile.intervals if result else ():
+                rate = round(profile.rate * share)
+                for n in range(round(rate * (end_s - start_s))):
+                    due = 1000 * (start_s + n / rate)
+                    sale = Request(
+                        "M", "T", 1, int(due), service=1, type=Type.SALE, amount_minor=100
+                    )
+                    key, heard = sale.key, due + latency(rate)
+                    history.write(Intent(key, key, due, due, sale))
+                    history.write(ResultRecord(key, key, result, due, due, heard, 1, ""))
+        wanted = Criteria(WORKLOAD, profile, LoadThresholds(**limits or {}), **criteria)
+        outcome = evaluate(tmp_path, wanted)
+        seal(tmp_path, wanted, outcome, MANIFEST)
+        assert recheck(tmp_path).holds
+        return outcome
+
+    return run
+
+
+def test_a_ramp_reports_the_highest_rate_within_the_limits(run):
+    saturating = {"profile": RAMP, "latency": lambda rate: 50 if rate <= 20 else 900}
+    assert run(**saturating).sustained_rate == 20
+    assert run(**saturating, limits={"min_rate": 20}).ruling is Ruling.PASS
+    assert run(**saturating, limits={"min_rate": 21}).ruling is Ruling.FAIL
+    assert run(**saturating, limits={"max_p99_ms": 950}).sustained_rate == 30
+    assert run(RAMP, limits={"min_rate": 31}).ruling is Ruling.INCONCLUSIVE
+
+
+def test_a_step_that_builds_a_backlog_is_not_sustained():
+    history = gathered(queued(3 * [10] + 3 * [20] + 3 * [30], capacity=18))
+    steps = list(ramp.measure_steps(history, measure(history), RAMP, LoadThresholds()))
+    assert ramp.sustained_rate(steps) == 10
+    assert [round(each.served_per_s) for each in steps] == [10, 18, 18]
+
+
+def test_a_ramp_stops_on_lasting_saturation_but_not_on_a_spike():
+    detector = ramp.SaturationDetector(LoadThresholds())
+    seconds = [Progress(n, 9, 1, 1 if n == 6 else 900, 0, 0, 0) for n in range(1, 11)]
+    assert [each.at_s for each in seconds if detector.is_saturated(each)] == [10]
+
+
+@pytest.mark.parametrize("result", [None, Result.REFUSED, Result.UNKNOWN, Result.DECLINED])
+@pytest.mark.parametrize("profile", [STEADY, RAMP])
+def test_a_run_without_approvals_fails_and_is_no_baseline(run, tmp_path, profile, result):
+    assert run(profile, result, limits={"max_error_percent": 100}).ruling is Ruling.FAIL
+    with pytest.raises(InputError, match="served no load"):
+        read_baseline(tmp_path, WORKLOAD)
+
+
+def test_a_regression_against_the_baseline_fails(run, tmp_path):
+    run()
+    before = read_baseline(tmp_path, WORKLOAD)
+    assert run(latency=lambda _: 59, baseline=before).ruling is Ruling.PASS
+    slower = {"latency": lambda _: 61, "baseline": before}
+    assert run(**slower).ruling is Ruling.FAIL
+    assert run(**slower, limits={"max_regression_percent": 25}).ruling is Ruling.PASS
+    assert run(replace(STEADY, rate=20), baseline=before).ruling is Ruling.FAIL
+    with pytest.raises(InputError, match="terminals was 1, is 2"):
+        read_baseline(tmp_path, replace(WORKLOAD, terminals=2))
+    with pytest.raises(InputError, match="workload: its mix, replay, rates or --pattern differ"):
+        read_baseline(tmp_path, replace(WORKLOAD, traffic="other"))
+
+
+def test_more_declines_than_the_baseline_are_a_regression(run, tmp_path):
+    declining = replace(run().figures, payments_approved=1)
+    checks = compare(read_baseline(tmp_path, WORKLOAD), declining, None, None)
+    assert [c.name for c in checks if c.ruling is Ruling.FAIL] == ["declined against the baseline"]
+
+
+def test_a_replay_must_match_its_file_to_the_yen(run):
+    assert run(totals={"CREDIT SALE": (270, 27_000)}).ruling is Ruling.PASS
+    assert run(totals={"CREDIT SALE": (270, 27_001)}).ruling is Ruling.FAIL
+
+
+def test_verify_without_ledgers_is_inconclusive(run, tmp_path):
+    EventLog(tmp_path / "events.ndjson").add(Stopped("no ledgers"))
+    assert run(verify=True).ruling is Ruling.INCONCLUSIVE
+
+
+def test_an_edited_verdict_is_detected_even_with_a_new_manifest(run, tmp_path):
+    run(limits={"max_p50_ms": 1})
+    verdict = tmp_path / "verdict.json"
+    verdict.write_text(verdict.read_text().replace('"fail"', '"pass"'))
+    bundle.seal(tmp_path, MANIFEST)
+    assert not recheck(tmp_path).holds
+
+
+@pytest.mark.parametrize("number", [2, 3])
+def test_stored_evidence_of_each_format_is_confirmed(tmp_path, number):
+    with tarfile.open(Path(__file__).with_name(f"load-evidence-{number}.tar.xz")) as archive:
+        for member in archive:
+            (tmp_path / member.name).write_bytes(archive.extractfile(member).read())
+    assert bundle.read_manifest(tmp_path).format == number
+    verified = recheck(tmp_path)
+    assert (verified.holds, verified.now, len(verified.findings)) == (True, Ruling.PASS, 6)
+
+
+def test_a_replay_writes_json_junit_and_evidence(shop):
+    junit = shop.home / "junit.xml"
+    replay = ("--replay", str(EXAMPLES / "sales.csv"), "--speed", "100")
+    done = shop.run("load", *replay, "--max-p50-ms", "0", "--json", "--junit", str(junit))
+    assert done.exit_code == 1
+    assert json.loads(done.stdout)["totals"]["CREDIT SALE"] == [2, 6060]
+    failed = ElementTree.parse(junit).findall(".//testcase[failure]")
+    assert [each.get("name") for each in failed] == ["p50"]
+    assert recheck(next(shop.home.glob("load/*"))).holds
+    assert shop.run("load", "--rate", "x", "--junit", str(junit)).exit_code == 2
+    assert ElementTree.parse(junit).getroot().attrib.items() >= {("tests", "1"), ("errors", "1")}

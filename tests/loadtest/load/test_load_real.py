@@ -1,0 +1,188 @@
+"""`kessai load` against real nodes, and with real Locust workers."""
+
+import csv
+import datetime
+import json
+import sys
+from collections import Counter
+from contextlib import contextmanager
+from pathlib import Path
+from types import SimpleNamespace
+
+import msgspec
+import psutil
+import pytest
+import tomlkit
+from click.testing import CliRunner
+
+from deploy.clusters.directory import directory
+from deploy.clusters.node_client import leader_of
+from deploy.local.open import Kind, opened
+from deploy.topology import find
+from loadtest.cli.report import verify
+from loadtest.client.history import Result
+from loadtest.client.request import JST, Type, date_of
+from loadtest.client.services import Service
+from loadtest.evidence import bundle
+from loadtest.load.generator import Generator, worker_command
+from loadtest.load.plan import LoadPlan, Workers
+from loadtest.mutants import catalogue
+from loadtest.mutants.trials import mutant_command
+from tests.loadtest.load.test_load import typed
+from tests.loadtest.load.test_load_results import running
+from tests.loadtest.load.test_traffic_files import EXAMPLES, ledger_totals
+from tests.ports import free_port
+from tests.waiting import LIMIT_S, until
+
+pytestmark = pytest.mark.soak
+LIGHT = ("--rate", "20", "--terminals", "7")
+REPLAY = ("--replay", str(EXAMPLES / "sales.csv"), "--speed", "4")
+NODE_THAT_LOSES_ONE_SALE = """
+import sys
+from node.__main__ import main
+from node.ledger.tables import WorkingSet
+
+def write(sheet, storage, original=WorkingSet.write):
+    for key in list(sheet._changed_records):
+        if "OTHER" not in key and sheet.records[key].amount_minor == 4980:
+            sheet._changed_records.remove(key)
+    original(sheet, storage)
+
+WorkingSet.write = write
+sys.exit(main())
+"""
+
+
+def without_unset(table):
+    return {key: value for key, value in table.items() if value not in (None, "", [])}
+
+
+@contextmanager
+def started(folder, **options):
+    with opened(Kind.PROCESSES, find("one-site-3node"), folder / "cluster", **options) as cluster:
+        cluster.start()
+        table = json.loads(msgspec.json.encode(cluster.topology), object_hook=without_unset)
+        (folder / "topology.toml").write_text(tomlkit.dumps(table))
+        yield cluster
+
+
+@contextmanager
+def other_traffic(topology, folder):
+    """Yields once it has left earlier data. Its history is `other.ndjson`."""
+    today, seconds = date_of(datetime.datetime.now(JST)), []
+    history = str(folder / "other.ndjson")
+    plan = LoadPlan("other", directory(topology), history, 10, 5, 1, "OTHER", today, 3600)
+    with Generator(plan, folder / "other", seconds.append) as generator:
+        until(lambda: seconds and seconds[-1].heard > 20)
+        yield
+        generator.check()
+
+
+def verified_load(folder, *options, fault=None):
+    target = SimpleNamespace(topology=str(folder / "topology.toml"), home=folder)
+    with running(typed(target, "--verify", "--json", *options), folder) as process:
+        if fault:
+            until(lambda: any('"ok"' in p.read_text() for p in folder.glob("load/*/history-*")))
+            fault()
+        code = process.wait(3 * LIMIT_S)
+    result = json.loads((folder / "stdout").read_text())
+    assert CliRunner().invoke(verify, [result["evidence"]]).exit_code == 0
+    return code, result
+
+
+def test_verify_passes_beside_other_traffic_with_the_leader_killed(tmp_path):
+    with started(tmp_path) as cluster, other_traffic(cluster.topology, tmp_path):
+        killed_ms = []
+
+        def kill():
+            psutil.Process(cluster.pid(leader_of(cluster.statuses()).node)).kill()
+            killed_ms.append(cluster.now_ms())
+
+        code, result = verified_load(tmp_path, *LIGHT, "--duration", "15", fault=kill)
+        assert code == 0
+        assert [each["verdict"] for each in result["findings"]] == 6 * ["pass"]
+        evidence = bundle.read(Path(result["evidence"]))
+        approved = [each for each in evidence.history.heard if each.result is Result.OK]
+        assert approved[0].heard_ms < killed_ms[0] < max(each.intended_ms for each in approved)
+        assert len(evidence.counting()) == 2
+        for ledger in evidence.counting():
+            keys = {each.key for each in ledger.records}
+            assert keys >= {each.key for each in approved}
+            assert not any("OTHER" in key for key in keys)
+
+
+def test_a_replay_settles_exactly_the_totals_of_its_file_in_every_ledger(tmp_path):
+    with started(tmp_path) as cluster, other_traffic(cluster.topology, tmp_path):
+        code, result = verified_load(tmp_path, *REPLAY, "--processes", "2")
+    assert code == 0
+    rows = list(csv.DictReader((EXAMPLES / "sales.csv").read_text().splitlines()))
+    expected = Counter((e["service"], e["type"], int(e["amount"])) for e in rows)
+    ledgers = bundle.read(Path(result["evidence"])).counting()
+    assert [ledger_totals(each) for each in ledgers] == 3 * [[46_410, 10_100, 0]]
+    for ledger in ledgers:
+        own = [each for each in ledger.records if each.terminal.startswith("T")]
+        names = ((Service(e.service).name, Type(e.type).name, e.amount_minor) for e in own)
+        assert Counter((s.lower().replace("_", "-"), t.lower(), n) for s, t, n in names) == expected
+
+
+def test_verify_finds_a_single_lost_payment_beside_other_traffic(tmp_path):
+    def command(settings):
+        return [sys.executable, "-c", NODE_THAT_LOSES_ONE_SALE, str(settings)]
+
+    with started(tmp_path, command=command) as cluster, other_traffic(cluster.topology, tmp_path):
+        code, result = verified_load(tmp_path, *REPLAY)
+    assert code == 1
+    assert result["totals"]["CREDIT SALE"] == [2, 1080 + 4980]  # the terminal saw an approval
+    (lost,) = (each for each in result["findings"] if each["checker"] == "lost_approval")
+    assert (lost["verdict"], lost["affected"]) == ("fail", 1)
+
+
+def test_verify_fails_on_a_node_that_loses_payments(tmp_path):
+    with started(tmp_path, command=mutant_command(catalogue.find("key-without-effect"))):
+        code, result = verified_load(tmp_path, *LIGHT, "--duration", "3")
+    assert code == 1
+    assert {f["checker"]: f["verdict"] for f in result["findings"]}["lost_approval"] == "fail"
+
+
+def test_workers_send_what_one_process_sends_even_on_another_clock(shop):
+    options, port = (*LIGHT, "--duration", "4", "--mix", str(EXAMPLES / "mix.toml")), free_port()
+    assert shop.run("load", *options).exit_code == 0
+    shifted = ["unshare", "--map-root-user", "--time", "--monotonic=9999", "--fork"]
+    with running(
+        [*shifted, *worker_command(Workers(1, 1, "127.0.0.1", port))], shop.home
+    ) as remote:
+        distributed = ("--workers=1", "--away=1", f"--master-port={port}", f"--csv={shop.home}/out")
+        done = shop.run("load", *options, *distributed)
+        assert done.exit_code == 0, done.output
+        remote.wait(LIMIT_S)
+    single, merged = shop.histories()
+    amounts = [sorted(i.request.amount_minor for i in each.intents) for each in (single, merged)]
+    assert amounts[0] == amounts[1]
+    first, second = (mark.at_ms for mark in merged.marks if mark.name == "load began")
+    assert abs(first - second) < 1000 * LIMIT_S
+    assert f",Aggregated,{len(merged.intents)}," in (shop.home / "out_stats.csv").read_text()
+
+
+@pytest.mark.parametrize(("victim", "code"), [("worker", 2), ("command", -9), ("nobody", 130)])
+def test_a_distributed_run_that_ends_early_leaves_no_process(shop, victim, code):
+    with running(typed(shop, *LIGHT, "--duration=600", "--processes=2"), shop.home) as process:
+        until(lambda: shop.centre.ledger)
+        children = psutil.Process(process.pid).children(recursive=True)
+        {"worker": children[-1].kill, "command": process.kill, "nobody": process.terminate}[
+            victim
+        ]()
+        assert process.wait(LIMIT_S) == code
+        assert not psutil.wait_procs(children, timeout=LIMIT_S)[1]
+
+
+def test_a_ramp_stops_at_saturation(shop):
+    ramp = ("--profile=ramp", "--peak=40", "--duration=300", "--pattern=constant")
+    done = shop.run("load", *LIGHT, *ramp, "--max-p99-ms=0", "--json")
+    assert done.exit_code == 1
+    assert 0 < len(json.loads(done.stdout)["steps"]) < 100
+
+
+def test_a_rate_far_too_high_still_gets_a_verdict(shop):
+    done = shop.run("load", "--rate=1000000", "--duration=8", "--terminals=2", "--json")
+    assert done.exit_code in (1, 2)
+    assert json.loads(done.stdout)["outcomes"]["never sent"] > 7_900_000

@@ -1,0 +1,186 @@
+"""The mutants: bugs go in, are found for what they are, and come out again without a trace."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from deploy.local.open import Kind, choose
+from loadtest.checkers import Finding, Verdict, checkers
+from loadtest.cli import mutants
+from loadtest.drills import drill as drills
+from loadtest.drills.verdict import DrillVerdict, RunSummary
+from loadtest.evidence.ruling import Ruling
+from loadtest.mutants import catalogue, seeds, trials
+from loadtest.mutants.mutant import Mutant, applied
+from loadtest.mutants.trials import Trial, TrialSettings
+from loadtest.runs.progress import ProgressReporter
+from loadtest.simulator.generator import PROFILES
+from tests.deploy.small import topology
+
+ALL = pytest.mark.parametrize("mutant", catalogue.MUTANTS, ids=lambda mutant: mutant.name)
+
+# --- what is planted ------------------------------------------------------------------------------
+
+
+def test_every_mutant_breaks_a_rule_of_the_protocol() -> None:
+    assert len({each.name for each in catalogue.MUTANTS}) == len(catalogue.MUTANTS)
+    protocol = Path(__file__).parents[3] / "docs" / "protocol.md"
+    rules = re.findall(r"^(?:- \*\*([A-Z]\d+)\b|(\d)\. \*\*)", protocol.read_text(), re.MULTILINE)
+    assert {each.rule for each in catalogue.MUTANTS} <= {name or number for name, number in rules}
+
+
+def test_somebody_is_there_to_find_it() -> None:
+    known = {profile.name for profile in PROFILES}
+    assert all(set(each.profiles) <= known for each in catalogue.MUTANTS)
+    assert all(each.simulated or each.drill for each in catalogue.MUTANTS)
+    assert {each.checker for each in catalogue.DRILLED} == set(checkers())
+    of_ours = [trials.drill_of(each.drill) for each in catalogue.DRILLED]
+    assert {choose(each.name, each.needs, each.on) for each in of_ours} == {Kind.PROCESSES}
+    assert not {each.name for each in of_ours} & {each.name for each in drills.catalogue()}
+
+
+@ALL
+def test_a_bug_goes_in_and_comes_out(mutant: Mutant) -> None:
+    def there() -> list[object]:
+        return [vars(each.owner)[each.name] for each in mutant.changes]
+
+    def fail() -> None:
+        with applied(mutant):
+            assert there() == [each.into for each in mutant.changes]
+            raise RuntimeError("in the middle")
+
+    before = there()
+    assert not any(each.into is was for each, was in zip(mutant.changes, before, strict=True))
+    with pytest.raises(RuntimeError, match="in the middle"):
+        fail()
+    assert there() == before
+
+
+# --- found in the simulator -----------------------------------------------------------------------
+
+FOUND = seeds.SearchResult("a", "T7", "it is wrong", 3, 25, "agreement", 1234.0)
+MISSED = seeds.SearchResult("b", "D2", "it is wrong, too", 50)
+_FEW = 6
+
+
+@pytest.mark.parametrize(
+    ("name", "invariant"),
+    [
+        ("promise-before-fsync", "D3"),
+        ("ack-before-fsync", "D2"),
+        ("read-without-proof", "R1"),
+        pytest.param("standby-not-counted", "write quorum", marks=pytest.mark.soak),
+        pytest.param("takeover-quorum-too-small", "T4", marks=pytest.mark.soak),
+        pytest.param("served-too-soon", "replica", marks=pytest.mark.soak),
+        pytest.param("key-without-effect", "R1", marks=pytest.mark.soak),
+    ],
+)
+def test_the_simulator_finds_it(name: str, invariant: str) -> None:
+    """Those that hardly a day hides: the others are in docs/simulator.md."""
+    assert seeds.seek(name, 2, _FEW).invariant == invariant
+
+
+# --- convicted by drills --------------------------------------------------------------------------
+
+GUILTY = Mutant("a", "T7", "it is wrong", [], drill="some-drill", checker="lost_approval")
+ACCUSED, CONTROL = Trial(GUILTY, "some-drill"), Trial(None, "some-drill")
+CONVICTED = trials.TrialResult(ACCUSED, Ruling.FAIL, ("lost_approval", "divergence"), "k", 21.4)
+ACQUITTED = trials.TrialResult(CONTROL, Ruling.PASS, (), "", 20.0)
+
+
+def finding(checker: str, *problems: str) -> Finding:
+    """What a checker says who found these problems, if any."""
+    verdict = Verdict.FAIL if problems else Verdict.PASS
+    return Finding(checker, "?", verdict, 9, problems, len(problems))
+
+
+def test_a_conviction_must_be_for_what_the_mutant_is_guilty_of() -> None:
+    both = (finding("lost_approval", "k is not there", "more"), finding("divergence", "differ"))
+    row = trials.evaluate(ACCUSED, DrillVerdict(Ruling.FAIL, (), both), 21.4)
+    assert row.as_expected
+    assert (row.detected_by, row.words) == (("lost_approval", "divergence"), "k is not there")
+    other = (finding("lost_approval"), finding("divergence", "differ"))
+    assert not trials.evaluate(ACCUSED, DrillVerdict(Ruling.FAIL, (), other), 1.0).as_expected
+    slow = DrillVerdict(
+        Ruling.FAIL, (), (finding("lost_approval"),), course=RunSummary(broken="too slow")
+    )
+    row = trials.evaluate(ACCUSED, slow, 1.0)
+    assert not row.as_expected
+    assert row.words == "too slow"
+
+
+def test_the_innocent_must_be_acquitted_not_merely_unconvicted() -> None:
+    assert ACQUITTED.as_expected
+    assert not replace(ACQUITTED, ruling=Ruling.INCONCLUSIVE).as_expected
+    found = (finding("stale_read", "denied"),)
+    row = trials.evaluate(CONTROL, DrillVerdict(Ruling.FAIL, (), found), 1.0)
+    assert not row.as_expected
+    assert row.words == "denied"
+
+
+@pytest.mark.soak
+def test_real_nodes_that_answer_before_their_quorum_are_convicted(tmp_path: Path) -> None:
+    """The others are in docs/evidence.md: `kessai mutants --drills` plays them all."""
+    told: list[str] = []
+    mutant = catalogue.find("answers-before-quorum")
+    teller = ProgressReporter(told.append, lambda second: None)
+    options = TrialSettings(tmp_path / "cluster", tmp_path / "evidence", 1, teller, topology())
+    row = trials.run_trial(Trial(mutant, mutant.drill), options)
+    assert row.as_expected, (row, told)
+    assert "is missing" in row.words
+
+
+# --- the command ----------------------------------------------------------------------------------
+
+
+def run(*arguments: str) -> Result:
+    return CliRunner().invoke(mutants.mutants, arguments)
+
+
+@pytest.mark.parametrize(("row", "status"), [(FOUND, 0), (MISSED, 1)])
+def test_a_bug_that_is_not_found_is_bad(
+    monkeypatch: pytest.MonkeyPatch, row: seeds.SearchResult, status: int
+) -> None:
+    monkeypatch.setattr(seeds, "seek", lambda name, first, budget: row)
+    assert run("own-log-kept", "--jobs", "1").exit_code == status
+
+
+@pytest.mark.parametrize(("ruling", "status"), [(Ruling.PASS, 0), (Ruling.FAIL, 1)])
+def test_healthy_nodes_must_be_acquitted(
+    monkeypatch: pytest.MonkeyPatch, ruling: Ruling, status: int
+) -> None:
+    def hold(each: Trial, options: TrialSettings) -> trials.TrialResult:
+        if each.mutant is None:
+            return trials.TrialResult(each, ruling, (), "", 1.0)
+        return trials.TrialResult(each, Ruling.FAIL, (each.mutant.checker,), "so it was", 1.0)
+
+    monkeypatch.setattr(trials, "run_trial", hold)
+    done = run("--drills")
+    assert done.exit_code == status
+    assert all(each.name in done.output for each in catalogue.DRILLED)
+
+
+def documented(document: Path, begin: str) -> list[list[str]]:
+    """The rows of the table after this marker."""
+    _, _, rest = document.read_text().partition(begin)
+    return [row.split(" | ") for row in rest.splitlines() if row.startswith("| `")]
+
+
+def names(known: Iterable[Mutant]) -> set[str]:
+    """As in the first cell."""
+    return {f"| `{each.name}`" for each in known}
+
+
+def test_the_documents_have_all_of_them_and_each_was_found() -> None:
+    found = documented(mutants.SIMULATOR, seeds.MARKERS.begin)
+    assert {row[0] for row in found} == names(catalogue.SIMULATED)
+    assert not any("SURVIVED" in row for row in found)
+    convicted = documented(mutants.EVIDENCE, trials.MARKERS.begin)
+    assert {row[0] for row in convicted} == names(catalogue.DRILLED) | {"| `healthy`"}
+    assert not any("UNEXPECTED" in cell for row in convicted for cell in row)

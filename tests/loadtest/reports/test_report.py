@@ -1,0 +1,286 @@
+"""What a report says of a drill's evidence: the model, before anything is drawn."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from deploy import topology
+from loadtest.checkers import checkers
+from loadtest.client.history import History
+from loadtest.drills import record
+from loadtest.evidence.events import (
+    AnyEvent,
+    DateEnded,
+    Entry,
+    Healed,
+    Injected,
+    OperatorCommand,
+    RateChanged,
+    Steady,
+)
+from loadtest.evidence.ruling import Ruling
+from loadtest.reports import build as course
+from loadtest.reports import live
+from loadtest.reports.build import build, recoveries
+from loadtest.reports.charts import lanes_of
+from loadtest.reports.compare import compare
+from loadtest.reports.model import DowntimeEnd, DrillReport, FailoverStage, LeaderTerm, Span
+from loadtest.reports.words import TABLE, BilingualText, fault_label
+from tests.compatibility.releases import unpack
+from tests.loadtest.drills.test_verdict import figures
+from tests.loadtest.told_drill import BACK_MS, DRILL, KILLED_MS, add_unheard, play, seal
+
+TWO_SITES = topology.find("renewed-3node")
+PLACE = re.compile(r"\{\d?\}")
+NOTHING_HEARD = History((), (), (), (), ())
+
+
+def entry(at_ms: float, who: str, event: str, **facts: int | str) -> Entry:
+    return Entry(at_ms, event, facts=facts, node=who)
+
+
+# --- the course -----------------------------------------------------------------------------------
+
+
+def test_a_fault_lasts_until_each_target_is_healed() -> None:
+    found = course.faults(
+        [
+            Injected(0, "kill", ("a1", "a2"), "follower", at_ms=1.0),
+            Steady(300.0, at_ms=2.0),
+            Healed(0, "a2", at_ms=3.0),
+            Injected(2, "switch", ("site:b",), "standby-site", lasts=False, at_ms=4.0),
+            Injected(3, "pause", ("a1",), "a1", at_ms=5.0),
+            Healed(3, "a1", at_ms=5.5),
+            Healed(0, "a1", at_ms=6.0),
+            RateChanged(600.0, at_ms=7.0),
+            DateEnded(20261124, at_ms=8.0),
+        ]
+    )
+    assert found == (
+        Span(1.0, 6.0, "kill", "a1"),
+        Span(1.0, 3.0, "kill", "a2"),
+        Span(4.0, 4.0, "switch", "site:b"),
+        Span(5.0, 5.5, "pause", "a1"),
+        Span(7.0, 7.0, "rate", "600"),
+        Span(8.0, 8.0, "roll-over", "20261124"),
+    )
+    assert [fault_label(span.kind, span.who).en for span in found[3:]] == [
+        "a1 paused",
+        "load: 600 requests/s",
+        "business date 20261124 begins",
+    ]
+
+
+GAP_FROM, GAP_TO = 10_000.0, 22_000.0
+
+
+@pytest.mark.parametrize(
+    ("healed_ms", "typed_ms", "stopped_ms", "ending"),
+    [
+        (30_000.0, None, 60_000.0, DowntimeEnd.ITSELF),
+        (21_000.0, None, 60_000.0, DowntimeEnd.REPAIR),
+        (30_000.0, 20_000.0, 60_000.0, DowntimeEnd.OPERATORS),
+        (21_000.0, 20_000.0, 60_000.0, DowntimeEnd.REPAIR),  # the command did not help
+        (12_000.0, 20_000.0, 60_000.0, DowntimeEnd.OPERATORS),  # the repair did not
+        (12_000.0, None, 60_000.0, DowntimeEnd.ITSELF),
+        (10_500.0, None, 60_000.0, DowntimeEnd.ITSELF),  # the healing itself made the gap
+        (21_000.0, None, GAP_TO, DowntimeEnd.NEVER),
+    ],
+)
+def test_what_ended_the_gap_is_read_from_the_events(
+    healed_ms: float, typed_ms: float | None, stopped_ms: float, ending: DowntimeEnd
+) -> None:
+    events: list[AnyEvent] = [
+        Injected(0, "kill", ("a1",), at_ms=9_900.0),
+        Healed(0, "a1", at_ms=healed_ms),
+    ]
+    if typed_ms is not None:
+        events.append(OperatorCommand("kessai site switch --to b", at_ms=typed_ms))
+    found = replace(
+        figures(),
+        longest_gap_at_ms=GAP_FROM,
+        longest_gap_ms=GAP_TO - GAP_FROM,
+        stopped_ms=stopped_ms,
+    )
+    assert course.gap_ended(found, sorted(events, key=lambda event: event.at_ms)) is ending
+
+
+def test_a_reign_ends_with_its_leader_its_site_or_the_next_one() -> None:
+    journal = [
+        entry(0.0, "a1", "serving", epoch=4),
+        entry(50.0, "b1", "serving", epoch=7),
+        entry(80.0, "b1", "follower"),
+        entry(90.0, "a2", "serving", epoch=8),
+    ]
+    killed = [Span(20.0, None, "kill", "site:a")]
+    assert course.leader_terms(journal, killed, TWO_SITES) == (
+        LeaderTerm(0.0, 20.0, "a1", 4),
+        LeaderTerm(50.0, 80.0, "b1", 7),
+        LeaderTerm(90.0, None, "a2", 8),
+    )
+
+
+def test_the_mode_is_told_by_the_leaders_and_only_where_there_are_two_sites() -> None:
+    journal = [
+        entry(10.0, "b1", "alarm", mode="degraded"),
+        entry(30.0, "b1", "in-sync", mode="in sync"),
+    ]
+    kinds = [(span.from_s, span.kind) for span in course.modes_in(journal, TWO_SITES)]
+    assert kinds == [(0.0, "mode_in_sync"), (10.0, "mode_degraded"), (30.0, "mode_in_sync")]
+    assert course.modes_in(journal, topology.find("one-site-3node")) == ()
+    journal.append(entry(50.0, "a1", "batches", mode="batches"))
+    kinds = [
+        (span.from_s, span.kind) for span in course.modes_in(journal, topology.find("legacy-2node"))
+    ]
+    assert kinds[0] == (0.0, "mode_batches")
+    assert kinds[-1] == (50.0, "mode_batches")
+
+
+# --- recovery -------------------------------------------------------------------------------------
+
+
+def test_a_lost_site_is_noticed_and_switched_before_another_leads() -> None:
+    journal = [
+        entry(1_300.0, "cb", "unserved", patience_ms=1200),
+        entry(1_310.0, "cw", "site-switch"),
+        entry(1_400.0, "b1", "campaign", cause="no leader"),
+        entry(1_410.0, "b1", "takeover"),
+        entry(2_950.0, "b1", "set-change", evicted=3),
+        entry(2_960.0, "b1", "serving", epoch=9),
+    ]
+    (found,) = recoveries([Span(0.0, None, "kill", "site:a")], journal, NOTHING_HEARD)
+    assert [(phase.stage, phase.after_ms) for phase in found.phases] == [
+        (FailoverStage.NOTICED, 1_300.0),
+        (FailoverStage.DECIDED, 1_310.0),
+        (FailoverStage.WON, 1_410.0),
+        (FailoverStage.RECOVERED, 2_960.0),
+    ]
+
+
+def test_a_move_that_was_asked_for_is_not_noticed_but_decided() -> None:
+    journal = [
+        entry(5.0, "a1", "handover"),
+        entry(20.0, "a1", "switch", to="b3"),
+        entry(30.0, "b3", "campaign", cause="switch"),
+        entry(40.0, "b3", "takeover"),
+        entry(60.0, "b3", "serving", epoch=9),
+    ]
+    (found,) = recoveries([Span(0.0, 0.0, "switch", "site:b")], journal, NOTHING_HEARD)
+    assert [(phase.stage, phase.after_ms) for phase in found.phases] == [
+        (FailoverStage.DECIDED, 20.0),
+        (FailoverStage.WON, 40.0),
+        (FailoverStage.RECOVERED, 60.0),
+    ]
+
+
+# --- the whole ------------------------------------------------------------------------------------
+
+
+def test_the_report_tells_the_drill(told: DrillReport) -> None:
+    assert told.ruling is Ruling.PASS
+    assert told.title == BilingualText("The leader is killed", "リーダーの停止")
+    assert told.outcome.gap_ms == pytest.approx(1_200.0)
+    assert (told.outcome.lost, told.outcome.doubled, told.outcome.unknown) == (0, 0, 0)
+    assert "1.20 s" in told.sentence.en
+    assert "1.20 秒" in told.sentence.ja
+    assert told.manifest.command == "kessai drill run leader-crash --seed 7"
+
+
+def test_its_timeline_is_in_seconds_since_the_load_began(told: DrillReport) -> None:
+    timeline = told.timeline
+    assert timeline is not None
+    assert timeline.faults == (Span(KILLED_MS / 1000.0, BACK_MS / 1000.0, "kill", "a1"),)
+    assert timeline.reigns == (LeaderTerm(0.0, 8.0, "a1", 1), LeaderTerm(8.7, None, "a2", 2))
+    assert [second.at_s for second in timeline.seconds] == list(range(20))
+    before, quiet, after = (timeline.seconds[at_s] for at_s in (4, 8, 9))
+    assert (quiet.settled, after.settled > 50) == (0, True)
+    assert (before.p99_ms, quiet.p99_ms) == pytest.approx((30.0, 1_200.0))
+    (recovery,) = told.recoveries
+    assert (recovery.at_s, recovery.kind, recovery.who) == (8.0, "kill", "a1")
+    assert {phase.stage: phase.after_ms for phase in recovery.phases} == {
+        FailoverStage.NOTICED: 600.0,
+        FailoverStage.WON: 650.0,
+        FailoverStage.RECOVERED: 700.0,
+        FailoverStage.SETTLED: 1_200.0,
+        FailoverStage.BACK: 1_230.0,
+    }
+
+
+def test_slips_and_failures_are_told(tmp_path: Path) -> None:
+    folder = play(tmp_path)
+    add_unheard(folder)
+    seal(folder)
+    told = build(record.read(folder), ["history-0.ndjson"])
+    assert told.ruling is Ruling.FAIL
+    assert "timeouts: 3" in told.sentence.en
+    assert "期限内に結果不明 3" in told.sentence.ja
+    assert told.figures is not None
+    assert told.figures.failed == 3
+    assert told.altered == ("history-0.ndjson",)
+
+
+def test_both_languages_are_complete() -> None:
+    asked = (
+        (name, BilingualText(*two))
+        for name, each in checkers().items()
+        for two in (each.question, each.how)
+    )
+    pairs = [*TABLE.items(), *asked]
+    for name, words in pairs:
+        assert words.en, name
+        assert words.ja, name
+        assert not any(ord(letter) > 0x2FFF for letter in words.en), name
+        assert sorted(PLACE.findall(words.en)) == sorted(PLACE.findall(words.ja)), name
+    assert fault_label("isolate", "site:a") == BilingualText(
+        "site a cut off", "サイト a ネットワーク孤立"
+    )
+
+
+def test_evidence_without_figures_is_told_all_the_same(tmp_path: Path) -> None:
+    folder = play(tmp_path)
+    document = msgspec.json.decode((folder / "verdict.json").read_bytes())
+    document |= {"ruling": "inconclusive", "rows": [], "findings": [], "figures": None}
+    document["course"]["unplayed"] = "nobody leads"
+    (folder / "verdict.json").write_bytes(msgspec.json.encode(document))
+    told = build(record.read(folder))
+    assert told.timeline is None
+    assert told.outcome.lost is None
+    assert "nobody leads" in told.sentence.en
+
+
+def test_a_page_that_is_live_has_the_rows_of_the_verdict(tmp_path: Path) -> None:
+    assert live.page(live.RecordingFinder(tmp_path).look()) == {"d": None}
+    folder = play(tmp_path / "20261123-200000-leader-crash")
+    (folder / "history-0.ndjson").rename(folder / "history-load.ndjson")
+    told = live.page(live.RecordingFinder(tmp_path).look())["d"]
+    (system,) = told["systems"]
+    assert (system["gap"], system["tone"], told["playing"]) == ("1.2", "good", "")
+    assert {state for _, state in told["steps"]} == {"done"}
+    rows = {what[0]: (limit, *answers) for what, limit, answers in told["rows"]}
+    assert rows["lost payments (RPO)"] == ("0", ("good", ("0", "0")))
+    assert rows["Verdict"] == ("", ("good", ("Pass", "合格")))
+
+
+# --- beside each other ----------------------------------------------------------------------------
+
+
+def test_repeats_stand_together_and_topologies_beside_each_other(told: DrillReport) -> None:
+    comparison = compare([told, told])
+    (line,) = comparison.lines
+    (cell,) = line.cells
+    assert (len(cell.reports), cell.passed, cell.ruling) == (2, 2, Ruling.PASS)
+    both = compare([told], ("legacy-2node", "one-site-3node"))
+    assert [len(cell.reports) for cell in both.lines[0].cells] == [0, 1]
+    assert both.reports == (told,)
+    assert DRILL.title == line.title.en
+
+
+def test_the_calibration_ramp_is_labelled(tmp_path):
+    timeline = build(record.read(unpack("a6be0eb", "evidence", tmp_path / "e"))).timeline
+    bars = {bar.words.en: bar for lane in lanes_of(timeline) for bar in lane.bars}
+    assert 0 < bars["calibration"].until_s < timeline.faults[0].from_s
