@@ -30,6 +30,9 @@ from node.ledger.commands import Outcome, Service
 from node.rebuild.files import archives
 
 LATENCY_S: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
+STAGE_S: Final = (0.0001, 0.0002, 0.0005, *LATENCY_S)
+STAGES: Final = ("queue", "commit", "apply")
+RESOURCES: Final = ("fsync", "replication")
 BATCH_COMMANDS: Final = (1, 2, 4, 8, 16, 32, 64, 128, 256)
 ROLES: Final = ("unconfigured", "follower", "campaigning", "takeover", "leader", "halted", "writer")
 DEGRADED: Final = "degraded"
@@ -48,11 +51,22 @@ class Histogram:
         self.counts[bisect_left(self._bounds, value)] += 1
         self._sum += value
 
+    def observe_many(self, value: float, count: int) -> None:
+        """Count the same value `count` times."""
+        self.counts[bisect_left(self._bounds, value)] += count
+        self._sum += value * count
+
     def family(self, name: str, text: str) -> HistogramMetricFamily:
-        """For Prometheus: cumulative counts by upper bound, and the sum of all values."""
+        """A Prometheus metric without labels."""
+        family = HistogramMetricFamily(name, text)
+        self.add_to(family, ())
+        return family
+
+    def add_to(self, family: HistogramMetricFamily, labels: Sequence[str]) -> None:
+        """Add the cumulative counts by upper bound, and the sum of all values."""
         bounds = (*map(str, map(float, self._bounds)), "+Inf")
         buckets = list(zip(bounds, map(float, accumulate(self.counts)), strict=True))
-        return HistogramMetricFamily(name, text, buckets=buckets, sum_value=self._sum)
+        family.add_metric(labels, buckets, self._sum)
 
 
 class Metrics(Collector):
@@ -84,6 +98,8 @@ class Metrics(Collector):
         self._latency = Histogram(LATENCY_S)
         self._refused: Counter[str] = Counter(dict.fromkeys(reasons, 0))
         self._batches = Histogram(BATCH_COMMANDS)
+        self.stages = {name: Histogram(STAGE_S) for name in (*STAGES, *RESOURCES)}
+        """Filled by `node.stages`."""
         self._takeovers = 0
         self._snapshot_sent = 0
         self._snapshot_received = 0
@@ -120,6 +136,7 @@ class Metrics(Collector):
     def collect(self) -> Iterable[Metric]:
         """The current value of every metric."""
         yield from self._traffic()
+        yield from self._stage_times()
         status = self._status()
         yield from self._state(status)
         yield from _certificates(status)
@@ -173,6 +190,21 @@ class Metrics(Collector):
         yield SummaryMetricFamily(
             "kessai_fsync_seconds", "Time in fsync", count_value=count, sum_value=seconds
         )
+
+    def _stage_times(self) -> Iterable[Metric]:
+        for name, text, label, values in (
+            ("kessai_stage_seconds", "Time of a payment in each stage", "stage", STAGES),
+            (
+                "kessai_stage_wait_seconds",
+                "The part of commit and apply that a payment waited for a resource",
+                "resource",
+                RESOURCES,
+            ),
+        ):
+            family = HistogramMetricFamily(name, text, labels=(label,))
+            for value in values:
+                self.stages[value].add_to(family, (value,))
+            yield family
 
     def _state(self, now: NodeStatus) -> Iterable[Metric]:
         yield CounterMetricFamily(

@@ -46,6 +46,7 @@ from node.replication.messages import Offer
 from node.replication.replica import Halted
 from node.serving import ALIVE_S, make_servers, report_overload, touch_alive
 from node.settings import Peer, Settings
+from node.stages import LogTimer, StageRecorder
 from node.status import add_damage
 from node.storage import DAMAGED, Recovered, Store, StoreRefused
 from node.storage.sales import READ_ERRORS, SalesReader
@@ -147,6 +148,10 @@ class Node:
         engine.batcher.on_batch = metrics.batch
         engine.on_serving = metrics.takeover
         engine.waits = metrics.waits
+        stages = None
+        if settings.limits.stage_timing:
+            stages = StageRecorder(settings.node, metrics.stages)
+            engine.log_timer = LogTimer(stages, lambda: self._store.fsync_seconds)
         engine.extend_status = self._extend_status
         self._relay = Relay(settings.limits.waiting_commands, engine.leader_endpoint, self._tls)
 
@@ -183,6 +188,7 @@ class Node:
                 access_checks,
                 handlers,
                 nodes=self._nodes,
+                stages=stages,
             )
             for server in servers:
                 await server.start()

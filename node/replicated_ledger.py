@@ -64,6 +64,7 @@ from node.replication.follower import Follower
 from node.replication.leader import Leader
 from node.replication.messages import Promise
 from node.replication.replica import Halted
+from node.stages import LogTimer
 from node.status import node_status
 from node.storage import Storage, StoreClosed, StoreFailed
 
@@ -121,6 +122,7 @@ class ReplicatedLedger:
         self._course: deque[tuple[int, int, int]] = deque(maxlen=COURSE_ENTRIES)
         self.waits: Callable[[], Sequence[int]] = tuple
         """Returns this node's latency histogram; set by the owner of the metrics."""
+        self.log_timer: LogTimer | None = None
         self.extend_status: Callable[[NodeStatus], object] = lambda status: None
         self._unchanging = asyncio.Event()  # no change of the configuration is in flight here
         self.on_serving: Callable[[], None] = lambda: None
@@ -358,6 +360,8 @@ class ReplicatedLedger:
         match answer:
             case core.Placed():
                 self.batcher.on_placed(answer)
+                if self.log_timer:
+                    self.log_timer.on_proposed(answer.index)
             case core.NotProposed():
                 self.batcher.on_not_proposed(answer)
             case core.ReadReady(number) | core.ReadRefused(number) | core.Fenced(number):
@@ -385,6 +389,8 @@ class ReplicatedLedger:
     def _on_receipts(self, receipts: Receipts) -> None:
         for index, answers in receipts:
             self._settled += len(answers)
+            if self.log_timer:
+                self.log_timer.on_applied(index, len(answers))
             # A replay's receipt bears the time of what it repeats.
             stamp_ms = max((each.settled_at_ms for each in answers if not each.replayed), default=0)
             self.batcher.stamps.seen(stamp_ms)
@@ -436,6 +442,8 @@ class ReplicatedLedger:
     def _on_abandon(self) -> None:
         self._serving = False
         self.batcher.on_abandon()
+        if self.log_timer:
+            self.log_timer.clear()
 
     def _on_step(self) -> None:
         replica = self._replica
@@ -458,6 +466,8 @@ class ReplicatedLedger:
             self._no_quorum = ""
             self._accepting = False
             return
+        if self.log_timer:
+            self.log_timer.advance(replica.state.durable_index, replica.state.commit)
         now = self.driver.now_ms()
         role = replica.role
         if isinstance(role, Leader) and now - self._quorum_checked_at >= QUORUM_CHECK_MS:

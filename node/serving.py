@@ -21,6 +21,7 @@ from node.api.shedding import COOLDOWN_S, AdmissionQueue
 from node.engine import Engine
 from node.metrics import Metrics
 from node.settings import Peer, Settings
+from node.stages import StageRecorder
 
 ALIVE_S = 1.0
 """How often the liveness file `alive` is touched. Its age shows only that the event loop runs, so a
@@ -43,17 +44,15 @@ def make_servers(
     access_checks: Sequence[Access | None] = (None, None),
     control_handlers: Sequence[grpc.GenericRpcHandler] = (),
     nodes: Sequence[Settings | Peer] = (),
+    stages: StageRecorder | None = None,
 ) -> tuple[grpc.aio.Server, ...]:
     """Bind the payment and operator gRPC servers to all addresses, without starting them.
 
     `nodes` is the list for `ListNodes`, if it can change. Raises `ListenError` for a busy address.
     """
+    nodes = nodes or [settings, *settings.others]
     terminals = build_server(
-        [
-            SettlementService(
-                engine, metrics, relay=relay, nodes=nodes or [settings, *settings.others]
-            ).handler()
-        ],
+        [SettlementService(engine, metrics, relay=relay, nodes=nodes, stages=stages).handler()],
         services=[messages.SERVICE],
         health=payment_health(engine.status),
         message_bytes=settings.limits.message_bytes,

@@ -21,6 +21,7 @@ from coordinator.tls import Credentials, dial
 from node.api import messages
 from node.api.errors import DETAILS_KEY, details_of
 from node.engine import NotLeader, OutcomeUnknown
+from node.stages import TIMING_KEY, TIMING_REQUESTED
 
 HOPS_KEY: Final = "kessai-relay"
 """Metadata: the remaining hop count. Any value but "1" disables relaying."""
@@ -47,6 +48,11 @@ LEADER_POLL_S: Final = 0.05
 def relay_requested(metadata: Iterable[tuple[str, Any]] | None) -> bool:
     """Does the caller ask to be relayed? A call that has been relayed never does."""
     return any(key == HOPS_KEY and value == _ONE_HOP for key, value in metadata or ())
+
+
+def timing_requested(context: grpc.aio.ServicerContext[Any, Any]) -> bool:
+    """Does the caller ask for the stages of its request in the response's trailer?"""
+    return TIMING_REQUESTED in (context.invocation_metadata() or ())
 
 
 def relayed_certificate(context: grpc.aio.ServicerContext[Any, Any]) -> bytes:
@@ -97,11 +103,15 @@ class Relay:
         rpc: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
         rpc = self._channels[key].unary_unary(f"/{messages.SERVICE}/{method}")
         caller = [(CALLER_KEY, pem) for pem in context.auth_context().get(PEER_CERTIFICATE, ())]
-        call = rpc(request, timeout=timeout_s, metadata=(*_NO_HOP, *caller))
+        timing = [TIMING_REQUESTED] if timing_requested(context) else []
+        call = rpc(request, timeout=timeout_s, metadata=(*_NO_HOP, *caller, *timing))
         self._in_flight[call] = endpoint
         self._watch()
         try:
-            return await call
+            reply = await call
+            if timing and (stages := (await call.trailing_metadata()).get(TIMING_KEY)):
+                context.set_trailing_metadata(((TIMING_KEY, stages),))
+            return reply
         except grpc.aio.AioRpcError as error:
             if not details_of(error):  # a transport failure or timeout
                 raise OutcomeUnknown(self._leader_endpoint()) from error

@@ -29,13 +29,14 @@ from node.api.errors import (
     refuse,
     stream_problem,
 )
-from node.api.forwarding import Relay, propagate_error, relay_requested
+from node.api.forwarding import Relay, propagate_error, relay_requested, timing_requested
 from node.api.server import deserializer
 from node.engine import Engine, EngineError, NotLeader, OutcomeUnknown
 from node.ledger.admission import Refusal
 from node.ledger.commands import Command, Receipt
 from node.ledger.validation import FieldProblem, check_interim, check_key
 from node.settings import Peer, Settings
+from node.stages import TIMING_KEY, StageRecorder
 
 
 class Observer(Protocol):
@@ -64,7 +65,9 @@ class SettleStreamHandler:
         observer: Observer,
         context: grpc.aio.ServicerContext[Any, Any],
         max_in_flight: int,
+        stages: StageRecorder | None = None,
     ) -> None:
+        self._stages = stages
         self._submit = engine.submit
         self._observer = observer
         self._context = context
@@ -140,7 +143,10 @@ class SettleStreamHandler:
         if not isinstance(receipt, Receipt):
             self._reject(request_id, of_refusal(receipt))
             return
-        self._observer.settled(service, receipt.outcome, perf_counter() - started)
+        now = perf_counter()
+        self._observer.settled(service, receipt.outcome, now - started)
+        if self._stages is not None:
+            self._stages.record_reply(receipt.index, started, now, False)
         reply = messages.settle_reply(receipt)
         self._put(pb.SettleStreamReply(request_id=request_id, reply=reply))
 
@@ -175,7 +181,7 @@ class SettlementService:
 
     `stream_requests` limits the requests in flight per stream; beyond it, HTTP/2 flow control
     blocks the sender. `relay` forwards unary calls to the leader on request. Without it, callers
-    are always redirected.
+    are always redirected. Without `stages`, requests are not timed by stage.
     """
 
     def __init__(
@@ -186,7 +192,9 @@ class SettlementService:
         relay: Relay | None = None,
         stream_requests: int = 1024,
         nodes: Sequence[Settings | Peer] = (),
+        stages: StageRecorder | None = None,
     ) -> None:
+        self._stages = stages
         self._engine = engine
         self._observer = observer
         self._relay = relay
@@ -200,7 +208,7 @@ class SettlementService:
     async def settle_stream(self, requests: object, context: Context) -> None:
         """Many settlements on one stream."""
         await SettleStreamHandler(
-            self._engine, self._observer, context, self._stream_requests
+            self._engine, self._observer, context, self._stream_requests, self._stages
         ).run()
 
     async def close(self, request: pb.CloseRequest, context: Context) -> pb.CloseReply:
@@ -256,7 +264,13 @@ class SettlementService:
             raise OutcomeUnknown() from None
         if not isinstance(answer, Receipt):
             raise Refused(of_refusal(answer))
-        self._observer.settled(command.service, answer.outcome, perf_counter() - started)
+        now = perf_counter()
+        self._observer.settled(command.service, answer.outcome, now - started)
+        if self._stages is not None:
+            received_at = getattr(context, "queued_at", 0.0) or started  # only `UnaryCall` has it
+            describe = timing_requested(context)
+            if text := self._stages.record_reply(answer.index, received_at, now, describe):
+                context.set_trailing_metadata(((TIMING_KEY, text),))
         return answer
 
     def _unary(

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import aclosing, suppress
 from pathlib import Path
+from time import perf_counter
 from typing import Any, TypeVar
 
 import msgspec
@@ -44,6 +45,7 @@ from node.postgres.metrics import DatabaseMetrics
 from node.postgres.numbering import MAX_INDEX
 from node.postgres.writer import Transaction, Writer
 from node.settings import Postgres, Settings
+from node.stages import BatchTiming, StageRecorder
 
 T = TypeVar("T")
 
@@ -69,6 +71,7 @@ class PostgresLedger:
             settings.limits, self.committer.is_backlogged
         )
         self.metrics = DatabaseMetrics(self.status)
+        self.stages: StageRecorder | None = None
         self.waits: Callable[[], Sequence[int]] = tuple
         """Returns this node's latency histogram; set by the owner of the metrics."""
         self.extend_status: Callable[[NodeStatus], object] = lambda status: None
@@ -225,6 +228,11 @@ class PostgresLedger:
         if applied:
             self._settled += len(applied)
             self._course.append((transaction.index, transaction.stamp_ms, len(applied)))
+            if self.stages:  # the rules run before the commit here
+                commit_s = self._writer.last_commit_s
+                apply_s = self._writer.last_prepare_s
+                timing = BatchTiming(commit_s, apply_s, completed_at=perf_counter())
+                self.stages.record_batch(applied[0].index, len(applied), timing)
         if windows.is_order(applied):
             changed = Table.WINDOWS in transaction.rows.changed
             for kind, detail in windows.order_events(schedule, applied[0].key, changed=changed):

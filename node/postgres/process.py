@@ -30,6 +30,7 @@ from node.postgres.ledger import PostgresLedger
 from node.postgres.sales import open_day
 from node.serving import ALIVE_S, make_servers, report_overload, touch_alive
 from node.settings import Postgres, Settings
+from node.stages import StageRecorder
 
 DRAIN_S: Final = 1.0
 """How long calls in flight may take to finish at shutdown."""
@@ -84,12 +85,16 @@ class PostgresNode:
         )
         engine.committer.on_batch = metrics.batch
         engine.waits = metrics.waits
+        if settings.limits.stage_timing:
+            engine.stages = StageRecorder(settings.node, metrics.stages)
         if tls is not None:
             engine.extend_status = ExpiryMonitor(tls).add_to
         self._spawn(engine.committer.run())
         access_checks = (Access(tls, settings.gateways), Access(tls)) if tls else (None, None)
         handlers = [sales.handler(partial(open_day, self._database.dsn), (DatabaseError,), tls)]
-        for server in make_servers(settings, engine, metrics, None, tls, access_checks, handlers):
+        for server in make_servers(
+            settings, engine, metrics, None, tls, access_checks, handlers, stages=engine.stages
+        ):
             await server.start()
             self._cleanup.push_async_callback(server.stop, DRAIN_S)
         http.serve(metrics, engine.status, settings.bound(settings.metrics)[0], tls)

@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from time import perf_counter
 from typing import Final
 
 import msgspec
@@ -95,6 +96,8 @@ class Writer:
     ) -> None:
         """`folder` is the node's data directory, in which it remembers its ledger."""
         self.alarms = active_alarms or alarms.Alarms()
+        self.last_prepare_s = self.last_commit_s = 0.0
+        """How long the last transaction took to lock, read and run the rules, and to commit."""
         self._settings = settings
         self._cluster = cluster
         self._node = node
@@ -142,8 +145,11 @@ class Writer:
         if steady_ms() >= self._inspect_at_ms:
             await self._inspect(session)
         try:
+            started = perf_counter()
             transaction = await self._prepare(session, work)
+            prepared = perf_counter()
             await self._make_durable(session, transaction)
+            self.last_prepare_s, self.last_commit_s = prepared - started, perf_counter() - prepared
         except DataDamaged as problem:
             await session.execute(b"ROLLBACK")
             return problem

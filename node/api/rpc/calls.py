@@ -75,10 +75,31 @@ class UnaryCall:
     handler is cancelled when the deadline passes or the caller goes away.
     """
 
-    __slots__ = ("_call", "_deadline", "_handler", "_headers_sent", "_loop", "_metadata", "_task")
+    __slots__ = (
+        "_call",
+        "_deadline",
+        "_handler",
+        "_headers_sent",
+        "_loop",
+        "_metadata",
+        "_task",
+        "_trailers",
+        "queued_at",
+    )
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, accepted: Any, handler: Handler) -> None:
-        """`accepted` is the core's event for the new call."""
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        accepted: Any,
+        handler: Handler,
+        queued_at: float = 0.0,
+    ) -> None:
+        """`accepted` is the core's event for the new call.
+
+        `queued_at` is the `perf_counter` at which it entered the admission queue, or else 0.
+        """
+        self.queued_at = queued_at
+        self._trailers: Metadata = ()
         self._loop = loop
         self._call = accepted.call  # None once closed: a reference would block the server's stop
         self._metadata: Metadata = accepted.invocation_metadata
@@ -100,6 +121,9 @@ class UnaryCall:
 
     def invocation_metadata(self) -> Metadata:
         return self._metadata
+
+    def set_trailing_metadata(self, trailers: Metadata) -> None:
+        self._trailers = trailers
 
     def auth_context(self) -> dict[str, list[bytes]]:
         """The caller's certificate, if it has one; the other properties are not needed."""
@@ -140,7 +164,7 @@ class UnaryCall:
         self._send(
             _ignore,
             cygrpc.SendMessageOperation(handler.response_serializer(response), 0),
-            cygrpc.SendStatusFromServerOperation(*_OK, 0),
+            cygrpc.SendStatusFromServerOperation(self._trailers, _OK.code, _OK.message, 0),
         )
 
     def _finish(self, status: Status) -> None:

@@ -158,7 +158,7 @@ class RpcServer(grpc.aio.Server):
             return
         self._accepted += 1
         remaining_s = event.call_details.deadline - time.time()
-        self._admission.push((event, handler), self._loop.time(), remaining_s)
+        self._admission.push((event, handler, time.perf_counter()), self._loop.time(), remaining_s)
 
     def _find(self, method: bytes) -> Handler | None:
         details: Any = _CallDetails(method.decode(errors="replace"))
@@ -190,7 +190,7 @@ class RpcServer(grpc.aio.Server):
             self._throttle.served(len(admitted))
         for call in admitted:
             UnaryCall(self._loop, *call).start()
-        for event, _ in shed:
+        for event, _, _ in shed:
             self._throttle.rejected(event.call)
             reject(event, _SHED)
         self._schedule_recheck()

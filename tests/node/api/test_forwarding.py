@@ -24,6 +24,7 @@ from node.ledger.admission import Refusal, RefusalKind
 from node.ledger.commands import State
 from node.ledger.tables import Record
 from node.settings import Limits
+from node.stages import StageRecorder
 from tests.node.api.fake_engine import FakeEngine, altered, approved
 from tests.node.api.front import KEY, MESSAGE_BYTES, Tally, refused, sale
 
@@ -40,6 +41,7 @@ class Host:
     calls: int = 16
     endpoint: str = ""
     heard: list[dict[str, str | bytes]] = field(default_factory=list)
+    stages: StageRecorder | None = None
 
     def follow(self, leader: str) -> None:
         """It does not lead: this one does."""
@@ -50,7 +52,7 @@ class Host:
     async def serving(self) -> AsyncIterator[SettlementStub]:
         """Its front, relaying; yields a stub to it."""
         relay = Relay(self.calls, lambda: self.engine.status().leader_endpoint)
-        service = SettlementService(self.engine, self.tally, relay=relay)
+        service = SettlementService(self.engine, self.tally, relay=relay, stages=self.stages)
         server = build_server(
             (service.handler(),),
             services=(messages.SERVICE,),

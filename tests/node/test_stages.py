@@ -1,0 +1,110 @@
+"""Stage timing: how a node splits a payment's latency, and what it exports."""
+
+import pytest
+
+from kessai_wire.control_pb2 import NodeStatus
+from node.metrics import Metrics
+from node.stages import RECENT_BATCHES, BatchTiming, LogTimer, StageRecorder
+
+
+class Leader:
+    """A log timer with a manual clock, in milliseconds."""
+
+    def __init__(self):
+        self.now_ms = self.fsync_ms = 0.0
+        self.metrics = Metrics(NodeStatus, lambda: (0, 0.0))
+        self.recorder = StageRecorder("a1", self.metrics.stages)
+        self.timer = LogTimer(self.recorder, lambda: self.fsync_ms / 1e3, lambda: self.now_ms / 1e3)
+
+    def at(self, now_ms, fsync_ms):
+        self.now_ms, self.fsync_ms = now_ms, fsync_ms
+        return self.timer
+
+    def stages(self, index, received_ms):
+        text = self.recorder.record_reply(index, received_ms / 1e3, self.now_ms / 1e3, True)
+        node, *pairs = (each.split("=") for each in text.split(","))
+        assert node == ["node", "a1"]
+        return {name: float(value) for name, value in pairs}
+
+    def sample(self, name, label):
+        (value,) = (
+            each.value
+            for family in self.metrics.collect()
+            for each in family.samples
+            if each.name == name and label in each.labels.values()
+        )
+        return value
+
+
+@pytest.fixture
+def leader():
+    return Leader()
+
+
+def test_slow_disks_are_reported_as_fsync(leader):
+    leader.at(10, 0).on_proposed(1)
+    leader.at(90, 79).advance(1, 0)
+    leader.at(92, 79).advance(1, 1)
+    leader.at(93, 79).on_applied(1, 1)
+    expected = {"queue": 6, "commit": 82, "apply": 1, "fsync": 79, "replication": 2}
+    assert leader.stages(1, received_ms=4) == expected
+
+
+def test_slow_link_is_reported_as_replication_while_the_disk_is_busy_with_later_entries(leader):
+    leader.at(0, 0).on_proposed(1)
+    leader.at(3, 2).advance(1, 0)
+    leader.at(100, 80).advance(9, 1)
+    leader.at(101, 80).on_applied(1, 1)
+    expected = {"queue": 0, "commit": 100, "apply": 1, "fsync": 2, "replication": 97}
+    assert leader.stages(1, received_ms=0) == expected
+
+
+def test_apply_behind_an_fsync_counts_as_fsync_when_followers_commit_first(leader):
+    leader.at(0, 0).on_proposed(1)
+    leader.at(2, 0).advance(0, 1)
+    leader.at(50, 70).on_applied(1, 1)  # that fsync began before the proposal
+    expected = {"queue": 0, "commit": 2, "apply": 48, "fsync": 50, "replication": 0}
+    assert leader.stages(1, received_ms=0) == expected
+
+
+def test_retry_that_joined_its_original_reports_no_more_than_its_own_wait(leader):
+    leader.at(0, 0).on_proposed(1)
+    leader.at(80, 80).advance(1, 1)
+    leader.at(100, 80).on_applied(1, 1)
+    expected = {"queue": 0, "commit": 40, "apply": 10, "fsync": 40, "replication": 0}
+    assert leader.stages(1, received_ms=50) == expected
+
+
+def test_replay_reports_no_commit(leader):
+    leader.at(0, 0).on_proposed(1)
+    leader.at(100, 80).on_applied(1, 1)
+    leader.at(203, 80)
+    assert leader.stages(1, received_ms=200) == {"queue": 3, "commit": 0, "apply": 0}
+
+
+def test_entries_are_not_timed_after_a_step_down_or_on_a_follower(leader):
+    leader.at(0, 0).on_proposed(1)
+    leader.timer.clear()
+    leader.at(5000, 0).on_applied(1, 3)
+    leader.timer.on_applied(2, 3)
+    assert leader.sample("kessai_stage_seconds_count", "commit") == 0
+
+
+def test_histograms_count_a_batch_once_per_payment(leader):
+    leader.at(0, 0).on_proposed(1)
+    leader.at(4, 3).advance(1, 0)
+    leader.at(10, 3).advance(1, 1)
+    leader.at(11, 3).on_applied(1, 5)
+    assert leader.recorder.record_reply(1, -0.002, 0.011, False) == ""
+    assert leader.sample("kessai_stage_seconds_count", "commit") == 5
+    assert leader.sample("kessai_stage_seconds_sum", "commit") == pytest.approx(0.05)
+    assert leader.sample("kessai_stage_seconds_sum", "queue") == pytest.approx(0.002)
+    assert leader.sample("kessai_stage_wait_seconds_sum", "replication") == pytest.approx(0.03)
+
+
+def test_only_recent_batches_are_kept(leader):
+    for index in range(RECENT_BATCHES + 1):
+        leader.recorder.record_batch(index, 1, BatchTiming(0.002, 0.001, completed_at=1.0))
+    leader.at(1000, 0)
+    assert leader.stages(0, received_ms=990)["commit"] == 0
+    assert leader.stages(1, received_ms=990) == {"queue": 7, "commit": 2, "apply": 1}
