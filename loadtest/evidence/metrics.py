@@ -14,20 +14,17 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from loadtest.client.history import SETTLED, History, Intent, Result, ResultRecord
-from loadtest.client.request import Call, Request, Type
+from loadtest.client.history import SETTLED, History, Result, ResultRecord
+from loadtest.evidence.downtime import downtime_horizon as downtime_horizon
+from loadtest.evidence.downtime import ends_in_outage as ends_in_outage
+from loadtest.evidence.downtime import longest_downtime as longest_downtime
+from loadtest.evidence.payments import MAX_REFUSED_PERCENT as MAX_REFUSED_PERCENT
+from loadtest.evidence.payments import SLOW_MS as SLOW_MS
+from loadtest.evidence.payments import Payment as Payment
+from loadtest.evidence.payments import is_new_payment as is_new_payment
+from loadtest.evidence.payments import is_payment as is_payment
+from loadtest.evidence.payments import payments_of as payments_of
 
-SLOW_MS: Final = 1_000.0
-"""Latency above which a customer notices the wait."""
-
-MAX_REFUSED_PERCENT: Final = 1.0
-"""Default threshold for refused requests. It is above zero because a terminal that timed out may
-send a follow-up, such as a capture, before its original payment has arrived."""
-
-_COINCIDENCE: Final = 1e-5
-"""Refusals in a row that are less likely than this, at the run's refusal rate, are an outage."""
-
-_NOT_PAYMENTS: Final = frozenset({Type.REVERSAL, Type.ADVICE, Type.BALANCE})
 _RESTRICTED: Final = "FAILED_PRECONDITION"
 
 
@@ -142,111 +139,6 @@ class Figures:
         return ", ".join(
             f"{count:,} {name}" for name, count in self.outcomes.items() if count or name in always
         )
-
-
-@dataclass(frozen=True, slots=True)
-class Payment:
-    """A payment's scheduled start and outcome. `ended_ms` is infinite while that is unknown."""
-
-    due_ms: float
-    ended_ms: float = math.inf
-    result: Result = Result.UNKNOWN
-
-    @property
-    def completed(self) -> bool:
-        """Whether it was approved or declined."""
-        return self.result in SETTLED
-
-    @property
-    def latency_ms(self) -> float:
-        """Time from the scheduled start to the outcome."""
-        return self.ended_ms - self.due_ms
-
-
-def is_payment(request: Request) -> bool:
-    """Whether a request moves a customer's money or points.
-
-    Reversals, advices, inquiries and closes do not count: they can succeed while nobody can pay.
-    """
-    return request.call is Call.SETTLE and request.type not in _NOT_PAYMENTS
-
-
-def is_new_payment(intent: Intent) -> bool:
-    """Like `is_payment`, but without deliberate repeats, which only replay a stored response."""
-    return is_payment(intent.request) and not intent.again
-
-
-def payments_of(history: History) -> list[Payment]:
-    """Every payment that was sent, with its final outcome."""
-    final = history.final()
-    return [
-        Payment(intent.intended_ms)
-        if (last := final.get(intent.ask)) is None or last.result is Result.UNKNOWN
-        else Payment(intent.intended_ms, last.heard_ms, last.result)
-        for intent in history.intents
-        if is_new_payment(intent)
-    ]
-
-
-def longest_downtime(
-    payments: Iterable[Payment], from_ms: float, to_ms: float
-) -> tuple[float, float]:
-    """The duration and start of the longest downtime between two moments.
-
-    Downtime starts when a payment is waiting, and ends when any payment completes. A refusal does
-    not end it. Idle time after a completed payment is not downtime.
-    """
-    longest = (0.0, from_ms)
-    end_ms, waiting_since_ms = to_ms, math.inf
-    relevant = [each for each in payments if each.ended_ms > from_ms]
-    relevant.append(Payment(from_ms, from_ms, Result.OK))  # bounds the first interval
-    # Going backwards, `waiting_since_ms` is the earliest start of all payments that end later.
-    for each in sorted(relevant, key=lambda each: (each.ended_ms, each.completed), reverse=True):
-        if each.completed and each.ended_ms < end_ms:
-            start_ms = max(each.ended_ms, waiting_since_ms)
-            longest = max(longest, (end_ms - start_ms, start_ms))
-            end_ms = each.ended_ms
-        waiting_since_ms = min(waiting_since_ms, each.due_ms)
-    return longest
-
-
-def ends_in_outage(payments: Sequence[Payment], stopped_ms: float) -> bool:
-    """Whether the last payments of a run failed, and the cluster was not seen to recover.
-
-    A healthy run can end with a refusal by chance, so refusals count only if there are more in a
-    row than the run's refusal rate explains.
-    """
-    completed = [each for each in payments if each.completed]
-    if not completed:
-        return bool(payments)
-    if any(each.ended_ms > stopped_ms + SLOW_MS for each in _latest_completed(payments)):
-        return False
-    last_due_ms = max(each.due_ms for each in completed)
-    failed = [each for each in payments if not each.completed and each.due_ms >= last_due_ms]
-    if any(each.result is not Result.REFUSED for each in failed):
-        return True
-    usual_share = max(MAX_REFUSED_PERCENT / 100, 1 - len(completed) / (len(payments) - len(failed)))
-    return usual_share ** len(failed) < _COINCIDENCE
-
-
-def downtime_horizon(history: History, payments: Sequence[Payment], stopped_ms: float) -> float:
-    """The time up to which downtime is measured: until the last payments have completed.
-
-    If the run ends in an outage, that is its last result.
-    """
-    if ends_in_outage(payments, stopped_ms):
-        return max([stopped_ms, *(line.heard_ms for line in history.heard)])
-    return max([stopped_ms, *(each.ended_ms for each in _latest_completed(payments))])
-
-
-def _latest_completed(payments: Sequence[Payment]) -> list[Payment]:
-    """The completed payments that were scheduled last.
-
-    An older one that is only resolved after the load shows no outage: later payments overtook it.
-    """
-    completed = [each for each in payments if each.completed]
-    last_due_ms = max((each.due_ms for each in completed), default=0.0)
-    return [each for each in completed if each.due_ms >= last_due_ms - SLOW_MS]
 
 
 def longest_wait(history: History, from_ms: float, to_ms: float) -> float:

@@ -16,20 +16,19 @@ from loadtest.checkers import Verdict
 from loadtest.client.history import SETTLED, History, Result
 from loadtest.drills.record import DrillEvidence
 from loadtest.drills.verdict import DrillVerdict
+from loadtest.evidence.downtime import DowntimeEnd, ended_by
 from loadtest.evidence.events import (
     AnyEvent,
     DateEnded,
     Entry,
     Healed,
     Injected,
-    OperatorCommand,
     RateChanged,
     sentence,
 )
 from loadtest.evidence.metrics import Figures, acknowledgements, payments_of, quantile
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.model import (
-    DowntimeEnd,
     DrillReport,
     FailoverPhase,
     FailoverStage,
@@ -41,12 +40,6 @@ from loadtest.reports.model import (
     Timeline,
 )
 from loadtest.reports.words import BilingualText
-
-_AT_ONCE_MS: Final = 1_000.0
-"""Downtime that starts this close to a repair was caused by it, not ended by it."""
-
-_HELPED_MS: Final = (-2_000.0, 5_000.0)
-"""Downtime that ends in this window around a repair's (late) timestamp was ended by it."""
 
 TERMINATING_FAULTS: Final = frozenset({"kill", "stop", "lose-disk"})
 """Faults that terminate a node."""
@@ -74,7 +67,7 @@ def faults(events: Iterable[AnyEvent]) -> tuple[Span, ...]:
 
 
 def gap_ended(figures: Figures, events: Sequence[AnyEvent]) -> DowntimeEnd:
-    """What ended the longest downtime: the last repair or operator command, else the cluster."""
+    """What ended the longest downtime of a drill."""
     from_ms = figures.longest_gap_at_ms
     until_ms = from_ms + figures.longest_gap_ms
     lasting = [each.at_ms for each in events if isinstance(each, Injected) and each.lasts]
@@ -84,15 +77,7 @@ def gap_ended(figures: Figures, events: Sequence[AnyEvent]) -> DowntimeEnd:
     )
     if unfinished and max(until_ms, figures.stopped_ms) >= min(lasting, default=math.inf):
         return DowntimeEnd.NEVER
-    found = DowntimeEnd.ITSELF
-    for event in events:
-        match event:
-            case Healed() if event.at_ms >= from_ms + _AT_ONCE_MS:
-                if _HELPED_MS[0] <= until_ms - event.at_ms <= _HELPED_MS[1]:
-                    found = DowntimeEnd.REPAIR
-            case OperatorCommand() if from_ms <= event.at_ms <= until_ms:
-                found = DowntimeEnd.OPERATORS
-    return found
+    return ended_by(from_ms, figures.longest_gap_ms, events)
 
 
 def leader_terms(

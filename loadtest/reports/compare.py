@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
+from deploy.downtime import OUTAGE_MS
 from loadtest.evidence.metrics import Spread
 from loadtest.evidence.ruling import Ruling, worst
 from loadtest.reports.model import (
@@ -17,9 +18,6 @@ from loadtest.reports.model import (
     UpgradeSummary,
 )
 from loadtest.reports.words import BilingualText, filled, same, word
-
-OUTAGE_MS: Final = 1_000.0
-"""Minimum downtime for which a report says what ended it."""
 
 _LONGER: Final = 2.0
 _LONGER_MS: Final = 300.0

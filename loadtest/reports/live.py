@@ -30,6 +30,7 @@ from loadtest.drills.faults import Fault
 from loadtest.drills.steps import describe_step
 from loadtest.drills.verdict import DrillVerdict, Row
 from loadtest.evidence.bundle import EvidenceError
+from loadtest.evidence.downtime import longest_downtime
 from loadtest.evidence.events import (
     ENDED,
     AnyEvent,
@@ -41,7 +42,7 @@ from loadtest.evidence.events import (
     Stopped,
     sentence,
 )
-from loadtest.evidence.metrics import Payment, is_new_payment, longest_downtime
+from loadtest.evidence.metrics import Payment, is_new_payment
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports.build import TERMINATING_FAULTS, faults, hit
 from loadtest.reports.words import BilingualText, fault_label, filled, same, word

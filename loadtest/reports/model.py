@@ -12,6 +12,7 @@ from deploy.topology import Topology
 from loadtest.checkers import Finding
 from loadtest.drills.verdict import Row
 from loadtest.evidence.bundle import Manifest
+from loadtest.evidence.downtime import DowntimeEnd as DowntimeEnd
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Figures, Spread
 from loadtest.evidence.ruling import Ruling
@@ -103,15 +104,6 @@ class Recovery:
     kind: str
     who: str
     phases: tuple[FailoverPhase, ...]
-
-
-class DowntimeEnd(enum.StrEnum):
-    """What ended a drill's longest downtime."""
-
-    ITSELF = "itself"
-    OPERATORS = "operators"
-    REPAIR = "repair"
-    NEVER = "never"
 
 
 @dataclass(frozen=True, slots=True)

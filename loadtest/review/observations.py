@@ -12,6 +12,13 @@ from deploy.topology import Topology
 from loadtest.checkers import Verdict
 from loadtest.drills.record import DrillEvidence
 from loadtest.drills.verdict import summarise_events
+from loadtest.evidence.downtime import (
+    DowntimeEnd,
+    downtime_horizon,
+    ended_by,
+    ends_in_outage,
+    longest_downtime,
+)
 from loadtest.evidence.events import (
     AnyEvent,
     Injected,
@@ -22,15 +29,10 @@ from loadtest.evidence.events import (
 )
 from loadtest.evidence.latency import FaultLatency, Latency, around_faults, latency_between
 from loadtest.evidence.metrics import (
-    downtime_horizon,
-    ends_in_outage,
-    longest_downtime,
     longest_wait,
     measure,
     payments_of,
 )
-from loadtest.reports.compare import OUTAGE_MS
-from loadtest.reports.model import DowntimeEnd
 from loadtest.review.scenarios import CAPACITY, STEADY, STEADY_STATE_S, Scenario
 
 _FORCED: Final = "--allow-data-loss"
@@ -180,13 +182,6 @@ def _impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms: float) 
     ordinary_ms, _ = longest_downtime(payments, fault.at_ms - _ORDINARY_MS, fault.at_ms)
     failover_ms, start_ms = longest_downtime(payments, fault.at_ms, probe.at_ms)
     downtime_ms, _ = longest_downtime(payments, fault.at_ms, end_ms)
-    ended_by = DowntimeEnd.ITSELF
-    if unrecovered:
-        ended_by = DowntimeEnd.NEVER
-    elif failover_ms >= max(OUTAGE_MS, probe.at_ms - start_ms):  # the repair follows the probe
-        ended_by = DowntimeEnd.REPAIR
-    elif any(0 <= e.at_ms - start_ms <= failover_ms for e in _only(OperatorCommand, events)):
-        ended_by = DowntimeEnd.OPERATORS
     # Ledgers are checked once per cluster. A loss is charged to the forced failover if there was
     # one, and otherwise to every failure of the run.
     affected = {each.checker: each.affected for each in evidence.verdict.findings}
@@ -197,7 +192,7 @@ def _impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms: float) 
     return Impact(
         downtime_ms=downtime_ms,
         pause_ms=max(0.0, failover_ms - ordinary_ms),
-        ended_by=ended_by,
+        ended_by=DowntimeEnd.NEVER if unrecovered else ended_by(start_ms, failover_ms, events),
         lost=0 if cleared else affected.get("lost_approval", 0),
         duplicates=affected.get("double_effect", 0),
         services=len(probe.offered),

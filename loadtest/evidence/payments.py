@@ -1,0 +1,63 @@
+"""Selects the payments in a history, on which downtime, latency and throughput are measured."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Final
+
+from loadtest.client.history import SETTLED, History, Intent, Result
+from loadtest.client.request import Call, Request, Type
+
+SLOW_MS: Final = 1_000.0
+"""Latency above which a customer notices the wait."""
+
+MAX_REFUSED_PERCENT: Final = 1.0
+"""Default threshold for refused requests. It is above zero because a terminal that timed out may
+send a follow-up, such as a capture, before its original payment has arrived."""
+
+_NOT_PAYMENTS: Final = frozenset({Type.REVERSAL, Type.ADVICE, Type.BALANCE})
+
+
+@dataclass(frozen=True, slots=True)
+class Payment:
+    """A payment's scheduled start and outcome. `ended_ms` is infinite while that is unknown."""
+
+    due_ms: float
+    ended_ms: float = math.inf
+    result: Result = Result.UNKNOWN
+
+    @property
+    def completed(self) -> bool:
+        """Whether it was approved or declined."""
+        return self.result in SETTLED
+
+    @property
+    def latency_ms(self) -> float:
+        """Time from the scheduled start to the outcome."""
+        return self.ended_ms - self.due_ms
+
+
+def is_payment(request: Request) -> bool:
+    """Whether a request moves a customer's money or points.
+
+    Reversals, advices, inquiries and closes do not count: they can succeed while nobody can pay.
+    """
+    return request.call is Call.SETTLE and request.type not in _NOT_PAYMENTS
+
+
+def is_new_payment(intent: Intent) -> bool:
+    """Like `is_payment`, but without deliberate repeats, which only replay a stored response."""
+    return is_payment(intent.request) and not intent.again
+
+
+def payments_of(history: History) -> list[Payment]:
+    """Every payment that was sent, with its final outcome."""
+    final = history.final()
+    return [
+        Payment(intent.intended_ms)
+        if (last := final.get(intent.ask)) is None or last.result is Result.UNKNOWN
+        else Payment(intent.intended_ms, last.heard_ms, last.result)
+        for intent in history.intents
+        if is_new_payment(intent)
+    ]
