@@ -43,6 +43,7 @@ from loadtest.drills.faults import FAULTS
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.file_traffic import FileTraffic
 from loadtest.drills.runner import DrillResult, RunOptions, run_drill
+from loadtest.drills.series import DrillNotRun, run_series
 from loadtest.evidence.ruling import Ruling, worst
 from loadtest.load.generator import GeneratorFailed
 from loadtest.load.plan import Progress
@@ -422,15 +423,19 @@ def run(
         start_live_page()
     if not hosts:
         enter(kind, wanted.needs, console.print, [find_topology(wanted.topology)])
-    played: list[DrillResult] = []
-    for number in range(repeat):
+
+    def run_one(number: int) -> DrillResult:
         console.print(f"{_title(wanted)}{_of(number, repeat)}")
-        played.append(
-            run_and_print(
-                wanted, console, rate=rate, seed=seed + number, hosts=hosts, traffic=traffic
-            )
+        return run_and_print(
+            wanted, console, rate=rate, seed=seed + number, hosts=hosts, traffic=traffic
         )
-        if hosts and played[-1].verdict.ruling is not Ruling.PASS:
+
+    played: list[DrillResult] = []
+    for _, result in run_series(range(repeat), run_one):
+        if isinstance(result, DrillNotRun):  # the next repetition would fail in the same way
+            raise result.error
+        played.append(result)
+        if hosts and result.verdict.ruling is not Ruling.PASS:
             break
     if repeat > 1:
         print_summary(console, played)

@@ -26,9 +26,9 @@ from deploy.local.open import Kind, enter
 from deploy.state import PROJECT
 from loadtest.availability.assumptions import Assumptions, load_assumptions
 from loadtest.availability.measurements import FILE_NAME, SHIPPED
-from loadtest.cli.compare import machine
 from loadtest.cli.drill import DrillCommand, progress_display
 from loadtest.cli.output import show_markdown
+from loadtest.compare.tables import machine
 from loadtest.reports.markdown import Markers
 from loadtest.review.plan import DEFAULT_RATE, Plan, ReviewError
 from loadtest.review.runner import run_missing, run_on_cluster

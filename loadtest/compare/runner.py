@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-import click
 from msgspec.structs import replace
 
-from deploy.cli.options import cli_errors
 from deploy.local.open import Kind
 from deploy.topology import find as find_topology
 from loadtest.drills import record
 from loadtest.drills.drill import Drill, DrillError, unsupported_steps
 from loadtest.drills.runner import RunOptions, run_drill
+from loadtest.drills.series import DrillNotRun, attempt, run_series
 from loadtest.drills.steps import Operators, Steady
+from loadtest.drills.verdict import RunSummary
 from loadtest.evidence import bundle
-from loadtest.load.generator import GeneratorFailed
 from loadtest.reports import compare
 from loadtest.reports.build import build
 from loadtest.reports.model import Comparison, DrillReport
@@ -127,10 +125,6 @@ def chosen(drills: Sequence[Drill], names: Sequence[str], *, quick: bool) -> tup
     return tuple(found[name] for name in wanted)
 
 
-class DrillNotRun(Exception):
-    """A drill run produced no verdict; the message says why."""
-
-
 @dataclass(frozen=True, slots=True)
 class ClusterDrillRunner:
     """Runs a comparison's drills on real clusters below `root`, each in its own network.
@@ -144,10 +138,9 @@ class ClusterDrillRunner:
     say: Callable[[str], None]
 
     def __call__(self, drill: Drill, seed: int) -> DrillReport:
-        """Run one drill and build its report. Raises `DrillNotRun`."""
-        with _as_not_run():
-            folder = self._run(drill, seed, fitted=True)
-            return build(record.read(folder), bundle.altered(folder))
+        """Run one drill and build its report."""
+        folder = self._run(drill, seed, fitted=True)
+        return build(record.read(folder), bundle.altered(folder))
 
     def rate(self) -> float:
         """Measure the rate that this machine sustains on both systems. Raises `DrillNotRun`."""
@@ -156,15 +149,19 @@ class ClusterDrillRunner:
         rates = []
         for system in (self.plan.before, self.plan.after):
             self.say(f"Calibrating the load on a temporary {system} cluster (about 30 s)")
-            with _as_not_run():
-                folder = self._run(self.plan.on(system, _TRIAL), self.plan.seed, fitted=False)
-                course = record.read_verdict(folder).course
+            course = attempt(self._calibrate, system)
+            if isinstance(course, DrillNotRun):
+                raise course
             if course.fit is None:
                 raise DrillNotRun(f"{system}: {course.unplayed}")
             rates.append(course.fit.played)
             if course.fit.played < self.plan.rate:
                 self.say(f"{system} limits the load: capacity {course.fit.served:.0f} requests/s")
         return min(self.plan.rate, float(round(min(rates))))
+
+    def _calibrate(self, system: str) -> RunSummary:
+        folder = self._run(self.plan.on(system, _TRIAL), self.plan.seed, fitted=False)
+        return record.read_verdict(folder).course
 
     def _run(self, drill: Drill, seed: int, *, fitted: bool) -> Path:
         """Run one drill and return its evidence directory."""
@@ -173,15 +170,6 @@ class ClusterDrillRunner:
         )
         topology = drill.changed(find_topology(drill.topology))
         return run_drill(drill, topology, self.root, wanted, ProgressReporter(self.say)).folder
-
-
-@contextmanager
-def _as_not_run() -> Iterator[None]:
-    try:
-        with cli_errors():
-            yield
-    except (click.ClickException, GeneratorFailed, OSError, ValueError) as problem:
-        raise DrillNotRun(str(problem)) from problem
 
 
 @dataclass(slots=True)
@@ -198,21 +186,26 @@ class ComparisonRun:
         runs = self.plan.runs()
         names = [f"{drill.name} on {drill.topology}" for drill, _ in runs]
         say(f"Runs: {len(names)}, about a minute each")
-        for number, (drill, seed) in enumerate(runs):
-            say(f"{number + 1} of {len(names)}: {names[number]}, seed {seed}")
-            try:
-                report = runner(drill, seed)
-            except DrillNotRun as problem:
-                self.unplayed.append((names[number], str(problem)))
-                say(f"not run: {problem}")
-            except KeyboardInterrupt:
-                self.interrupted = True
-                self.unplayed += [(each, "interrupted") for each in names[number:]]
-                return
-            else:
-                self.reports.append(report)
-                gap = compare.seconds(report.outcome.gap_ms)
-                say(f"{report.ruling}: downtime {gap}, evidence {report.folder}")
+
+        def run_one(index: int) -> DrillReport:
+            drill, seed = runs[index]
+            say(f"{index + 1} of {len(names)}: {names[index]}, seed {seed}")
+            return runner(drill, seed)
+
+        finished = 0
+        try:
+            for index, result in run_series(range(len(runs)), run_one):
+                finished += 1
+                if isinstance(result, DrillNotRun):
+                    self.unplayed.append((names[index], str(result)))
+                    say(f"not run: {result}")
+                else:
+                    self.reports.append(result)
+                    gap = compare.seconds(result.outcome.gap_ms)
+                    say(f"{result.ruling}: downtime {gap}, evidence {result.folder}")
+        except KeyboardInterrupt:
+            self.interrupted = True
+            self.unplayed += [(each, "interrupted") for each in names[finished:]]
 
     def comparison(self) -> Comparison:
         """The comparison of the runs completed so far."""

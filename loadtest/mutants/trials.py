@@ -9,16 +9,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from deploy.clusters import ClusterError
 from deploy.local.processes import node_command
 from deploy.topology import Topology, find
 from loadtest.checkers import Verdict
 from loadtest.drills import drill as drills
 from loadtest.drills.drill import Drill
 from loadtest.drills.runner import RunOptions, run_drill
+from loadtest.drills.series import DrillNotRun, attempt
 from loadtest.drills.verdict import DrillVerdict
 from loadtest.evidence.ruling import Ruling
-from loadtest.load.generator import GeneratorFailed
 from loadtest.mutants.mutant import Mutant
 from loadtest.reports.markdown import Markers, markdown
 from loadtest.runs.progress import ProgressReporter
@@ -159,11 +158,13 @@ def run_trial(trial: Trial, options: TrialSettings) -> TrialResult:
         command=COMMAND if trial.mutant is None else f"{COMMAND} {trial.name}",
     )
     command = node_command if trial.mutant is None else mutant_command(trial.mutant)
-    try:
-        verdict = run_drill(
-            drill, topology, options.root, wanted, options.teller, command=command
-        ).verdict
-    except (ClusterError, GeneratorFailed) as problem:
-        elapsed_s = time.monotonic() - began
-        return TrialResult(trial, Ruling.INCONCLUSIVE, (), str(problem), elapsed_s)
-    return evaluate(trial, verdict, time.monotonic() - began)
+    result = attempt(
+        lambda each: run_drill(
+            each, topology, options.root, wanted, options.teller, command=command
+        ),
+        drill,
+    )
+    elapsed_s = time.monotonic() - began
+    if isinstance(result, DrillNotRun):
+        return TrialResult(trial, Ruling.INCONCLUSIVE, (), str(result), elapsed_s)
+    return evaluate(trial, result.verdict, elapsed_s)

@@ -16,6 +16,7 @@ from deploy.state import STATE
 from loadtest.drills import record
 from loadtest.drills.record import DrillEvidence
 from loadtest.drills.runner import RunOptions, run_drill
+from loadtest.drills.series import DrillNotRun, run_series
 from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
@@ -55,14 +56,19 @@ def run_missing(
     queue = deque(store.plan.missing(store.runs))
     planned, started = len(queue), time.monotonic()
     done: list[Job] = []
-    while queue:
-        pace = (time.monotonic() - started) / _estimate_s(done) if done else 1.0
-        minutes = math.ceil(pace * _estimate_s(queue) / 60)
-        done.append(job := queue.popleft())
-        position = f"[{len(done)}/{len(done) + len(queue)}]"
-        say(f"{position} {job.name}, run {job.seed}; about {minutes} min left")
-        run = _attempt(
-            job, Run(job.name, job.topology, job.seed, store.plan.rate, machine), execute
+
+    def next_jobs() -> Iterator[Job]:
+        while queue:
+            pace = (time.monotonic() - started) / _estimate_s(done) if done else 1.0
+            minutes = math.ceil(pace * _estimate_s(queue) / 60)
+            done.append(job := queue.popleft())
+            position = f"[{len(done)}/{len(done) + len(queue)}]"
+            say(f"{position} {job.name}, run {job.seed}; about {minutes} min left")
+            yield job
+
+    for job, evidence in run_series(next_jobs(), execute):
+        run = _record(
+            job, Run(job.name, job.topology, job.seed, store.plan.rate, machine), evidence
         )
         store.runs.append(run)
         store.save()
@@ -76,9 +82,11 @@ def run_missing(
             queue += _retries(job, run)
 
 
-def _attempt(job: Job, run: Run, execute: Callable[[Job], DrillEvidence]) -> Run:
+def _record(job: Job, run: Run, evidence: DrillEvidence | DrillNotRun) -> Run:
+    """Complete `run` with the job's measurements, or with the reason why it has none."""
+    if isinstance(evidence, DrillNotRun):
+        return replace(run, problem=f"{type(evidence.error).__name__}: {evidence.error}")
     try:
-        evidence = execute(job)
         run = replace(
             run,
             evidence=evidence.folder.name,

@@ -21,7 +21,6 @@ from loadtest.compare.runner import (
     QUICK,
     ComparisonPlan,
     ComparisonRun,
-    DrillNotRun,
     chosen,
     comparable,
 )
@@ -29,6 +28,7 @@ from loadtest.drills.drill import Drill, DrillError, catalogue
 from loadtest.drills.faults import Fault
 from loadtest.drills.faults.network import SwitchDown
 from loadtest.drills.faults.process import Kill
+from loadtest.drills.series import DrillNotRun
 from loadtest.drills.steps import Operators, Steady
 from loadtest.evidence.ruling import Ruling
 from loadtest.reports import page

@@ -1,0 +1,96 @@
+"""Formats a comparison as Markdown."""
+
+from __future__ import annotations
+
+import datetime
+import os
+import platform
+from collections.abc import Iterator
+from typing import Final
+
+from loadtest.reports.compare import count, gap, services, verdict
+from loadtest.reports.markdown import Markers, escape_markdown, markdown
+from loadtest.reports.model import Comparison, ComparisonCell, ComparisonRow
+from loadtest.reports.words import filled, word
+
+TABLE: Final = Markers(
+    "<!-- before and after: made by `kessai compare --write` -->",
+    "<!-- before and after: end -->",
+)
+_HEADS: Final = (
+    "drill",
+    "",
+    "verdict",
+    "downtime (RTO)",
+    "lost payments (RPO)",
+    "duplicates",
+    "unknown",
+    "services",
+    "operator steps",
+)
+
+
+def sentence(comparison: Comparison) -> str:
+    """The verdict in one line."""
+    assert comparison.renewal is not None, "a comparison of before and after"
+    return f"**{comparison.renewal.sentence.en}**"
+
+
+def lines(comparison: Comparison, played: datetime.date) -> list[str]:
+    """The comparison as Markdown, for the terminal and docs/comparison.md."""
+    renewal = comparison.renewal
+    assert renewal is not None, "a comparison of before and after"
+    unplayed = [escape_markdown(f"- {name}: not run: {why}") for name, why in renewal.unplayed]
+    worse = [
+        f"{word('worse').en}:",
+        "",
+        *(f"- {escape_markdown(each.en)}" for each in renewal.worse),
+        "",
+    ]
+    return [
+        "",
+        sentence(comparison),
+        "",
+        *markdown(_HEADS, [row for line in comparison.lines for row in _rows(line)]),
+        "",
+        *unplayed,
+        "",
+        *(worse if renewal.worse else ()),
+        f"Run on {played:%d %B %Y}; nodes, etcd and terminals all on {machine()}. To reproduce:",
+        "",
+        "```sh",
+        f"./{renewal.command}",
+        "```",
+        "",
+    ]
+
+
+def machine() -> str:
+    """Describes this machine."""
+    try:
+        system = platform.freedesktop_os_release()["PRETTY_NAME"]
+    except (OSError, KeyError):
+        system = platform.system()
+    cores = len(os.sched_getaffinity(0))
+    return f"a machine with {cores} processor core{'s' * (cores != 1)} ({system})"
+
+
+def _rows(line: ComparisonRow) -> Iterator[tuple[str, ...]]:
+    names = (escape_markdown(line.title.en), f"`{line.name}`")
+    for name, side, cell in zip(names, ("before", "**after**"), line.cells, strict=True):
+        yield name, side, *_cell(cell)
+
+
+def _cell(cell: ComparisonCell) -> tuple[str, ...]:
+    if not cell.reports:
+        said = filled("absent", cell.absent).en if cell.absent else word("not_played").en
+        return escape_markdown(said), *[""] * 6
+    return (
+        verdict(cell).en.lower(),
+        gap(cell),
+        count(cell.lost),
+        count(cell.doubled),
+        count(cell.unknown),
+        services(cell),
+        f"{cell.operator_steps}",
+    )

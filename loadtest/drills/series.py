@@ -1,0 +1,42 @@
+"""Runs drills one after another, for `compare`, `review`, `mutants --drills` and `--repeat`.
+
+A run either returns a result or is "not run". Ctrl-C always ends the series.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import TypeVar
+
+_Job = TypeVar("_Job")
+_Result = TypeVar("_Result")
+
+
+class DrillNotRun(Exception):
+    """A drill run produced no verdict. The message says why; `error` is the original exception."""
+
+    def __init__(self, reason: str | Exception) -> None:
+        super().__init__(str(reason) or type(reason).__name__)
+        self.error = reason if isinstance(reason, Exception) else self
+
+
+def attempt(run: Callable[[_Job], _Result], job: _Job) -> _Result | DrillNotRun:
+    """Run one job. Any error is returned, because the other jobs have clusters of their own."""
+    try:
+        return run(job)
+    except DrillNotRun as problem:
+        return problem
+    except Exception as problem:
+        return DrillNotRun(problem)
+
+
+def run_series(
+    jobs: Iterable[_Job], run: Callable[[_Job], _Result]
+) -> Iterator[tuple[_Job, _Result | DrillNotRun]]:
+    """Yield each job with its result.
+
+    The next job is taken only when the caller continues, so the caller can save a result, queue a
+    retry or stop.
+    """
+    for job in jobs:
+        yield job, attempt(run, job)
