@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 
 from deploy.inputs import files, schema
-from deploy.inputs.values import InputError
+from deploy.inputs.values import InputError, did_you_mean, quote
 
 DEFAULTS: Final = Path(__file__).with_name("assumptions.toml")
 YEAR_S: Final = 365.25 * 86_400
@@ -50,6 +50,14 @@ class _Failover(_Table, frozen=True):
     standby_s: _Pause
 
 
+class _Disk(_Table, frozen=True):
+    share: Annotated[float, msgspec.Meta(ge=0, le=1)]
+
+
+class _OldServers(_Table, frozen=True):
+    failure_ratio: Annotated[float, msgspec.Meta(ge=1, le=100)]
+
+
 class _Silent(_Table, frozen=True):
     share: Annotated[float, msgspec.Meta(ge=0, le=1)]
     leader_s: _Pause
@@ -67,10 +75,13 @@ class Input(msgspec.Struct, frozen=True):
 class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The tables of assumptions.toml, which describes them."""
 
+    topology: dict[str, dict[str, Any]]
     traffic: _Traffic
     operator: _Operator
     backup: _Backup
     node: _Outage
+    disk: _Disk
+    old_servers: _OldServers
     etcd: _Outage
     switch: _Outage
     link: _Outage
@@ -85,38 +96,67 @@ class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     failover: _Failover
 
 
-TABLES: Final = _File.__struct_fields__
+TABLES: Final = tuple(name for name in _File.__struct_fields__ if name != "topology")
 
 
 class Assumptions(_File, frozen=True):
     """A user's tables, completed with the built-in values."""
 
-    defaulted: frozenset[str] = frozenset()  # keys that the user's file omits
+    sources: dict[str, str] = {}  # by dotted key, for the values that the user measured
 
     def inputs(self) -> dict[str, Input]:
         """Every number by its dotted key. A default is never labelled as measured."""
         found = {}
         for name in TABLES:
-            table = msgspec.structs.asdict(getattr(self, name))
-            measured = table.pop("measured")
-            for key, value in table.items():
-                source = "" if f"{name}.{key}" in self.defaulted else measured
-                found[f"{name}.{key}"] = Input(value, bool(source), source)
+            for key, value in msgspec.structs.asdict(getattr(self, name)).items():
+                if key != "measured":
+                    source = self.sources.get(f"{name}.{key}", "")
+                    found[f"{name}.{key}"] = Input(value, bool(source), source)
         return found
+
+    def for_topologies(self, *names: str) -> Assumptions:
+        """Apply the `[topology.NAME]` tables of these names in order. Raises `InputError`."""
+        result = self
+        for name in names:
+            result = result.with_tables(self.topology.get(name, {}), f"topology.{name}.")
+        return result
+
+    def with_tables(self, tables: dict[str, Any], prefix: str = "") -> Assumptions:
+        """Override values with those in `tables`. Raises `InputError`, with `prefix` on the key."""
+        changed, sources = {}, dict(self.sources)
+        for name, given in tables.items():
+            if name not in TABLES:
+                hint = did_you_mean(name, TABLES) or f"; valid keys: {', '.join(TABLES)}"
+                raise InputError(f"{prefix.rstrip('.')}: unknown key {quote(name)}{hint}")
+            current = getattr(self, name)
+            kept = msgspec.structs.asdict(current) | {"measured": ""}
+            merged = kept | given if isinstance(given, dict) else given
+            changed[name] = table = schema.convert(merged, type(current), prefix + name)
+            _check_time_down(table, prefix + name)
+            sources |= {f"{name}.{key}": table.measured for key in given}
+        return msgspec.structs.replace(self, **changed, sources=sources)
+
+
+def _check_time_down(table: _Table, key: str) -> None:
+    """Refuse a component that is down more than it is up, which the model cannot solve in time."""
+    if isinstance(table, _Outage) and table.per_year * table.duration_s >= YEAR_S:
+        days = table.per_year * table.duration_s / 86_400
+        raise InputError(
+            f"{key}: per_year times duration_s must be less than a year, not {days:,.0f} days"
+        )
 
 
 def load_assumptions(path: Path | None = None) -> Assumptions:
     """The built-in assumptions, overridden by the file at `path`. Raises `InputError`."""
-    tables = files.read_toml(path) if path else {}
-    if path and not tables:
+    given = files.read_toml(path) if path else {}
+    if path and not given:
         raise InputError(f"{path} holds no assumptions; see `kessai availability --template`")
-    defaulted: list[str] = []
-    for name, defaults in files.read_toml(DEFAULTS).items():
-        if isinstance(given := tables.get(name, {}), dict):
-            tables[name] = defaults | given
-            defaulted += (f"{name}.{key}" for key in defaults.keys() - given.keys())
+    defaults = files.read_toml(DEFAULTS)
     with files.naming(path or DEFAULTS):
-        checked = schema.convert(tables, _File)
-        if checked.planned_stop.per_year * checked.planned_stop.duration_s >= YEAR_S:
-            raise InputError("planned_stop: per_year times duration_s must be less than a year")
-    return Assumptions(**msgspec.structs.asdict(checked), defaulted=frozenset(defaulted))
+        others = {name: table for name, table in given.items() if name not in TABLES}
+        checked = schema.convert({"topology": {}} | defaults | others, _File)
+        tables = {name: table for name, table in given.items() if name in TABLES}
+        assumptions = Assumptions(**msgspec.structs.asdict(checked)).with_tables(tables)
+        for name in assumptions.topology:
+            assumptions.for_topologies(name)
+    return assumptions

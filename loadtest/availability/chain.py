@@ -42,6 +42,7 @@ class Chain:
             [each.driver for each in self.transitions], return_inverse=True
         )
         self._group_of = np.array(_group_by_longest_fault(self.states, values))
+        self._solutions: dict[bytes, tuple[Vector, Vector]] = {}
 
     def _explore(self, rules: Rules, values: Values) -> list[int]:
         """Visit the most likely states first. Returns the source of each transition."""
@@ -75,6 +76,11 @@ class Chain:
         if not self.transitions:
             return np.ones(1), np.zeros(0)
         per_year = np.array([_rate(key, values) for key in self._drivers])
+        if (key := per_year.tobytes()) not in self._solutions:  # many inputs change no rate
+            self._solutions[key] = self._solve(per_year)
+        return self._solutions[key]
+
+    def _solve(self, per_year: Vector) -> tuple[Vector, Vector]:
         rates = self._weights * per_year[self._driver_of]
         leaving = np.bincount(self._sources, rates)
         shares = self._visits(rates / leaving[self._sources]) / leaving

@@ -14,6 +14,7 @@ import numpy as np
 from deploy.topology import Topology
 from loadtest.availability.assumptions import YEAR_S, Assumptions, Input
 from loadtest.availability.chain import Chain, Values, Vector
+from loadtest.availability.majority import MajorityRules, is_majority_layout
 from loadtest.availability.measurements import SILENT, Measurement
 from loadtest.availability.rules import Rules, rules_for
 from loadtest.availability.state import Fault, State
@@ -52,6 +53,15 @@ class Estimate(msgspec.Struct, frozen=True):
     contributors: list[Contributor]
     sensitivity: list[Sensitivity]
     inputs: dict[str, Input]
+    loss_events: float
+    lost_by_disk_loss: float
+    single_copy_s: float
+    modelled_only: bool
+
+    @property
+    def usable(self) -> bool:
+        """Whether the states that the model leaves out take less time than the downtime."""
+        return self.omitted_s <= self.downtime_s
 
     @property
     def silent_unknown(self) -> list[str]:
@@ -75,11 +85,8 @@ def estimate(
     name: str, topology: Topology, assumptions: Assumptions, measured: Mapping[str, Measurement]
 ) -> Estimate:
     """Solve the model. Failover times are the user's measurements, the drills', or assumed."""
-    rules, inputs = rules_for(topology), assumptions.inputs()
-    for kind, timeout_s in rules.timeouts_s().items():
-        given = inputs[f"failover.{kind}_s"]
-        if not given.measured and given.value < timeout_s:
-            inputs[f"failover.{kind}_s"] = Input(timeout_s)
+    modelled_only, inputs = is_majority_layout(topology), assumptions.inputs()
+    rules = MajorityRules(topology) if modelled_only else rules_for(topology)
     scenarios: dict[str, tuple[str, ...]] = {f"failover.{kind}_s": (kind,) for kind in measured}
     scenarios |= {f"silent.{kind}_s": names for kind, names in SILENT.items()}
     for key, names in scenarios.items():
@@ -87,27 +94,36 @@ def estimate(
         if found and key in inputs and not inputs[key].measured:
             mean_s = fmean(fmean(each.downtime_s) for each in found)
             inputs[key] = Input(mean_s, True, found[0].source)
+    rules.adjust_failover_times(inputs)
     values = {key: each.value for key, each in inputs.items()}
     model = Model(rules, values)
     shares, counts = model.chain.solve(values)
     by_cause = model.downtime_by_cause(values)
     downtime_s = model.downtime_s(values)
-    return Estimate(
+    lost_payments = model.lost_payments(counts, values)
+    result = Estimate(
         name=name,
         downtime_s=downtime_s,
         availability=1 - downtime_s / YEAR_S,
         planned_stop_s=by_cause.get(("planned_stop",), 0.0),
         reduced_service_s=model.reduced_service_s(shares),
-        lost_payments=model.lost_payments(counts, values),
+        lost_payments=lost_payments,
         omitted_s=model.chain.omitted(shares) * YEAR_S,
         contributors=[
             Contributor(causes, seconds)
             for causes, seconds in sorted(by_cause.items(), key=lambda each: -each[1])
             if seconds > 0
         ],
-        sensitivity=model.sensitivity(values),
+        sensitivity=[],
         inputs=inputs,
+        loss_events=model.loss_events(counts, values),
+        lost_by_disk_loss=model.lost_payments(counts * model.needs_disk_loss, values),
+        single_copy_s=model.single_copy_s(shares),
+        modelled_only=modelled_only,
     )
+    if not result.usable:  # its sensitivities would be meaningless, and take minutes to solve
+        return result
+    return msgspec.structs.replace(result, sensitivity=model.sensitivity(values))
 
 
 class Model:
@@ -121,6 +137,8 @@ class Model:
         self._pauses = {str(kind): pauses == kind for kind in sorted(set(pauses) - {""})}
         planned = [f"{kind}.per_year" for kind in MAINTENANCE]
         self._unplanned = np.array([each.driver not in planned for each in chain.transitions])
+        self._disks = np.array([each.disks for each in chain.transitions])
+        self.needs_disk_loss = self._disks > 0
 
     def downtime_by_cause(self, values: Values) -> dict[tuple[str, ...], float]:
         """Seconds per year in which no payment settles."""
@@ -144,13 +162,31 @@ class Model:
         reduced = [not (_is_down(s) or usual <= offered[s.active]) for s in self.chain.states]
         return float(shares[reduced].sum()) * YEAR_S
 
+    def single_copy_s(self, shares: Vector) -> float:
+        """Seconds per year in which payments are approved on a single disk."""
+        alone = [
+            not _is_down(state) and sum(each.in_sync for each in state.servers) == 1
+            for state in self.chain.states
+        ]
+        return float(shares[alone].sum()) * YEAR_S
+
     def lost_payments(self, counts: Vector, values: Values) -> float:
-        """Approved payments per year that forced failovers discard."""
+        """Approved payments per year that forced failovers and restores discard."""
+        losses, lags_s = self._losses(counts, values)
+        return float(losses @ lags_s) * values["traffic.payments_per_s"]
+
+    def loss_events(self, counts: Vector, values: Values) -> float:
+        """Incidents per year that lose any approved payment."""
+        losses, lags_s = self._losses(counts, values)
+        return float(losses[lags_s > 0].sum())
+
+    def _losses(self, counts: Vector, values: Values) -> tuple[Vector, Vector]:
+        """For each transition, how often per year its loss occurs, and its seconds of payments."""
         lags_s = [
             each.lag_s + (values[f"{each.stale}.duration_s"] if each.stale else 0)
             for each in self.chain.transitions
         ]
-        return float(counts @ lags_s) * values["traffic.payments_per_s"]
+        return counts * values["disk.share"] ** self._disks, np.array(lags_s, dtype=np.float64)
 
     def sensitivity(self, values: Values) -> list[Sensitivity]:
         """The inputs that affect downtime, the most influential first."""

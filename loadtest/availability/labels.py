@@ -12,6 +12,9 @@ _LABELS: Final = {
     "operator": ("operator", "運用者"),
     "backup": ("backup lag", "バックアップの遅れ"),
     "node": ("server failure", "サーバ障害"),
+    "disk": ("disk loss", "ディスク消失"),
+    "old_servers": ("old servers", "旧サーバ"),
+    "failure_ratio": ("failure rate relative to the design's", "設計に対する障害率の比"),
     "etcd": ("etcd host failure", "etcd ホスト障害"),
     "switch": ("network switch failure", "スイッチ障害"),
     "link": ("inter-site link failure", "サイト間回線障害"),
@@ -76,4 +79,10 @@ def format_availability(share: float) -> str:
 
 def format_input(key: str, value: float) -> str:
     """An input's value, with its unit if it is a duration."""
-    return f"{value:,g}" if "per_" in key or key == "silent.share" else format_duration(value)
+    return format_duration(value) if key.endswith("_s") and "per_" not in key else f"{value:,g}"
+
+
+def format_interval(per_year: float) -> str:
+    """The mean number of years between events, to two significant digits."""
+    years = float(f"{1 / per_year:.2g}")
+    return f"{years:,.0f}" if years >= 10 else f"{years:g}"

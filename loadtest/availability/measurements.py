@@ -28,11 +28,15 @@ class Measurement(msgspec.Struct, frozen=True):
 
 
 class MeasuredTopology(msgspec.Struct, frozen=True):
-    """A topology's measurements, by the keys of `[failover]` without `_s` and those in `SILENT`."""
+    """A topology's measurements, by the keys of `[failover]` without `_s` and those in `SILENT`.
+
+    `design` names the design under review, if this is that topology or is derived from it.
+    """
 
     name: str
     topology: Topology
     measured: dict[str, Measurement]
+    design: str = ""
 
 
 class _File(msgspec.Struct):

@@ -26,15 +26,19 @@ def html_section(estimates: Sequence[Estimate], assumptions: Assumptions) -> Mar
     environment.filters.update(
         duration=labels.format_duration,
         expected=labels.format_count,
+        interval=labels.format_interval,
         percent=labels.format_availability,
         causes=lambda causes: both(labels.causes_label(causes)),
         input=lambda key: both(labels.input_label(key)),
     )
     environment.tests.update(failover_time=labels.is_failover_time)
+    variations = (assumptions, *map(assumptions.for_topologies, assumptions.topology))
     return Markup(
         environment.get_template("section.html").render(
             estimates=estimates,
             inputs=assumptions.inputs(),
+            # These are a user's words; any other source is a link to a drill's evidence.
+            own_sources={source for each in variations for source in each.sources.values()},
             value=labels.format_input,
             t=lambda en, ja: both(BilingualText(en, ja)),
         )

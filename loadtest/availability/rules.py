@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
+from typing import ClassVar
 
 from coordinator import configuration as quorums
 from coordinator.configuration import Configuration, ReplicaId
@@ -12,12 +13,16 @@ from coordinator.monitor.settings import Mode
 from deploy.inputs.values import InputError
 from deploy.local.postgres.patroni import WAL_TIMEOUT_S, synchronous_count
 from deploy.topology import Topology
+from loadtest.availability.assumptions import Input
 from loadtest.availability.state import Connectivity, Fault, Server, State
 from node.replication.membership import admitting, evicting
 
 
 class Rules(ABC):
     """An engine's failover behaviour."""
+
+    forces_failover: ClassVar = True
+    """Whether operators can promote a standby that lacks payments."""
 
     def __init__(self, topology: Topology) -> None:
         self.topology = topology
@@ -56,6 +61,13 @@ class Rules(ABC):
         """Lower bounds on assumed failover times, by kind."""
         return {}
 
+    def adjust_failover_times(self, inputs: dict[str, Input]) -> None:
+        """Raise each failover time that was not measured to its timeout."""
+        for kind, timeout_s in self.timeouts_s().items():
+            given = inputs[f"failover.{kind}_s"]
+            if not given.measured and given.value < timeout_s:
+                inputs[f"failover.{kind}_s"] = Input(timeout_s)
+
     @abstractmethod
     def _recover(self, state: State, network: Connectivity) -> State:
         """Apply the automatic reactions. Servers keep their positions."""
@@ -82,11 +94,13 @@ class Rules(ABC):
         return min(each.down for each in state.servers if each.site == standby)
 
 
-def _leader(state: State) -> int | None:
+def leader_index(state: State) -> int | None:
+    """The leader's position in `state.servers`."""
     return next((index for index, each in enumerate(state.servers) if each.leader), None)
 
 
-def _with_roles(state: State, leader: int, in_sync: Container[int], serving: bool) -> State:
+def with_roles(state: State, leader: int, in_sync: Container[int], serving: bool) -> State:
+    """The state with this leader and these in-sync servers, given by position."""
     servers = tuple(
         Server(each.site, each.hosts_etcd, each.down, index in in_sync, index == leader)
         for index, each in enumerate(state.servers)
@@ -102,7 +116,7 @@ class QuorumLogRules(Rules):
         self._ids = [ReplicaId(str(index), "disk") for index in range(len(topology.nodes))]
 
     def _recover(self, state: State, network: Connectivity) -> State:
-        state = self._lead(state, network, self._configuration(state), _leader(state)) or state
+        state = self._lead(state, network, self._configuration(state), leader_index(state)) or state
         if not state.serving and self._coordinators_agree(state, network):
             switched = self._switch(state, network, force=False)
             if switched and switched.serving:
@@ -151,7 +165,7 @@ class QuorumLogRules(Rules):
         while has_etcd and (changed := self._next_change(current, live)):
             current = changed
         serving = quorums.is_write_quorum(current, live) and current.copies() >= current.copies_min
-        return _with_roles(state, leader, set(map(self._ids.index, current.members)), serving)
+        return with_roles(state, leader, set(map(self._ids.index, current.members)), serving)
 
     def _next_change(
         self, current: Configuration, live: Mapping[ReplicaId, str]
@@ -187,7 +201,7 @@ class PatroniRules(Rules):
         }
 
     def _recover(self, state: State, network: Connectivity) -> State:
-        primary = _leader(state)
+        primary = leader_index(state)
         if primary is not None:
             if network.has_etcd(state.active):
                 return self._lead(state, network, primary)
@@ -217,7 +231,7 @@ class PatroniRules(Rules):
         streaming = (i for i in network.visible(state.servers[primary].site) if i != primary)
         standbys = self._by_priority(state, streaming)[: synchronous_count(self.topology)]
         in_sync = {primary, *standbys}
-        return _with_roles(state, primary, in_sync, len(in_sync) >= self.topology.copies_min)
+        return with_roles(state, primary, in_sync, len(in_sync) >= self.topology.copies_min)
 
     def _by_priority(self, state: State, indexes: Iterable[int]) -> list[int]:
         servers, preferred = state.servers, self.topology.active_site

@@ -85,7 +85,8 @@ class Connectivity:
             if faults.count(Fault("switch", site.name)) >= site.switches
         }
         self._offline = self.unpowered | self.isolated
-        self._cut = {site.name for site in topology.sites} if Fault("link") in faults else set()
+        linked = topology.sites[:2]  # like the witness, a third location has links that never fail
+        self._cut = {site.name for site in linked} if Fault("link") in faults else set()
         self._servers = state.servers
         self._etcd_up = Counter(etcd_places(topology))
         self._etcd_quorum = majority(self._etcd_up.total())

@@ -29,7 +29,8 @@ class Transition(NamedTuple):
     """An edge of the Markov chain, at `weight` times the rate that the input `driver` gives.
 
     `pause` is the kind of failover that it causes. A forced failover loses the payments of `lag_s`
-    seconds, plus those of the `duration_s` in the assumptions' table `stale`.
+    seconds, plus those of the `duration_s` in the assumptions' table `stale`. If `disks` is set,
+    they are lost only if that many failed servers have all lost their disks.
     """
 
     target: State
@@ -38,6 +39,7 @@ class Transition(NamedTuple):
     pause: str = ""
     lag_s: float = 0.0
     stale: str = ""
+    disks: int = 0
 
 
 def failures(topology: Topology, state: State) -> Iterator[Failure]:
@@ -65,8 +67,8 @@ def _components(topology: Topology, state: State) -> Counter[Fault]:
     for site in topology.sites:
         found[Fault("switch", site.name)] = site.switches
         found[Fault("site", site.name)] = found[Fault("disaster", site.name)] = 1
-        if site.name != state.active:
-            found[Fault("link")] = found[Fault("standby_maintenance", site.name)] = 1
+    if standby := next((site.name for site in topology.sites if site.name != state.active), ""):
+        found[Fault("link")] = found[Fault("standby_maintenance", standby)] = 1
     return found
 
 
@@ -74,9 +76,34 @@ def fail(rules: Rules, state: State, failure: Failure) -> Transition:
     """The transition that `failure` causes."""
     target = rules.react(failure.after)
     pause = _pause(state, failure, target) if target.serving else ""
-    no_copy = all(Fault("disaster", site.name) in target.faults for site in rules.topology.sites)
-    stale = "backup" if failure.kind == "disaster" and no_copy else ""
-    return Transition(target, f"{failure.kind}.per_year", failure.weight, pause, stale=stale)
+    transition = Transition(target, f"{failure.kind}.per_year", failure.weight, pause)
+    sites = rules.topology.sites
+    if failure.kind == "disaster" and rules.forces_failover:
+        # While another site remains, the forced failover to it counts the loss.
+        no_copy = all(Fault("disaster", site.name) in target.faults for site in sites)
+        return transition._replace(stale="backup" if no_copy else "")
+    disks = _disks_holding_last_copies(failure.after)
+    if disks is None or _disks_holding_last_copies(state) is not None:
+        return transition
+    standby = rules.standby(state)
+    if not (standby and rules.forces_failover) or Fault("disaster", standby) in state.faults:
+        return transition._replace(stale="backup", disks=disks)
+    lag_s = rules.topology.site(standby).batch_every_ms / 1000 / 2
+    stale = "backup" if state.stale == "disaster" else state.stale
+    return transition._replace(lag_s=lag_s, stale=stale, disks=disks)
+
+
+def _disks_holding_last_copies(state: State) -> int | None:
+    """How many failed servers may hold the only copies of the latest payments.
+
+    None if a copy is certain to exist, on a server that has not failed and was not destroyed.
+    """
+    holders = [
+        each
+        for each in state.servers
+        if each.in_sync and Fault("disaster", each.site) not in state.faults
+    ]
+    return len(holders) if all(each.down == "node" for each in holders) else None
 
 
 def _pause(before: State, failure: Failure, after: State) -> str:

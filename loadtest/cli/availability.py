@@ -14,8 +14,9 @@ from deploy.cli.extras import require
 from deploy.cli.json_output import json_option, print_result
 from deploy.inputs.values import InputError
 from deploy.topology import TopologyError, find
-from loadtest.availability import labels
-from loadtest.availability.assumptions import DEFAULTS, load_assumptions
+from loadtest.availability import labels, majority
+from loadtest.availability.assumptions import DEFAULTS, Assumptions, load_assumptions
+from loadtest.availability.comparison import assumptions_for, majority_alternative, unused_overrides
 from loadtest.availability.labels import format_duration
 from loadtest.availability.measurements import SHIPPED, MeasuredTopology, load_measurements
 
@@ -34,7 +35,8 @@ _BAR_WIDTH: Final = 12
     "names",
     multiple=True,
     metavar="NAME",
-    help="A topology of the review, a built-in one or a file. Repeatable. Default: the review's.",
+    help="A topology of the review, a built-in one, a file, or a majority quorum over three "
+    f"locations such as {majority.DEFAULT_NAME}. Repeatable. Default: the review's and that one.",
 )
 @click.option(
     "--results",
@@ -60,17 +62,30 @@ def availability(
 
     try:
         assumptions, stored = load_assumptions(file), load_measurements(results)
-        chosen = [_select(name, stored) for name in names] or stored
-        estimates = [estimate(c.name, c.topology, assumptions, c.measured) for c in chosen]
+        chosen = [_select(name, stored) for name in names or _reviewed_names(stored)]
+        estimates = [
+            estimate(each.name, each.topology, assumptions_for(each, assumptions), each.measured)
+            for each in chosen
+        ]
     except (InputError, TopologyError) as problem:
         raise CannotRunError(str(problem)) from problem
+    for warning in unused_overrides([*chosen, *stored], assumptions):
+        click.echo(f"warning: {warning}", err=True)
     print_result(
         as_json,
         {"format": 1, "estimates": estimates},
-        *(line for each in estimates for line in _describe(each)),
+        *(line for each in estimates for line in _describe(each, assumptions)),
+        "Lost payments are approved payments that a forced failover or a restore discards.",
+        "Their yearly figure is a long-run mean of rare, large losses: most years have none.",
         f"Failure rates: {file or 'illustrative built-in assumptions (see --template)'}.",
         f"Failover times: {'built in (see --results)' if results == SHIPPED else results}.",
     )
+
+
+def _reviewed_names(stored: Sequence[MeasuredTopology]) -> list[str]:
+    """The review's topologies, and the majority layout if there is a design to compare it with."""
+    alternatives = [majority.DEFAULT_NAME] if any(each.design for each in stored) else []
+    return [*(each.name for each in stored), *alternatives]
 
 
 def _select(name: str, stored: Sequence[MeasuredTopology]) -> MeasuredTopology:
@@ -78,25 +93,39 @@ def _select(name: str, stored: Sequence[MeasuredTopology]) -> MeasuredTopology:
     for each in stored:
         if each.name == name:
             return each
-    topology = find(name)
+    if layout := majority.parse_layout(name):
+        return majority_alternative(name, layout, stored)
+    try:
+        topology = find(name)
+    except TopologyError as problem:
+        if "two sites, not 3" not in str(problem):
+            raise
+        hint = f"to model a majority quorum over three locations, use -t {majority.DEFAULT_NAME}"
+        raise TopologyError(f"{problem}; {hint}") from problem
     for each in stored:
         if each.topology == topology:
             return msgspec.structs.replace(each, name=name)
     return MeasuredTopology(name, topology, {})
 
 
-def _describe(found: Estimate) -> Iterator[str]:
+def _describe(found: Estimate, shared: Assumptions) -> Iterator[str]:
     yield (
         f"{found.name}: {format_duration(found.downtime_s)} downtime per year "
         f"({labels.format_availability(found.availability)}), "
         f"{labels.format_count(found.lost_payments)} lost payments per year"
     )
+    if found.modelled_only:
+        yield "  modelled only: Kessai cannot run this layout, so no drill has tested it"
+    yield from _describe_losses(found)
+    for key, usual in shared.inputs().items():
+        if not labels.is_failover_time(key) and (own := found.inputs[key]).value != usual.value:
+            yield f"  own assumption: {key} = {labels.format_input(key, own.value)}"
     if found.planned_stop_s:
         yield f"  {format_duration(found.downtime_s - found.planned_stop_s)} without planned stops"
     if found.reduced_service_s:
         yield f"  plus {format_duration(found.reduced_service_s)} with only some services"
     if found.omitted_s > found.downtime_s / 20:
-        advice = "; do not use this estimate" * (found.omitted_s > found.downtime_s)
+        advice = "; do not use this estimate" * (not found.usable)
         omitted = format_duration(found.omitted_s)
         yield f"  warning: {omitted} in states that are not modelled{advice}"
     failovers = [each for key, each in found.inputs.items() if key.startswith("failover.")]
@@ -106,7 +135,8 @@ def _describe(found: Estimate) -> Iterator[str]:
     yield "  largest contributors:"
     for each in found.contributors[:_ROWS]:
         yield f"    {format_duration(each.downtime_s):>9}  {labels.causes_label(each.causes).en}"
-    yield "  downtime with an input halved and doubled:"
+    if found.sensitivity:
+        yield "  downtime with an input halved and doubled:"
     swings = [abs(row.doubled_s - row.halved_s) for row in found.sensitivity[:_ROWS]]
     for row, swing in zip(found.sensitivity, swings, strict=False):
         bar, used = "#" * max(1, round(_BAR_WIDTH * swing / swings[0])), found.inputs[row.input]
@@ -117,3 +147,15 @@ def _describe(found: Estimate) -> Iterator[str]:
             f"({'measured' if used.measured else 'assumed'})"
         )
     yield ""
+
+
+def _describe_losses(found: Estimate) -> Iterator[str]:
+    if found.loss_events:
+        size = labels.format_count(found.lost_payments / found.loss_events)
+        years = labels.format_interval(found.loss_events)
+        yield f"  that is one loss in {years} years, of {size} payments on average"
+    if found.lost_by_disk_loss:
+        yield f"  disk loss accounts for {labels.format_count(found.lost_by_disk_loss)} a year"
+    if found.single_copy_s:
+        alone = format_duration(found.single_copy_s)
+        yield f"  risk: for {alone} a year, payments are approved on a single disk"

@@ -32,7 +32,7 @@ _IDENTIFYING_KEYS: Final = {
     "drill": {"method", "steps", "title", "title_ja"},
     "windows": {"window"},
     "topology": {"cluster", "sites"},
-    "assumptions": set(assumptions.TABLES),
+    "assumptions": {*assumptions.TABLES, "topology"},
     "mix": {"payment"},
     "merchants": {"merchant"},
     "notices": {"smtp", "webhooks"},

@@ -31,7 +31,9 @@ def test_the_template_gives_the_default_result(tmp_path):
 
 def test_an_estimate_that_omits_most_of_the_year_is_marked_as_unusable(tmp_path):
     (file := tmp_path / "ours.toml").write_text('[node]\nper_year = 100\nduration_s = "3d"\n')
-    assert "do not use" in run(file, "-t", "renewed-3node").stdout
+    output = run(file, "-t", "renewed-3node").stdout
+    assert "do not use" in output
+    assert "halved and doubled" not in output  # solving for those took minutes
     assert "do not use" not in run("-t", "renewed-3node").stdout
 
 

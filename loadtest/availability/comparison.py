@@ -1,0 +1,46 @@
+"""Estimates several topologies, each with its own failure rates, and the majority layout."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import PurePath
+
+from deploy.inputs.values import did_you_mean
+from deploy.topology import Topology
+from loadtest.availability.assumptions import Assumptions
+from loadtest.availability.measurements import MeasuredTopology
+
+
+def majority_alternative(
+    name: str, layout: Topology, stored: Sequence[MeasuredTopology]
+) -> MeasuredTopology:
+    """A majority layout with the failure rates and failover times of the reviewed design.
+
+    Patroni's times are not lent to it, because they are those of a lease and not of an election.
+    """
+    design = next((each for each in stored if each.design == each.name), None)
+    if design is None:
+        return MeasuredTopology(name, layout, {})
+    measured = {} if design.topology.postgres else design.measured
+    return MeasuredTopology(name, layout, measured, design.name)
+
+
+def assumptions_for(subject: MeasuredTopology, assumptions: Assumptions) -> Assumptions:
+    """The shared assumptions, overridden by those of the subject's design and then by its own."""
+    return assumptions.for_topologies(*_names(subject))
+
+
+def unused_overrides(
+    subjects: Sequence[MeasuredTopology], assumptions: Assumptions
+) -> Iterator[str]:
+    """A warning for each `[topology.NAME]` table that applies to none of the subjects."""
+    known = sorted({name for each in subjects for name in _names(each) if name})
+    for name in assumptions.topology:
+        if name not in known:
+            hint = did_you_mean(name, known)
+            yield f"the assumptions for topology {name!r} were not used: it is not estimated{hint}"
+
+
+def _names(subject: MeasuredTopology) -> tuple[str, ...]:
+    """A file is also known by its name without the directory and `.toml`."""
+    return subject.design, PurePath(subject.name).name.removesuffix(".toml"), subject.name
