@@ -37,6 +37,7 @@ from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.overload import OverloadResult
 from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.thresholds import bounded_downtime_ms, is_at_least, is_at_most
 
 _REASON_WIDTH: Final = 70
 _NOBODY: Final = "nobody"
@@ -295,13 +296,13 @@ def _rows(
 
 def _downtime_row(figures: Figures, limit_ms: float | None) -> Row:
     """An outage that never ended misses any threshold."""
-    row = _bounded(
-        "time terminals could not settle", "決済できなかった時間", figures.longest_gap_ms, limit_ms
+    value = f"{figures.longest_gap_ms:,.0f} ms"
+    return Row(
+        "time terminals could not settle",
+        "決済できなかった時間",
+        f"at least {value}; payments did not resume" if figures.downtime_ongoing else value,
+        *_within(bounded_downtime_ms(figures), limit_ms, " ms"),
     )
-    if not figures.downtime_ongoing:
-        return row
-    value = f"at least {row.value}; payments did not resume"
-    return replace(row, value=value, good=None if limit_ms is None else False)
 
 
 def _payment_rows(thresholds: Thresholds, figures: Figures) -> Iterator[Row]:
@@ -325,7 +326,7 @@ def _payment_rows(thresholds: Thresholds, figures: Figures) -> Iterator[Row]:
         reason = max(figures.refused_why, key=figures.refused_why.__getitem__)
         value += f"; most often {textwrap.shorten(reason, _REASON_WIDTH, placeholder='...')}"
     limit = thresholds.refused_percent
-    yield Row("refused", "エラー応答", value, f"<= {limit:g}%", percent <= limit)
+    yield Row("refused", "エラー応答", value, f"<= {limit:g}%", is_at_most(percent, limit))
 
 
 def _fault_rows(observed: Sequence[Observed]) -> Iterator[Row]:
@@ -351,7 +352,7 @@ def _overload_rows(thresholds: Thresholds, overloads: Sequence[OverloadResult]) 
             "過負荷時の有効スループット",
             f"{each.goodput:,.0f}/s, {each.goodput_ratio:.1%} of the peak of {each.peak:,.0f}/s",
             "" if minimum is None else f">= {minimum:g}%",
-            None if minimum is None else 100 * each.goodput >= minimum * each.peak,
+            None if minimum is None else is_at_least(100 * each.goodput, minimum * each.peak),
         )
         yield Row(
             "leader changes under overload",
@@ -378,7 +379,7 @@ def _capacity_rows(course: RunSummary) -> Iterator[Row]:
             f"処理能力、{each.state_ja}",
             f"{each.rate:,.0f} requests/s, {each.rate / each.peak:.1f} x the peak",
             f">= {each.peak:,.0f}",
-            each.rate >= each.peak,
+            is_at_least(each.rate, each.peak),
         )
 
 
@@ -394,7 +395,7 @@ def _service_rows(thresholds: Thresholds, course: RunSummary) -> list[Row]:
                 "サービス提供",
                 known,
                 "" if least is None else f">= {least}",
-                None if least is None else (course.services or 0) >= least,
+                None if least is None else is_at_least(course.services or 0, least),
             )
         )
     rows.append(Row("operator steps", "運用者の操作", f"{course.operator_steps}"))
@@ -405,11 +406,11 @@ def _bounded(what: str, what_ja: str, value_ms: float, limit_ms: float | None) -
     return Row(what, what_ja, f"{value_ms:,.0f} ms", *_within(value_ms, limit_ms, " ms"))
 
 
-def _within(value: float, limit: float | None, unit: str = "") -> tuple[str, bool | None]:
+def _within(value: float | None, limit: float | None, unit: str = "") -> tuple[str, bool | None]:
     """The formatted threshold, and whether it is met."""
     if limit is None:
         return "", None
-    return f"<= {limit:,.0f}{unit}" if limit else "0", value <= limit
+    return f"<= {limit:,.0f}{unit}" if limit else "0", is_at_most(value, limit)
 
 
 def _counted(what: str, what_ja: str, finding: Finding | None) -> Row:

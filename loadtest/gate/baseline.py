@@ -13,6 +13,7 @@ from deploy.inputs import files
 from deploy.inputs.values import InputError
 from loadtest.evidence.metrics import Figures
 from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.thresholds import is_at_least
 from loadtest.load.verdict import Check, at_most, declined_percent, error_percent
 from loadtest.runs.seal import VERDICT
 
@@ -96,7 +97,7 @@ def compare(
 def _not_lower(name: str, value: float, before: float, share: float) -> Check:
     minimum = max(0, before * (1 - share))
     return Check(
-        Ruling.PASS if value and value >= minimum else Ruling.FAIL,
+        Ruling.PASS if is_at_least(value or None, minimum) else Ruling.FAIL,
         f"{name} against the baseline: {value:,.1f}/s, minimum {minimum:,.1f}/s "
         f"(was {before:,.1f}/s)",
     )

@@ -11,6 +11,7 @@ from locust.runners import WorkerRunner
 from locust.stats import calculate_response_time_percentile
 
 from loadtest.client.history import Result
+from loadtest.evidence.thresholds import is_at_most
 from loadtest.load.shutdown import OrderlyShutdown
 
 _REPORT_KEY: Final = "kessai_payments"
@@ -64,7 +65,7 @@ class LocustVerdict:
         p99_ms = calculate_response_time_percentile(latencies, latencies.total(), 0.99)
         if not limit_ms:
             return True, f"p99 {p99_ms} ms"
-        return p99_ms <= limit_ms, f"p99 {p99_ms} ms, limit {limit_ms:g} ms"
+        return is_at_most(p99_ms, limit_ms), f"p99 {p99_ms} ms, limit {limit_ms:g} ms"
 
     def _check(self) -> tuple[bool, str]:
         if self._shutdown.unreported:

@@ -12,6 +12,7 @@ from kessai_client.call import describe_resolution
 from loadtest.client.history import SETTLED, History, Result
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, SLOW_MS, Figures
 from loadtest.evidence.ruling import Ruling
+from loadtest.evidence.thresholds import bounded_downtime_ms, is_at_least, is_at_most
 from loadtest.load.schedule import Profile
 
 MIN_RATE_SHARE: Final = 0.9
@@ -98,7 +99,7 @@ def _busiest(times_ms: Sequence[float], span_ms: float) -> tuple[float, float]:
 def check(figures: Figures, limits: LoadThresholds, served: float | None = None) -> list[Check]:
     """All checks. `served` is the `served_share`, if the user asked for a specific rate."""
     approved = figures.payments_approved
-    rate_missed = served is not None and served < MIN_RATE_SHARE
+    rate_missed = served is not None and not is_at_least(served, MIN_RATE_SHARE)
     # Without an outage, a backlog only shows that the rate is too high for generator or cluster.
     saturated = rate_missed and figures.longest_gap_ms <= SLOW_MS and not figures.downtime_ongoing
     checks = [
@@ -130,7 +131,7 @@ def check_thresholds(
             continue
         if not figures.payments:
             yield Check(Ruling.FAIL, f"{name}: no payment completed")
-        elif name == "downtime" and figures.downtime_ongoing:
+        elif name == "downtime" and bounded_downtime_ms(figures) is None:
             yield Check(Ruling.FAIL, f"{name}: at least {value:,.0f} ms; payments did not resume")
         else:
             yield at_most(name, value, limit, " ms")
@@ -161,4 +162,4 @@ def at_most(
 ) -> Check:
     """Check an inclusive upper limit."""
     text = f"{name}: {round(value, 2):,.10g}{unit}, limit {limit:,.10g}{unit}"
-    return Check(Ruling.PASS if value <= limit else missed, text)
+    return Check(Ruling.PASS if is_at_most(value, limit) else missed, text)
