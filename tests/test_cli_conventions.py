@@ -45,7 +45,7 @@ COMMANDS = dict(visible())
 GROUPS = {name for name, command in COMMANDS.items() if isinstance(command, click.Group)}
 
 
-@pytest.mark.parametrize("name", sorted(COMMANDS.keys() - GROUPS - WITHOUT_JSON))
+@pytest.mark.parametrize("name", sorted((COMMANDS.keys() - GROUPS - WITHOUT_JSON) | {"bench"}))
 def test_every_command_takes_json_and_reports_errors_in_it(name):
     result = kessai(*name.split(), "--json", "--bogus")
     error = json.loads(result.stdout)["error"]

@@ -78,5 +78,7 @@ def _add_language_option(command: click.Command) -> None:
     if isinstance(command, click.Group):
         for child in command.commands.values():
             _add_language_option(child)
+        if command.invoke_without_command:
+            language_option(command)
     elif not command.context_settings.get("ignore_unknown_options"):  # wraps another program
         language_option(command)

@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from loadtest.bench import ledger
+from loadtest.bench.rounds import interleave
 from node.ledger.commands import Command, Receipt, Type, encode_batch, newest_format
 from node.replication.interface import Write
 from node.replication.log import Entry, chain_hash
@@ -57,11 +58,11 @@ def measure(
             first_s = replica.time_audit()
             disk_bytes = sum(file.stat().st_size for file in replica.disk.iterdir())
             results[replica] = AuditTimes(size, disk_bytes, first_s)
-        for number in range(1, rounds + 1):
+        for number, order in interleave(list(results), rounds):
             say(f"round {number} of {rounds}")
-            for replica, times in results.items():
+            for replica in order:
                 replica.settle(changes)
-                times.routine_s.append(replica.time_audit())
+                results[replica].routine_s.append(replica.time_audit())
         if full:
             say("running full audits")
             for replica, times in results.items():

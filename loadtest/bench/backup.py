@@ -23,7 +23,7 @@ from deploy.environment import child_environment
 from deploy.hosts.archive import topology_toml
 from deploy.local.processes import ProcessCluster
 from deploy.state import PROJECT
-from loadtest.bench.rounds import Case, Mode, Ready, measure
+from loadtest.bench.rounds import Case, Mode, Ready, interleave, measure
 from loadtest.bench.usage import peak_memory_mib
 from loadtest.stress.closed_loop import BenchError
 
@@ -97,15 +97,13 @@ class BackupBenchmark:
 
     def _throughput(self, rounds: int, seconds: float) -> dict[str, list[float]]:
         rates: dict[str, list[float]] = {mode: [] for mode in _MODES}
-        order = list(_MODES)
         self._rate("warm-up", min(seconds, 3.0))
-        for number in range(1, rounds + 1):
+        for number, order in interleave(list(_MODES), rounds):
             self._say(f"round {number} of {rounds}")
             for mode in order:
                 with nullcontext() if mode == NO_BACKUP else self._backing_up(*_MODES[mode]):
                     rates[mode].append(self._rate(mode, seconds))
                     self._say(f"  {mode}: {rates[mode][-1]:,.0f} requests/s")
-            order.append(order.pop(0))
         return rates
 
     def _rate(self, mode: str, seconds: float) -> float:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cache
 from time import perf_counter
-from typing import Final
+from typing import Final, TypeVar
 
 import grpc.aio
 import psutil
@@ -46,6 +46,14 @@ UNARY_ECHO: Final = "unary echo"
 """In a stream comparison: the echo under unary calls, with the same number in flight."""
 
 _LIMITER_START_S: Final = 0.5
+_Subject = TypeVar("_Subject")
+
+
+def interleave(subjects: Sequence[_Subject], rounds: int) -> Iterator[tuple[int, list[_Subject]]]:
+    """Yield each round's number, from 1, with the order in which it measures the subjects."""
+    for index in range(rounds):
+        first = index % len(subjects)
+        yield index + 1, [*subjects[first:], *subjects[:first]]
 
 
 class Mode(StrEnum):
@@ -206,10 +214,9 @@ class Benchmark:
         return self._results
 
     def _rounds(self, targets: Sequence[Target]) -> Iterator[tuple[str, Target]]:
-        for number in range(self._schedule.rounds):
-            first = number % len(targets)
-            for target in (*targets[first:], *targets[:first]):
-                yield f"round {number + 1}/{self._schedule.rounds}, {target.name}", target
+        for number, order in interleave(targets, self._schedule.rounds):
+            for target in order:
+                yield f"round {number}/{self._schedule.rounds}, {target.name}", target
                 if self._schedule.isolate:
                     self._stop(target)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import json
 from collections.abc import Iterator, Sequence
@@ -23,7 +24,11 @@ from loadtest.bench import clusters, output
 from loadtest.bench.plot import as_svg
 from loadtest.bench.rounds import Benchmark, Case, Mode, Schedule, Target
 from loadtest.bench.scale_out import scaled_targets
-from loadtest.cli.params import ChoiceWithRemoved, OutputFile
+from loadtest.cli import bench_audit as audit_command
+from loadtest.cli import bench_backup as backup_command
+from loadtest.cli import bench_merchants as merchants_command
+from loadtest.cli import bench_sales as sales_command
+from loadtest.cli.params import ChoiceWithRemoved, OutputFile, refuse_options
 from loadtest.stress.closed_loop import PRELOADED_TERMINALS
 from loadtest.stress.overload import OverloadPlan
 
@@ -46,7 +51,12 @@ _COUNT: Final = Integer(min=1)
 _SECONDS: Final = Duration(min_open=True)
 
 
-@click.command("bench", context_settings={"show_default": True})
+@click.group(
+    "bench",
+    invoke_without_command=True,
+    subcommand_metavar="[COMMAND [ARGS]...]",
+    context_settings={"show_default": True},
+)
 @click.option(
     "--mode",
     "modes",
@@ -156,8 +166,14 @@ def bench(
 ) -> None:
     """Benchmark clusters against a no-op gRPC server, in interleaved rounds.
 
-    --mode, --in-flight, --rate and --topology can be repeated.
+    --mode, --in-flight, --rate and --topology can be repeated. A COMMAND runs another benchmark
+    instead, with options of its own.
     """
+    context = click.get_current_context()
+    if context.invoked_subcommand:
+        names = {each.name for each in context.command.params if each.expose_value and each.name}
+        refuse_options(names, f"is not an option before `{context.invoked_subcommand}`")
+        return
     modes = _MODES if "all" in modes else modes
     _refuse_unused_options(modes)
     if scale_out and (baseline or _OVERLOAD in modes):
@@ -199,6 +215,20 @@ def bench(
         click.echo(json.dumps(output.as_json(results), indent=2))
     if plot:
         plot.write_text(as_svg(results.comparisons), encoding="utf-8")
+
+
+def _add_subcommand(command: click.Command) -> click.Command:
+    """Add `bench NAME`, and return its hidden alias `bench-NAME` from earlier releases."""
+    bench.add_command(command)
+    alias = copy.copy(command)
+    alias.name, alias.hidden, alias.params = f"bench-{command.name}", True, list(command.params)
+    return alias
+
+
+bench_audit = _add_subcommand(audit_command.bench_audit)
+bench_backup = _add_subcommand(backup_command.bench_backup)
+bench_merchants = _add_subcommand(merchants_command.bench_merchants)
+bench_sales = _add_subcommand(sales_command.bench_sales)
 
 
 def _refuse_unused_options(modes: Sequence[str]) -> None:

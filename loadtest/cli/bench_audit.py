@@ -1,4 +1,4 @@
-"""`kessai bench-audit`: routine audit time against ledger size."""
+"""`kessai bench audit`: routine audit time against ledger size."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _POSITIVE: Final = params.Integer(min=1)
 _BYTES_PER_RECORD: Final = 350
 
 
-@click.command("bench-audit", context_settings={"show_default": True})
+@click.command("audit", context_settings={"show_default": True})
 @click.option(
     "--records",
     "sizes",

@@ -1,4 +1,4 @@
-"""`kessai bench-backup`: backup and restore against ledger size, and the cost in throughput."""
+"""`kessai bench backup`: backup and restore against ledger size, and the cost in throughput."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from loadtest.bench.clusters import cluster_target
 _BYTES_PER_RECORD: Final = 350
 
 
-@click.command("bench-backup", context_settings={"show_default": True})
+@click.command("backup", context_settings={"show_default": True})
 @click.option(
     "--records",
     "sizes",

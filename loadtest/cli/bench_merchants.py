@@ -1,4 +1,4 @@
-"""`kessai bench-merchants`: the cost of the merchant registry to payments."""
+"""`kessai bench merchants`: the cost of the merchant registry to payments."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from loadtest.bench.merchants import ImportBenchmark, Phase
 from loadtest.bench.output import format_spread
 
 
-@click.command("bench-merchants", context_settings={"show_default": True})
+@click.command("merchants", context_settings={"show_default": True})
 @click.option(
     "--topology", "-t", type=TopologyFile(), default="renewed-3node", help="The cluster to start."
 )
@@ -34,10 +34,10 @@ from loadtest.bench.output import format_spread
 def bench_merchants(
     topology: Topology, terminals: int, rounds: int, in_flight: int, seconds: float, as_json: bool
 ) -> None:
-    """Import a merchant registry into a temporary cluster under full load.
+    """Measure a merchant registry import under full load.
 
     Throughput during and after each import is compared with interleaved measurements without a
-    registry. Exit status 1 if any payment fails.
+    registry, on a temporary cluster. Exit status 1 if any payment fails.
     """
     say, found = partial(click.echo, err=True), []
     with cli_errors(), cluster_target("cluster", topology, say).start() as ready:

@@ -1,4 +1,4 @@
-"""`kessai bench-sales`: the sales site's latency by ledger size, and its cost to payments."""
+"""`kessai bench sales`: the sales site's latency by ledger size, and its cost to payments."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ from deploy.cli.options import TopologyFile, cli_errors
 from deploy.topology import Topology
 from loadtest.bench.clusters import cluster_target
 from loadtest.bench.output import format_spread
+from loadtest.bench.rounds import interleave
 
 _VIEWS: Final = 25
 
 
-@click.command("bench-sales", context_settings={"show_default": True})
+@click.command("sales", context_settings={"show_default": True})
 @click.option(
     "--topology", "-t", type=TopologyFile(), default="one-site-3node", help="The cluster to start."
 )
@@ -47,7 +48,10 @@ def bench_sales(
     views: float,
     as_json: bool,
 ) -> None:
-    """Time one merchant's day at each ledger size, and payments with and without page views."""
+    """Measure the sales site at several ledger sizes.
+
+    Times one merchant's day at each size, and payments with and without page views.
+    """
     extras.require("merchants")
     from loadtest.bench.sales import open_benchmark
 
@@ -66,10 +70,10 @@ def bench_sales(
         others.close()
         throughput = partial(sites[sizes[0]].throughput, seconds)
         throughput(0)  # warm-up
-        for number in range(rounds):
-            rates = {rate: throughput(rate) for rate in ((0, views) if number % 2 else (views, 0))}
+        for number, order in interleave((views, 0.0), rounds):
+            rates = {rate: throughput(rate) for rate in order}
             ratios.append(rates[views] / rates[0])
-            say(f"round {number + 1}: {rates[0]:,.0f} payments/s, {rates[views]:,.0f} with views")
+            say(f"round {number}: {rates[0]:,.0f} payments/s, {rates[views]:,.0f} with views")
     print_result(
         as_json,
         {"first_view_ms": cold, "view_ms": times, "throughput_ratios": ratios},

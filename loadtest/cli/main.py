@@ -306,30 +306,10 @@ SECTIONS: Final = {
             "Benchmark against a no-op gRPC server.",
             "スループットと応答時間を測定します。",
         ),
-        Entry(
-            "bench-audit",
-            "loadtest.cli.bench_audit",
-            "Measure audit time by ledger size.",
-            "監査の所要時間を測定します。",
-        ),
-        Entry(
-            "bench-merchants",
-            "loadtest.cli.bench_merchants",
-            "Measure a registry import under load.",
-            "負荷中の加盟店登録の影響を測定します。",
-        ),
-        Entry(
-            "bench-sales",
-            "loadtest.cli.bench_sales",
-            "Measure the sales site by ledger size.",
-            "売上照会サイトの性能を測定します。",
-        ),
-        Entry(
-            "bench-backup",
-            "loadtest.cli.bench_backup",
-            "Measure backup and restore by ledger size.",
-            "バックアップと復元の性能を測定します。",
-        ),
+        Entry("bench-audit", "loadtest.cli.bench"),
+        Entry("bench-merchants", "loadtest.cli.bench"),
+        Entry("bench-sales", "loadtest.cli.bench"),
+        Entry("bench-backup", "loadtest.cli.bench"),
     ),
     ("Develop Kessai", "開発"): (
         Entry(

@@ -1,4 +1,4 @@
-"""`kessai bench-backup` after a failed measurement. test_disasters.py has a complete run."""
+"""`kessai bench backup` after a failed measurement. test_disasters.py has a complete run."""
 
 from unittest.mock import AsyncMock, Mock
 

@@ -183,7 +183,7 @@ def test_the_runbook_restores_the_history_after_a_forced_failover(checkout, book
 
 def test_the_benchmark_measures_every_command_and_mode(checkout):
     checkout.shell(
-        "./kessai bench-backup --records 1000 --rounds 1 --seconds 1 --verify --json > out"
+        "./kessai bench backup --records 1000 --rounds 1 --seconds 1 --verify --json > out"
     )
     (result,) = json.loads((checkout.root / "out").read_text())["ledgers"]
     assert list(result["commands"]) == ["backup", "verify", "restore"]

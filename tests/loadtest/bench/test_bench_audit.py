@@ -1,4 +1,4 @@
-"""`kessai bench-audit` times real audits and leaves nothing behind."""
+"""`kessai bench audit` times real audits and leaves nothing behind."""
 
 from __future__ import annotations
 
