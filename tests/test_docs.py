@@ -113,6 +113,8 @@ def wrong(command: str) -> str:
     found: click.Command = main
     context = click.Context(main, info_name="kessai")
     while isinstance(found, click.Group) and not "".join(words).startswith("-"):
+        if not words and found.invoke_without_command:
+            break
         name = words.pop(0) if words else ""
         below = found.get_command(context, name)
         if below is None:
