@@ -85,7 +85,7 @@ def open_lines(tls: str) -> ChannelPool:
     KESSAI_TLS overrides the directory of the client certificate.
     """
     grpc_gevent.init_gevent()
-    return ChannelPool(os.environ.get("KESSAI_TLS", tls))
+    return ChannelPool(os.environ.get("KESSAI_TLS", tls), timing=True)
 
 
 Begin = Callable[[RecordedCall, Callable[[RecordedCall], None]], object]

@@ -73,7 +73,7 @@ class RecordedCall:
         self._policy = policy
         self._retry = RetryState(selector, policy)
         self.last_error = ""
-        self._sent_ms = 0.0
+        self._sent_ms = self._last_sent_ms = 0.0
         self._send: Send | None = None
         self._hedged: HedgedAttempt | None = None
         self._hedges = 0
@@ -157,7 +157,7 @@ class RecordedCall:
         if isinstance(action, Send):
             if self._send is None:
                 self._sent_ms = now_ms
-            self._send = action
+            self._send, self._last_sent_ms = action, now_ms
         return action
 
     def _end_hedging(self) -> None:
@@ -172,6 +172,7 @@ class RecordedCall:
         self._send, sent_ms = hedged.decided_by
         if self._send is not hedged.first:
             self._retry.adopt(self._send, sent_ms)
+            self._last_sent_ms = sent_ms
 
     def _write_intent(self) -> None:
         self._context.record(
@@ -203,5 +204,7 @@ class RecordedCall:
             detail=self.attempt.detail,
             resolved=resolved,
             hedges=self._hedges,
+            retry_ms=round(self._last_sent_ms - self._sent_ms, 3),
+            stages=self.attempt.stages,
         )
         self._context.record(self.last)

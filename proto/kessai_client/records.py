@@ -10,6 +10,7 @@ import enum
 import msgspec
 
 from kessai_client.request import Request
+from kessai_client.stages import NodeStages
 
 
 class Result(enum.StrEnum):
@@ -66,7 +67,8 @@ class ResultRecord(msgspec.Struct, frozen=True, tag="heard", tag_field="kind", o
     """The result of a call, or UNKNOWN if its deadline has passed.
 
     A late response adds a second record, with `resolved` set. `code` is a refusal's gRPC status.
-    `attempts` does not include `hedges`.
+    `attempts` does not include `hedges`. `retry_ms` is the time from the first attempt to the one
+    that got this result, and `stages` are those that the node reported for that one.
     """
 
     ask: str
@@ -82,3 +84,5 @@ class ResultRecord(msgspec.Struct, frozen=True, tag="heard", tag_field="kind", o
     detail: str = ""
     resolved: str = ""
     hedges: int = 0
+    retry_ms: float = 0.0
+    stages: NodeStages | None = None

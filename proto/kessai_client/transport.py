@@ -11,6 +11,8 @@ import queue
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
 from types import ModuleType
 from typing import Any, Final, Self
 
@@ -22,6 +24,7 @@ from kessai_client.call import RecordedCall
 from kessai_client.hedging import HedgedAttempt
 from kessai_client.request import Call, Request
 from kessai_client.retry import GiveUp, Send
+from kessai_client.stages import TIMING_REQUESTED, parse_stages
 from kessai_client.wire import AttemptResult
 
 _CLOSED: Final = AttemptResult(GiveUp(), code="CANCELLED", detail="the client was closed")
@@ -36,6 +39,7 @@ class _BasePool:
     """Opens one channel per address on first use. `tls` is the certificate directory, if any."""
 
     _api: ModuleType
+    _metadata: tuple[tuple[str, str], ...] = ()
 
     def __init__(self, tls: str = "") -> None:
         self.closed = False
@@ -47,10 +51,10 @@ class _BasePool:
     def _start(self, request: Request, send: Send, until_ms: float, *, future: bool = False) -> Any:
         stubs = self._stubs.get(send.address) or self._connect(send.address)
         stub = stubs[request.call]
-        return (stub.future if future else stub)(
+        return (stub.future if future else stub.with_call if self._metadata else stub)(
             wire.encode(request),
             timeout=min(send.timeout_ms, until_ms - monotonic_ms()) / 1000.0,
-            metadata=wire.metadata(send),
+            metadata=wire.metadata(send) + self._metadata,
         )
 
     def _connect(self, address: str) -> dict[Call, Any]:
@@ -82,6 +86,11 @@ class ChannelPool(_BasePool):
 
     _api = grpc
 
+    def __init__(self, tls: str = "", *, timing: bool = False) -> None:
+        """With `timing`, results have the stages that the node reports."""
+        super().__init__(tls)
+        self._metadata = TIMING_REQUESTED if timing else ()
+
     def __enter__(self) -> Self:
         return self
 
@@ -94,7 +103,7 @@ class ChannelPool(_BasePool):
         try:
             if hedged.due_ms < math.inf:
                 return self._send_hedged(call, hedged, until_ms)
-            return _decode(lambda: self._start(call.request, send, until_ms))
+            return self._receive(partial(self._start, call.request, send, until_ms))
         except ValueError:
             if self.closed:
                 return _CLOSED
@@ -117,12 +126,26 @@ class ChannelPool(_BasePool):
                 except queue.Empty:
                     send = hedged.next_hedge(call.now_ms())
                     continue
-                result = hedged.on_result(in_flight.pop(rpc), _decode(rpc.result), call.now_ms())
+                attempt = self._receive(partial(self._await_future, rpc))
+                result = hedged.on_result(in_flight.pop(rpc), attempt, call.now_ms())
                 if result is not None:
                     return result
         finally:
             for rpc in in_flight:
                 rpc.cancel()
+
+    def _await_future(self, rpc: Any) -> Any:
+        return (rpc.result(), rpc) if self._metadata else rpc.result()
+
+    def _receive(self, wait: Callable[[], Any]) -> AttemptResult:
+        """Decode what `wait` returns: a response or, with timing, a response and its call."""
+        try:
+            if not self._metadata:
+                return wire.decode(wait())
+            response, rpc = wait()
+        except grpc.RpcError as error:
+            return wire.decode_error(error)
+        return replace(wire.decode(response), stages=parse_stages(rpc.trailing_metadata()))
 
     def close(self) -> None:
         """Close the channels. Calls in flight end with an unknown outcome."""
@@ -225,10 +248,3 @@ def _seconds_until(at_ms: float) -> float:
 
 def _seconds_until_hedge(call: RecordedCall, hedged: HedgedAttempt) -> float | None:
     return max(0.0, hedged.due_ms - call.now_ms()) / 1000.0 if hedged.due_ms < math.inf else None
-
-
-def _decode(wait_for_response: Callable[[], wire.Response]) -> AttemptResult:
-    try:
-        return wire.decode(wait_for_response())
-    except grpc.RpcError as error:
-        return wire.decode_error(error)

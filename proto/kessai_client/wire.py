@@ -14,6 +14,7 @@ from google.rpc import error_details_pb2, status_pb2
 from kessai_client.records import Reply, Result
 from kessai_client.request import Call, Request
 from kessai_client.retry import AttemptFailed, Event, Refused, Responded, Send
+from kessai_client.stages import NodeStages
 from kessai_wire import settlement_pb2 as pb
 
 CHANNEL_OPTIONS: Final = (
@@ -107,6 +108,7 @@ class AttemptResult:
     detail: str = ""
     response: Response | None = None
     reason: str = ""
+    stages: NodeStages | None = None
 
     @property
     def depends_on_state(self) -> bool:

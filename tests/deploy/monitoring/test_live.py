@@ -24,7 +24,7 @@ from tests.waiting import LIMIT_S, TIMED, until
 
 pytestmark = pytest.mark.soak
 
-EMBEDDED_ONLY = ("kessai_peer_lag", "kessai_fsync", "kessai_disk", "kessai_backup")
+EMBEDDED_ONLY = ("stage_wait", "kessai_peer_lag", "kessai_fsync", "kessai_disk", "kessai_backup")
 
 
 class Stack(ExitStack):

@@ -1,0 +1,53 @@
+"""The stages of a request that a node reports in a response's trailer (docs/latency.md)."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import Final
+from urllib.parse import unquote
+
+import msgspec
+
+TIMING_KEY: Final = "kessai-timing"
+TIMING_REQUESTED: Final = ((TIMING_KEY, "1"),)
+
+
+class NodeStages(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+    """A request's time in the node that settled it: the sum of queue, commit and apply.
+
+    `fsync_ms` and `replication_ms` are parts of commit and apply, or None if not reported.
+    """
+
+    node: str
+    queue_ms: float
+    commit_ms: float
+    apply_ms: float
+    fsync_ms: float | None = None
+    replication_ms: float | None = None
+
+
+def parse_stages(trailers: Iterable[tuple[str, str | bytes]] | None) -> NodeStages | None:
+    """Return the stages, or None if they are absent or malformed. Unknown fields are ignored."""
+    for key, text in trailers or ():
+        if key == TIMING_KEY and isinstance(text, str):
+            try:
+                fields = dict(each.split("=", 1) for each in text.split(","))
+                return NodeStages(
+                    unquote(fields["node"]),
+                    _duration(fields["queue"]),
+                    _duration(fields["commit"]),
+                    _duration(fields["apply"]),
+                    _duration(fields["fsync"]) if "fsync" in fields else None,
+                    _duration(fields["replication"]) if "replication" in fields else None,
+                )
+            except (KeyError, ValueError):
+                return None
+    return None
+
+
+def _duration(text: str) -> float:
+    value = float(text)
+    if not 0 <= value < math.inf:
+        raise ValueError(text)
+    return value
