@@ -121,6 +121,22 @@ class Assumptions(_File, frozen=True):
             result = result.with_tables(self.topology.get(name, {}), f"topology.{name}.")
         return result
 
+    def old_server_rate(self, old_system: Assumptions) -> Input:
+        """Failures per year of an old server.
+
+        That is the old system's rate if it is higher than this one, and otherwise this one times
+        `old_servers.failure_ratio`.
+        """
+        if old_system.node.per_year > self.node.per_year:
+            return old_system.inputs()["node.per_year"]
+        return Input(self.node.per_year * self.old_servers.failure_ratio)
+
+    def with_server_rate(self, per_year: Input) -> Assumptions:
+        """These assumptions with another `node.per_year`."""
+        node = msgspec.structs.replace(self.node, per_year=per_year.value)
+        sources = self.sources | {"node.per_year": per_year.source}
+        return msgspec.structs.replace(self, node=node, sources=sources)
+
     def with_tables(self, tables: dict[str, Any], prefix: str = "") -> Assumptions:
         """Override values with those in `tables`. Raises `InputError`, with `prefix` on the key."""
         changed, sources = {}, dict(self.sources)

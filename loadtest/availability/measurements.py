@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
@@ -47,6 +47,17 @@ class _File(msgspec.Struct):
 def save_measurements(path: Path, topologies: Iterable[MeasuredTopology]) -> None:
     """Write a file for `load_measurements`."""
     path.write_bytes(msgspec.json.encode(_File(1, list(topologies))) + b"\n")
+
+
+def update_measurements(path: Path, topologies: Sequence[MeasuredTopology]) -> None:
+    """Save these topologies, and keep the file's others, whose names users may rely on."""
+    names, designs = {each.name for each in topologies}, {each.design for each in topologies}
+    kept = [
+        each if each.design in designs else msgspec.structs.replace(each, design="")
+        for each in (load_measurements(path) if path.exists() else ())
+        if each.name not in names
+    ]
+    save_measurements(path, [*topologies, *kept])
 
 
 def load_measurements(path: Path) -> list[MeasuredTopology]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shlex
-import shutil
 import sys
 from collections.abc import Sequence
 from functools import partial
@@ -25,17 +24,21 @@ from deploy.inputs import values
 from deploy.local.open import Kind, enter
 from deploy.state import PROJECT
 from loadtest.availability.assumptions import Assumptions, load_assumptions
-from loadtest.availability.measurements import FILE_NAME, SHIPPED
+from loadtest.availability.comparison import unused_overrides
+from loadtest.availability.measurements import SHIPPED, load_measurements, update_measurements
 from loadtest.cli.drill import DrillCommand, progress_display
 from loadtest.cli.output import show_markdown
 from loadtest.compare.tables import machine
 from loadtest.reports.markdown import Markers
+from loadtest.review.machine_load import sample_busy_share
 from loadtest.review.plan import DEFAULT_RATE, Plan, ReviewError
 from loadtest.review.runner import run_missing, run_on_cluster
+from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.store import ReviewStore
 from loadtest.review.summary import Review, summarise
 
 MAX_NODES: Final = 9
+_ALL: Final = "all"
 README: Final = PROJECT / "README.md"
 DOCS: Final = PROJECT / "docs" / "review.md"
 TABLES: Final = Markers("<!-- review: made by `kessai review --write` -->", "<!-- review: end -->")
@@ -47,6 +50,12 @@ def parse_counts(text: str) -> tuple[int, ...]:
     if not counts or not all(1 <= count <= MAX_NODES for count in counts):
         raise ValueError(f"expected numbers from 1 to {MAX_NODES}, such as 2,3,5, not {text!r}")
     return counts
+
+
+def parse_scenarios(text: str) -> tuple[str, ...]:
+    """Parses scenario names such as `leader,site`, or `all`. Raises `ValueError`."""
+    names = re.findall(r"[^,、]+", values.clean(text)) or [text]
+    return tuple(values.parse_choice(each.strip(), [*SCENARIOS, _ALL]) for each in names)
 
 
 @click.command(cls=DrillCommand)
@@ -77,6 +86,14 @@ def parse_counts(text: str) -> tuple[int, ...]:
     default=None,
     help="Leave out hangs, vanished hosts, the slow disk and the loss of both sites, "
     "or include them (the default).",
+)
+@click.option(
+    "--scenario",
+    "scenarios",
+    type=params.Parsed("names", parse_scenarios),
+    multiple=True,
+    help="Run only these scenarios, such as leader,site-hangs (docs/review.md). Repeatable. "
+    f"`{_ALL}` removes an earlier choice.",
 )
 @click.option("--repeat", type=params.Integer(1, 100), help="Total runs of each scenario.")
 @click.option(
@@ -120,11 +137,12 @@ def review(
         if no_run and not store.runs:
             raise ReviewError(f"{out} holds no results; run the review without --no-run")
         store.plan = _updated(store.plan, **settings)
+        _check_selection(store.plan, write)
         interrupted = not no_run and not _run(store, as_json)
+        results = summarise(store.plan, store.runs)
+        _report(results, assumed, store, show=not interrupted, write=write, as_json=as_json)
     except (values.InputError, ReviewError) as problem:
         raise click.ClickException(str(problem)) from problem
-    results = summarise(store.plan, store.runs)
-    _report(results, assumed, store, show=not interrupted, write=write, as_json=as_json)
     if interrupted:
         options = ["--out", str(out), *(["--assumptions", str(assumptions)] if assumptions else [])]
         click.echo(f"Interrupted; resume with: kessai review {shlex.join(options)}", err=True)
@@ -136,13 +154,27 @@ def _updated(
     plan: Plan,
     topologies: Sequence[str],
     design: str | None,
+    scenarios: Sequence[Sequence[str]],
     **settings: Any,
 ) -> Plan:
     """The stored plan with the options that were given."""
     given = {key: value for key, value in settings.items() if value is not None}
+    if names := {name for group in scenarios for name in group}:
+        chosen = () if _ALL in names else (name for name in SCENARIOS if name in names)
+        given["chosen_scenarios"] = tuple(chosen)
     if given.get("quick", plan.quick) != plan.quick:
         given.setdefault("repeat", 1 if given["quick"] else Plan().repeat)
     return replace(plan, **given).with_topologies(topologies, design)
+
+
+def _check_selection(plan: Plan, write: bool) -> None:
+    """Raises `ReviewError` if the chosen scenarios leave nothing to run, or would be published."""
+    if write and plan.chosen_scenarios:
+        raise ReviewError("--write publishes the worst case, so it needs --scenario all")
+    if not any(plan.missing([])):
+        design = plan.topologies[plan.design]
+        reasons = (f"{s.name}: {s.unsupported(design)}" for s in plan.scenarios(plan.design))
+        raise ReviewError(f"no chosen scenario applies to {plan.design} ({'; '.join(reasons)})")
 
 
 def _run(store: ReviewStore, as_json: bool) -> bool:
@@ -156,7 +188,8 @@ def _run(store: ReviewStore, as_json: bool) -> bool:
             usable = len(plan.current(store.runs))
             display.say(f"Reusing {usable} of {len(store.runs)} stored runs; {len(jobs)} to go.")
         try:
-            run_missing(store, partial(run_on_cluster, store, display), machine(), display.say)
+            execute = partial(run_on_cluster, store, display)
+            run_missing(store, execute, machine(), display.say, sample_busy_share)
         except KeyboardInterrupt:
             return False
     return True
@@ -171,8 +204,10 @@ def _report(
     write: bool,
     as_json: bool,
 ) -> None:
-    from loadtest.review import page, tables  # they need the `review` extra
+    from loadtest.review import modelled, page, tables  # they need the `review` extra
 
+    for warning in unused_overrides(modelled.subjects(results), assumed):
+        click.echo(f"warning: {warning}", err=True)
     estimates = page.write(results, assumed, store.folder)
     lines = tables.as_markdown(results, estimates)
     html, document = store.folder / page.PAGE, store.folder / page.DOCUMENT
@@ -192,6 +227,6 @@ def _publish(headline: Sequence[str], lines: Sequence[str], html: Path, plan: Pl
     save_screenshot(html.resolve().as_uri(), DOCS.with_suffix(".png"), "1200,1680")
     picture = f"![The top of the review page]({DOCS.stem}.png)"
     TABLES.update(DOCS, ["", picture, "", *lines, "```sh", f"./{plan.command()}", "```", ""])
-    TABLES.update(README, ["", *headline, ""])
-    shutil.copyfile(html.with_name(FILE_NAME), SHIPPED)
+    TABLES.update(README, ["", *headline])
+    update_measurements(SHIPPED, load_measurements(html.parent))
     click.echo(f"Updated {README}, {DOCS} and {SHIPPED}", err=True)

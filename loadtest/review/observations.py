@@ -82,7 +82,9 @@ class Run(msgspec.Struct, frozen=True):
 
     `rate` is the planned load and `actual_rate` the one sustained. `evidence` names the evidence
     directory. `problem` says why scenarios are missing. `violations` lists the failed checkers, and
-    `failed_checks` the step checks that would fail a drill.
+    `failed_checks` the step checks that would fail a drill. `busy_share` is the processor time
+    that other programs used just before and after the run. Older results lack it, `date` and
+    `version`.
     """
 
     name: str
@@ -97,6 +99,9 @@ class Run(msgspec.Struct, frozen=True):
     problem: str = ""
     violations: tuple[str, ...] = ()
     failed_checks: str = ""
+    date: str = ""
+    version: str = ""
+    busy_share: float | None = None
 
 
 def observe(evidence: DrillEvidence, batch: Sequence[Scenario]) -> dict[str, Observation]:

@@ -8,13 +8,14 @@ from typing import Final
 
 import msgspec
 
+from loadtest.availability import majority
 from loadtest.availability.assumptions import Assumptions
-from loadtest.availability.estimate import Estimate, estimate
+from loadtest.availability.estimate import Estimate
 from loadtest.availability.labels import format_duration
 from loadtest.availability.measurements import FILE_NAME, save_measurements
 from loadtest.availability.page import html_section
 from loadtest.reports.page import both, environment
-from loadtest.review import tables, words
+from loadtest.review import modelled, tables, words
 from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.store import REPORTS
 from loadtest.review.summary import NOISE_MS, Review
@@ -26,15 +27,15 @@ DOCUMENT: Final = "review.json"
 
 
 def write(review: Review, assumptions: Assumptions, folder: Path) -> dict[str, Estimate]:
-    """Writes the page, its JSON and the measurements. Returns each system's yearly estimate."""
-    measured = measurements(review)
-    save_measurements(folder / FILE_NAME, measured)
-    estimates = {m.name: estimate(m.name, m.topology, assumptions, m.measured) for m in measured}
+    """Writes the page, its JSON and the measurements. Returns the yearly estimates."""
+    save_measurements(folder / FILE_NAME, measurements(review))
+    estimates = modelled.estimates(review, assumptions)
     document = {
         "format": FORMAT,
         "kind": "kessai design review",
         "verdict": review.ruling,
         "warnings": [each.en for each in words.warnings(review)],
+        "provenance": words.provenance(review).en,
         "review": review,
         "availability": estimates,
     }
@@ -55,6 +56,8 @@ def _html(review: Review, estimates: Mapping[str, Estimate], assumptions: Assump
         t=lambda *arguments: both(words.text(*arguments)),
         anchor=anchor,
         yearly={name: format_duration(each.downtime_s) for name, each in estimates.items()},
+        majority=majority.DEFAULT_NAME,
+        old_design=modelled.with_old_servers(review.design),
         reports=REPORTS,
         noise_ms=NOISE_MS,
     )

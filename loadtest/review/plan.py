@@ -38,7 +38,8 @@ class Plan(msgspec.Struct, frozen=True):
 
     `sources` are their files or built-in names. `rtt_ms`, if set, replaces that of every topology
     with two sites. `crashes_only` leaves out the silent failures, the slow disk and the loss of
-    the active site during a standby outage.
+    the active site during a standby outage. `chosen_scenarios`, if set, takes the place of both
+    that and `quick` in selecting scenarios.
     """
 
     topologies: dict[str, Topology] = {}
@@ -51,6 +52,7 @@ class Plan(msgspec.Struct, frozen=True):
     quick: bool = False
     attribution: bool = True
     crashes_only: bool = False
+    chosen_scenarios: tuple[str, ...] = ()
 
     def with_topologies(self, sources: Sequence[str], design: str | None) -> Plan:
         """Adds or updates topologies, given as built-in names or files.
@@ -81,6 +83,8 @@ class Plan(msgspec.Struct, frozen=True):
         words = ["kessai", "review", *self.sources.values(), "--design", self.design]
         words += ["--quick"] * self.quick + ["--no-attribution"] * (not self.attribution)
         words += ["--crashes-only"] * self.crashes_only
+        if self.chosen_scenarios:
+            words += ["--scenario", ",".join(self.chosen_scenarios)]
         if self.nodes:
             words += ["--nodes", ",".join(map(str, self.nodes))]
         if self.rtt_ms is not None:
@@ -101,7 +105,8 @@ class Plan(msgspec.Struct, frozen=True):
 
     def variants(self) -> tuple[Variant, ...]:
         """The design without each of its changes."""
-        return tuple(variants(self.design, self.columns()[self.design])) if self.attribution else ()
+        found = variants(self.design, self.columns()[self.design]) if self.attribution else ()
+        return tuple(each for each in found if any(map(self._includes, each.scenarios)))
 
     def all_topologies(self) -> dict[str, Topology]:
         """The columns, followed by the variants."""
@@ -115,11 +120,12 @@ class Plan(msgspec.Struct, frozen=True):
         wanted = tuple(SCENARIOS.values())
         if name not in self.columns():
             wanted = next(each.scenarios for each in self.variants() if each.name == name)
-        return tuple(
-            each
-            for each in wanted
-            if (each.quick or not self.quick) and (each.basic or not self.crashes_only)
-        )
+        return tuple(filter(self._includes, wanted))
+
+    def _includes(self, scenario: Scenario) -> bool:
+        if self.chosen_scenarios:
+            return scenario.name in self.chosen_scenarios
+        return (scenario.quick or not self.quick) and (scenario.basic or not self.crashes_only)
 
     def current(self, runs: Sequence[Run]) -> list[Run]:
         """The runs whose topology and load have not changed since."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
+import importlib.metadata
 import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from datetime import datetime
 from functools import partial
 from typing import Final
 
@@ -48,10 +50,12 @@ def run_missing(
     execute: Callable[[Job], DrillEvidence],
     machine: str,
     say: Callable[[str], None],
+    sample_busy_share: Callable[[], float] = lambda: 0.0,
 ) -> None:
     """Runs and saves every missing job. What could not be measured is retried once, at the end.
 
-    A failed check is a result, and is kept whatever a later run shows.
+    A failed check is a result, and is kept whatever a later run shows. `sample_busy_share` is
+    called between runs, to detect other work on the machine.
     """
     queue = deque(store.plan.missing(store.runs))
     planned, started = len(queue), time.monotonic()
@@ -66,10 +70,20 @@ def run_missing(
             say(f"{position} {job.name}, run {job.seed}; about {minutes} min left")
             yield job
 
+    busy_after = sample_busy_share() if queue else 0.0
     for job, evidence in run_series(next_jobs(), execute):
-        run = _record(
-            job, Run(job.name, job.topology, job.seed, store.plan.rate, machine), evidence
+        busy_before, busy_after = busy_after, sample_busy_share()
+        run = Run(
+            job.name,
+            job.topology,
+            job.seed,
+            store.plan.rate,
+            machine,
+            date=datetime.now().astimezone().date().isoformat(),
+            version=importlib.metadata.version("kessai"),
+            busy_share=(busy_before + busy_after) / 2,
         )
+        run = _record(job, run, evidence)
         store.runs.append(run)
         store.save()
         for name, observation in run.observations.items():

@@ -34,6 +34,8 @@ _RECOVERY_TIMEOUT_S: Final = 90.0
 _PATRONI_FAILOVER_S: Final = 60.0
 _HUNG_SITE_ALLOWANCE_S: Final = 5.0  # coordinators are slower to give up a site that is connected
 _SLOW_DISK_S: Final = 5.0  # payments never stop, so nothing else would keep the fault in place
+_CAPACITY_RATE: Final = 2000.0  # requests/s
+_CAPACITY_LATENCY_S: Final = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +171,8 @@ SCENARIOS: Final = {each.name: each for each in (STEADY, CAPACITY, *FAILURES)}
 # as a network failure only if all faults so far were.
 _SEQUENCES: Final = (
     (STEADY, SWITCH, STANDBY, FOLLOWER, HANDOVER, LEADER, SITE),
-    (CAPACITY, DURING_OUTAGE, DURING_MAINTENANCE),
+    (CAPACITY,),  # it needs more terminals, each of which would have to find a new leader
+    (DURING_OUTAGE, DURING_MAINTENANCE),
     (LEADER_VANISHES, LEADER_HANGS, SITE_HANGS),
     (SITE_VANISHES,),
     (SLOW_DISK,),  # injectable disk faults slow a node down, which would distort other scenarios
@@ -215,12 +218,21 @@ def drill_of(batch: Sequence[Scenario], name: str, topology: Topology, rate: flo
         about=" ".join(f"{each.title.en}." for each in batch),
         steps=tuple(steps),
         thresholds=Thresholds(services=0),  # a limited standby may refuse the other services
-        load=Load(rate),
+        load=Load(rate, _capacity_terminals(topology)) if CAPACITY in batch else Load(rate),
         topology=name,
         on=Kind.NETNS,
         longest_s=300.0 * len(batch) + topology.operators.decide_s,
         name="review",
     )
+
+
+def _capacity_terminals(topology: Topology) -> int:
+    """Enough terminals that latency does not limit the measured capacity.
+
+    The ramp ends when half of them wait. At `_CAPACITY_RATE`, that allows each request
+    `_CAPACITY_LATENCY_S` and two round trips between the sites.
+    """
+    return round(2 * _CAPACITY_RATE * (_CAPACITY_LATENCY_S + 2 * topology.rtt_ms / 1000))
 
 
 def _failover_timeout_s(topology: Topology) -> float:

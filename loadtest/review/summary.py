@@ -91,6 +91,18 @@ class System:
         """The number of failures that apply to it, measured or not."""
         return len(self.failures) + len(self.not_measured)
 
+    def longest_tolerated(self, *, wait: bool) -> tuple[float, str] | None:
+        """The longest downtime, or wait of a payment, in any run of a tolerated failure.
+
+        Returns milliseconds and the scenario's name, or None if nothing was measured.
+        """
+        spreads = {
+            name: each.longest_wait_ms if wait else each.downtime_ms
+            for name, each in self.failures.items()
+            if each.tolerated
+        }
+        return max(((each.greatest, name) for name, each in spreads.items() if each), default=None)
+
 
 class Benefit(enum.StrEnum):
     """What a change buys in one failure, most valuable first."""
@@ -124,7 +136,10 @@ class Attribution:
 
 @dataclass(frozen=True, slots=True)
 class Review:
-    """`systems` holds the `columns` and the variants. `missing` counts measurements."""
+    """`systems` holds the `columns` and the variants. `missing` counts measurements.
+
+    `derived` names the sizes and variants of the design.
+    """
 
     design: str
     rate: float
@@ -134,6 +149,8 @@ class Review:
     attribution: tuple[Attribution, ...]
     missing: int
     crashes_only: bool = False
+    chosen_scenarios: tuple[str, ...] = ()
+    derived: tuple[str, ...] = ()
 
     @property
     def runs(self) -> list[Run]:
@@ -162,7 +179,8 @@ class Review:
         )
         if not as_required or self.check_failed:
             return Ruling.FAIL
-        return Ruling.INCONCLUSIVE if self.missing else Ruling.PASS
+        is_conclusive = self.systems[self.design].failures and not self.missing
+        return Ruling.PASS if is_conclusive else Ruling.INCONCLUSIVE
 
 
 def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
@@ -184,7 +202,9 @@ def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
             _attribute(v, design, systems[v.name], failures) for v in plan.variants()
         ),
         missing=sum(len(job.batch) for job in plan.missing(runs)),
-        crashes_only=plan.crashes_only,
+        crashes_only=plan.crashes_only and not plan.chosen_scenarios,
+        chosen_scenarios=plan.chosen_scenarios,
+        derived=tuple(name for name in systems if name not in plan.topologies),
     )
 
 

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from loadtest.availability import majority
 from loadtest.availability.estimate import Estimate
-from loadtest.availability.labels import format_duration
+from loadtest.availability.labels import format_count, format_duration
 from loadtest.evidence.metrics import Spread
 from loadtest.reports.compare import seconds
 from loadtest.reports.markdown import escape_markdown, markdown
 from loadtest.reports.model import DowntimeEnd
 from loadtest.reports.words import BilingualText, same
-from loadtest.review import words
+from loadtest.review import modelled, words
 from loadtest.review.scenarios import (
     CAPACITY,
+    DOUBLE_FAILURES,
     DURING_MAINTENANCE,
     DURING_OUTAGE,
     LEADER,
@@ -30,7 +32,7 @@ from loadtest.review.scenarios import (
 )
 from loadtest.review.summary import Attribution, Benefit, Outcome, Review, System
 from loadtest.review.words import text
-from loadtest.review.yearly import anchor
+from loadtest.review.yearly import anchor, model_recovers
 
 _SUMMARY: Final = (
     "tolerated",
@@ -55,6 +57,7 @@ _HEADLINE: Final = (
     DURING_OUTAGE,
     SITE_DURING_OUTAGE,
 )
+_AGAINST_MAJORITY: Final = (SITE, *DOUBLE_FAILURES, SITE_DURING_OUTAGE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,54 +109,125 @@ def attribution(
     for name, benefit in change.benefits.items():
         yield Row(SCENARIOS[name].title, [_failure(each, name) for each in pair], benefit)
     yield Row(text("yearly"), [_yearly(estimates[each.name]) for each in pair])
+    if change.change.startswith("third_node"):
+        yield from _durability([estimates[each.name] for each in pair])
     if all(each.p50_ms for each in pair):
         yield Row(text("p50_ms"), [_cost(each, STEADY, each.p50_ms, " ms") for each in pair])
 
 
+def reliable_servers(review: Review, estimates: Mapping[str, Estimate]) -> Iterator[Row]:
+    """Yearly downtime with the old and the design's server failure rate. It needs attribution."""
+
+    def pair(name: str) -> tuple[Estimate, Estimate]:
+        return estimates[modelled.with_old_servers(name)], estimates[name]
+
+    rates = (f"{each.inputs['node.per_year'].value:g}" for each in pair(review.design))
+    yield Row(text("server_rate"), [Cell(same(each), "input-node.per_year") for each in rates])
+    for name in modelled.server_comparison(review):
+        yield Row(text("yearly_of", name), [_yearly(each) for each in pair(name)])
+
+
+def against_majority(review: Review, estimates: Mapping[str, Estimate]) -> Iterator[Row]:
+    """The design, as measured, beside what the model predicts for a majority quorum."""
+    design, layout = review.systems[review.design], majority.layout()
+    for scenario in (each for each in _AGAINST_MAJORITY if each.name in review.failures):
+        recovers = model_recovers(majority.MajorityRules(layout), scenario)
+        outcome = text("continues" if recovers else "until_repair")
+        predicted = Cell(outcome, "availability", bad=not recovers)
+        yield Row(scenario.title, [_failure(design, scenario.name), predicted])
+    pair = [estimates[review.design], estimates[majority.DEFAULT_NAME]]
+    yield Row(text("yearly"), [_yearly(each) for each in pair])
+    yield from _durability(pair)
+    sources = anchor(design.name, "topology"), "majority"
+    for key, counts in (
+        ("servers", (design.servers, len(layout.nodes))),
+        ("locations", (len(design.topology.sites), len(layout.sites))),
+    ):
+        cells = [Cell(same(str(n)), source) for n, source in zip(counts, sources, strict=True)]
+        yield Row(text(key), cells)
+
+
+def unavoidable(estimates: Mapping[str, Estimate]) -> BilingualText | None:
+    """The note on the downtime that all yearly figures share, if there is any."""
+    common_s = min(each.unavoidable_s for each in estimates.values())
+    return text("unavoidable", format_duration(float(f"{common_s:.2g}"))) if common_s else None
+
+
 def as_markdown(review: Review, estimates: Mapping[str, Estimate]) -> list[str]:
     """The answer and all tables, for the terminal and docs/review.md."""
-    names = [escape_markdown(name) for name in review.columns]
-    lines = [f"**{escape_markdown(words.headline(review.systems[review.design]).en)}**", ""]
-    for warning in words.warnings(review):
-        lines += [escape_markdown(warning.en), ""]
-    for head, rows in (("metric", summary(review, estimates)), ("failure", failures(review))):
-        lines += [*markdown([text(head).en, *names], [_plain(row) for row in rows]), ""]
-    for change in review.attribution:
+    lines = _answer(review)
+    lines += _table([text("metric").en, *review.columns], summary(review, estimates))
+    if note := unavoidable(estimates):
+        lines += [note.en, ""]
+    if review.failures:
+        lines += _table([text("failure").en, *review.columns], failures(review))
+    for index, change in enumerate(review.attribution):
         heads = [text(key).en for key in (change.change, "without", "with", "buys")]
         body = [
             [*_plain(row), text(row.benefit).en if row.benefit else ""]
             for row in attribution(review, change, estimates)
         ]
         lines += [*markdown(heads, body), ""]
+        if index == reliable_servers_position(review):
+            heads = [text(key).en for key in ("reliable_servers", "without", "with")]
+            lines += _table(heads, reliable_servers(review, estimates))
+    alternative = f"{majority.DEFAULT_NAME} ({text('modelled_only').en})"
+    heads = [text("majority").en, review.design, alternative]
+    lines += _table(heads, against_majority(review, estimates))
     return [*lines, words.conditions(review).en, ""] if review.runs else lines
 
 
+def reliable_servers_position(review: Review) -> int:
+    """The index of the change after which more reliable servers are shown: the third node."""
+    return max(0, sum(each.change.startswith("third_node") for each in review.attribution) - 1)
+
+
 def headline(review: Review, estimates: Mapping[str, Estimate]) -> list[str]:
-    """The README's table: the first column, the design without its third node, and the design."""
+    """The README's answer and table.
+
+    The table has the first column, the design without its third node, and the design. Its failures
+    include the design's worst ones.
+    """
     pairs = (each.without for each in review.attribution if each.change == "third_node")
     names = list(dict.fromkeys((review.columns[0], *pairs, review.design)))
-    systems = [review.systems[name] for name in names]
-    rows = [
-        Row(s.title, [_failure(each, s.name) for each in systems])
-        for s in _HEADLINE
-        if s.name in review.failures
+    systems, design = [review.systems[name] for name in names], review.systems[review.design]
+    shown = {each.name for each in _HEADLINE}
+    shown |= {worst[1] for wait in (False, True) if (worst := design.longest_tolerated(wait=wait))}
+    shown |= {name for name, each in design.failures.items() if not each.tolerated}
+    rows = [Row(text("tolerated"), [worst_cases(each)[0] for each in systems])]
+    rows += [
+        Row(SCENARIOS[name].title, [_failure(each, name) for each in systems])
+        for name in review.failures
+        if name in shown
     ]
     rows += [
-        Row(text("yearly"), [replace(_yearly(estimates[name]), details=()) for name in names]),
+        Row(text("yearly"), [_yearly(estimates[name]) for name in names]),
         Row(text("p50_ms"), [_cost(each, STEADY, each.p50_ms, " ms") for each in systems]),
     ]
-    return markdown([text("failures").en, *map(escape_markdown, names)], list(map(_plain, rows)))
+    return [*_answer(review), *_table([text("failures").en, *names], rows)]
+
+
+def _answer(review: Review) -> list[str]:
+    """The headline with its worst case, how it was measured, and the warnings."""
+    design = review.systems[review.design]
+    answer = [f"**{escape_markdown(words.headline(design).en)}**"]
+    answer += [escape_markdown(each.en) for each in words.worst_case(design)]
+    notes = [f"{words.provenance(review).en}.", *(each.en for each in words.warnings(review))]
+    return [*answer, "", *(line for note in notes for line in (escape_markdown(note), ""))]
+
+
+def _table(heads: Sequence[str], rows: Iterable[Row]) -> list[str]:
+    return [*markdown(list(map(escape_markdown, heads)), list(map(_plain, rows))), ""]
 
 
 def _plain(row: Row) -> list[str]:
-    return [row.title.en, *map(str, row.cells)]
+    return [escape_markdown(row.title.en), *map(str, row.cells)]
 
 
 def _summary_cells(system: System, estimate: Estimate) -> Iterator[Cell]:
     yield from worst_cases(system)
-    tolerated = {name: each for name, each in system.failures.items() if each.tolerated}
-    yield _longest(system, {name: each.downtime_ms for name, each in tolerated.items()})
-    yield _longest(system, {name: each.longest_wait_ms for name, each in tolerated.items()})
+    yield _longest_tolerated(system, wait=False)
+    yield _longest_tolerated(system, wait=True)
     yield _yearly(estimate)
     yield Cell(same(str(system.topology.copies_min)), anchor(system.name, "topology"))
     yield Cell(same(str(system.servers)), anchor(system.name, "topology"))
@@ -162,12 +236,10 @@ def _summary_cells(system: System, estimate: Estimate) -> Iterator[Cell]:
     yield _cost(system, CAPACITY, system.capacity, "/s")
 
 
-def _longest(system: System, times_ms: Mapping[str, Spread | None]) -> Cell:
-    """The longest time in any run, and its scenario."""
-    known = [(each.greatest, name) for name, each in times_ms.items() if each]
-    if not known:
+def _longest_tolerated(system: System, *, wait: bool) -> Cell:
+    if (longest := system.longest_tolerated(wait=wait)) is None:
         return Cell(text("not_measured"), anchor(system.name, "evidence"))
-    longest_ms, name = max(known)
+    longest_ms, name = longest
     return Cell(same(seconds(longest_ms)), anchor(system.name, name), (SCENARIOS[name].title,))
 
 
@@ -233,6 +305,12 @@ def _cost(system: System, scenario: Scenario, spread: Spread | None, unit: str) 
 
 
 def _yearly(estimate: Estimate) -> Cell:
-    common_s = estimate.unavoidable_s
-    details = (text("unavoidable", format_duration(common_s)),) if common_s else ()
-    return Cell(same(format_duration(estimate.downtime_s)), "availability", details)
+    return Cell(same(format_duration(estimate.downtime_s)), "availability")
+
+
+def _durability(estimates: Sequence[Estimate]) -> Iterator[Row]:
+    lost = (format_count(each.lost_payments) for each in estimates)
+    yield Row(text("yearly_lost"), [Cell(same(each), "availability") for each in lost])
+    if any(each.single_copy_s for each in estimates):
+        times = (format_duration(each.single_copy_s) for each in estimates)
+        yield Row(text("single_copy"), [Cell(same(each), "availability") for each in times])

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -12,7 +13,9 @@ from loadtest.evidence.metrics import Spread
 from loadtest.reports.compare import seconds
 from loadtest.reports.model import DowntimeEnd
 from loadtest.reports.words import BilingualText, same
+from loadtest.review.machine_load import MAX_IDLE_SHARE
 from loadtest.review.observations import Capacity, Observation, SteadyState
+from loadtest.review.scenarios import SCENARIOS
 from loadtest.review.summary import Outcome, Review, System
 from loadtest.review.yearly import contradictions
 
@@ -22,7 +25,11 @@ _OPEN_ENDED: Final = {DowntimeEnd.REPAIR: "until_repair", DowntimeEnd.NEVER: "ne
 
 def text(key: str, *values: object) -> BilingualText:
     """The text for `key` with its placeholders filled in."""
-    return BilingualText(*(each.format(*values) for each in _TABLE[key]))
+    english, japanese = _TABLE[key]
+    return BilingualText(
+        english.format(*(each.en if isinstance(each, BilingualText) else each for each in values)),
+        japanese.format(*(each.ja if isinstance(each, BilingualText) else each for each in values)),
+    )
 
 
 def joined(parts: Iterable[BilingualText]) -> BilingualText:
@@ -89,12 +96,51 @@ def headline(system: System) -> BilingualText:
     return text("headline", system.name, system.tolerated, system.applicable)
 
 
+def worst_case(system: System) -> Iterator[BilingualText]:
+    """The bounds that go with the headline, from all runs, and the failures outside them."""
+    for key, wait in (("worst_downtime", False), ("worst_wait", True)):
+        if longest := system.longest_tolerated(wait=wait):
+            yield text(key, seconds(longest[0]), SCENARIOS[longest[1]].title)
+    for name, outcome in system.failures.items():
+        if not outcome.tolerated:
+            yield text("not_tolerated", SCENARIOS[name].title, describe(outcome))
+
+
+def provenance(review: Review) -> BilingualText:
+    """When and how the figures were measured: date, version, round trip, runs and load."""
+    runs = [run for run in review.runs if run.observations]
+    dates = sorted({run.date for run in runs if run.date})
+    versions = sorted({run.version for run in runs if run.version})
+    topologies = (review.systems[name].topology for name in review.columns)
+    round_trips = sorted({each.rtt_ms for each in topologies if len(each.sites) > 1})
+    counts = sorted(Counter((run.name, name) for run in runs for name in run.observations).values())
+    parts = [text("measured_on", _span(dates))] if dates else []
+    parts += [same(f"Kessai {' / '.join(versions)}")] if versions else []
+    if not all(run.date and run.version for run in runs):
+        parts.append(text("undated"))
+    if round_trips:
+        parts.append(text("round_trip", _span([f"{each:g}" for each in round_trips])))
+    if counts:
+        parts.append(text("one_run" if counts[-1] == 1 else "runs", _span(counts)))
+    return joined([*parts, text("requests_s", review.rate)])
+
+
+def _span(ordered: Sequence[object]) -> BilingualText:
+    first, last = ordered[0], ordered[-1]
+    return same(str(first)) if first == last else text("from_to", first, last)
+
+
 def warnings(review: Review) -> Iterator[BilingualText]:
     """What qualifies the answer."""
     if review.missing:
         yield text("incomplete", review.missing)
     if review.crashes_only:
         yield text("crashes_only")
+    if review.chosen_scenarios:
+        yield text("chosen_scenarios", ", ".join(review.chosen_scenarios))
+    if busy := [r for r in review.runs if r.observations and (r.busy_share or 0) > MAX_IDLE_SHARE]:
+        names = ", ".join(dict.fromkeys(run.name for run in busy))
+        yield text("not_idle", len(busy), names, max(run.busy_share or 0 for run in busy))
     if failed := sum(bool(run.problem) for run in review.runs):
         yield text("failed_runs", failed)
     for run in review.runs:

@@ -20,6 +20,7 @@ from loadtest.review.scenarios import (
     SINGLE_FAILURES,
     SITE,
     SLOW_DISK,
+    Scenario,
 )
 from loadtest.review.summary import Review, System, samples
 
@@ -36,7 +37,11 @@ def measurements(review: Review) -> list[MeasuredTopology]:
         if each.without not in review.columns:
             inherited = {k: v for k, v in measured[each.base].items() if k not in each.benefits}
             measured[each.without] = inherited | measured[each.without]
-    return [MeasuredTopology(n, each.topology, measured[n]) for n, each in review.systems.items()]
+    designs = dict.fromkeys((review.design, *review.derived), review.design)
+    return [
+        MeasuredTopology(name, each.topology, measured[name], designs.get(name, ""))
+        for name, each in review.systems.items()
+    ]
 
 
 def _automatic_failovers(system: System) -> dict[str, Measurement]:
@@ -50,7 +55,7 @@ def _automatic_failovers(system: System) -> dict[str, Measurement]:
             for each in samples(system.runs, scenario, Impact)
             if each.ended_by is DowntimeEnd.ITSELF and (any_site or not each.site_failover)
         )
-        if pauses:
+        if pauses and scenario.name in system.failures:
             found[scenario.name] = Measurement(pauses, f"#{anchor(system.name, scenario.name)}")
     return found
 
@@ -61,11 +66,16 @@ def contradictions(system: System) -> Iterator[str]:
     for name, outcome in system.failures.items():
         if SCENARIOS[name] in (HANDOVER, LOSSY_SWITCH, SLOW_DISK):
             continue
-        state = rules.healthy()
-        for fault in SCENARIOS[name].faults:
-            state = rules.react(_without(fault.target, rules, state))
-        if state.serving != (outcome.ended_by is DowntimeEnd.ITSELF):
+        if model_recovers(rules, SCENARIOS[name]) != (outcome.ended_by is DowntimeEnd.ITSELF):
             yield name
+
+
+def model_recovers(rules: Rules, scenario: Scenario) -> bool:
+    """Whether the model serves again, unaided, after the scenario's faults."""
+    state = rules.healthy()
+    for fault in scenario.faults:
+        state = rules.react(_without(fault.target, rules, state))
+    return state.serving
 
 
 def _without(target: str, rules: Rules, state: State) -> State:

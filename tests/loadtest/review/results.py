@@ -38,7 +38,8 @@ def run_of(job: Job) -> Run:
         special |= {"site": FORCED, "leader-during-maintenance": FORCED, "switch": OUTAGE}
         special |= {"site-hangs": OUTAGE, "site-vanishes": OUTAGE}
     observations = {each.name: special.get(each.name, IMPACT) for each in job.batch}
-    return Run(job.name, job.topology, job.seed, 50, "a laptop", observations, 50, "run", "seal")
+    run = Run(job.name, job.topology, job.seed, 50, "a laptop", observations, 50, "run", "seal")
+    return replace(run, date="2026-05-29", version="1.2.3")
 
 
 def completed(plan: Plan) -> list[Run]:

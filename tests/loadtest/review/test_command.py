@@ -15,14 +15,14 @@ from msgspec.structs import replace
 
 from deploy.state import PROJECT
 from deploy.topology import FOLDER
-from loadtest.availability.measurements import load_measurements
+from loadtest.availability.measurements import SHIPPED, load_measurements
 from loadtest.cli import review as command
 from loadtest.drills.verify import verify
 from loadtest.review.scenarios import LEADER, STEADY
 from loadtest.review.store import RESULTS, ReviewStore
 from loadtest.review.summary import summarise
 from tests.deploy.web.pages import browser, can_be_used_by_all
-from tests.loadtest.review.results import completed, plan_of, stored
+from tests.loadtest.review.results import IMPACT, completed, plan_of, stored
 
 ODD_NAME = '東京 <i>"#1" 50%'
 
@@ -74,11 +74,20 @@ def test_the_page_is_self_contained_and_user_text_stays_text(page):
 
 
 def test_a_yearly_figure_shows_the_part_that_no_design_avoids(page):
-    assert "3 min of it in any design" in page.read_text()  # 0.1 software faults of 30 min
+    assert page.read_text().count("figure includes about 3 min of") == 1  # 0.1 faults of 30 min
+
+
+def test_page_starts_with_its_conditions_and_puts_the_design_first(page):
+    top, _, table = page.read_text().partition('<table class="matrix">')
+    assert "Measured 2026-05-29, Kessai 1.2.3, 0 ms round trip between the sites, 2 runs" in top
+    heads, first_row = table.split("</tr>")[:2]
+    assert heads.index("under review") < heads.index("legacy-2node")
+    assert re.findall(r'href="#evidence\.(.)', first_row) == ["%", "l"]
 
 
 def test_losses_are_not_added_up(page):
-    assert re.search(r"lost in one failure.*?<b>(\d+)</b>", page.read_text(), re.DOTALL)[1] == "117"
+    row = re.search(r"(?s)lost in one failure.*?</tr>", page.read_text())[0]
+    assert re.findall(r"<b>(\d+)</b>", row) == ["0", "117"]
 
 
 def test_a_complete_review_is_rendered_without_running_anything(small, monkeypatch):
@@ -132,11 +141,32 @@ def published(tmp_path, monkeypatch):
     monkeypatch.setattr(command, "save_screenshot", lambda *_: None)
 
 
-def test_the_readme_shows_the_old_system_the_pair_and_the_design(tmp_path, published):
+def test_write_publishes_the_worst_case_and_keeps_other_measurements(tmp_path, published):
     plan = plan_of("legacy-2node", "renewed-3node", nodes=(2, 3, 5))
-    stored(tmp_path, plan, completed(plan))
+    runs = completed(plan)
+    worst = {
+        "site-vanishes": replace(IMPACT, downtime_ms=4_200, longest_wait_ms=4_300),
+        "leader-slow-disk": replace(IMPACT, longest_wait_ms=6_100),
+    }
+    for run in (each for each in runs if each.name == plan.design):
+        run.observations.update({k: v for k, v in worst.items() if k in run.observations})
+    stored(tmp_path, plan, runs)
+    shutil.copy(SHIPPED, command.SHIPPED)
     assert review(tmp_path, "--no-run", "--write").exit_code == 0
-    readme = command.README.read_text()
+    readme, docs = command.README.read_text(), command.DOCS.read_text()
+    for published_text in (readme, docs):
+        assert "recovers from 13 of 14 failure scenarios" in published_text
+        assert "worst downtime is 4.20 s (Active site vanishes)" in published_text
+        assert "longest wait of a payment is 6.10 s (Leader's disk is slow)" in published_text
+        assert "Not tolerated: Active site is lost during a standby outage" in published_text
+        assert "one run of each scenario" in published_text
+        assert not re.search("within 2 s|figures (are )?for crashes", published_text)
+    assert "| 4.20 s, longest wait 4.30 s, 0 lost |" in readme
+    assert "| majority-2+2+1 (modelled only) |" in docs
+    assert "| More reliable servers (an assumption) |" in docs
+    shipped = {each.name: each.measured for each in load_measurements(command.SHIPPED)}
+    assert "site-hangs" in shipped["renewed-3node"]
+    assert "postgres-two-sites" in shipped  # it was not in this review
     assert "| Active site hangs | until repair" in readme
     assert "| Active site is lost during a standby outage | until repair" in readme
     assert "(RPO) | legacy-2node | renewed-2node | renewed-3node |\n" in readme

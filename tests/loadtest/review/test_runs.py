@@ -29,7 +29,7 @@ from loadtest.review.plan import ReviewError
 from loadtest.review.scenarios import LEADER, SITE, STEADY
 from loadtest.review.store import ReviewStore
 from loadtest.review.summary import Outcome, summarise
-from loadtest.review.words import describe
+from loadtest.review.words import describe, warnings
 from tests.loadtest.review.results import IMPACT, completed, plan_of, stored
 from tests.loadtest.told_drill import KILLED_MS, play
 
@@ -184,7 +184,7 @@ def test_a_scenario_that_always_crashes_does_not_lose_the_others(store, evidence
     said = []
     runner.run_missing(store, execute, "a laptop", said.append)
     assert {job.batch for job in store.plan.missing(ReviewStore(store.folder).runs)} == {(SITE,)}
-    assert said[0].startswith("[1/14] legacy-2node, run 1; about")
+    assert said[0].startswith("[1/16] legacy-2node, run 1; about")
     assert said.count("  incomplete: RuntimeError: no etcd") == 4
 
 
@@ -209,6 +209,17 @@ def test_an_interrupted_review_resumes(store, evidence):
     runner.run_missing(ReviewStore(store.folder), execute, "a laptop", print)
     planned = list(store.plan.missing([]))
     assert started == planned[:3] + planned[2:]
+
+
+@pytest.mark.parametrize(("later_share", "warns"), [(0.1, False), (0.9, True)])
+def test_review_warns_when_other_work_starts_on_the_machine(store, evidence, later_share, warns):
+    store.plan = msgspec.structs.replace(store.plan, chosen_scenarios=("leader",))
+    samples = [later_share, 0.05, 0.0]  # popped before, between and after the two runs
+    runner.run_missing(store, lambda _: evidence, "a laptop", print, samples.pop)
+    runs = ReviewStore(store.folder).runs
+    assert all(run.date and run.version for run in runs)
+    found = [each.en for each in warnings(summarise(store.plan, runs)) if "not idle" in each.en]
+    assert ["1 (renewed-3node)" in each for each in found] == [True] * warns
 
 
 def test_two_reviews_cannot_share_a_directory(store):

@@ -1,0 +1,47 @@
+"""The review's yearly estimates, including those for alternatives that no drill can run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from loadtest.availability import majority
+from loadtest.availability.assumptions import Assumptions
+from loadtest.availability.comparison import assumptions_for, majority_alternative
+from loadtest.availability.estimate import Estimate, estimate
+from loadtest.availability.measurements import MeasuredTopology
+from loadtest.review.summary import Review
+from loadtest.review.yearly import measurements
+
+
+def subjects(review: Review) -> list[MeasuredTopology]:
+    """Every system of the review, followed by the majority layout."""
+    measured = measurements(review)
+    return [*measured, majority_alternative(majority.DEFAULT_NAME, majority.layout(), measured)]
+
+
+def estimates(review: Review, assumptions: Assumptions) -> dict[str, Estimate]:
+    """The estimates of all `subjects`, and of each of `server_comparison` with old servers."""
+    by_name = {each.name: each for each in subjects(review)}
+    rates = {name: assumptions_for(each, assumptions) for name, each in by_name.items()}
+    first = by_name[review.columns[0]]
+    old_system = rates[review.design if first.design else first.name]
+    old_rate = rates[review.design].old_server_rate(old_system)
+    for name in server_comparison(review):
+        by_name[with_old_servers(name)] = by_name[name]
+        rates[with_old_servers(name)] = rates[name].with_server_rate(old_rate)
+    return {
+        name: estimate(name, each.topology, rates[name], each.measured)
+        for name, each in by_name.items()
+    }
+
+
+def server_comparison(review: Review) -> Iterator[str]:
+    """The systems that are also estimated with old servers: the pair, if any, and the design."""
+    yield from (each.without for each in review.attribution if each.change == "third_node")
+    if review.attribution:
+        yield review.design
+
+
+def with_old_servers(name: str) -> str:
+    """The name of a system's estimate with the old servers' failure rate."""
+    return f"{name}-old-servers"

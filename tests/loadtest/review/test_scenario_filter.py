@@ -1,0 +1,74 @@
+"""A review of chosen scenarios."""
+
+import json
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from loadtest.cli.review import parse_scenarios
+from loadtest.evidence.ruling import Ruling
+from loadtest.review.scenarios import CAPACITY, SCENARIOS, drill_of
+from loadtest.review.summary import summarise
+from tests.loadtest.review.results import completed, plan_of, stored
+from tests.loadtest.review.test_command import review
+
+
+def test_only_chosen_scenarios_and_the_variants_that_need_them_run():
+    plan = plan_of("renewed-3node", chosen_scenarios=("switch-lossy",))  # it is not in --quick
+    jobs = [(job.name, [each.name for each in job.batch]) for job in plan.missing([])]
+    assert jobs == [(n, ["switch-lossy"]) for n in ("renewed-3node", "renewed-3node-one-switch")]
+    assert "--scenario switch-lossy" in plan.command()
+
+
+def test_review_without_a_failure_is_inconclusive():
+    plan = plan_of(chosen_scenarios=("steady",))
+    assert summarise(plan, completed(plan)).ruling is Ruling.INCONCLUSIVE
+
+
+def test_stored_choice_is_reported_until_all_scenarios_are_requested(tmp_path):
+    plan = plan_of("one-site-3node", attribution=False, chosen_scenarios=("leader",))
+    stored(tmp_path, plan, completed(plan))
+
+    def document(*options):
+        return json.loads(review(tmp_path, "--no-run", "--json", *options).stdout)
+
+    assert "only chosen scenarios: leader" in document()["warnings"][0]
+    wider = document("--scenario", "follower,steady", "--scenario", "leader")["review"]
+    assert (wider["failures"], wider["missing"]) == (["leader", "follower"], 2)
+    assert len(document("--scenario", "all")["review"]["failures"]) == 14
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--scenario", "site-hang"], "did you mean 'site-hangs'"),
+        (["--scenario", ""], "expected one of steady"),
+        (["one-site-3node", "--scenario", "standby"], "no chosen scenario applies"),
+        (["--scenario", "leader", "--write"], "needs --scenario all"),
+    ],
+)
+def test_unusable_choice_is_refused_before_any_run(tmp_path, arguments, message):
+    result = review(tmp_path, *arguments)
+    assert (result.exit_code, message in result.output) == (3, True)
+    assert not list(tmp_path.iterdir())
+
+
+@settings(derandomize=True, max_examples=30)
+@given(
+    st.lists(st.sampled_from(list(SCENARIOS)), min_size=1, max_size=3),
+    st.sampled_from([",", ", ", "、", "，"]),
+)
+def test_scenario_names_are_parsed_in_any_case(names, separator):
+    assert parse_scenarios(separator.join(names).upper()) == tuple(names)
+
+
+@pytest.mark.parametrize("rtt_ms", [0, 20, 150])
+def test_only_the_capacity_run_gets_more_terminals_and_latency_does_not_limit_it(rtt_ms):
+    for job in plan_of("renewed-3node", attribution=False, rtt_ms=rtt_ms).missing([]):
+        terminals = drill_of(job.batch, job.name, job.topology, 50).load.terminals
+        if CAPACITY in job.batch:
+            assert job.batch == (CAPACITY,)
+            assert terminals / 2 / (0.1 + 2 * rtt_ms / 1000) >= 2000  # Little's law
+        else:
+            assert terminals == 100
