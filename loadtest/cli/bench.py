@@ -6,6 +6,7 @@ import copy
 import dataclasses
 import json
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -24,6 +25,7 @@ from loadtest.bench import clusters, output
 from loadtest.bench.plot import as_svg
 from loadtest.bench.rounds import Benchmark, Case, Mode, Schedule, Target
 from loadtest.bench.scale_out import scaled_targets
+from loadtest.bench.stage_timing import timing_targets
 from loadtest.cli import bench_audit as audit_command
 from loadtest.cli import bench_backup as backup_command
 from loadtest.cli import bench_merchants as merchants_command
@@ -127,6 +129,11 @@ _SECONDS: Final = Duration(min_open=True)
     help="Also run each cluster with N payments in its ledger (10 million: 2.4 GB per node).",
 )
 @click.option("--plain", is_flag=True, help="Also run each cluster without TLS.")
+@click.option(
+    "--stage-timing",
+    is_flag=True,
+    help="Run each cluster with stage timing off, on, and requested by every unary call.",
+)
 @click.option("--etcd", is_flag=True, help="Also store each sale in etcd, with a put-if-absent.")
 @click.option(
     "--rtt-ms",
@@ -158,6 +165,7 @@ def bench(
     baseline: Path | None,
     settled: int | None,
     plain: bool,
+    stage_timing: bool,
     etcd: bool,
     rtt_ms: float | None,
     isolate: bool,
@@ -178,6 +186,11 @@ def bench(
     _refuse_unused_options(modes)
     if scale_out and (baseline or _OVERLOAD in modes):
         raise click.UsageError("--scale-out cannot be combined with --baseline or --mode overload")
+    if stage_timing and (baseline or settled or plain or scale_out or _OVERLOAD in modes):
+        raise click.UsageError(
+            "--stage-timing cannot be combined with --baseline, --settled, --plain, --scale-out "
+            "or --mode overload"
+        )
     if etcd and (scale_out or {Mode.STREAM, _OVERLOAD} & set(modes)):
         raise click.UsageError(
             "--etcd works with --mode unary and --mode rate, without --scale-out"
@@ -203,7 +216,14 @@ def bench(
         targets = [clusters.echo_target()] if cases else []
         if etcd:
             targets += _etcd_targets(_with_plain(loaded) if plain else loaded, kind)
-        targets += _cluster_targets(topologies, loaded, baseline, settled, plain, scale_out, kind)
+        if stage_timing:
+            target_of = partial(clusters.cluster_target, say=_say, kind=kind)
+            for name, topology in clusters.named(loaded).items():
+                targets += timing_targets(name, topology, target_of)
+        else:
+            targets += _cluster_targets(
+                topologies, loaded, baseline, settled, plain, scale_out, kind
+            )
         # There can be only one virtual network at a time.
         schedule = Schedule(rounds, seconds, warm_up, isolate or kind is Kind.NETNS)
         results = Benchmark(

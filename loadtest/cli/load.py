@@ -55,6 +55,7 @@ from loadtest.load.plan import LoadPlan, Workers, new_tag
 from loadtest.load.preflight import certificate_problem
 from loadtest.load.schedule import Profile
 from loadtest.load.verdict import Check, LoadThresholds
+from loadtest.reports import latency_text
 from loadtest.reports.junit import load_junit_xml
 from loadtest.runs.progress import ProgressReporter
 
@@ -223,7 +224,10 @@ def _report(result: LoadResult, history: Path, junit: Path | None, *, as_json: b
             f"{step.rate:9,.0f} {step.served_per_s:9,.0f} {step.p99_ms:8,.0f} "
             f"{step.error_percent:6.1f}%{'' if step.sustained else '  not sustained'}"
         )
-    summary = f"{_summary(figures)}\nhistory: {history}\nevidence: {history.parent}"
+    summary = _summary(figures)
+    if result.latency_breakdown:
+        summary += f"\n\n{latency_text.as_text(result.latency_breakdown)}\n"
+    summary += f"\nhistory: {history}\nevidence: {history.parent}"
     say(f"\n{summary}")
     for each in result.checks:
         say(f"{_MARKS[each.ruling]:4}{each.text}")

@@ -17,6 +17,7 @@ from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Spread
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.plan import Progress
+from loadtest.reports import latency_text
 from loadtest.reports.compare import seconds
 from loadtest.reports.words import word
 
@@ -64,6 +65,10 @@ def show(console: Console, played: DrillResult) -> None:
         console.print(table)
     if verdict.latencies:
         console.print("", _latency_table(verdict.latencies), "")
+    if verdict.latency_breakdown:
+        console.print(
+            Text(latency_text.as_text(verdict.latency_breakdown, tr) + "\n"), soft_wrap=True
+        )
     for finding in verdict.findings:
         print_finding(console, finding)
         for note in finding.notes:

@@ -24,7 +24,7 @@ from loadtest.drills.verify import verify as verify_evidence
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import EvidenceError
 from loadtest.gate.result import is_load_test, recheck
-from loadtest.reports import page
+from loadtest.reports import load_test, page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
 from loadtest.reports.model import DrillReport
@@ -69,7 +69,7 @@ def verify(folder: str, as_json: bool) -> None:
 @click.option("--by-topology", is_flag=True, help="Show one column per topology.")
 @json_option
 def report(folders: tuple[str, ...], out: Path, by_topology: bool, as_json: bool) -> None:
-    """Write an HTML and a JSON report from drill evidence.
+    """Write an HTML and a JSON report from the evidence of drills or of one load test.
 
     EVIDENCE is a path, a name in .kessai/evidence, or `latest`. Runs of one drill are grouped.
 
@@ -80,16 +80,21 @@ def report(folders: tuple[str, ...], out: Path, by_topology: bool, as_json: bool
         try:
             folder = _folder(name)
             if is_load_test(folder):
-                raise CannotRunError(f"{folder} is a load test; `load --html` writes its report")
+                if len(folders) > 1:
+                    raise CannotRunError(f"{folder} is a load test, which needs its own report")
+                load_test.write(load_test.read(folder), out)
+                _announce(out, "1 load test", as_json)
+                return
             reports.append(build(record.read(folder), bundle.altered(folder)))
         except EvidenceError as problem:
             raise CannotRunError(f"cannot be read: {problem}") from problem
     columns = tuple(dict.fromkeys(each.system for each in reports)) if by_topology else ()
     page.write(compare(reports, columns), out)
-    click.echo(
-        f"{out}, {out.with_suffix('.json')}: {len(reports)} drill{'s' * (len(reports) != 1)}",
-        err=as_json,
-    )
+    _announce(out, f"{len(reports)} drill{'s' * (len(reports) != 1)}", as_json)
+
+
+def _announce(out: Path, content: str, as_json: bool) -> None:
+    click.echo(f"{out}, {out.with_suffix('.json')}: {content}", err=as_json)
     if as_json:
         click.echo(out.with_suffix(".json").read_bytes())
 

@@ -24,6 +24,7 @@ from loadtest.drills import survey, verdict
 from loadtest.drills.drill import Drill, Thresholds
 from loadtest.drills.verdict import DrillVerdict, RunSummary, summarise_events
 from loadtest.evidence import bundle, events, format1, format2, latency, metrics
+from loadtest.evidence.breakdown import break_down
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.events import AnyEvent, Entry
 from loadtest.evidence.ledger import Evidence
@@ -163,7 +164,11 @@ def judge(
     if evidence_format == 1 or judged.figures is None:
         return judged
     payments, stopped_ms = metrics.payments_of(evidence.history), judged.figures.stopped_ms
-    return replace(judged, latencies=tuple(latency.around_faults(payments, logged, stopped_ms)))
+    return replace(
+        judged,
+        latencies=tuple(latency.around_faults(payments, logged, stopped_ms)),
+        latency_breakdown=break_down(evidence.history, judged.figures.began_ms, course.steady_ms),
+    )
 
 
 def judge_evidence(

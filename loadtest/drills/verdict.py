@@ -15,6 +15,7 @@ from typing import Final
 from loadtest.checkers import Finding, Verdict, compose
 from loadtest.client.services import OFFERED
 from loadtest.drills.drill import Thresholds
+from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import FORMAT
 from loadtest.evidence.events import (
     LAG_MAX,
@@ -174,6 +175,7 @@ class DrillVerdict:
     figures: Figures | None = None
     course: RunSummary = RunSummary()
     latencies: tuple[FaultLatency, ...] = ()
+    latency_breakdown: LatencyBreakdown | None = None
 
 
 def judge(

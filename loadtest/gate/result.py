@@ -13,6 +13,7 @@ from loadtest.checkers import Finding, Verdict, ask_all
 from loadtest.client import history_file
 from loadtest.client.history import History, Result
 from loadtest.evidence import bundle, events, format2
+from loadtest.evidence.breakdown import LatencyBreakdown, break_down
 from loadtest.evidence.bundle import EvidenceError, Manifest
 from loadtest.evidence.events import Stopped
 from loadtest.evidence.metrics import Figures, NothingMeasured, measure
@@ -71,6 +72,7 @@ class LoadResult:
     sustained_rate: float | None
     totals: Totals | None
     interrupted: bool
+    latency_breakdown: LatencyBreakdown | None = None
 
 
 def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FORMAT) -> LoadResult:
@@ -117,6 +119,7 @@ def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FOR
         sustained_rate=sustained,
         totals=totals,
         interrupted=criteria.interrupted,
+        latency_breakdown=break_down(history, figures.began_ms),
     )
 
 
@@ -198,7 +201,8 @@ def recheck(folder: Path) -> VerificationResult:
 
 
 def _values(result: LoadResult) -> dict[str, object]:
-    values = asdict(replace(result, checks=(), findings=()))
+    # The breakdown is a diagnosis, which decides nothing and may improve between releases.
+    values = asdict(replace(result, checks=(), findings=(), latency_breakdown=None))
     figures = values.pop("figures")
     checks = {f"check {n}": f"{c.ruling}, {c.text}" for n, c in enumerate(result.checks, 1)}
     return {**values, **figures, **checks, **{each.checker: each for each in result.findings}}

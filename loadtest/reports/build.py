@@ -16,6 +16,7 @@ from loadtest.checkers import Verdict
 from loadtest.client.history import SETTLED, History, Result
 from loadtest.drills.record import DrillEvidence
 from loadtest.drills.verdict import DrillVerdict
+from loadtest.evidence.breakdown import break_down
 from loadtest.evidence.downtime import DowntimeEnd, ended_by
 from loadtest.evidence.events import (
     AnyEvent,
@@ -28,6 +29,7 @@ from loadtest.evidence.events import (
 )
 from loadtest.evidence.metrics import Figures, acknowledgements, payments_of, quantile
 from loadtest.evidence.ruling import Ruling
+from loadtest.reports.latency_plot import plot_latency
 from loadtest.reports.model import (
     DrillReport,
     FailoverPhase,
@@ -145,6 +147,10 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
     done = faults(evidence.events)
     found = recoveries(done, journal, evidence.history)
     outcome = _outcome(evidence)
+    breakdown = plot = None
+    if figures:  # from the history, because earlier verdicts have no breakdown
+        breakdown = break_down(evidence.history, figures.began_ms, course.steady_ms)
+        plot = plot_latency(evidence.history, figures.began_ms, figures.stopped_ms)
     return DrillReport(
         name=evidence.manifest.name,
         title=BilingualText(drill.title, drill.title_ja),
@@ -171,6 +177,8 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
         seal=evidence.seal,
         altered=tuple(altered),
         latencies=verdict.latencies,
+        latency_breakdown=breakdown,
+        latency_plot=plot,
     )
 
 

@@ -11,11 +11,13 @@ from dataclasses import dataclass
 from deploy.topology import Topology
 from loadtest.checkers import Finding
 from loadtest.drills.verdict import Row
+from loadtest.evidence.breakdown import LatencyBreakdown
 from loadtest.evidence.bundle import Manifest
 from loadtest.evidence.downtime import DowntimeEnd as DowntimeEnd
 from loadtest.evidence.latency import FaultLatency
 from loadtest.evidence.metrics import Figures, Spread
 from loadtest.evidence.ruling import Ruling
+from loadtest.reports.latency_plot import LatencyPlot
 from loadtest.reports.words import BilingualText
 
 
@@ -156,6 +158,8 @@ class DrillReport:
     seal: str
     altered: tuple[str, ...]
     latencies: tuple[FaultLatency, ...] = ()
+    latency_breakdown: LatencyBreakdown | None = None
+    latency_plot: LatencyPlot | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from markupsafe import Markup, escape
 from deploy.state import PROJECT
 from loadtest.checkers import Finding, checkers
 from loadtest.evidence.ruling import Ruling, worst
-from loadtest.reports import charts, compare
+from loadtest.reports import charts, compare, latency_text
 from loadtest.reports.model import Comparison, DrillReport
 from loadtest.reports.old_keys import add_old_keys
 from loadtest.reports.words import BilingualText, fault_label, filled, same, word
@@ -52,11 +52,16 @@ def document(comparison: Comparison) -> bytes:
 
 def write(comparison: Comparison, out: Path) -> None:
     """Write the page to `out` and its JSON next to it. Raises `ValueError`."""
+    write_files(out, html(comparison), document(comparison))
+
+
+def write_files(out: Path, page: str, json: bytes) -> None:
+    """Write a rendered page to `out` and its JSON next to it. Raises `ValueError`."""
     if out.suffix.lower() == ".json":
         raise ValueError(f"{out}: the JSON report would overwrite the page")
     out.parent.mkdir(parents=True, exist_ok=True)
-    out.write_text(html(comparison), encoding="utf-8")
-    out.with_suffix(".json").write_bytes(document(comparison))
+    out.write_text(page, encoding="utf-8")
+    out.with_suffix(".json").write_bytes(json)
 
 
 def both(words: BilingualText) -> Markup:
@@ -106,6 +111,10 @@ def environment(*folders: Path) -> jinja2.Environment:
         style=Markup("".join(path.read_text(encoding="utf-8") for path in _STYLES)),
         script=Markup((_TEMPLATES / "switches.js").read_text(encoding="utf-8")),
         chart_of=charts.Chart,
+        round_step=charts.round_step,
+        latency_findings=latency_text.findings,
+        stage_table=latency_text.stage_table,
+        request_table=latency_text.request_table,
         left=charts.LEFT,
         right=charts.RIGHT,
         settled=charts.SETTLED,

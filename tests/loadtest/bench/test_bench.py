@@ -268,6 +268,7 @@ def test_the_plot_puts_higher_throughput_right_and_higher_latency_up():
     ("arguments", "message"),
     [
         ("--node-cpu 0.3", "--node-cpu needs --mode overload"),
+        ("--stage-timing --plain", "--stage-timing cannot be combined"),
         ("--seconds nan", "--seconds"),
         ("--etcd --mode stream", "--etcd works with"),
         ("--rtt-ms 8 -t one-site-3node", "two sites"),

@@ -1,0 +1,55 @@
+"""Benchmark targets that measure the cost of stage timing."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, cast
+
+import grpc.aio
+from msgspec.structs import replace
+
+from deploy.topology import Topology
+from kessai_client.stages import TIMING_REQUESTED
+from loadtest.bench.rounds import Ready, Target
+
+
+class TimingChannel:
+    """A channel whose unary calls all request their stages."""
+
+    def __init__(self, channel: grpc.aio.Channel) -> None:
+        self._channel = channel
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._channel, name)
+
+    def unary_unary(self, *args: Any, **options: Any) -> Callable[..., Any]:
+        return partial(self._channel.unary_unary(*args, **options), metadata=TIMING_REQUESTED)
+
+
+def timing_targets(
+    name: str, topology: Topology, target_of: Callable[[str, Topology], Target]
+) -> Iterator[Target]:
+    """The cluster with stage timing off, on, and on with every unary call requesting its stages."""
+
+    def variant(label: str, *, enabled: bool) -> Target:
+        limits = replace(topology.limits, stage_timing=enabled)
+        changed = replace(topology, cluster=f"{topology.cluster}-{label}", limits=limits)
+        return target_of(f"{name}, timing {label}", changed)
+
+    yield variant("off", enabled=False)
+    yield variant("on", enabled=True)
+    requested = variant("requested", enabled=True)
+
+    @contextmanager
+    def start() -> Iterator[Ready]:
+        with requested.start() as ready:
+            yield lambda: dataclasses.replace(ready(), adapt=_request_timing)
+
+    yield Target(requested.name, start)
+
+
+def _request_timing(channel: grpc.aio.Channel) -> grpc.aio.Channel:
+    return cast(grpc.aio.Channel, TimingChannel(channel))

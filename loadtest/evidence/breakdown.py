@@ -1,0 +1,265 @@
+"""Summarises where a run's latency came from, in one pass and with bounded memory."""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from loadtest.client.history import History, Result
+from loadtest.evidence.attribution import AttributedRequest, Cause, Stage, attribute
+
+SLOW_SHARE: Final = 0.1
+"""The slowest requests from which the dominant stage is determined."""
+
+UNREMARKABLE_MS: Final = 20.0
+"""No cause is named if those requests are faster than this on average."""
+
+LISTED: Final = 10
+
+_BUCKETS_PER_DOUBLING: Final = 16
+
+EXPLANATIONS: Final[Mapping[Cause | None, tuple[str, str]]] = {
+    None: ("none, because even these requests were fast", "なし（これらの要求も十分に高速です）"),
+    Cause.TERMINALS: (
+        "too few terminals. The cluster responded normally, but each request waited for its "
+        "terminal's previous one. Use more terminals or a lower rate",
+        "端末数の不足。クラスタの応答は正常ですが、同じ端末の前の要求を待っていました。"
+        "端末を増やすか、レートを下げてください",
+    ),
+    Cause.GENERATOR: (
+        "a busy load generator, which sent late although the terminal was free. Give it more CPU "
+        "or more processes",
+        "負荷生成側の CPU 不足。端末が空いているのに送信が遅れました",
+    ),
+    Cause.RETRIES: (
+        "failed attempts, as during a failover, load shedding or the loss of a connection",
+        "失敗した試行（フェイルオーバー、過負荷による拒否、接続断など）",
+    ),
+    Cause.NETWORK: (
+        "a slow network between the terminals and the node, or a shortage of CPU at either end",
+        "端末とノードの間の回線遅延、またはどちらかの CPU 不足",
+    ),
+    Cause.QUEUE: (
+        "a busy node. Commits were quick, but requests waited for a batch or for the CPU",
+        "ノードの混雑。コミットは高速ですが、バッチまたは CPU を待っていました",
+    ),
+    Cause.DISK: (
+        "a slow disk. Commits waited for the leader's own fsync",
+        "ディスクの遅延。コミットがリーダー自身の fsync を待っていました",
+    ),
+    Cause.REPLICATION: (
+        "a slow link between the nodes or sites, or else a slow follower. The leader's own disk "
+        "had finished, and commits waited for the other nodes",
+        "ノード間・サイト間の回線遅延、またはフォロワーの遅延。"
+        "リーダーの書き込み完了後も、他のノードを待っていました",
+    ),
+    Cause.PROCESSING: (
+        "a leader that was short of CPU or paused. It waited neither for fsync nor for other nodes",
+        "リーダーの CPU 不足または一時停止。fsync や他のノードは待っていません",
+    ),
+    Cause.DATABASE_COMMIT: (
+        "slow commits in PostgreSQL: its disks, or the link to its synchronous standbys",
+        "PostgreSQL のコミット遅延（ディスク、または同期スタンバイへの回線）",
+    ),
+    Cause.DATABASE_READS: (
+        "slow locks or reads in PostgreSQL, or a slow link to it",
+        "PostgreSQL のロック待ち・読み取りの遅延、またはそこへの回線遅延",
+    ),
+    Cause.UNREPORTED: (
+        "unknown. The stages were not reported, because the run or its nodes are from an earlier "
+        "release or stage timing is off",
+        "不明。旧リリースの実行・ノード、または計測が無効のため、内訳の報告がありません",
+    ),
+}
+"""Each cause in plain words: English, then Japanese."""
+
+_STAGE_OF: Final = {
+    Cause.TERMINALS: Stage.GENERATOR,
+    Cause.GENERATOR: Stage.GENERATOR,
+    Cause.RETRIES: Stage.RETRIES,
+    Cause.NETWORK: Stage.NETWORK,
+    Cause.QUEUE: Stage.QUEUE,
+    Cause.REPLICATION: Stage.COMMIT,
+    Cause.DATABASE_COMMIT: Stage.COMMIT,
+    Cause.DATABASE_READS: Stage.APPLY,
+    Cause.UNREPORTED: Stage.UNREPORTED,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class StageMeans:
+    """The mean milliseconds per stage of a group of requests; None means not reported.
+
+    The stages add up to `latency_ms`. `fsync_ms` and `replication_ms` are parts of commit and
+    apply.
+    """
+
+    requests: int
+    latency_ms: float
+    stages_ms: dict[Stage, float | None]
+    fsync_ms: float | None
+    replication_ms: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class SlowRequest:
+    """One request, scheduled `at_s` after the load began. `wait_ms` passed before it was sent.
+
+    `node` is a name if the node reported its stages, and otherwise the last address tried.
+    """
+
+    key: str
+    at_s: float
+    unix_ms: int | None
+    latency_ms: float
+    wait_ms: float
+    attempts: int
+    hedges: int
+    node: str
+    result: Result
+    stage: Stage
+    cause: Cause
+    stages_ms: dict[Stage, float]
+
+
+@dataclass(frozen=True, slots=True)
+class LatencyBreakdown:
+    """Where the time went. `slow` is about the slowest tenth of `overall`, and decides the rest.
+
+    `cause_share` is the part of their latency that the largest cause explains, including the
+    queueing behind it. `is_knock_on`: they spent more time in such queues than in `dominant_stage`.
+    """
+
+    dominant_stage: Stage
+    cause: Cause | None
+    explanation: str
+    cause_share: float
+    is_knock_on: bool
+    overall: StageMeans
+    slow: StageMeans
+    slowest: tuple[SlowRequest, ...]
+
+
+@dataclass(slots=True)
+class _Totals:
+    """Sums over a group of requests, in milliseconds."""
+
+    requests: int = 0
+    stages: defaultdict[Stage, float] = field(default_factory=lambda: defaultdict(float))
+    causes: defaultdict[Cause, float] = field(default_factory=lambda: defaultdict(float))
+    resources: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
+
+    def add(self, request: AttributedRequest) -> None:
+        self.requests += 1
+        for stage, ms in request.stages.items():
+            self.stages[stage] += ms
+        for cause, ms in request.causes.items():
+            self.causes[cause] += ms
+        node = request.record.stages
+        if node and node.fsync_ms is not None and node.replication_ms is not None:
+            self.resources["fsync"] += node.fsync_ms
+            self.resources["replication"] += node.replication_ms
+
+    @classmethod
+    def merge(cls, groups: Iterable[_Totals], at_least: float = math.inf) -> _Totals:
+        """Add up whole groups, in order, until they hold `at_least` requests."""
+        merged = cls()
+        for group in groups:
+            if merged.requests >= at_least:
+                break
+            merged.requests += group.requests
+            for name in ("stages", "causes", "resources"):
+                for key, ms in getattr(group, name).items():
+                    getattr(merged, name)[key] += ms
+        return merged
+
+    def means(self) -> StageMeans:
+        def mean(total_ms: float | None) -> float | None:
+            return None if total_ms is None else round(total_ms / self.requests, 2)
+
+        totals = {Stage.UNREPORTED: 0.0, **self.stages}
+        return StageMeans(
+            self.requests,
+            round(sum(totals.values()) / self.requests, 2),
+            {stage: mean(totals.get(stage)) for stage in Stage},
+            mean(self.resources.get("fsync")),
+            mean(self.resources.get("replication")),
+        )
+
+
+def break_down(
+    history: History, began_ms: float, from_ms: float | None = None
+) -> LatencyBreakdown | None:
+    """Explain the requests scheduled from `from_ms` on, by default from `began_ms`.
+
+    Inquiries and refusals have no stages, so they can be among the slowest requests but are not in
+    the means. Returns None if there is no other request.
+    """
+    from_ms = began_ms if from_ms is None else from_ms
+    buckets: defaultdict[int, _Totals] = defaultdict(_Totals)
+    slowest: list[tuple[float, int, AttributedRequest]] = []
+    for number, request in enumerate(attribute(history)):
+        if request.record.intended_ms < from_ms:
+            continue
+        latency_ms = request.latency_ms
+        keep = heapq.heappush if len(slowest) < LISTED else heapq.heappushpop
+        keep(slowest, (latency_ms, -number, request))
+        if request.record.result not in (Result.READ, Result.REFUSED):
+            buckets[int(_BUCKETS_PER_DOUBLING * math.log2(max(latency_ms, 0.01)))].add(request)
+    if not buckets:
+        return None
+    descending = [buckets[each] for each in sorted(buckets, reverse=True)]
+    overall = _Totals.merge(descending)
+    slow = _Totals.merge(descending, SLOW_SHARE * overall.requests)
+    stage, largest = _dominant(slow.stages, slow.causes)
+    means = slow.means()
+    cause = largest if means.latency_ms >= UNREMARKABLE_MS else None
+    queues = (Stage.GENERATOR, Stage.RETRIES, Stage.QUEUE)
+    unix_at_zero_ms = history.headers[0].unix_at_zero_ms if history.headers else None
+    return LatencyBreakdown(
+        dominant_stage=stage,
+        cause=cause,
+        explanation=EXPLANATIONS[cause][0],
+        cause_share=round(slow.causes[largest] / (sum(slow.causes.values()) or 1.0), 3),
+        is_knock_on=any(slow.stages[each] > slow.stages[stage] for each in queues),
+        overall=overall.means(),
+        slow=means,
+        slowest=tuple(
+            _describe(request, began_ms, unix_at_zero_ms)
+            for *_, request in sorted(slowest, reverse=True)
+        ),
+    )
+
+
+def _dominant(stages: Mapping[Stage, float], causes: Mapping[Cause, float]) -> tuple[Stage, Cause]:
+    """The largest cause, and the stage in which it delays requests directly."""
+    cause = max(causes, key=causes.__getitem__)
+    longer = max(Stage.COMMIT, Stage.APPLY, key=lambda stage: stages.get(stage, 0.0))
+    return _STAGE_OF.get(cause, longer), cause
+
+
+def _describe(
+    request: AttributedRequest, began_ms: float, unix_at_zero_ms: float | None
+) -> SlowRequest:
+    record = request.record
+    stage, cause = _dominant(request.stages, request.causes)
+    return SlowRequest(
+        key=record.key,
+        at_s=round((record.intended_ms - began_ms) / 1000, 3),
+        unix_ms=None if unix_at_zero_ms is None else round(unix_at_zero_ms + record.intended_ms),
+        latency_ms=round(request.latency_ms, 2),
+        wait_ms=round(request.stages[Stage.GENERATOR], 2),
+        attempts=record.attempts,
+        hedges=record.hedges,
+        node=record.stages.node if record.stages else record.endpoint,
+        result=record.result,
+        stage=stage,
+        cause=cause,
+        stages_ms={
+            each: round(request.stages[each], 2) for each in Stage if each in request.stages
+        },
+    )

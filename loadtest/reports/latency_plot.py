@@ -1,0 +1,104 @@
+"""The plot of every request's latency over time, as a grid whose size is independent of the run.
+
+A cell is drawn if even one request falls into it, so outliers are never averaged or sampled away.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from loadtest.client.history import History, Result, ResultRecord
+
+COLUMNS: Final = 240
+ROWS: Final = 60
+
+EMPTY: Final = "."
+FAILED: Final = "x"
+DENSITIES: Final = "1234"
+"""The mark of a cell with at least 1, 10, 100 and 1,000 requests."""
+
+_FAILURES: Final = frozenset({Result.REFUSED, Result.UNKNOWN, Result.REVERSED})
+
+
+@dataclass(frozen=True, slots=True)
+class LatencyPlot:
+    """Requests by scheduled start and latency. `rows` has one mark per cell, from the top left.
+
+    The columns divide `length_s` evenly. The rows divide the latencies from 10 ** `min_exponent` to
+    10 ** `max_exponent` milliseconds logarithmically. A cell with a failed request is `FAILED`.
+    """
+
+    requests: int
+    length_s: float
+    min_exponent: int
+    max_exponent: int
+    rows: tuple[str, ...]
+
+    def path(self, mark: str) -> str:
+        """An SVG path through the cells with this mark, in units of one cell."""
+        return "".join(
+            f"M{run.start()} {number}h{len(run[0]) - 1}"
+            for number, row in enumerate(self.rows)
+            for run in re.finditer(f"{mark}+", row)
+        )
+
+    def x_percent(self, at_s: float | None) -> float:
+        """The horizontal position of a time; None is the right edge."""
+        share = 1.0 if at_s is None else at_s / self.length_s
+        return round(100 * min(max(share, 0.0), 1.0), 2)
+
+    def decades(self) -> Iterator[tuple[float, str]]:
+        """The vertical position, in percent, and the label of each power of ten."""
+        for exponent in range(self.min_exponent, self.max_exponent + 1):
+            share = (self.max_exponent - exponent) / (self.max_exponent - self.min_exponent)
+            label = f"{10 ** (exponent - 3):,} s" if exponent >= 3 else f"{10**exponent} ms"
+            yield round(100 * share, 2), label
+
+
+def plot_latency(history: History, began_ms: float, stopped_ms: float) -> LatencyPlot | None:
+    """Plot each request at its last result, without automatic reversals. None if there is none."""
+
+    def points() -> Iterator[tuple[float, float, bool]]:
+        for each in _last_results(history):
+            if each.intended_ms >= began_ms and not each.ask.endswith("/reversal"):
+                exponent = math.log10(max(1.0, each.heard_ms - each.intended_ms))
+                yield each.intended_ms - began_ms, exponent, each.result in _FAILURES
+
+    lowest, highest = math.inf, -math.inf
+    for _, exponent, _ in points():
+        lowest, highest = min(lowest, exponent), max(highest, exponent)
+    if lowest > highest:
+        return None
+    bottom, top = math.floor(lowest), math.floor(highest) + 1
+    length_ms = max(stopped_ms - began_ms, 1000.0)
+    counts: Counter[tuple[int, int]] = Counter()
+    marks: dict[tuple[int, int], str] = {}
+    for at_ms, exponent, failed in points():
+        row = min(ROWS - 1, int(ROWS * (top - exponent) / (top - bottom)))
+        cell = row, min(COLUMNS - 1, int(COLUMNS * at_ms / length_ms))
+        counts[cell] += 1
+        if failed:
+            marks[cell] = FAILED
+    for cell, count in counts.items():
+        marks.setdefault(cell, DENSITIES[min(len(str(count)), len(DENSITIES)) - 1])
+    rows = tuple(
+        "".join(marks.get((row, column), EMPTY) for column in range(COLUMNS)) for row in range(ROWS)
+    )
+    return LatencyPlot(counts.total(), length_ms / 1000, bottom, top, rows)
+
+
+def _last_results(history: History) -> Iterator[ResultRecord]:
+    """Unlike `History.final`, this holds only the requests that timed out."""
+    timed_out: dict[str, ResultRecord] = {}
+    for each in history.heard:
+        if each.result is Result.UNKNOWN:
+            timed_out[each.ask] = each
+        else:
+            timed_out.pop(each.ask, None)
+            yield each
+    yield from timed_out.values()

@@ -1,0 +1,101 @@
+"""The wording and tables of a latency breakdown, shared by the terminal and the HTML report."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+from rich.cells import cell_len
+
+from loadtest.client.request import JST
+from loadtest.evidence.attribution import Stage
+from loadtest.evidence.breakdown import EXPLANATIONS, LatencyBreakdown, SlowRequest
+from loadtest.reports.words import BilingualText, filled, same, word
+
+Table = list[Sequence[BilingualText]]
+"""A row of headings, then the rows of values."""
+
+_LISTED_IN_TEXT: Final = 5
+_REQUEST_HEADINGS: Final = ("key", "at", "clock", "latency", "wait", "attempts", "node", "cause")
+
+
+def findings(breakdown: LatencyBreakdown) -> Iterator[BilingualText]:
+    """The dominant stage and its likely cause, one sentence each."""
+    stage, template = word(f"stage_{breakdown.dominant_stage}"), word("dominant_stage")
+    figures = f"{breakdown.cause_share:.0%}", f"{breakdown.slow.requests:,}"
+    yield BilingualText(
+        template.en.format(stage.en, *figures), template.ja.format(stage.ja, *figures)
+    )
+    template, (en, ja) = word("likely_cause"), EXPLANATIONS[breakdown.cause]
+    yield BilingualText(template.en.format(en), template.ja.format(ja))
+    if breakdown.is_knock_on and breakdown.cause:
+        yield word("knock_on")
+
+
+def stage_table(breakdown: LatencyBreakdown) -> Table:
+    """The mean time per stage, of all requests and of the slowest tenth."""
+    groups = breakdown.overall, breakdown.slow
+    rows = [
+        (f"stage_{stage}", [each.stages_ms[stage] for each in groups])
+        for stage in Stage
+        if stage is not Stage.UNREPORTED or breakdown.overall.stages_ms[stage]
+    ]
+    rows.append(("stage_total", [each.latency_ms for each in groups]))
+    if breakdown.overall.fsync_ms is not None:
+        rows.append(("stage_fsync", [each.fsync_ms for each in groups]))
+        rows.append(("stage_replication", [each.replication_ms for each in groups]))
+    headings = (
+        word("stage_heading"),
+        filled("all_requests", f"{breakdown.overall.requests:,}"),
+        filled("slow_requests", f"{breakdown.slow.requests:,}"),
+    )
+    return [headings, *((word(name), *map(_milliseconds, values)) for name, values in rows)]
+
+
+def request_table(requests: Sequence[SlowRequest]) -> Table:
+    """One row for each request."""
+    return [[word(f"request_{each}") for each in _REQUEST_HEADINGS], *map(_request_row, requests)]
+
+
+def as_text(
+    breakdown: LatencyBreakdown, translate: Callable[[str, str], str] = lambda en, ja: en
+) -> str:
+    """The breakdown for a terminal or a CI log."""
+
+    def aligned(table: Table) -> Iterator[str]:
+        rows = [[translate(cell.en, cell.ja) for cell in row] for row in table]
+        widths = [max(map(cell_len, column)) for column in zip(*rows, strict=True)]
+        for first, *others in rows:
+            cells = zip(others, widths[1:], strict=True)
+            padded = (" " * (width - cell_len(cell)) + cell for cell, width in cells)
+            yield "  ".join(("", first + " " * (widths[0] - cell_len(first)), *padded))
+
+    return "\n".join(
+        (
+            *(translate(each.en, each.ja) for each in findings(breakdown)),
+            *aligned(stage_table(breakdown)),
+            translate(word("slowest").en, word("slowest").ja) + ":",
+            *aligned(request_table(breakdown.slowest[:_LISTED_IN_TEXT])),
+        )
+    )
+
+
+def _request_row(request: SlowRequest) -> Sequence[BilingualText]:
+    clock = "–"
+    if request.unix_ms is not None:
+        clock = f"{datetime.datetime.fromtimestamp(request.unix_ms / 1000, JST):%H:%M:%S}"
+    return (
+        same(request.key or "–"),
+        same(f"{request.at_s:,.2f} s"),
+        same(clock),
+        same(f"{request.latency_ms:,.0f} ms"),
+        same(f"{request.wait_ms:,.0f} ms"),
+        same(f"{request.attempts}+{request.hedges}" if request.hedges else str(request.attempts)),
+        same(request.node or "–"),
+        word(f"cause_{request.cause}"),
+    )
+
+
+def _milliseconds(value: float | None) -> BilingualText:
+    return word("not_reported") if value is None else same(f"{value:,.1f} ms")

@@ -1,0 +1,138 @@
+"""The latency breakdown names the cause that was built into a history."""
+
+import random
+from dataclasses import replace
+
+import pytest
+from msgspec.structs import replace as changed
+
+from kessai_client.stages import NodeStages
+from loadtest.client.history import Result, gathered
+from loadtest.evidence.attribution import Cause, Stage, attribute
+from loadtest.evidence.breakdown import break_down
+from loadtest.reports.latency_text import as_text
+from tests.loadtest.timed_history import HEALTHY, SLOW_DISK, SLOW_LINK, timed_history
+
+
+def explain(*args, **options):
+    return break_down(timed_history(*args, **options), 1000.0)
+
+
+@pytest.mark.parametrize("terminals", [500, 5])
+@pytest.mark.parametrize(
+    ("stages", "cause"),
+    [
+        (SLOW_DISK, Cause.DISK),
+        (SLOW_LINK, Cause.REPLICATION),
+        (NodeStages("a1", 90.0, 80.0, 2.0), Cause.DATABASE_COMMIT),
+    ],
+)
+def test_slow_commit_is_blamed_instead_of_the_queues_behind_it(stages, cause, terminals):
+    found = explain(lambda at: stages, terminals=terminals)
+    assert (found.dominant_stage, found.cause) == (Stage.COMMIT, cause)
+    assert found.cause_share > 0.8
+    assert found.is_knock_on
+    assert found.slowest[0].cause is cause
+
+
+def test_terminals_are_blamed_when_responses_are_quick():
+    found = explain(rate=400, terminals=2)
+    assert (found.dominant_stage, found.cause) == (Stage.GENERATOR, Cause.TERMINALS)
+    assert not found.is_knock_on
+    assert "too few terminals" in found.explanation
+
+
+@pytest.mark.parametrize(
+    ("options", "stage", "cause"),
+    [
+        ({"change": lambda at: {"late_ms": 200}}, Stage.GENERATOR, Cause.GENERATOR),
+        ({"change": lambda at: {"network_ms": 200}}, Stage.NETWORK, Cause.NETWORK),
+        ({"stages": lambda at: changed(HEALTHY, queue_ms=200)}, Stage.QUEUE, Cause.QUEUE),
+        ({"stages": lambda at: changed(HEALTHY, apply_ms=200)}, Stage.APPLY, Cause.PROCESSING),
+        ({"stages": lambda at: NodeStages("a1", 1, 2, 90)}, Stage.APPLY, Cause.DATABASE_READS),
+    ],
+)
+def test_each_other_stage_can_dominate(options, stage, cause):
+    found = explain(**options)
+    assert (found.dominant_stage, found.cause) == (stage, cause)
+
+
+def test_healthy_run_has_no_cause():
+    assert explain().cause is None
+
+
+def test_backlog_after_a_failover_is_blamed_on_retries_while_it_drains():
+    def outage(at):
+        return {"retry_ms": 1500, "attempts": 4} if at == 1000 else None
+
+    found = explain(rate=150, terminals=1, seconds=10, change=outage)
+    assert (found.dominant_stage, found.cause, found.is_knock_on) == ("retries", "retries", True)
+
+
+@pytest.mark.parametrize(("node", "cause"), [("a1", Cause.DISK), ("a2", Cause.RETRIES)])
+def test_retries_count_as_a_slow_disk_only_without_a_change_of_leader(node, cause):
+    found = explain(
+        lambda at: SLOW_DISK if at < 4500 else changed(SLOW_DISK, node=node),
+        change=lambda at: {"retry_ms": 1200, "attempts": 3} if at >= 4500 else None,
+    )
+    assert found.cause is cause
+
+
+def test_nodes_without_stages_are_shown_as_not_reported():
+    found = explain(lambda at: SLOW_DISK, terminals=5, change=lambda at: {"stages": None})
+    assert (found.dominant_stage, found.cause) == (Stage.UNREPORTED, Cause.UNREPORTED)
+    assert found.slow.stages_ms[Stage.COMMIT] is found.slow.fsync_ms is None
+    assert found.slowest[0].node == "127.0.0.1:7101"
+    (commit,) = (line for line in as_text(found).splitlines() if line.startswith("  commit"))
+    assert commit.count("not reported") == 2
+
+
+def test_slowest_requests_have_key_time_wait_attempts_and_node():
+    slow = {2500: {"late_ms": 300, "retry_ms": 100, "attempts": 2}, 500: {"network_ms": 50}}
+    found = explain(change=slow.get)
+    first, second, *_ = found.slowest
+    assert (first.key, first.at_s, first.wait_ms) == ("key-250", 2.5, 300)
+    assert (first.attempts, first.node, first.latency_ms) == (2, "a1", 405.5)
+    assert first.unix_ms == 1_795_000_003_500
+    assert (second.key, second.stage) == ("key-50", Stage.NETWORK)
+    assert "key-250" in as_text(found)
+
+
+def test_requests_before_the_steady_state_are_left_out():
+    history = timed_history(lambda at: SLOW_DISK if at < 1000 else HEALTHY)
+    assert break_down(history, 1000.0).cause is Cause.DISK
+    assert break_down(history, 1000.0, 3000.0).cause is None
+
+
+def test_timed_out_request_counts_once_with_its_last_result():
+    history = timed_history(rate=1, seconds=2)
+    timeouts = [
+        changed(e, result=Result.UNKNOWN, heard_ms=9000, stages=None) for e in history.heard
+    ]
+    late = changed(history.heard[0], heard_ms=13_000, retry_ms=11_990)
+    found = break_down(replace(history, heard=(*timeouts, late)), 1000.0)
+    assert [(each.result, each.latency_ms) for each in found.slowest] == [
+        (Result.OK, 12_000),
+        (Result.UNKNOWN, 7000),
+    ]
+    assert found.cause is Cause.RETRIES
+
+
+def test_no_breakdown_without_data_or_with_refusals_only():
+    assert break_down(gathered([]), 0.0) is None
+    assert explain(change=lambda at: {"result": Result.REFUSED, "stages": None}) is None
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_stages_and_causes_each_add_up_to_the_latency(seed):
+    rng = random.Random(seed)
+    history = timed_history(
+        lambda at: rng.choice([SLOW_DISK, SLOW_LINK, *[HEALTHY] * 20]),
+        terminals=rng.randint(1, 9),
+        change=lambda at: rng.choice([{}, {}, {"retry_ms": 40}, {"late_ms": 30}, {"stages": None}]),
+    )
+    requests = list(attribute(history))
+    assert len(requests) == 500
+    for each in requests:
+        assert sum(each.stages.values()) == pytest.approx(each.latency_ms)
+        assert sum(each.causes.values()) == pytest.approx(each.latency_ms)

@@ -1,0 +1,35 @@
+"""Constructed histories: terminals that send on a schedule to a node with given stages."""
+
+from kessai_client.stages import NodeStages
+from loadtest.client.history import Header, Mark, Result, ResultRecord, gathered
+
+HEALTHY = NodeStages("a1", 1.0, 3.0, 0.5, 2.0, 0.8)
+SLOW_DISK = NodeStages("a1", 150.0, 90.0, 30.0, 105.0, 12.0)
+SLOW_LINK = NodeStages("a1", 110.0, 104.0, 0.5, 3.0, 100.0)
+NETWORK_MS = 1.0
+
+
+def timed_history(stages=lambda due_ms: HEALTHY, *, rate=100, terminals=50, seconds=5, change=None):
+    """`change(due_ms)` may return a request's `retry_ms`, `late_ms` and other record fields."""
+    lines = [Header("run", 1, 1_795_000_000_000.0), Mark("load began", 1000.0)]
+    free_at = [0.0] * terminals
+    for number in range(rate * seconds):
+        terminal, offset = number % terminals, 1000 * number / rate
+        node, changed = stages(offset), dict(change(offset) or {}) if change else {}
+        sent = max(1000 + offset, free_at[terminal]) + changed.pop("late_ms", 0.1)
+        took = (
+            node.queue_ms + node.commit_ms + node.apply_ms + changed.pop("network_ms", NETWORK_MS)
+        )
+        free_at[terminal] = heard = sent + changed.get("retry_ms", 0) + took
+        fields = {"result": Result.OK, "attempts": 1, "endpoint": "127.0.0.1:7101", "stages": node}
+        lines.append(
+            ResultRecord(
+                f"T{terminal}/{number}",
+                f"key-{number}",
+                intended_ms=1000 + offset,
+                sent_ms=sent,
+                heard_ms=heard,
+                **fields | changed,
+            )
+        )
+    return gathered([*lines, Mark("arrivals stopped", 1000.0 + 1000 * seconds)])
