@@ -28,6 +28,9 @@ from node.ledger.commands import Service
 LAG_ALARM: Final = 1000
 """Entries behind the leader."""
 
+_MISSED_BATCHES: Final = 3
+_MIN_STANDBY_SILENCE_MS: Final = 5_000
+
 SKEW_ALARM_MS: Final = 1000
 """Well below `QUIET_ALARM_MS`, at which skew would make a coordinator look down."""
 
@@ -56,6 +59,7 @@ ALARM_TYPES: Final = {
     "overloaded": AlarmType("warning", "overload", "{} が過負荷、要求の一部を拒否"),
     "services-limited": AlarmType("warning", "promotion-with-loss", "サイト {} は一部サービスのみ"),
     "standby-down": AlarmType("warning", "standby-site-lost", "待機系サイト {} が停止または孤立"),
+    "standby-stalled": AlarmType("warning", "link-lost", "待機系サイト {} への一括送信が停止"),
     "standby-out-of-sync": AlarmType("warning", "link-lost", "縮退運転：サイト {} は同期外"),
     "node-unreachable": AlarmType("warning", "node-lost", "{} が応答しません"),
     "replica-discarded": AlarmType("warning", "promotion-with-loss", "{} のディスクは放棄済み"),
@@ -144,6 +148,7 @@ def alarms(cluster: ClusterStatus) -> list[Alarm]:
         *_services(cluster),
         *_standby_down(cluster),
         *_standby(cluster),
+        *_asynchronous_standby(cluster),
         *_proposals(cluster),
         *_nodes(cluster),
         *_page_checksums(cluster),
@@ -259,6 +264,21 @@ def _standby(cluster: ClusterStatus) -> Iterator[Alarm]:
                 "standby-out-of-sync",
                 f"degraded: standby site {site.name} is not in sync, new payments are stored only "
                 f"in site {cluster.active_site}" + (f" ({because})" if because else ""),
+                site.name,
+            )
+
+
+def _asynchronous_standby(cluster: ClusterStatus) -> Iterator[Alarm]:
+    """Its recovery point is a time, so it is monitored in seconds instead of log entries."""
+    peers = cluster.leader.peers if cluster.leader else ()
+    for site in cluster.sites():
+        interval_ms = cluster.batch_every_ms(site.name)
+        silent_ms = min((each.silent_ms for each in peers if each.node in site.nodes), default=0)
+        if interval_ms and silent_ms > max(_MISSED_BATCHES * interval_ms, _MIN_STANDBY_SILENCE_MS):
+            yield Alarm(
+                "standby-stalled",
+                f"asynchronous standby site {site.name} is not receiving batches "
+                f"(no heartbeat for {silent_ms / 1000:.0f} s)",
                 site.name,
             )
 
