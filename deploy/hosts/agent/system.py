@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterable
@@ -18,6 +19,7 @@ MANIFEST: Final = "host.json"
 MANIFEST_FORMAT: Final = 1
 USER: Final = "kessai"
 
+_NAME: Final = re.compile(r"[a-z][a-z0-9-]*")
 _FIRST_JOURNAL_LINES: Final = 10_000
 
 
@@ -45,8 +47,13 @@ class Manifest:
             fields = json.loads(data)
             if fields["format"] != MANIFEST_FORMAT:
                 raise AgentError(f"{MANIFEST} has format {fields['format']}: upgrade the package")
-            return cls(**fields)
-        except (KeyError, TypeError, ValueError) as problem:
+            manifest = cls(**fields)
+            # These names become parts of paths and of unit names.
+            for name in (manifest.cluster, *manifest.kinds, *manifest.kinds.values()):
+                if not _NAME.fullmatch(name):
+                    raise AgentError(f"{MANIFEST} is damaged: {name!r} is not a valid name")
+            return manifest
+        except (AttributeError, KeyError, TypeError, ValueError) as problem:
             raise AgentError(f"{MANIFEST} is damaged: {problem!r}") from problem
 
     @classmethod
