@@ -241,7 +241,8 @@ class CutoverRunner:
             found = audit({name: endpoints[name] for name in names}, full=False)
             if not found.ok:
                 why = [*found.problems, *(f"{name}: {why}" for name, why in found.silent.items())]
-                raise ClusterError(f"the replicas do not match: {'; '.join(why)}")
+                result = "do not match" if found.problems else "could not be compared"
+                raise ClusterError(f"the replicas {result}: {'; '.join(why)}")
         assert found is not None, "there is a round"
         return f"{len(names)} replicas agree at entry {found.index:,}"
 

@@ -1,0 +1,19 @@
+"""What a cutover reports when its audit does not succeed."""
+
+from unittest.mock import MagicMock
+
+import pytest
+
+from deploy.clusters import ClusterError
+from deploy.operations import cutover_steps
+from deploy.operations.audit import ClusterAudit
+
+
+@pytest.mark.parametrize(
+    ("problems", "message"), [((), "could not be compared"), (("digest differs",), "do not match")]
+)
+def test_cutover_reports_a_mismatch_only_if_the_audit_found_one(problems, message, monkeypatch):
+    result = ClusterAudit(7, (), problems, {"a1": "stopped answering"})
+    monkeypatch.setattr(cutover_steps, "audit", lambda *_, **__: result)
+    with pytest.raises(ClusterError, match=f"{message}: .*a1"):
+        cutover_steps.CutoverRunner._compare(MagicMock(), MagicMock(), rounds=1)
