@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -43,10 +43,14 @@ class Baseline:
     figures: Figures
     sustained_rate: float | None = None
     interrupted: bool = False
+    ruling: Ruling = Ruling.PASS
 
 
 def read_baseline(path: Path, workload: Workload) -> Baseline:
-    """Read a run's directory or `--json` output. Raises `InputError` unless it is comparable."""
+    """Read a run's directory or `--json` output. Raises `InputError` unless it is comparable.
+
+    It must have passed: the figures of a failed run would make a bad result the standard.
+    """
     text = files.read_text(path / VERDICT if path.is_dir() else path, _MAX_BYTES)
     try:
         baseline = msgspec.json.decode(text, type=Baseline)
@@ -56,12 +60,37 @@ def read_baseline(path: Path, workload: Workload) -> Baseline:
         raise InputError(f"{path}: an interrupted run cannot be a baseline")
     if not baseline.figures.payments_approved or baseline.sustained_rate == 0:
         raise InputError(f"{path}: a run that served no load cannot be a baseline")
-    then, now = asdict(baseline.workload), asdict(workload)
-    described = {key: f"{key} was {then[key]}, is {now[key]}" for key in now}
-    described["traffic"] = "its mix, replay, rates or --pattern differ"
-    if changes := [described[key] for key in now if then[key] != now[key]]:
+    if changes := _describe_changes(baseline.workload, workload):
         raise InputError(f"{path}: the baseline has another workload: {'; '.join(changes)}")
+    if baseline.ruling is not Ruling.PASS:
+        raise InputError(
+            f"{path}: the verdict of this run was {baseline.ruling.upper()}; "
+            "only a run that passed can be a baseline"
+        )
     return baseline
+
+
+def _describe_changes(before: Workload, current: Workload) -> list[str]:
+    """Describe each difference by the option that causes it."""
+    changes = []
+    if before.profile != current.profile:
+        changes.append(f"profile was {before.profile}, is {current.profile}")
+    replay = before.profile == current.profile == "replay"  # its rate follows from its speed
+    if before.rate != current.rate and not (replay and before.duration_s != current.duration_s):
+        changes.append(f"--rate was {before.rate:g}, is {current.rate:g}")
+    if before.duration_s != current.duration_s:
+        lengths = f"was {before.duration_s:g} s, is {current.duration_s:g} s"
+        from_file = current.profile in ("replay", "table")
+        changes.append(
+            f"the file's run time {lengths} (check --speed)"
+            if from_file
+            else f"--duration {lengths}"
+        )
+    if before.terminals != current.terminals:
+        changes.append(f"--terminals was {before.terminals}, is {current.terminals}")
+    if before.traffic != current.traffic:
+        changes.append("its mix, replay, rates or --pattern differ")
+    return changes
 
 
 def compare(

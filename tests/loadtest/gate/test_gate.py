@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from xml.etree import ElementTree
 
+import msgspec
 import pytest
 
 from deploy.inputs.values import InputError
@@ -101,6 +102,20 @@ def test_a_regression_against_the_baseline_fails(run, tmp_path):
         read_baseline(tmp_path, replace(WORKLOAD, terminals=2))
     with pytest.raises(InputError, match="workload: its mix, replay, rates or --pattern differ"):
         read_baseline(tmp_path, replace(WORKLOAD, traffic="other"))
+
+
+def test_baseline_is_refused_if_its_run_failed(run, tmp_path):
+    assert run(limits={"max_p99_ms": 1}).ruling is Ruling.FAIL
+    with pytest.raises(InputError, match="FAIL"):
+        read_baseline(tmp_path, WORKLOAD)
+
+
+def test_baseline_error_names_speed_if_a_replay_has_another_length(run, tmp_path):
+    before = replace(WORKLOAD, profile="replay", rate=3060 / 35.75, duration_s=35.75)
+    (tmp_path / "before.json").write_bytes(msgspec.json.encode(replace(run(), workload=before)))
+    slower = replace(before, rate=3060 / 71.4, duration_s=71.39999999999999)
+    with pytest.raises(InputError, match=r"workload: .* 35.75 s, is 71.4 s \(check --speed\)$"):
+        read_baseline(tmp_path / "before.json", slower)
 
 
 def test_more_declines_than_the_baseline_are_a_regression(run, tmp_path):
