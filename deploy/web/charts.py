@@ -6,15 +6,13 @@ Plots are SVG paths, so shapes scale with the page while labels keep their size.
 from __future__ import annotations
 
 import bisect
-import heapq
 import math
 from collections import deque
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
-from itertools import pairwise
 from typing import Any, Final
 
 from deploy.operations.service_windows import local
+from deploy.web.outages import Outage, OutageFinder
 from node.metrics import LATENCY_S
 
 Pair = tuple[str, str]
@@ -25,28 +23,8 @@ CEILING_MS: Final = 10_000.0
 
 SECONDS: Final = 300
 
-_MIN_MISSED_REQUESTS: Final = 10
-"""A gap is an outage only if this many requests were expected in it at the preceding rate.
-Otherwise an idle cluster would appear to be down.
-"""
-
-_RATE_S: Final = 30
-_MAX_GAPS: Final = 8
-_BURST: Final = 1.3
+_BOUNDS_MS: Final = (0.0, *(1000 * each for each in LATENCY_S), CEILING_MS)
 _MIN_MARKED_OUTAGE_MS: Final = 100.0
-
-
-@dataclass(frozen=True, slots=True)
-class Outage:
-    """An interval in which requests were waiting and none was committed."""
-
-    from_ms: int
-    to_ms: int
-
-    @property
-    def seconds(self) -> float:
-        """The duration."""
-        return (self.to_ms - self.from_ms) / 1000
 
 
 class TrafficHistory:
@@ -54,6 +32,8 @@ class TrafficHistory:
 
     def __init__(self) -> None:
         self.last_index: dict[str, int] = {}
+        self.outages = OutageFinder()
+        self._sampled_ms = 0
         self._entries: deque[tuple[int, int]] = deque()
         self._latencies: dict[int, tuple[float, float]] = {}
         self._counts: dict[str, Sequence[int]] = {}
@@ -72,7 +52,13 @@ class TrafficHistory:
             new = [now - then for now, then in zip(waits, before, strict=True)]
             if sum(new) > 0:
                 self._latencies[now_ms // 1000] = (_quantile_ms(new, 0.5), _quantile_ms(new, 0.99))
+                slowest = max(bucket for bucket, count in enumerate(new) if count > 0)
+                self.outages.record_slowest(
+                    self._sampled_ms, now_ms, *_BOUNDS_MS[slowest : slowest + 2]
+                )
+        self._sampled_ms = now_ms
         begins_ms = now_ms - SECONDS * 1000
+        self.outages.expire(begins_ms)
         while self._entries and self._entries[0][0] < begins_ms:
             self._entries.popleft()
         self._latencies = {
@@ -90,27 +76,12 @@ class TrafficHistory:
         recent = [each for at, each in self._latencies.items() if at >= now_ms // 1000 - 3]
         return recent[-1] if recent else None
 
-    def longest_outage(self, now_ms: int, *, serving: bool) -> Outage | None:
-        """The longest outage, if any. While `serving`, time since the last entry is idle time."""
-        stamps = [stamp_ms for stamp_ms, _ in self._entries]
-        if len(stamps) < 2:
-            return None
-        pairs = pairwise(stamps if serving else [*stamps, max(now_ms, stamps[-1])])
-        for from_ms, to_ms in heapq.nlargest(_MAX_GAPS, pairs, key=lambda pair: pair[1] - pair[0]):
-            since_ms = max(from_ms - _RATE_S * 1000, stamps[0])
-            rate = self._settled(since_ms, from_ms) * 1000 / max(1000, from_ms - since_ms)
-            if (to_ms - from_ms) * rate < _MIN_MISSED_REQUESTS * 1000:
-                continue
-            over = to_ms <= stamps[-1]
-            # An outage ends with a burst of queued requests; a gap between load tests does not.
-            at_once = self._settled(to_ms, to_ms + 1000)
-            waited = at_once >= _BURST * self._settled(to_ms + 1000, to_ms + 5000) / 4
-            if not over or to_ms - from_ms < 1000 or waited:
-                return Outage(from_ms, to_ms)
-        return None
-
-    def _settled(self, from_ms: int, to_ms: int) -> int:
-        return sum(each for stamp_ms, each in self._entries if from_ms <= stamp_ms <= to_ms)
+    def longest_outage(
+        self, now_ms: int, *, serving: bool, takeovers_ms: Iterable[int] = ()
+    ) -> Outage | None:
+        """The longest downtime, if any. `takeovers_ms`: when leaders began to serve."""
+        commits = [each for each in self._entries if each[1]]
+        return self.outages.longest(commits, now_ms, serving=serving, takeovers_ms=takeovers_ms)
 
     def _seconds(self, now_ms: int) -> list[int]:
         counts = [0] * SECONDS

@@ -9,11 +9,13 @@ from typing import Any, Final
 from coordinator.records import Reach
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
 from deploy.clusters.node_client import NodeStatus
+from deploy.downtime import OUTAGE_MS
 from deploy.operations.alarms import Alarm, alarms, fresh
 from deploy.operations.service_windows import local
 from deploy.web import database as database_view
-from deploy.web.charts import Outage, Pair, TrafficHistory
+from deploy.web.charts import Pair, TrafficHistory
 from deploy.web.observer import ConsoleSnapshot
+from deploy.web.outages import Outage
 from deploy.web.redundancy import (
     NONE,
     ReplicaCounts,
@@ -25,13 +27,15 @@ from node.ledger.windows import Act
 
 _MAX_EVENTS: Final = 8
 _UNREACHABLE: Final = ("unreachable", "応答なし")
-_SLOW_S: Final = 0.1
 
 
 def page(snapshot: ConsoleSnapshot, history: TrafficHistory) -> dict[str, Any]:
     """The context for templates/console.html."""
     cluster, now_ms = snapshot.cluster, snapshot.cluster.at_ms
-    outage = history.longest_outage(now_ms, serving=cluster.leader is not None)
+    takeovers_ms = [each.at_ms for each in snapshot.events if each.kind == "serving"]
+    outage = history.longest_outage(
+        now_ms, serving=cluster.leader is not None, takeovers_ms=takeovers_ms
+    )
     return {
         "now": local(now_ms, "%H:%M:%S"),
         "answer": _banner(snapshot),
@@ -40,7 +44,7 @@ def page(snapshot: ConsoleSnapshot, history: TrafficHistory) -> dict[str, Any]:
         "link": _link(cluster),
         "third": _witness(cluster),
         "alarms": sorted(map(_alarm, alarms(cluster)), key=lambda each: each["level"] != "bad"),
-        "next": [] if cluster.database else list(next_failures(cluster)),
+        "next": [] if cluster.database else list(next_failures(cluster, snapshot.events)),
         "course": history.plots(now_ms, outage),
         "events": [_event(each) for each in reversed(snapshot.events[-_MAX_EVENTS:])],
         "planned": list(_planned(snapshot)),
@@ -174,7 +178,7 @@ def _figures(
     cluster: ClusterStatus, history: TrafficHistory, outage: Outage | None
 ) -> list[tuple[Pair, str, str, str]]:
     latency = history.latency(cluster.at_ms)
-    long = outage is not None and outage.seconds > _SLOW_S
+    long = outage is not None and 1000 * outage.seconds >= OUTAGE_MS
     rate = history.rate(cluster.at_ms)
     return [
         (("throughput", "決済件数／秒"), f"{rate}", "/s", "" if cluster.leader else "bad"),

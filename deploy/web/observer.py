@@ -80,6 +80,7 @@ class ClusterPoller:
 
     async def _poll(self, registry: Etcd, poll: StatusPoll) -> None:
         full_poll = self.polls % _FULL_POLL_EVERY == 0
+        asked_ms = time.time_ns() // 1_000_000
         statuses, records, members = await asyncio.gather(
             asyncio.to_thread(poll.ask, 0.8),
             self._read(registry),
@@ -103,6 +104,9 @@ class ClusterPoller:
             self._missed = True  # tolerate one late response
             return
         self._missed = False
+        # PostgreSQL nodes all serve at once, so a change of node is no interruption.
+        term = leader and ("database" if cluster.database else (leader.node, leader.epoch))
+        self.history.outages.record_leader(asked_ms, now_ms, term)
         waits = {}
         for node in cluster.serving:
             # Leaders share one log, but each PostgreSQL node knows only its own batches.

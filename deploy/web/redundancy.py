@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
 from coordinator.configuration import majority
 from coordinator.monitor.settings import Mode
+from coordinator.records import EventRecord
 from deploy.clusters.cluster_status import ClusterStatus
 from deploy.clusters.node_client import NodeStatus
 from deploy.operations.alarms import fresh
@@ -72,7 +73,7 @@ def tolerates_site_loss(cluster: ClusterStatus, counts: ReplicaCounts) -> bool:
     )
 
 
-def next_failures(cluster: ClusterStatus) -> Iterator[Row]:
+def next_failures(cluster: ClusterStatus, events: Sequence[EventRecord] = ()) -> Iterator[Row]:
     """One row per possible next failure; none while the cluster is down."""
     counts, leader = ReplicaCounts(cluster), cluster.leader
     if leader is None:
@@ -91,7 +92,7 @@ def next_failures(cluster: ClusterStatus) -> Iterator[Row]:
                 "intersite-cut" if counts.survives(standby=counts.standby) else "",
                 stops,
             )
-        yield _whole_site(cluster, leader, counts)
+        yield _whole_site(cluster, leader, counts, events)
     if cluster.topology.external_etcd:  # its members are unknown
         return
     left = sum(cluster.etcd.values()) - 1 >= majority(len(cluster.topology.etcd))
@@ -109,16 +110,45 @@ def _row(cluster: ClusterStatus, what: Pair, drill: str, stops: Pair) -> Row:
     return what, (f"{gap_ms / 1000:.1f} s", f"{gap_ms / 1000:.1f} 秒"), NONE, ""
 
 
-def _whole_site(cluster: ClusterStatus, leader: NodeStatus, counts: ReplicaCounts) -> Row:
+def _whole_site(
+    cluster: ClusterStatus, leader: NodeStatus, counts: ReplicaCounts, events: Sequence[EventRecord]
+) -> Row:
     site = leader.active_site
     what = (f"all of site {site}", f"サイト {site} 全体")
     if counts.can_switch:
         if tolerates_site_loss(cluster, counts):
             return _row(cluster, what, "site-loss", NONE)
         return what, ("until manual failover", "運用者の切替まで"), NONE, "amber"
-    lacks = max((peer.lag for peer in leader.peers if peer.site != site), default=0)
-    lost = (f"{lacks:,} entries may be lost", f"{lacks:,} 件を失うおそれ") if lacks else NONE
+    lost = NONE
+    if (missing := _entries_missing_from_standby(cluster, leader, events)) is None:
+        lost = ("recent payments may be lost", "直近の決済を失うおそれ")
+    elif missing:
+        lost = (f"{missing:,} entries may be lost", f"{missing:,} 件を失うおそれ")
     return what, ("until forced failover", "運用者の判断まで"), lost, "bad"
+
+
+def _entries_missing_from_standby(
+    cluster: ClusterStatus, leader: NodeStatus, events: Sequence[EventRecord]
+) -> int | None:
+    """How many entries the standby's most complete node lacks; None if that is not known."""
+    standby = [peer for peer in leader.peers if peer.site != leader.active_site]
+    lag = min((peer.lag for peer in standby), default=0)
+    if not lag or lag < leader.last_index:
+        return lag
+    # This leader has never heard from the standby, and so reports the whole log as its lag.
+    if any(cluster.batch_every_ms(peer.site) for peer in standby):
+        return None
+    in_sync_index, serving_site = 0, ""
+    for event in events:
+        if event.kind == "serving":
+            if serving_site not in ("", event.site):
+                in_sync_index = event.index
+            serving_site = event.site
+        elif event.why.startswith("completed: evict") and any(
+            f" {peer.node}/" in event.why for peer in standby
+        ):
+            in_sync_index = event.index
+    return leader.last_index - in_sync_index if in_sync_index else None
 
 
 def measured_downtime_ms(drill: str, topology: Topology) -> float | None:

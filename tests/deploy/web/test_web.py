@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from coordinator.records import ReportRecord
+from coordinator.records import EventRecord, ReportRecord
 from deploy.clusters.cluster_status import ClusterStatus, EtcdRecords
+from deploy.clusters.node_client import PeerStatus
 from deploy.topology import find
 from deploy.web.charts import SECONDS, TrafficHistory
 from deploy.web.console import page
@@ -29,26 +30,6 @@ def course(*busy: tuple[float, float], rate: int = 100) -> TrafficHistory:
             stamp_ms = int(NOW_MS - from_s * 1000 + number * 2000 / rate)
             made.add_entries([(index, stamp_ms, 2)])
     return made
-
-
-def waited(made: TrafficHistory, at_s: float, requests: int) -> TrafficHistory:
-    """After a pause those who waited are served at once."""
-    made._entries.append((int(NOW_MS - at_s * 1000), requests))
-    made._entries = type(made._entries)(sorted(made._entries))
-    return made
-
-
-def test_a_pause_is_one_only_if_somebody_waited() -> None:
-    lost = waited(course((60, 30), (26, 0)), 26, 400).longest_outage(NOW_MS, serving=True)
-    assert lost is not None
-    assert round(lost.seconds) == 4
-    two_loads = course((60, 30), (26, 0)).longest_outage(NOW_MS, serving=True)
-    assert two_loads is None or two_loads.seconds < 0.1
-    quiet = course((60, 30)).longest_outage(NOW_MS, serving=True)
-    assert quiet is None or quiet.seconds < 0.1
-    stopped = course((60, 30)).longest_outage(NOW_MS, serving=False)
-    assert stopped is not None
-    assert round(stopped.seconds) == 30
 
 
 def test_the_course_has_a_value_for_each_second_and_waits_from_counts() -> None:
@@ -101,3 +82,26 @@ def test_the_first_line_says_what_money_risks(
     assert told["answer"]["level"] == level
     assert told["answer"]["facts"][2][1][0] == left
     assert [each["what"][1] for each in told["alarms"]][:1] == ([alarm] if alarm else [])
+
+
+def event(kind, site, index, why=""):
+    return EventRecord(NOW_MS, f"{site}1", site, kind, 1, index, why)
+
+
+@pytest.mark.parametrize(
+    ("lags", "events", "note"),
+    [
+        ((40, 30), (), "30 entries"),
+        ((1080, 1080), (event("serving", "b", 1), event("serving", "a", 560)), "520 entries"),
+        ((1080, 1080), (event("set-change", "a", 900, "completed: evict b1/db1"),), "180 entries"),
+        ((1080, 1080), (event("set-change", "a", 900, "completed: evict a2/da2"),), "recent"),
+    ],
+)
+def test_entries_at_risk_are_counted_from_the_last_one_in_the_standby(lags, events, note):
+    snapshot = seen("b1", "b2", "b3")
+    peers = tuple(PeerStatus(f"b{n}", "", False, lag, 9, "b") for n, lag in enumerate(lags, 1))
+    leader = replace(snapshot.cluster.leader, peers=peers, last_index=1080)
+    cluster = replace(snapshot.cluster, statuses={**snapshot.cluster.statuses, "a1": leader})
+    rows = page(ConsoleSnapshot(cluster, events), TrafficHistory())["next"]
+    (site_loss,) = (row for row in rows if row[0][0] == "all of site a")
+    assert site_loss[2][0].startswith(note)

@@ -1,0 +1,145 @@
+"""Finds downtime, as `deploy.downtime` defines it, from what the console can observe.
+
+The console sees commits, but not the terminals. A pause between commits is therefore idle time,
+unless one of two observations shows that payments were waiting:
+
+- leadership was interrupted in the middle of steady traffic;
+- the leader's latency histogram counted a slow request.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from deploy.downtime import Wait, longest_stall
+
+Commits = Sequence[tuple[int, int]]
+"""The timestamp and request count of each log entry, in order."""
+
+_MIN_SLOW_REQUEST_MS: Final = 500.0
+_RECENT_MS: Final = 5_000
+_MIN_STEADY_REQUESTS: Final = 3
+_MAX_MISSED_ARRIVALS: Final = 10
+"""Traffic has stopped if this many requests fail to arrive while a leader is serving."""
+_RETRY_MS: Final = 1_500
+"""A waiting payment completes within this time once a leader serves again."""
+_TIMEOUT_MS: Final = 10_000
+"""After this time, waiting terminals may have given up."""
+
+
+@dataclass(frozen=True, slots=True)
+class Outage:
+    """An interval in which requests were waiting and none was committed."""
+
+    from_ms: float
+    to_ms: float
+
+    @property
+    def seconds(self) -> float:
+        """The duration."""
+        return (self.to_ms - self.from_ms) / 1000
+
+
+class OutageFinder:
+    """Collects the evidence that payments were waiting."""
+
+    def __init__(self) -> None:
+        self._first_leader_ms = math.inf
+        self._leader: object = None
+        self._leader_seen_ms = -math.inf
+        self._interruptions: list[tuple[float, float]] = []
+        self._slow_requests: list[tuple[float, float, float, float]] = []
+
+    def record_leader(self, asked_ms: int, answered_ms: int, leader: object) -> None:
+        """Record a poll. `leader` identifies the leader and its epoch, and is None without one."""
+        if leader is not None:
+            if self._first_leader_ms == math.inf:
+                self._first_leader_ms = answered_ms
+            elif leader != self._leader:
+                self._interruptions.append((self._leader_seen_ms, answered_ms))
+            self._leader_seen_ms = asked_ms
+        self._leader = leader
+
+    def record_slowest(self, from_ms: int, to_ms: int, least_ms: float, most_ms: float) -> None:
+        """Record the histogram bucket of the slowest request that completed between two polls."""
+        if least_ms >= _MIN_SLOW_REQUEST_MS:
+            self._slow_requests.append((from_ms, to_ms, least_ms, most_ms))
+
+    def expire(self, before_ms: int) -> None:
+        """Forget what ended before this time."""
+        self._interruptions = [each for each in self._interruptions if each[1] >= before_ms]
+        self._slow_requests = [each for each in self._slow_requests if each[1] >= before_ms]
+
+    def longest(
+        self, commits: Commits, now_ms: int, *, serving: bool, takeovers_ms: Iterable[int]
+    ) -> Outage | None:
+        """The longest downtime. `takeovers_ms` reveal failovers from before the first poll."""
+        found = [
+            *self._during_slow_requests(commits),
+            *(_during_interruption(commits, *each) for each in self._interruptions),
+        ]
+        for at_ms in takeovers_ms:
+            unobserved = at_ms <= self._first_leader_ms
+            if unobserved and _count(commits, at_ms, at_ms + _RETRY_MS) >= _MIN_STEADY_REQUESTS:
+                found.append(_during_interruption(commits, _last_before(commits, at_ms), at_ms))
+        if not serving:
+            from_ms = max(self._leader_seen_ms, _last_before(commits, now_ms))
+            if _is_steady(commits, from_ms, now_ms):
+                found.append(Outage(from_ms, now_ms))
+        return max(filter(None, found), key=lambda each: each.seconds, default=None)
+
+    def _during_slow_requests(self, commits: Commits) -> Iterator[Outage]:
+        for from_ms, to_ms, least_ms, most_ms in self._slow_requests:
+            pause = _longest_pause(commits, from_ms - most_ms, to_ms)
+            # A pause that is longer than the request can have waited includes idle time.
+            includes_idle = pause.to_ms - pause.from_ms > most_ms
+            yield Outage(pause.to_ms - least_ms, pause.to_ms) if includes_idle else pause
+
+
+def _during_interruption(commits: Commits, from_ms: float, to_ms: float) -> Outage | None:
+    """The downtime between the last sight of one leader and the first sight of the next."""
+    if from_ms == -math.inf:  # nothing was committed earlier
+        return None
+    retried = _between(commits, to_ms, to_ms + _RETRY_MS)
+    pause = _longest_pause(commits, from_ms, retried[0][0] if retried else to_ms)
+    resumed = _count(commits, pause.to_ms, pause.to_ms + _RETRY_MS) > 0
+    if resumed or pause.to_ms - pause.from_ms >= _TIMEOUT_MS:
+        return pause if _is_steady(commits, pause.from_ms, pause.to_ms) else None
+    return None
+
+
+def _longest_pause(commits: Commits, from_ms: float, to_ms: float) -> Outage:
+    """The downtime in an interval throughout which a payment was waiting."""
+    waits = [Wait(at_ms, True, at_ms) for at_ms, _ in _between(commits, from_ms, to_ms)]
+    duration_ms, start_ms = longest_stall([*waits, Wait(to_ms, True, from_ms)], from_ms, to_ms)
+    return Outage(start_ms, start_ms + duration_ms)
+
+
+def _is_steady(commits: Commits, from_ms: float, to_ms: float) -> bool:
+    """Whether traffic lasted until `from_ms`, at a rate that brings a payment before `to_ms`."""
+    recent = _between(commits, from_ms - _RECENT_MS, from_ms)
+    requests = sum(count for _, count in recent)
+    if requests < _MIN_STEADY_REQUESTS:
+        return False
+    interval_ms = max(1, recent[-1][0] - recent[0][0]) / (requests - 1)
+    lasted = from_ms - recent[-1][0] <= _MAX_MISSED_ARRIVALS * interval_ms
+    return lasted and to_ms - from_ms >= interval_ms
+
+
+def _between(commits: Commits, from_ms: float, to_ms: float) -> Commits:
+    """The entries in a closed interval."""
+    first = bisect_left(commits, from_ms, key=lambda each: each[0])
+    return commits[first : bisect_right(commits, to_ms, key=lambda each: each[0])]
+
+
+def _count(commits: Commits, from_ms: float, to_ms: float) -> int:
+    return sum(count for _, count in _between(commits, from_ms, to_ms))
+
+
+def _last_before(commits: Commits, at_ms: float) -> float:
+    position = bisect_left(commits, at_ms, key=lambda each: each[0])
+    return commits[position - 1][0] if position else -math.inf

@@ -1,0 +1,66 @@
+"""The console counts a pause as downtime only if payments were waiting."""
+
+import itertools
+
+import pytest
+
+from deploy.web.charts import TrafficHistory
+from node.metrics import LATENCY_S
+
+END_MS = 60_000
+
+
+def observe(commits_ms, leader_at=lambda at_ms: "a1", slow=None, first_poll_ms=0, takeovers_ms=()):
+    """Poll once a second. `slow` maps a poll to the latency, in s, of a request that it counts."""
+    history, buckets = TrafficHistory(), [0] * (len(LATENCY_S) + 1)
+    history.add_entries(zip(itertools.count(1), commits_ms, itertools.repeat(1)))
+    for at_ms in range(first_poll_ms, END_MS + 1, 1000):
+        history.outages.record_leader(at_ms, at_ms, leader_at(at_ms))
+        if latency_s := (slow or {}).get(at_ms):
+            buckets[sum(bound < latency_s for bound in LATENCY_S)] += 1
+        history.sample_latency(at_ms, "a1", list(buckets))
+    serving = leader_at(END_MS) is not None
+    outage = history.longest_outage(END_MS, serving=serving, takeovers_ms=takeovers_ms)
+    return outage and round(outage.seconds, 1)
+
+
+def traffic(*periods_ms):
+    return [at_ms for start, end in periods_ms for at_ms in range(start, end + 1, 20)]
+
+
+def failover(from_ms, to_ms):
+    return lambda at_ms: "a1" if at_ms < from_ms else None if at_ms < to_ms else "b1"
+
+
+@pytest.mark.parametrize("later", [(), (23_000,), traffic((23_000, 40_000))])
+def test_idle_time_is_not_downtime(later):
+    assert observe([*traffic((0, 3000)), *later], slow={2000: 0.1, 24_000: 0.3}) is None
+
+
+@pytest.mark.parametrize("from_ms", [3500, 10_000, 22_000])
+def test_failover_is_not_downtime_while_nobody_pays(from_ms):
+    assert observe([*traffic((0, 3000)), 23_000], failover(from_ms, from_ms + 900)) is None
+
+
+@pytest.mark.parametrize("downtime_ms", [300, 1300, 12_000])
+def test_failover_under_load_is_reported_instead_of_a_longer_idle_pause(downtime_ms):
+    commits = traffic((0, 3000), (20_000, 30_200), (30_200 + downtime_ms, 50_000))
+    assert observe(commits, failover(30_210, 30_150 + downtime_ms)) == downtime_ms / 1000
+
+
+def test_failover_before_the_console_started_is_found_from_events():
+    commits = traffic((0, 10_000), (11_300, 20_000))
+    assert observe(commits, first_poll_ms=30_000, takeovers_ms=[11_250]) == 1.3
+
+
+@pytest.mark.parametrize(("last_commit_ms", "downtime_s"), [(50_000, 10), (20_000, None)])
+def test_ongoing_outage_counts_only_if_it_interrupted_traffic(last_commit_ms, downtime_s):
+    assert observe(traffic((0, last_commit_ms)), failover(50_010, END_MS + 1)) == downtime_s
+
+
+def test_stall_of_a_serving_leader_is_found_from_its_latency_histogram():
+    assert observe(traffic((0, 10_000), (11_700, 20_000)), slow={12_000: 1.7}) == 1.7
+
+
+def test_slow_request_after_idle_time_counts_only_its_own_wait():
+    assert observe([*traffic((0, 3000)), 22_900], slow={24_000: 1.05}) <= 2.0
