@@ -42,6 +42,7 @@ from loadtest.drills.drill import FOLDER, STEPS, Drill, DrillError, catalogue, f
 from loadtest.drills.faults import FAULTS
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.file_traffic import FileTraffic
+from loadtest.drills.load_control import terminals_for_capacity
 from loadtest.drills.runner import DrillResult, RunOptions, run_drill
 from loadtest.drills.series import DrillNotRun, run_series
 from loadtest.evidence.ruling import Ruling, worst
@@ -208,7 +209,8 @@ def capacity(
     console = plain_console(stderr=as_json)
     mix, peak = files.for_capacity(peak)
     # Not an exact rate: a system that cannot carry the peak is measured, and fails.
-    planned = _with_load(find("capacity", topology), rate=peak, mix=mix)
+    terminals = terminals_for_capacity(peak)
+    planned = _with_load(find("capacity", topology), rate=peak, terminals=terminals, mix=mix)
     if len(find_topology(planned.topology).sites) == 1:
         console.print(f"{planned.topology} has one site, so the loss of a site is not measured.")
         before_site_loss = planned.steps[: planned.steps.index(Kill("active-site"))]

@@ -13,6 +13,7 @@ from loadtest.client.request import following
 from loadtest.evidence.events import EventLog, LoadFitted, Steady
 from loadtest.evidence.metrics import MAX_REFUSED_PERCENT, SLOW_MS
 from loadtest.load.plan import Progress
+from loadtest.load.schedule import MAX_TERMINALS
 from loadtest.runs.watch import DrillFailed, WaitTimeout
 
 STEADY_SHARE: Final = 0.8
@@ -33,6 +34,7 @@ _REMEASURE_BELOW: Final = 120.0
 HEADROOM: Final = 3.0
 """Default ratio of capacity to load. The reserve is for recovery and for the backlog."""
 
+_MIN_CAPACITY_TERMINALS: Final = 200
 _RAMP_S: Final = 6.0
 _RAMP_FACTOR: Final = 1.1
 _BAD_SECONDS: Final = 2  # a single one may be a hiccup
@@ -41,6 +43,15 @@ _POLL_INTERVAL_S: Final = 0.05
 _TO_BEGIN_S: Final = 20.0
 _TO_SETTLE_S: Final = 10.0
 """How long a rate may take to become a steady state before a lower one is tried."""
+
+
+def terminals_for_capacity(peak: float) -> int:
+    """The number of terminals with which a ramp can reach twice `peak` at its latency limit.
+
+    A terminal has one request in flight, and a ramp ends when half of the terminals are waiting.
+    """
+    in_flight = 2 * peak * SLOW_MS / 1000
+    return min(MAX_TERMINALS, max(_MIN_CAPACITY_TERMINALS, math.ceil(2 * in_flight)))
 
 
 class Load(Protocol):
@@ -62,10 +73,12 @@ class LoadControl:
     `rate`: the target in requests/s. `greatest`: the drill's highest multiple of it. `fitted`: skip
     the capacity measurement. `exact`: never reduce the rate. `min_rate`: never reduce it below
     this. The attribute `first` is the starting rate. `added` describes a second generator's load.
+    `terminals_exhausted`: the last ramp ended for lack of idle terminals, with latency still good.
     """
 
     generator: Load
     added = ""
+    terminals_exhausted = False
 
     def __init__(
         self,
@@ -190,8 +203,11 @@ class LoadControl:
         while bad < _BAD_SECONDS and best < STEADY_SHARE * top:
             self._set_rate(rate)
             second = self._next_second()
-            in_time = second.p99_ms <= SLOW_MS and second.waiting < self._terminals / 2
-            in_time = in_time and not _is_refusing(second)
+            healthy = second.p99_ms <= SLOW_MS and not _is_refusing(second)
+            in_time = healthy and second.waiting < self._terminals / 2
+            if not bad:  # later seconds show the backlog of the first bad one
+                keeping_up = second.rate >= STEADY_SHARE * rate
+                self.terminals_exhausted = healthy and keeping_up and not in_time
             best = max(best, second.rate) if in_time else best
             bad = 0 if in_time else bad + 1
             rate = min(top, rate * times)

@@ -223,7 +223,8 @@ class MeasureCapacity(Step, frozen=True, tag="carries"):
 
     def __call__(self, context: StepContext) -> None:
         rate, peak = context.load.most(), context.load.asked
-        context.log.add(CapacityMeasured(self.state, self.state_ja or self.state, rate, peak))
+        labels = self.state, self.state_ja or self.state
+        context.log.add(CapacityMeasured(*labels, rate, peak, context.load.terminals_exhausted))
         context.load.await_steady(30.0)
 
 

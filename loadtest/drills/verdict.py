@@ -141,6 +141,12 @@ def summarise_events(events: Sequence[AnyEvent]) -> RunSummary:
     ineffective = [event for event in observed if event.took_effect is False]
     overloads = tuple(event.result for event in events if isinstance(event, Overloaded))
     stopped += [Stopped(each.inconclusive) for each in overloads if each.inconclusive]
+    capacities = tuple(event for event in events if isinstance(event, CapacityMeasured))
+    stopped += [
+        Stopped(f"{sentence(each)}; the drill has too few terminals to reach the peak")
+        for each in capacities
+        if each.inconclusive
+    ]
     first_ms, last_ms = min(faults, default=math.inf), max(faults, default=math.inf)
     return RunSummary(
         leader_before=led[0].leader or _NOBODY,
@@ -156,7 +162,7 @@ def summarise_events(events: Sequence[AnyEvent]) -> RunSummary:
         broken="; ".join(broken),
         operator_steps=sum(isinstance(event, OperatorCommand) for event in events),
         fit=next((event for event in events if isinstance(event, LoadFitted)), None),
-        carried=tuple(event for event in events if isinstance(event, CapacityMeasured)),
+        carried=capacities,
         observed=observed,
         overloads=overloads,
     )
@@ -376,12 +382,13 @@ def _capacity_rows(course: RunSummary) -> Iterator[Row]:
     if course.fit:
         yield Row("load", "負荷", sentence(course.fit).removeprefix("load: "))
     for each in course.carried:
+        value = f"{each.rate:,.0f} requests/s, {each.rate / each.peak:.1f} x the peak"
         yield Row(
             f"carries, {each.state}",
             f"処理能力、{each.state_ja}",
-            f"{each.rate:,.0f} requests/s, {each.rate / each.peak:.1f} x the peak",
+            f"at least {value}; limited by the number of terminals" if each.lower_bound else value,
             f">= {each.peak:,.0f}",
-            is_at_least(each.rate, each.peak),
+            None if each.inconclusive else is_at_least(each.rate, each.peak),
         )
 
 

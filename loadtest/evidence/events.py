@@ -119,12 +119,21 @@ class OperatorCommand(Event, frozen=True, tag="typed"):
 
 
 class CapacityMeasured(Event, frozen=True, tag="carried"):
-    """Event: capacity in `state` was measured at `rate` requests/s, against the required `peak`."""
+    """Event: capacity in `state` was measured at `rate` requests/s, against the required `peak`.
+
+    `lower_bound`: the generator ran out of terminals before the cluster reached its limit.
+    """
 
     state: str
     state_ja: str
     rate: float
     peak: float
+    lower_bound: bool = False
+
+    @property
+    def inconclusive(self) -> bool:
+        """Whether the measurement does not show if the cluster sustains the peak."""
+        return self.lower_bound and self.rate < self.peak
 
 
 class Overloaded(Event, frozen=True, tag="overloaded"):
@@ -214,8 +223,8 @@ def sentence(event: AnyEvent) -> str:
             return f"operator command: {command}"
         case Overloaded(result):
             return f"overload: {result}"
-        case CapacityMeasured(state, _, rate):
-            return f"capacity: {rate:.0f} requests/s ({state})"
+        case CapacityMeasured(state, _, rate, lower_bound=lower_bound):
+            return f"capacity: {'at least ' * lower_bound}{rate:.0f} requests/s ({state})"
         case CutoverStepDone(step, took_ms, said):
             return f"cutover, {step}: {said.splitlines()[0]} ({took_ms / 1000:.1f} s)"
         case ServicesProbed(offered, refused):

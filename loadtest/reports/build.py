@@ -236,8 +236,8 @@ def _sentence(verdict: DrillVerdict, outcome: Outcome) -> BilingualText:
             f"基準を満たしません。{'、'.join([*broken, *ja])}。",
         )
     if course.carried:
-        en = [f"{each.rate:,.0f} ({each.state})" for each in course.carried]
-        ja = [f"{each.rate:,.0f} 件（{each.state_ja}）" for each in course.carried]
+        en = [f"{'at least ' * c.lower_bound}{c.rate:,.0f} ({c.state})" for c in course.carried]
+        ja = [f"{c.rate:,.0f} 件{'以上' * c.lower_bound}（{c.state_ja}）" for c in course.carried]
         peak = f"{course.carried[0].peak:,.0f}"
         return BilingualText(
             f"Capacity in requests/s: {', '.join(en)}. The planned peak is {peak}.",

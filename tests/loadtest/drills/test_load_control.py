@@ -9,10 +9,13 @@ import pytest
 
 from deploy.topology import find
 from loadtest.drills import drill
-from loadtest.drills.load_control import DEFAULT_MIN_RATE, LoadControl
-from loadtest.evidence.events import EventLog, sentence
+from loadtest.drills.load_control import DEFAULT_MIN_RATE, LoadControl, terminals_for_capacity
+from loadtest.drills.verdict import judge, summarise_events
+from loadtest.evidence.events import CapacityMeasured, EventLog, sentence
+from loadtest.evidence.ruling import Ruling
 from loadtest.load.plan import Progress
 from loadtest.runs.watch import DrillFailed
+from tests.loadtest.drills.test_verdict import PASSED, figures
 from tests.loadtest.fake_cluster import FakeCluster
 
 TERMINALS = 100
@@ -75,6 +78,7 @@ def test_a_system_carries_what_it_serves_in_time_at_the_most() -> None:
     machine = Machine(500)
     assert machine.control.most() == pytest.approx(300 * 1.1**5)
     assert machine.due[-1] == 300
+    assert not machine.control.terminals_exhausted
 
 
 def test_the_load_is_never_reduced_below_the_minimum_rate():
@@ -124,3 +128,30 @@ def test_a_standby_with_limited_services_can_be_steady_unless_it_refuses_everyth
     machine.refusing = 1.0
     with pytest.raises(DrillFailed):
         machine.control.await_steady(5)
+
+
+def measure_constant_latency_cluster(peak, terminals, latency_s):
+    """Ramp against a cluster that has no limit of its own."""
+    cluster, offered = FakeCluster(), [peak]
+    control = LoadControl(cluster, peak, terminals, 20261123, EventLog())
+    control.generator = Mock(change_rate=lambda times: offered.append(peak * times))
+
+    def report_second(seconds):
+        rate, latency_ms = min(offered[-1], terminals / latency_s), 1000 * latency_s
+        control.hear(Progress(0.0, rate, latency_ms, latency_ms, 0, 0, int(rate * latency_s)))
+
+    control.hold = report_second
+    return CapacityMeasured("healthy", "", control.most(), peak, control.terminals_exhausted)
+
+
+@pytest.mark.parametrize(
+    ("terminals", "ruling"),
+    [(terminals_for_capacity(500), Ruling.PASS), (200, Ruling.INCONCLUSIVE)],
+)
+@pytest.mark.parametrize("latency_s", [0.25, 0.35])
+def test_capacity_is_a_lower_bound_if_terminals_end_the_ramp(terminals, ruling, latency_s):
+    measured = measure_constant_latency_cluster(500, terminals, latency_s)
+    verdict = judge(drill.Thresholds(), figures(), summarise_events([measured]), PASSED)
+    assert verdict.ruling is ruling
+    (row,) = (each for each in verdict.rows if each.label.startswith("capacity"))
+    assert row.value.startswith("at least")
