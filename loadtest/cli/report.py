@@ -23,15 +23,20 @@ from loadtest.drills import record
 from loadtest.drills.verify import verify as verify_evidence
 from loadtest.evidence import bundle
 from loadtest.evidence.bundle import EvidenceError
+from loadtest.evidence.ruling import Ruling
 from loadtest.gate.result import is_load_test, recheck
 from loadtest.reports import load_test, page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
 from loadtest.reports.model import DrillReport
-from loadtest.runs.seal import EVENTS, VerificationResult
+from loadtest.runs.seal import EVENTS, VERDICT, VerificationResult
 
 _SHOWN: Final = 20
 _LATEST: Final = "latest"
+
+
+class _Verdict(msgspec.Struct):
+    ruling: Ruling
 
 
 @click.command()
@@ -46,7 +51,7 @@ def verify(folder: str, as_json: bool) -> None:
     2: the evidence cannot be read.
     """
     try:
-        path = _folder(folder, load_tests=True)
+        path = _folder(folder, needs_ledgers=True)
         verified = recheck(path) if is_load_test(path) else verify_evidence(path)
     except EvidenceError as problem:
         raise CannotRunError(f"cannot be read: {problem}") from problem
@@ -83,14 +88,15 @@ def report(folders: tuple[str, ...], out: Path, by_topology: bool, as_json: bool
                 if len(folders) > 1:
                     raise CannotRunError(f"{folder} is a load test, which needs its own report")
                 load_test.write(load_test.read(folder), out)
-                _announce(out, "1 load test", as_json)
+                _announce(out, f"1 load test ({folder.name})", as_json)
                 return
             reports.append(build(record.read(folder), bundle.altered(folder)))
         except EvidenceError as problem:
             raise CannotRunError(f"cannot be read: {problem}") from problem
     columns = tuple(dict.fromkeys(each.system for each in reports)) if by_topology else ()
     page.write(compare(reports, columns), out)
-    _announce(out, f"{len(reports)} drill{'s' * (len(reports) != 1)}", as_json)
+    content = f"1 drill ({reports[0].folder})" if len(reports) == 1 else f"{len(reports)} drills"
+    _announce(out, content, as_json)
 
 
 def _announce(out: Path, content: str, as_json: bool) -> None:
@@ -99,20 +105,42 @@ def _announce(out: Path, content: str, as_json: bool) -> None:
         click.echo(out.with_suffix(".json").read_bytes())
 
 
-def _folder(name: str, *, load_tests: bool = False) -> Path:
-    """Resolves a path, an evidence name, or `latest` (the newest with a verdict)."""
-    path, kept = Path(name), STATE / "evidence"
-    if path.exists():
-        return path
-    if name == _LATEST:  # their names begin with the time
-        sealed = [each.parent for each in kept.glob(f"*/{bundle.MANIFEST}")]
-        if load_tests:
-            runs = (each.parent for each in STATE.glob(f"load/*/{bundle.MANIFEST}"))
-            sealed += [each for each in runs if (each / EVENTS).exists()]
-        if not sealed:
-            raise EvidenceError("no drill has run here yet: try `kessai demo`")
-        return max(sealed, key=lambda each: each.name)
-    return kept / name
+def _folder(name: str, *, needs_ledgers: bool = False) -> Path:
+    """Resolves a path, an evidence name, or `latest`."""
+    if Path(name).exists():
+        return Path(name)
+    return _latest(needs_ledgers=needs_ledgers) if name == _LATEST else STATE / "evidence" / name
+
+
+def _latest(*, needs_ledgers: bool) -> Path:
+    """The newest run that the command can use. Warns if a newer one is skipped."""
+    runs = [each for kind in ("evidence", "load") for each in STATE.glob(f"{kind}/[0-9]*/")]
+    runs.sort(key=lambda each: each.name, reverse=True)  # their names begin with the time
+    skipped = []
+    for folder in runs:
+        if reason := _reason_to_skip(folder, needs_ledgers=needs_ledgers):
+            skipped.append(f"{folder.name} ({reason})")
+            continue
+        if skipped:
+            more = f", and {len(skipped) - 1} more" if skipped[1:] else ""
+            click.echo(
+                f"Warning: using {folder.name}; skipped the newer {skipped[0]}{more}", err=True
+            )
+        return folder
+    unusable = f"; skipped {skipped[0]}" if skipped else ""
+    raise EvidenceError(f"no drill has run here yet: try `kessai demo`{unusable}")
+
+
+def _reason_to_skip(folder: Path, *, needs_ledgers: bool) -> str:
+    if not (folder / bundle.MANIFEST).exists():
+        return "still running, or ended without a verdict"
+    if folder.parent.name != "load" or not needs_ledgers or (folder / EVENTS).exists():
+        return ""
+    try:
+        ruling = bundle.read_json(folder / VERDICT, _Verdict).ruling.upper()
+    except EvidenceError:
+        ruling = "unreadable"
+    return f"a load test without --verify, verdict {ruling}"
 
 
 def _show(console: Console, verified: VerificationResult) -> None:
@@ -134,7 +162,8 @@ def _show(console: Console, verified: VerificationResult) -> None:
     )
     console.print(
         Text.assemble("\n", word),
-        f" the verdict was {verified.sealed or 'not readable'}, "
+        f" {Path(verified.folder).resolve().name}: "
+        f"the verdict was {verified.sealed or 'not readable'}, "
         f"and is {verified.now or 'none'} now; {len(verified.altered)} of {verified.files} files "
         f"changed, missing or added since the run (manifest {verified.seal[:16]})",
         soft_wrap=True,

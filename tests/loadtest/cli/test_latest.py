@@ -1,0 +1,55 @@
+"""`latest` names the run that it selects, and warns about newer ones."""
+
+import pytest
+
+from loadtest.cli import report
+from loadtest.client.history import Mark
+from loadtest.client.history_file import Recorder
+from loadtest.gate.result import HISTORY, Criteria, evaluate, seal
+from loadtest.load.verdict import LoadThresholds
+from tests.compatibility.command_line import kessai
+from tests.loadtest import told_drill
+from tests.loadtest.gate.test_gate import MANIFEST, STEADY, WORKLOAD
+
+DRILL, NEWER = "20300101-000000-demo", "20300102-000000-ABC"
+
+
+@pytest.fixture
+def state(tmp_path, monkeypatch):
+    monkeypatch.setattr(report, "STATE", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "evidence").mkdir()
+    told_drill.play(tmp_path / "evidence" / DRILL)
+    return tmp_path
+
+
+@pytest.mark.parametrize("command", ["report", "verify"])
+def test_latest_warns_only_if_it_skips_a_newer_run(state, command):
+    result = kessai(command, "latest")
+    assert (DRILL in result.stdout, result.stderr) == (True, "")
+
+    newer = state / "load" / NEWER
+    newer.mkdir(parents=True)
+    assert f"{NEWER} (still running" in kessai(command, "latest").stderr
+
+
+@pytest.fixture
+def failed_load_test(state):
+    folder = state / "load" / NEWER
+    folder.mkdir(parents=True)
+    with Recorder(folder / HISTORY) as history:
+        history.write(Mark("load began", 0))
+        history.write(Mark("arrivals stopped", 1000))
+    criteria = Criteria(WORKLOAD, STEADY, LoadThresholds())
+    seal(folder, criteria, evaluate(folder, criteria), MANIFEST)
+
+
+def test_report_of_latest_shows_a_failed_load_test_instead_of_an_older_pass(failed_load_test):
+    assert NEWER in kessai("report", "latest").stdout
+
+
+def test_verify_of_latest_warns_of_a_failed_load_test_without_ledgers(failed_load_test):
+    result = kessai("verify", "latest")
+    assert result.exit_code == 0
+    assert NEWER in result.stderr
+    assert "verdict FAIL" in result.stderr
