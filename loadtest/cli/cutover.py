@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import datetime
 import sys
+import time
 from collections.abc import Sequence
 from functools import partial
+from pathlib import Path
 
 import click
 import msgspec
@@ -20,7 +22,9 @@ from deploy.operations.cutover import Step
 from deploy.state import STATE
 from deploy.topology import Topology, find
 from loadtest.cli.drill import EXIT, DrillCommand, run_and_print, runs_as_json
+from loadtest.cli.drill_batch import junit_option, write_junit
 from loadtest.cli.drill_options import rate_option, seed_option
+from loadtest.cli.drill_traffic import TrafficFiles, fault_at_option, file_options
 from loadtest.client.batch import send_batch
 from loadtest.client.request import JST, date_of
 from loadtest.drills import record
@@ -58,28 +62,42 @@ cutover = cutover_group(_test_payments)
     show_default=True,
     help="The time between the stops of a window.",
 )
+@junit_option
 @rate_option
 @seed_option
+@file_options
+@fault_at_option
 @json_option
 def rehearse(
     to: str,
     merchants: str,
     windows: str,
     phase: float,
+    junit: Path | None,
     rate: float | None,
     seed: int,
+    files: TrafficFiles,
+    fault_at: float | None,
     as_json: bool,
 ) -> None:
     """Rehearse cutover and rollback on a temporary cluster.
 
     The windows are run at once, the last with a cutover in it. Contracts, notices, the status page
-    and the sales site are checked. Notices go only to a local receiver.
+    and the sales site are checked. Notices go only to a local receiver. With --replay or
+    --rate-table, the rehearsal begins at the file's peak, or at --fault-at.
 
     `kessai report latest` writes the report. Exit status as for `kessai drill run`.
     """
     drill, console = find_drill("cutover", to), plain_console(stderr=as_json)
     drill = _with_renewal(drill, Renewal(merchants, windows, phase))
-    played = run_and_print(drill, console, rate=rate, seed=seed)
+    mix, traffic = files.for_drill(rate, fault_at)
+    drill = msgspec.structs.replace(
+        drill, load=msgspec.structs.replace(drill.load, mix=mix or drill.load.mix)
+    )
+    if traffic:
+        drill = traffic.adapt(drill)
+    started = time.monotonic()
+    played = run_and_print(drill, console, rate=rate, seed=seed, traffic=traffic)
     if played.verdict.ruling is Ruling.PASS:
         steps = [
             each for each in record.read_events(played.folder) if isinstance(each, CutoverStepDone)
@@ -87,8 +105,11 @@ def rehearse(
         longest = {each.step: each.took_ms for each in sorted(steps, key=lambda each: each.took_ms)}
         done = Rehearsed(find(to).cluster, longest[BACK] + longest[Step.VERIFY])
         REHEARSED.write_bytes(msgspec.json.encode(done))
+    document = runs_as_json(drill, [played], played.verdict.ruling)
+    if junit:
+        write_junit(junit, document, time.monotonic() - started)
     if as_json:
-        click.echo(runs_as_json(drill, [played], played.verdict.ruling))
+        click.echo(document)
     sys.exit(EXIT[played.verdict.ruling])
 
 

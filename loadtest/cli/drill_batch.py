@@ -51,7 +51,10 @@ def runnable_drills(topology: str) -> Iterator[str]:
 def _reset_junit(context: click.Context, _: click.Parameter, path: Path | None) -> Path | None:
     """Runs before anything can fail, so that CI never reads the result of an earlier run."""
     if path and not context.resilient_parsing:
-        result = {"drill": "drill run", **_not_run("did not start; see its output")}
+        result = {
+            "drill": " ".join(context.command_path.split()[-2:]),
+            **_not_run("did not start or finish; see its output"),
+        }
         path.write_text(junit_xml([result]), encoding="utf-8")
     return path
 
@@ -59,6 +62,12 @@ def _reset_junit(context: click.Context, _: click.Parameter, path: Path | None) 
 junit_option: Final = click.option(
     "--junit", type=OutputFile(), is_eager=True, callback=_reset_junit, help="Write JUnit XML."
 )
+
+
+def write_junit(path: Path, runs_json: str, elapsed_s: float) -> None:
+    """Write the result of one drill, given as its JSON document."""
+    document = {**json.loads(runs_json), "elapsed_s": elapsed_s}
+    path.write_text(junit_xml([document]), encoding="utf-8")
 
 
 def run_batch(

@@ -20,7 +20,8 @@ from loadtest.client.services import OFFERED
 from loadtest.drills.drill import Drill, DrillError, Thresholds
 from loadtest.drills.load_control import LoadControl
 from loadtest.drills.steps import MeasureCapacity, Rate, RollOver, describe_step
-from loadtest.evidence.events import EventLog, Injected, now_ms
+from loadtest.drills.terminal_ids import DRILL_TAG, FILE_TAG
+from loadtest.evidence.events import CutoverStepDone, EventLog, Injected, now_ms
 from loadtest.evidence.metrics import SLOW_MS, measure
 from loadtest.load.generator import Generator
 from loadtest.load.plan import LoadPlan, Progress, new_tag
@@ -76,7 +77,7 @@ class FilePlayer:
         self._plan = replace(
             plan,
             history=str(self._history),
-            tag=new_tag(),
+            tag=FILE_TAG if plan.tag == DRILL_TAG else new_tag(),
             script=str(script or ""),
             rate=file.profile.rate,
             terminals=file.profile.terminals,
@@ -111,6 +112,7 @@ class FilePlayer:
         self._generator.wait()
         faults_ms = [each.at_ms for each in self._log.events if isinstance(each, Injected)]
         history = history_file.read([self._history])
+        self._note_missed_steps(measure(history).stopped_ms)
         check_traffic(history, faults_ms, thresholds, replay=bool(self._file.replay))
 
     def stop(self) -> None:
@@ -118,6 +120,14 @@ class FilePlayer:
         if self._generator:
             self._generator.stop()
             self._generator.wait()
+
+    def _note_missed_steps(self, stopped_ms: float) -> None:
+        steps = [each for each in self._log.events if isinstance(each, CutoverStepDone)]
+        if missed := sum(each.at_ms > stopped_ms for each in steps):
+            self._log.note(
+                f"{self._file.path.name} ended before {missed} of {len(steps)} cutover steps",
+                "lower --speed to cover them",
+            )
 
     def _hold_until(self, at_s: float) -> None:
         assert self._generator is not None
@@ -147,7 +157,10 @@ def check_traffic(
     errors += figures.declined if replay and not limited else 0
     of = f"of the file's {figures.slots:,} requests"
     if 100 * errors > thresholds.refused_percent * figures.slots:
-        raise StepCheckFailed(f"{errors:,} {of} were not approved ({figures.breakdown})")
+        cause = ""
+        if reasons := figures.refused_why:
+            cause = f"; most refusals were {max(reasons, key=reasons.__getitem__)}"
+        raise StepCheckFailed(f"{errors:,} {of} were not approved ({figures.breakdown}){cause}")
     if any(at_ms > figures.stopped_ms for at_ms in faults_ms):
         raise DrillFailed("the file ended before the last fault; lower --speed or --fault-at")
     answered = sum(

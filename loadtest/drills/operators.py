@@ -23,6 +23,7 @@ from deploy.operations.forced_promotion import Promotion
 from deploy.topology import Topology
 from loadtest.drills.faults import Fault
 from loadtest.evidence.events import CutoverStepDone, EventLog, OperatorCommand
+from loadtest.load.replay.script import SETUP_PREFIX
 from loadtest.runs.watch import ClusterObserver
 from node.ledger.windows import TERMINAL_ACTS, Stop, Window
 
@@ -260,4 +261,6 @@ def _window() -> Window:
     """A service window active now, also on its fallback date, that exempts the load's terminals."""
     now_ms = time.time_ns() // 1_000_000 - 60_000
     stops = (Stop(now_ms, TERMINAL_ACTS),)
-    return Window("rehearsal", now_ms, now_ms + _HOURS_MS, stops, now_ms + 1, passes=("T",))
+    return Window(
+        "rehearsal", now_ms, now_ms + _HOURS_MS, stops, now_ms + 1, passes=("T", SETUP_PREFIX)
+    )

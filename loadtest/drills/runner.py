@@ -30,6 +30,7 @@ from loadtest.drills.operators import CutoverRehearsal, ScriptedOperator
 from loadtest.drills.steps import Steady, Step, StepContext, describe_step
 from loadtest.drills.survey import one_of_each, probe_services, sell_and_reverse
 from loadtest.drills.targets import NoTarget
+from loadtest.drills.terminal_ids import DRILL_TAG
 from loadtest.drills.verdict import DrillVerdict
 from loadtest.evidence.events import (
     ENDED,
@@ -244,7 +245,7 @@ class DrillRunner:
             rate=drill.load.rate,
             terminals=drill.load.terminals,
             seed=self._run_options.seed,
-            tag=self._tag or "DRILL",
+            tag=self._tag or DRILL_TAG,
             mix=drill.load.mix or None,
             business_date=self._load.business_date,
             duration_s=drill.longest_s + _TO_HEAL_S,

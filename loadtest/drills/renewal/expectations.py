@@ -12,12 +12,13 @@ from deploy.merchants.notices.message import SUBJECTS
 from deploy.merchants.registry import Registry
 from deploy.operations.cutover import VERIFY_TERMINALS
 from loadtest.drills.renewal.receiver import Received
+from loadtest.drills.terminal_ids import DRILL_TERMINALS
 from node.ledger.registry import Merchant
 from node.ledger.windows import Act, Stop, Window
 
 SAMPLE_SIZE: Final = 20
 HOUR_MS: Final = 3_600_000
-EXEMPT_TERMINALS: Final = ("TDRILL", VERIFY_TERMINALS)
+EXEMPT_TERMINALS: Final = (*DRILL_TERMINALS, VERIFY_TERMINALS)
 
 
 def sample(registry: Registry) -> dict[str, Merchant]:

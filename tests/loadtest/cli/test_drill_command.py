@@ -31,6 +31,7 @@ from loadtest.drills.runner import DrillResult, RunOptions
 from loadtest.drills.steps import MeasureCapacity
 from loadtest.drills.verdict import DrillVerdict, Row
 from loadtest.evidence import bundle
+from loadtest.evidence.events import CutoverStepDone
 from loadtest.evidence.metrics import measure
 from loadtest.evidence.ruling import Ruling
 from loadtest.load.generator import GeneratorFailed
@@ -318,3 +319,19 @@ def test_a_batch_passes_its_traffic_to_each_drill(pretended, child, options, pea
 def test_capacity_takes_its_peak_from_a_file(pretended, tmp_path, options, peak, mixed):
     CliRunner().invoke(main, ["capacity", *options, "--out", str(tmp_path / "c.html")])
     assert (pretended.load.rate, bool(pretended.load.mix)) == (peak, mixed)
+
+
+@pytest.mark.parametrize(("ruling", "failures"), [(Ruling.PASS, 0), (Ruling.FAIL, 1)])
+def test_rehearsal_follows_a_replay_and_writes_its_verdict_as_junit(
+    pretended, tmp_path, monkeypatch, ruling, failures
+):
+    monkeypatch.setattr("loadtest.cli.cutover.REHEARSED", tmp_path / "rehearsed.json")
+    steps = [CutoverStepDone("back", 1), CutoverStepDone("verify", 1)]
+    monkeypatch.setattr("loadtest.drills.record.read_events", lambda folder: steps)
+    pretended.rulings, junit = [ruling], tmp_path / "cutover.xml"
+    options = ["--replay", str(EXAMPLES / "sales.csv"), "--junit", str(junit)]
+    result = CliRunner().invoke(main, ["cutover", "rehearse", *options])
+    assert result.exit_code == failures, result.output
+    assert pretended.traffic.file.replay.rows
+    assert f'tests="1" failures="{failures}" errors="0"' in junit.read_text()
+    assert (tmp_path / "rehearsed.json").exists() is (ruling is Ruling.PASS)

@@ -7,16 +7,20 @@ from msgspec.structs import replace
 
 from loadtest.client import history_file
 from loadtest.client.history import Result, ResultRecord, gathered
-from loadtest.drills import record
+from loadtest.client.request import Type
+from loadtest.drills import operators, record
 from loadtest.drills.drill import Drill, Load, Thresholds
 from loadtest.drills.faults.process import Kill
 from loadtest.drills.file_traffic import FileTraffic, check_traffic
+from loadtest.drills.renewal.expectations import compress
 from loadtest.drills.runner import RunOptions, run_drill
 from loadtest.drills.steps import AwaitInSync, Heal, Steady
+from loadtest.drills.terminal_ids import FILE_TAG
 from loadtest.drills.verify import verify
 from loadtest.evidence.events import Injected
 from loadtest.evidence.metrics import measure
 from loadtest.evidence.ruling import Ruling
+from loadtest.load.replay.script import ReplayedTraffic, Script
 from loadtest.load.timed_file import TimedFile
 from loadtest.runs.progress import ProgressReporter
 from loadtest.runs.watch import DrillFailed, StepCheckFailed, WaitTimeout
@@ -72,3 +76,17 @@ def test_a_leader_is_killed_during_a_replay(tmp_path, monkeypatch):
     (kill,) = (each for each in record.read_events(done.folder) if isinstance(each, Injected))
     assert kill.at_ms - figures.began_ms > 2900
     assert not list(tmp_path.glob("kessai-drill-*"))
+
+
+def test_rehearsed_windows_exempt_a_replays_rows_and_setup_requests(tmp_path):
+    (tmp_path / "in.csv").write_text("time,amount,service\n0,5,E_MONEY\n")
+    TimedFile.of_replay(tmp_path / "in.csv", 1, tmp_path / "script")
+    terminal = ReplayedTraffic(
+        Script(tmp_path / "script"), seed=1, number=0, tag=FILE_TAG, business_date=20261123
+    )
+    top_up, sale = terminal.next().request, terminal.next().request
+    assert top_up.type is Type.TOP_UP
+    cutover_window = operators._window()
+    for window in (cutover_window, compress(cutover_window, 0, 1000)):
+        assert top_up.terminal.startswith(window.passes)
+        assert sale.terminal.startswith(window.passes)
