@@ -69,10 +69,18 @@ class Storage(ABC):
         """Queues one durable step; `Listener.persisted` names it when it is on disk."""
         self._ask(write)
 
-    def apply(self, entries: Sequence[Entry]) -> None:
-        """Queues committed entries, next in order; `Listener.applied` reports them."""
-        if entries:
+    def apply(self, entries: Sequence[Entry], *, inline: bool = False) -> None:
+        """Queues committed entries, next in order; `Listener.applied` reports them.
+
+        With `inline`, a store whose writer is idle may apply and report them on the calling thread,
+        which saves two thread switches. It never writes to the disk there.
+        """
+        if entries and not (inline and self._apply_inline(entries)):
             self._ask(Apply(tuple(entries)))
+
+    def _apply_inline(self, entries: Sequence[Entry]) -> bool:
+        """Apply the entries on this thread if that is possible now. Return whether it was."""
+        return False
 
     def prune(self, index: int) -> None:
         """Allows the log to be pruned up to `index`.

@@ -48,7 +48,8 @@ Step = partial[None]
 class Listener(Protocol):
     """Callbacks for the store's completed writes, applied entries and failure.
 
-    They run on the writer thread, and must return quickly without calling the store.
+    They run on the writer thread, or inside an inline `Storage.apply`, and must return quickly
+    without calling the store.
     """
 
     def persisted(self, number: int) -> None:
@@ -301,6 +302,17 @@ class WriteScheduler:
             yield from self._round()
         yield from self._tidy()
 
+    def apply_only(self, entries: Iterable[Entry]) -> bool:
+        """Apply entries outside `work`, unless an earlier request is unfinished. Syncs nothing."""
+        if self._backlog or self._reads or self.stopped:
+            return False
+        plan = self.plan = TransactionPlan(self.disk.meta, self.plan.end, self.applied)
+        for entry in entries:
+            plan.add_entry(entry)
+        self._apply(plan)
+        self.applied_in_log = plan.applied
+        return True
+
     @property
     def prunable(self) -> int:
         """How many entries can be dropped now: never one that the ledger on disk lacks."""
@@ -353,8 +365,7 @@ class WriteScheduler:
         """Whether a read is waiting at or below the plan's applied index."""
         return any(read.index <= plan.applied for read in self._reads)
 
-    def _perform(self, plan: TransactionPlan) -> Generator[Step]:
-        """Applies entries and reports their receipts, then syncs and reports the writes."""
+    def _apply(self, plan: TransactionPlan) -> None:
         receipts = []
         for entry in plan.entries:
             with self.changing:
@@ -365,6 +376,10 @@ class WriteScheduler:
             receipts.append((entry.index, answers))
         if receipts:
             self.listener.applied(plan.applied, receipts)
+
+    def _perform(self, plan: TransactionPlan) -> Generator[Step]:
+        """Applies entries and reports their receipts, then syncs and reports the writes."""
+        self._apply(plan)
         if plan.rows or plan.cut is not None or plan.meta is not self.disk.meta:
             # The high-water record goes down before a cut and up after the commit: a crash in
             # between leaves it too low, never too high (D5).

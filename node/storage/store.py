@@ -52,6 +52,10 @@ class Store(Storage):
         self._lock = lock
         self._database = database
         self._asked = asked
+        self._wake_ups: SimpleQueue[None] = SimpleQueue()
+        self._working = threading.Lock()  # free only while the writer thread waits for a request
+        self._working.acquire()
+        self._inline_error: Exception | None = None
         self._ended = False
         self._thread = threading.Thread(target=self._run, name="store-writer", daemon=True)
         self._readers = Readers(database.file, database.vfs, self.guard)
@@ -139,7 +143,7 @@ class Store(Storage):
         self._closed = True
         for scanner in self._scanners:
             scanner.stop()
-        self._asked.put(Stop())
+        self._ask(Stop())
         if self._thread.ident is None:
             self._run()  # it was never started
         else:
@@ -241,7 +245,12 @@ class Store(Storage):
         asked, rounds = self._asked, self._rounds
         try:
             while not rounds.stopped:
-                taken = self._await_request()
+                self._working.release()
+                self._await_request()
+                self._working.acquire()
+                if self._inline_error is not None:
+                    raise self._inline_error
+                taken = []
                 while not asked.empty():
                     taken.append(asked.get_nowait())
                 self._work(taken)
@@ -256,13 +265,26 @@ class Store(Storage):
             with suppress(Exception):
                 rounds.listener.failed(self._failure)
 
-    def _await_request(self) -> list[Request]:
+    def _await_request(self) -> None:
         """Wait for the next request, unless pruning or a checkpoint is waiting for idle time."""
         retry_s = CHECKPOINT_RETRY_S if self._database.has_unprotected_rows else None
+        with suppress(Empty):
+            self._wake_ups.get(not self._rounds.prunable, retry_s)
+        while not self._wake_ups.empty():
+            self._wake_ups.get_nowait()
+
+    def _apply_inline(self, entries: Sequence[Entry]) -> bool:
+        if not self._working.acquire(blocking=False):
+            return False
         try:
-            return [self._asked.get(not self._rounds.prunable, retry_s)]
-        except Empty:
-            return []
+            is_idle = self._asked.empty() and self._inline_error is None
+            return is_idle and self._rounds.apply_only(entries)
+        except Exception as problem:  # the writer thread stops the store, as for its own errors
+            self._inline_error = problem
+            self._wake_ups.put(None)
+            return True
+        finally:
+            self._working.release()
 
     def _fail(self, reason: str) -> None:
         self._ask(Fail(reason))
@@ -274,6 +296,7 @@ class Store(Storage):
 
     def _ask(self, request: Request) -> None:
         self._asked.put(request)
+        self._wake_ups.put(None)
         if self._ended:
             self._turn_away()  # the writer thread has exited
 
