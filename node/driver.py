@@ -42,6 +42,7 @@ from node.replication.interface import (
     Write,
 )
 from node.replication.leader import Leader
+from node.replication.log import Entry
 from node.replication.messages import Message, Offer, Promise
 from node.storage import SnapshotFile, Storage, StoreClosed, StoreFailed
 
@@ -50,6 +51,14 @@ URGENT_MS = 20
 
 LATE = 1.2
 """Heartbeat intervals after which a follower's next heartbeat is overdue."""
+
+RETENTION_S_PER_ENTRY = 0.015
+"""Pruning is delayed by this time for each of `log_keep_entries`: five minutes by default. The log
+then covers an outage of that length, however many small batches the leader starts per second.
+"""
+
+APPLY_BYTES = 32_768
+"""Committed payload that a follower collects at most, and that a leader applies on the loop."""
 
 
 Progress = Callable[[int, int], None]
@@ -98,6 +107,9 @@ class Driver:
         self._inbox: deque[Input] = deque()
         self._reports: deque[Callable[[], None]] = deque()  # from the store's thread, in order
         self._written = self._persisted = 0  # numbers of the last write queued, and on disk
+        self._unapplied: list[Entry] = []  # committed, but not passed to the store yet
+        self._unapplied_bytes = 0
+        self._prunes: deque[tuple[float, int]] = deque()  # when to prune, and up to which index
         self._busy = False
         self._ticking: asyncio.TimerHandle | None = None
         self._heartbeat_ms = replica.state.timings.heartbeat_ms
@@ -115,6 +127,7 @@ class Driver:
         if self._ticking is not None:
             self._ticking.cancel()
             self._ticking = None
+        self._apply()
 
     def now_ms(self) -> float:
         """The core's time in milliseconds, excluding process pauses."""
@@ -205,20 +218,26 @@ class Driver:
     # -- out ------------------------------------------------------------------------------------
 
     def _perform(self, out: Output) -> None:
+        # Messages go first: a commit waits longer for the peers than for the local disk.
+        for send in out.send:
+            self._send(send.node, send.message)
         for write in out.persist:
             if isinstance(write, Write):
                 self._written = write.number
                 self._store.write(write)
             else:
+                self._apply()
                 self.snapshots.install(write)
-        for send in out.send:
-            self._send(send.node, send.message)
-        if out.apply:
-            self._store.apply(out.apply)
+        for entry in out.apply:
+            self._unapplied.append(entry)
+            self._unapplied_bytes += len(entry.payload)
+        if self._unapplied and not self._may_defer_apply():
+            self._apply()
         for load in out.load:
             self._load(load)
         if out.prune:
-            self._store.prune(out.prune)
+            delay_s = RETENTION_S_PER_ENTRY * self.replica.state.timings.log_keep_entries
+            self._prunes.append((self._loop.time() + delay_s, out.prune))
         for node in out.make_snapshot:
             self.snapshots.make(node)
         for node, offer in out.fetch_snapshot:
@@ -232,6 +251,21 @@ class Driver:
                 self.session.ask(request)
         for event in out.events:
             self._journal(event)
+
+    def _may_defer_apply(self) -> bool:
+        """No caller waits for a follower's ledger, so it is updated once per tick."""
+        return (
+            isinstance(self.replica.role, Follower)
+            and self._ticking is not None
+            and self._unapplied_bytes < APPLY_BYTES
+        )
+
+    def _apply(self) -> None:
+        """Pass the committed entries to the store."""
+        entries, self._unapplied = self._unapplied, []
+        size, self._unapplied_bytes = self._unapplied_bytes, 0
+        is_awaited = isinstance(self.replica.role, Leader) and size < APPLY_BYTES
+        self._store.apply(entries, inline=is_awaited)
 
     def _load(self, load: Load) -> None:
         def read() -> None:
@@ -250,6 +284,9 @@ class Driver:
     def _tick(self, heartbeats: float = 1.0) -> None:
         self._ticking = self._loop.call_later(heartbeats * self._heartbeat_ms / 1000, self._tick)
         self.feed(Tick())
+        self._apply()
+        while self._prunes and self._prunes[0][0] <= self._loop.time():
+            self._store.prune(self._prunes.popleft()[1])
         if self.session is not None:
             self.session.watch_closely(self.replica.misses_somebody(self.now_ms()))
 

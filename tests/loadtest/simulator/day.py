@@ -17,7 +17,7 @@ A, B = ("a1", "a2", "a3"), ("b1", "b2", "b3")
 class Day(World):
     """Nothing goes wrong but the `troubles`; a1 leads at 2,000 ms. `told` is what has happened."""
 
-    def __init__(self, *faults: Fault, mode: Mode = Mode.MANUAL) -> None:
+    def __init__(self, *faults: Fault, mode: Mode = Mode.MANUAL, **settings) -> None:
         self.told: list[SimEvent] = []
         setup = Setup(
             {"a": A, "b": B},
@@ -25,6 +25,7 @@ class Day(World):
             switching=Switching(mode=mode),
             etcd=EtcdProfile(answer_lost=0.0, late=0.0),
             terminals=2,
+            **settings,
         )
         super().__init__(7, setup, (self._hear,))
         self.scheduler = FaultScheduler(self, faults)
