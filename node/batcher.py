@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 
 from node.command_queue import Batch, CommandQueue, Pending
 from node.engine import EngineError, NotProposed, OutcomeUnknown, StorageDown
+from node.group_commit import Pacer, PipelinedGroupCommit
 from node.ledger.admission import Refusal
 from node.ledger.commands import Receipt, encode_batch
 from node.ledger.windows import AdmitAt
@@ -37,6 +38,7 @@ class Batcher(CommandQueue):
         log_format: Callable[[], int],
         stamps: TimestampSource,
         limits: Limits,
+        pacer: Pacer,
         reference_offset: Callable[[], int] = lambda: 0,
     ) -> None:
         """`admit` reads the ledger, a batch at a time: on the loop, because a change of threads
@@ -45,7 +47,7 @@ class Batcher(CommandQueue):
         this node is known to have led after the call (R1); `log_format` is the cluster's (E6),
         and so is `reference_offset` (N2).
         """
-        super().__init__(limits, limits.batches_under_way, may_propose)
+        super().__init__(limits, PipelinedGroupCommit(limits, pacer), may_propose)
         self._admit = admit
         self._propose = propose
         self._prove = prove

@@ -7,6 +7,7 @@ from abc import ABC, abstractmethod
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -72,17 +73,20 @@ class Batch:
 class CommandQueue(ABC):
     """Groups commands into batches, paced by `GroupCommit`. Event loop only.
 
-    At most `max_batches` are in flight, and none starts while `may_propose` is false.
+    No batch starts while `may_propose` is false.
     """
 
     def __init__(
-        self, limits: Limits, max_batches: int, may_propose: Callable[[], bool] = lambda: True
+        self,
+        limits: Limits,
+        group_commit: GroupCommit,
+        may_propose: Callable[[], bool] = lambda: True,
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._max_batches = max_batches
+        self._max_batches = group_commit.max_in_flight
         self._may_propose = may_propose
         self.limits = limits
-        self._group_commit = GroupCommit(limits)
+        self._group_commit = group_commit
         self._timer: asyncio.TimerHandle | None = None
         self._by_key: dict[str, Pending] = {}
         self._acts: Counter[str] = Counter()  # commands here, by the original that they name
@@ -171,8 +175,7 @@ class CommandQueue(ABC):
                 taken.append(self._waiting.popleft())
             self._under_way += 1
             now = self._loop.time()
-            self._group_commit.started(now)
-            self._prepare(Batch(taken, now))
+            self._group_commit.start(now, partial(self._prepare, Batch(taken, now)))
 
     def _one_waits(self) -> bool:
         """Drop cancelled commands from the head of the queue; return whether any remain."""
@@ -209,7 +212,8 @@ class CommandQueue(ABC):
     def _complete(self, batch: Batch, answers: Sequence[Answer]) -> None:
         """Answer the callers of a committed batch."""
         self._under_way -= 1
-        self._group_commit.committed(self._loop.time() - batch.started_at, len(self._by_key))
+        size, outstanding = len(batch.pending), len(self._by_key)
+        self._group_commit.committed(batch.started_at, self._loop.time(), size, outstanding)
         for pending, answer in zip(batch.pending, answers, strict=True):
             self._forget(pending)
             pending.answer(answer)

@@ -3,24 +3,51 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from math import inf
 from statistics import median_low
-from typing import Final
+from typing import Final, Protocol
 
 from node.settings import Limits
 
 SPACING: Final = 3.0
-"""Under load, batches start this many commit times apart."""
+"""Without pipelining, batches under load start this many commit times apart."""
 
-PIPELINE_AFTER_S: Final = 0.1
-"""Maximum time that a batch waits for the previous batch to commit."""
+MIN_GAP_S: Final = 0.002
+"""Pipelined batches start at least this far apart. Each uses a log index, and with it reference
+numbers, of which a restore assumes fewer than one per millisecond (N4)."""
+
+GROUP_SIZE: Final = 3
+"""A batch of this size, during whose commit nothing else arrived, is taken for a fixed group of
+callers that each wait for a response before they send again."""
 
 HISTORY: Final = 8
 """Recent batches from which concurrency and commit time are estimated."""
 
 
+class Pacer(Protocol):
+    """Sets the minimum time between the starts of two pipelined batches."""
+
+    @property
+    def gap_s(self) -> float: ...
+
+    def run(self, start_batch: Callable[[], None]) -> None:
+        """Call `start_batch`, and learn from its cost."""
+        ...
+
+
+class FixedPacer:
+    """A constant gap, for virtual time, in which batches cost nothing."""
+
+    def __init__(self, gap_s: float) -> None:
+        self.gap_s = gap_s
+
+    def run(self, start_batch: Callable[[], None]) -> None:
+        start_batch()
+
+
 class GroupCommit:
-    """Decides when the leader starts its next batch, from observed load and commit time.
+    """Decides when the next batch starts, for an engine that commits one batch at a time.
 
     Trades latency against the fixed cost of a batch: its fsyncs, messages and wake-ups.
 
@@ -31,12 +58,13 @@ class GroupCommit:
     """
 
     def __init__(self, limits: Limits) -> None:
+        self.max_in_flight = 1
         self._full_size = limits.batch_commands
         self._max_interval_s = limits.batch_interval_ms / 1000
         self._concurrency: deque[int] = deque(maxlen=HISTORY)
-        self._commit_s: deque[float] = deque(maxlen=HISTORY)
+        self._commit_times_s: deque[float] = deque(maxlen=HISTORY)
         self._expected_size = 1
-        self._interval_s = 0.0
+        self._commit_s = 0.0
         self._last_start = -inf
 
     def is_complete(self, waiting: int, batches_in_flight: int) -> bool:
@@ -45,14 +73,47 @@ class GroupCommit:
 
     def due_at(self, batches_in_flight: int) -> float:
         """When the next batch starts, however small it is."""
-        return self._last_start + (PIPELINE_AFTER_S if batches_in_flight else self._interval_s)
+        return self._last_start + min(self._max_interval_s, SPACING * self._commit_s)
 
-    def started(self, now: float) -> None:
+    def start(self, now: float, start_batch: Callable[[], None]) -> None:
+        """Record the start of a batch, and call `start_batch`."""
         self._last_start = now
+        start_batch()
 
-    def committed(self, commit_s: float, outstanding: int) -> None:
-        """A batch took `commit_s`; `outstanding` commands, its own included, were unanswered."""
+    def committed(self, started_at: float, now: float, size: int, outstanding: int) -> None:
+        """A batch of `size` commands has committed; `outstanding` were unanswered, including it."""
         self._concurrency.append(outstanding)
-        self._commit_s.append(commit_s)
+        self._commit_times_s.append(now - started_at)
         self._expected_size = min(self._full_size, max(self._concurrency))
-        self._interval_s = min(self._max_interval_s, SPACING * median_low(self._commit_s))
+        self._commit_s = median_low(self._commit_times_s)
+
+
+class PipelinedGroupCommit(GroupCommit):
+    """Starts batches without waiting for earlier ones, so a payment waits for one round trip only.
+
+    The pacer sets the gap between them, up to `batch_interval_ms`.
+    """
+
+    def __init__(self, limits: Limits, pacer: Pacer) -> None:
+        super().__init__(limits)
+        self.max_in_flight = limits.batches_under_way
+        self._pacer = pacer
+        self._group_answered_at = -inf
+
+    def due_at(self, batches_in_flight: int) -> float:
+        gap_s = min(self._max_interval_s, self._pacer.gap_s)
+        if batches_in_flight:
+            # Spread the window over a commit, or a slow link would use it up and then stall.
+            gap_s = max(gap_s, MIN_GAP_S, self._commit_s / self.max_in_flight)
+        # A group that is split into several batches pays for all of them in every later round.
+        regroup_s = min(self._max_interval_s, max(gap_s, self._commit_s))
+        return max(self._last_start + gap_s, self._group_answered_at + regroup_s)
+
+    def start(self, now: float, start_batch: Callable[[], None]) -> None:
+        self._last_start, self._group_answered_at = now, -inf
+        self._pacer.run(start_batch)
+
+    def committed(self, started_at: float, now: float, size: int, outstanding: int) -> None:
+        super().committed(started_at, now, size, outstanding)
+        if GROUP_SIZE <= size == outstanding:
+            self._group_answered_at = now

@@ -34,6 +34,7 @@ from node.api.errors import REASONS
 from node.api.forwarding import Relay
 from node.api.server import ListenError
 from node.certificate_expiry import ExpiryMonitor
+from node.cpu_pressure import CpuPacer
 from node.driver import Progress
 from node.ledger.commands import newest_format
 from node.metrics import DiskMetrics, Metrics
@@ -136,6 +137,7 @@ class Node:
             connected=self._peers.connected,
             clock_ms=wall_ms,
             steady_ms=steady_ms,
+            pacer=CpuPacer(),
         )
         self._driver = engine.driver
         self._metrics = metrics = Metrics(

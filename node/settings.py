@@ -49,7 +49,7 @@ class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     waiting_commands: Positive = 16_384  # after a failover all terminals call at once
     batch_commands: Positive = 256
-    batches_under_way: Positive = 4
+    batches_under_way: Positive = 8
     batch_interval_ms: Annotated[float, msgspec.Meta(ge=1)] = 30.0  # upper bound
     message_bytes: Positive = 65536
     append_bytes: Positive = 1_048_576

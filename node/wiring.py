@@ -17,6 +17,7 @@ from node import settings as node_settings
 from node.batcher import Batcher
 from node.driver import Driver, FetchFile
 from node.failover_events import FailoverReporter
+from node.group_commit import Pacer
 from node.ledger.admission import offered_only, supported_only
 from node.ledger.contracts import contracted_only
 from node.ledger.references import failover_offset
@@ -109,6 +110,7 @@ def make_engine(
     connected: Callable[[], Mapping[str, bool]],
     clock_ms: Callable[[], int],
     steady_ms: Callable[[], float],
+    pacer: Pacer,
 ) -> ReplicatedLedger:
     """Build the driver, batcher and engine for `replica`, on the running event loop.
 
@@ -148,6 +150,7 @@ def make_engine(
         log_format=lambda: replica.state.log_format,
         stamps=stamps,
         limits=settings.limits,
+        pacer=pacer,
         reference_offset=lambda: failover_offset(
             replica.state.discarded_replicas, replica.state.log_format
         ),

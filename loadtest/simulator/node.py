@@ -29,6 +29,7 @@ from loadtest.simulator.observer import check_step
 from loadtest.simulator.plan import CLUSTER
 from loadtest.simulator.store import SimStore
 from node.driver import Progress
+from node.group_commit import FixedPacer
 from node.ledger.commands import newest_format
 from node.process import RECORDED
 from node.replication import Replica
@@ -164,6 +165,7 @@ class NodeIncarnation:
             connected=self._connected,
             clock_ms=node.wall_ms,
             steady_ms=lambda: loop.time() * 1000,
+            pacer=FixedPacer(gap_s=0.004),
         )
         self.service = service(self.engine)
         self.driver = self.engine.driver

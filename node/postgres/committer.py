@@ -13,6 +13,7 @@ from typing import Final
 from coordinator.clocks import wait_for_event
 from node.command_queue import Answer, Batch, CommandQueue, Pending
 from node.engine import CommitUnconfirmed, Overloaded, StorageDown
+from node.group_commit import GroupCommit
 from node.ledger.commands import Command
 from node.postgres.alarms import DAMAGED
 from node.postgres.batch import Read, Work
@@ -78,7 +79,7 @@ class Committer(CommandQueue):
     """
 
     def __init__(self, settings: Settings, writer: Writer) -> None:
-        super().__init__(settings.limits, max_batches=1)
+        super().__init__(settings.limits, GroupCommit(settings.limits))
         self.problem = "connecting to PostgreSQL"
         """Why calls are rejected; empty while serving."""
         self.on_commit: Callable[[Transaction, float], None] = lambda transaction, seconds: None

@@ -10,7 +10,6 @@ from loadtest.checkers.double_effect import reissued_references
 from loadtest.simulator import final_checks
 from loadtest.simulator.events import EventKind
 from node.batcher import Batcher
-from node.group_commit import PIPELINE_AFTER_S
 from node.ledger.references import failover_offset, serial_of
 from tests.loadtest.simulator.day import A, B, Day
 from tests.node.storage.parts import sale
@@ -85,6 +84,8 @@ def test_N2_numbers_are_unique_if_the_promoted_site_crashes_before_it_serves(clu
 def test_N2_checker_finds_repeated_numbers_without_the_offset(cluster, monkeypatch):
     monkeypatch.setattr("node.wiring.failover_offset", lambda *_: 0)
     cluster.degrade()
+    for _ in range(cluster.setup.limits.batches_under_way):  # more than the padding (N3) hides
+        cluster.serve()
     cluster.promote("b")
     cluster.go(5_000)
     assert cluster.reissued()
@@ -110,7 +111,7 @@ def test_N3_uncommitted_entries_on_the_standby_share_no_number_with_lost_payment
 
     while state.log.last_index < last:
         cluster.nodes["a1"].loop.enter(submit)
-        cluster.go(PIPELINE_AFTER_S * 1000)
+        cluster.go(20)
     cluster.advance_until(lambda: all(len(cluster.nodes[n].disk.entries) >= last for n in B))
     cluster.lose(["a1"])
     cluster.degrade()

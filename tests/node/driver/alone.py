@@ -27,6 +27,7 @@ from coordinator.election_messages import (
 from coordinator.records import NodeRecord
 from coordinator.session import Session
 from node.driver import Driver, Progress
+from node.group_commit import FixedPacer
 from node.ledger.commands import newest_format
 from node.replicated_ledger import ReplicatedLedger
 from node.replication.interface import Event
@@ -141,6 +142,7 @@ async def leading(
         connected=dict,
         clock_ms=clock_ms,
         steady_ms=lambda: loop.time() * 1000,
+        pacer=FixedPacer(0.0),
     )
     members = [ReplicaId(name, f"d{name}") for name in peers]
     me = ReplicaId("a1", recovered.meta.disk_id)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from node.batcher import Batcher
 from node.command_queue import BACKLOG_S
 from node.engine import NotProposed, OutcomeUnknown, Overloaded, StorageDown
-from node.group_commit import HISTORY, PIPELINE_AFTER_S, SPACING
+from node.group_commit import HISTORY, MIN_GAP_S, SPACING, FixedPacer, GroupCommit
 from node.ledger.admission import Refusal, RefusalKind
 from node.ledger.commands import Command, Receipt, decode_batch, newest_format
 from node.replication.interface import NotProposed as CoreNotProposed
@@ -31,6 +31,7 @@ class Bench:
         waiting_commands: int = 100,
         batches_under_way: int = 1,
         batch_interval_ms: float = 0.0,
+        gap_s: float = 0.0,
     ) -> None:
         self.proposed: list[tuple[int, bytes]] = []
         self.accepting = True
@@ -46,6 +47,7 @@ class Bench:
             log_format=newest_format,
             stamps=TimestampSource(lambda: 1000, lambda: 0.0, lambda words: None),
             limits=Limits(waiting_commands, 64, batches_under_way, batch_interval_ms),
+            pacer=FixedPacer(gap_s),
         )
 
     def _admit(self, commands: Sequence[Command], stamp_ms: int) -> list[Receipt | Refusal | None]:
@@ -203,10 +205,10 @@ async def test_H1_while_handing_over_commands_wait_and_go_on_when_it_is_given_up
 class Paced(Bench):
     """A batcher on a clock that only the test moves."""
 
-    def __init__(self, monkeypatch):
+    def __init__(self, monkeypatch, gap_s=0.006, window=2):
         self.now = asyncio.get_running_loop().time()
         monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: self.now)
-        super().__init__(batches_under_way=2, batch_interval_ms=30.0)
+        super().__init__(batches_under_way=window, batch_interval_ms=30.0, gap_s=gap_s)
         self.stan = 0
 
     async def send(self, count):
@@ -227,9 +229,10 @@ class Paced(Bench):
         return [len(self.keys(position)) for position in range(len(self.proposed))]
 
 
+@pytest.mark.parametrize("gap_s", [0.0, 0.006])
 @pytest.mark.parametrize("callers", [1, 3, 8, 47])
-async def test_a_batch_starts_as_soon_as_all_callers_are_back(monkeypatch, callers):
-    bench = Paced(monkeypatch)
+async def test_a_batch_starts_as_soon_as_all_callers_are_back(monkeypatch, callers, gap_s):
+    bench = Paced(monkeypatch, gap_s)
     await bench.send(callers)
     for _ in range(3):
         await bench.commit_after(0.002)
@@ -239,14 +242,45 @@ async def test_a_batch_starts_as_soon_as_all_callers_are_back(monkeypatch, calle
 
 
 @pytest.mark.parametrize(("commit_s", "interval_s"), [(0.002, SPACING * 0.002), (0.02, 0.03)])
-async def test_the_interval_follows_the_commit_time_up_to_its_bound(
-    monkeypatch, commit_s, interval_s
+def test_without_pipelining_the_interval_follows_the_commit_time(commit_s, interval_s):
+    group_commit = GroupCommit(Limits())
+    group_commit.start(1.0, lambda: None)
+    group_commit.committed(1.0, 1.0 + commit_s, size=10, outstanding=10)
+    assert group_commit.max_in_flight == 1
+    assert group_commit.due_at(0) == pytest.approx(1.0 + interval_s)
+
+
+@pytest.mark.parametrize(("gap_s", "expected_s"), [(0.0, MIN_GAP_S), (0.01, 0.01), (5.0, 0.03)])
+async def test_next_batch_starts_after_the_gap_without_waiting_for_a_commit(
+    monkeypatch, gap_s, expected_s
 ):
-    bench = Paced(monkeypatch)
-    await bench.send(10)
-    await bench.commit_after(commit_s)
+    bench = Paced(monkeypatch, gap_s)
+    await bench.send(1)
     await bench.send(2)
-    await bench.wait(interval_s - commit_s - 0.001)
+    await bench.wait(expected_s - 0.001)
+    assert bench.sizes() == [1]
+    await bench.wait(0.0011)
+    assert bench.sizes() == [1, 2]
+
+
+async def test_window_is_spread_over_the_commit_time_of_a_slow_link(monkeypatch):
+    bench = Paced(monkeypatch, gap_s=0.0, window=4)
+    await bench.send(1)
+    await bench.commit_after(0.2)
+    await bench.send(1)
+    await bench.send(2)
+    await bench.wait(0.049)
+    assert bench.sizes() == [1, 1]
+    await bench.wait(0.0011)
+    assert bench.sizes() == [1, 1, 2]
+
+
+async def test_batch_waits_one_commit_time_at_most_for_callers_that_do_not_return(monkeypatch):
+    bench = Paced(monkeypatch, gap_s=0.0)
+    await bench.send(10)
+    await bench.commit_after(0.005)
+    await bench.send(2)
+    await bench.wait(0.004)
     assert bench.sizes() == [10]
     await bench.wait(0.0011)
     assert bench.sizes() == [10, 2]
@@ -271,12 +305,12 @@ async def test_a_full_batch_does_not_wait_for_the_previous_commit(monkeypatch):
     assert bench.sizes() == [1, 64]
 
 
-async def test_slow_commits_are_pipelined_and_then_reported_as_a_backlog(monkeypatch):
+async def test_full_window_holds_commands_back_and_is_reported_as_a_backlog(monkeypatch):
     bench = Paced(monkeypatch)
     await bench.send(1)
     await bench.send(2)
     assert bench.sizes() == [1]
-    await bench.wait(PIPELINE_AFTER_S + 0.001)
+    await bench.wait(0.007)
     await bench.send(3)
     assert (bench.sizes(), bench.batcher.is_backlogged()) == ([1, 2], False)
     await bench.wait(BACKLOG_S + 0.001)

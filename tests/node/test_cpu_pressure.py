@@ -1,0 +1,69 @@
+"""The gap between batches follows CPU pressure."""
+
+import pytest
+
+from node import cpu_pressure
+from node.cpu_pressure import COST_FACTOR, SAMPLE_S, CpuPacer
+
+COST_S = 0.0003
+
+
+class Machine:
+    """Clocks that only the test moves."""
+
+    def __init__(self, cost_s=COST_S):
+        self.now_s = self.cpu_s = self.runnable_s = 0.0
+        self.cost_s = cost_s
+        self.pacer = CpuPacer(lambda: self.now_s, lambda: self.cpu_s, lambda: self.runnable_s)
+
+    def start_batch(self):
+        self.cpu_s += self.cost_s
+
+    def run(self, pressure, samples=30, step_s=1.01 * SAMPLE_S):
+        for _ in range(samples):
+            self.now_s += step_s
+            self.runnable_s += pressure * step_s
+            self.pacer.run(self.start_batch)
+        return self.pacer.gap_s
+
+
+@pytest.mark.parametrize(("pressure", "costs"), [(0.0, 0), (0.2, 0.25), (0.5, 1), (0.9, 9)])
+def test_gap_is_the_expected_queueing_delay(pressure, costs):
+    assert Machine().run(pressure) == pytest.approx(costs * COST_FACTOR * COST_S)
+
+
+def test_gap_scales_with_the_speed_of_the_machine():
+    assert Machine(3 * COST_S).run(0.5) == pytest.approx(3 * Machine().run(0.5))
+
+
+def test_gap_is_finite_when_the_loop_never_rests():
+    assert 0.03 < Machine().run(1.2) < 1.0
+
+
+def test_one_expensive_batch_does_not_lengthen_the_gap():
+    machine = Machine()
+    before = machine.run(0.5)
+    machine.cost_s = 0.05
+    assert machine.run(0.5, samples=1) == pytest.approx(before)
+
+
+def test_pressure_is_forgotten_after_an_idle_period():
+    machine = Machine()
+    machine.run(0.95)
+    assert machine.run(0.0, samples=1, step_s=1.0) == 0.0
+
+
+@pytest.mark.parametrize("content", [None, b"", b"1 x 3"])
+def test_cpu_time_is_used_alone_without_scheduler_statistics(monkeypatch, tmp_path, content):
+    if content is not None:
+        (tmp_path / "schedstat").write_bytes(content)
+    monkeypatch.setattr(cpu_pressure, "_SCHEDULER_STATISTICS", tmp_path / "schedstat")
+    monkeypatch.setattr(cpu_pressure.time, "thread_time", lambda: 2.0)
+    assert cpu_pressure.runnable_s() == 2.0
+
+
+def test_time_spent_waiting_for_a_cpu_counts(monkeypatch, tmp_path):
+    (tmp_path / "schedstat").write_bytes(b"2000000000 500000000 17\n")
+    monkeypatch.setattr(cpu_pressure, "_SCHEDULER_STATISTICS", tmp_path / "schedstat")
+    monkeypatch.setattr(cpu_pressure.time, "thread_time", lambda: 2.0)
+    assert cpu_pressure.runnable_s() == 2.5
