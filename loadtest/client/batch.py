@@ -20,7 +20,10 @@ _CONCURRENCY: Final = 32
 
 def run_calls(calls: Sequence[RecordedCall], nodes: Directory, within_ms: float) -> None:
     """Run calls concurrently, each for at most `within_ms`."""
-    with ThreadPoolExecutor(_CONCURRENCY) as threads, ChannelPool(nodes.tls) as channels:
+    with (
+        ThreadPoolExecutor(_CONCURRENCY) as threads,
+        ChannelPool(nodes.tls, timing=True) as channels,
+    ):
         list(threads.map(lambda each: run_call(each, channels, within_ms=within_ms), calls))
 
 

@@ -50,6 +50,9 @@ SLOW_RESOURCE_MS: Final = {Cause.DISK: 20.0, Cause.REPLICATION: 30.0, Cause.DATA
 SLOW_RESPONSE_MS: Final = 100.0
 """A response this slow explains its terminal's backlog, whatever delayed it."""
 
+CONGESTED_MS: Final = 50.0
+"""So does this long in the network and the node's queue: more terminals would only add to it."""
+
 QUEUED_BATCHES: Final = 2.0
 """A slow commit explains a wait in the node's queue of up to this multiple of its own duration."""
 
@@ -152,6 +155,7 @@ class _Attributor:
             Stage.COMMIT: node.commit_ms,
             Stage.APPLY: node.apply_ms,
         }
+        is_slow |= network_ms + node.queue_ms >= CONGESTED_MS
         causes = _batch_causes(node)
         resource = max(causes, key=causes.__getitem__)
         causes[Cause.NETWORK], causes[Cause.QUEUE] = network_ms, node.queue_ms

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -22,6 +22,7 @@ FAILED: Final = "x"
 DENSITIES: Final = "1234"
 """The mark of a cell with at least 1, 10, 100 and 1,000 requests."""
 
+_LABEL_PERCENT: Final = 4.0
 _FAILURES: Final = frozenset({Result.REFUSED, Result.UNKNOWN, Result.REVERSED})
 
 
@@ -51,6 +52,16 @@ class LatencyPlot:
         """The horizontal position of a time; None is the right edge."""
         share = 1.0 if at_s is None else at_s / self.length_s
         return round(100 * min(max(share, 0.0), 1.0), 2)
+
+    def group_starts(self, starts_s: Iterable[float]) -> dict[float, int]:
+        """Number the start times of faults from 1. Those too close for two labels share one."""
+        numbers: dict[float, int] = {}
+        number, labelled_at = 0, -math.inf
+        for start_s in sorted(starts_s):
+            if self.x_percent(start_s) - labelled_at >= _LABEL_PERCENT:
+                number, labelled_at = number + 1, self.x_percent(start_s)
+            numbers[start_s] = number
+        return numbers
 
     def decades(self) -> Iterator[tuple[float, str]]:
         """The vertical position, in percent, and the label of each power of ten."""

@@ -17,7 +17,7 @@ Table = list[Sequence[BilingualText]]
 """A row of headings, then the rows of values."""
 
 _LISTED_IN_TEXT: Final = 5
-_REQUEST_HEADINGS: Final = ("key", "at", "clock", "latency", "wait", "attempts", "node", "cause")
+_REQUEST_HEADINGS: Final = ("key", "latency", "wait", "attempts", "node", "cause", "at", "clock")
 
 
 def findings(breakdown: LatencyBreakdown) -> Iterator[BilingualText]:
@@ -87,13 +87,13 @@ def _request_row(request: SlowRequest) -> Sequence[BilingualText]:
         clock = f"{datetime.datetime.fromtimestamp(request.unix_ms / 1000, JST):%H:%M:%S}"
     return (
         same(request.key or "–"),
-        same(f"{request.at_s:,.2f} s"),
-        same(clock),
         same(f"{request.latency_ms:,.0f} ms"),
         same(f"{request.wait_ms:,.0f} ms"),
         same(f"{request.attempts}+{request.hedges}" if request.hedges else str(request.attempts)),
         same(request.node or "–"),
         word(f"cause_{request.cause}"),
+        same(f"{request.at_s:,.2f} s"),
+        same(clock),
     )
 
 

@@ -57,6 +57,10 @@ def test_each_other_stage_can_dominate(options, stage, cause):
     assert (found.dominant_stage, found.cause) == (stage, cause)
 
 
+def test_terminals_are_not_blamed_when_the_node_is_saturated():
+    assert explain(lambda at: changed(HEALTHY, queue_ms=70), terminals=5).cause is Cause.QUEUE
+
+
 def test_healthy_run_has_no_cause():
     assert explain().cause is None
 

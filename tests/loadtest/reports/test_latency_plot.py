@@ -50,6 +50,11 @@ def test_single_slow_and_failed_requests_have_their_own_dots():
     assert plot.path("2") == f"M0 45h{COLUMNS - 1}"
 
 
+def test_faults_that_start_together_share_a_label():
+    plot = LatencyPlot(1, 100.0, 0, 1, ())
+    assert plot.group_starts([50.0, 10.0, 10.1, 12.0]) == {10.0: 1, 10.1: 1, 12.0: 1, 50.0: 2}
+
+
 def test_empty_history_has_no_plot():
     assert plot_latency(gathered([]), 0.0, 1000.0) is None
 

@@ -1,0 +1,86 @@
+"""Real runs with one known cause of latency each. The summary must name that cause."""
+
+import json
+from contextlib import closing
+
+import pytest
+
+from tests.deploy.runbooks import Checkout
+
+pytestmark = pytest.mark.soak
+
+SLOW_DISKS = """
+title = "Every disk is slow"
+title_ja = "全ディスクの遅延"
+topology = "one-site-3node"
+method = [
+    { do = "slow-disk", target = "a1", delay_ms = 100 },
+    { do = "slow-disk", target = "a2", delay_ms = 100 },
+    { do = "slow-disk", target = "a3", delay_ms = 100 },
+]
+"""
+SLOW_LINK = """
+title = "The link between the sites is slow"
+title_ja = "サイト間回線の遅延"
+method = [{ do = "slow", target = "between-sites", delay_ms = 100 }]
+"""
+# Enough terminals for a healthy cluster, but they fall behind while commits are slow.
+LOAD = "hold_s = 6\nwhole = false\nload = { rate = 60, terminals = 10 }\n"
+
+
+@pytest.fixture
+def checkout(tmp_path):
+    with closing(Checkout(tmp_path)) as opened:
+        yield opened
+
+
+def summary_of(checkout, command):
+    """The text and JSON of a run, whatever its verdict."""
+    text = checkout.shell(f"./kessai {command} --json > result.json || true")
+    return text, json.loads((checkout.root / "result.json").read_text())
+
+
+@pytest.mark.parametrize(
+    ("drill", "cause", "words"),
+    [(SLOW_DISKS, "disk", "a slow disk"), (SLOW_LINK, "replication", "a slow link")],
+    ids=["disk", "link"],
+)
+def test_drill_summary_names_the_injected_cause(checkout, drill, cause, words):
+    (checkout.root / "slow.toml").write_text(drill + LOAD)
+    text, result = summary_of(checkout, "drill run slow.toml --rate 60 --lang en")
+    breakdown = result["runs"][0]["latency_breakdown"]
+    assert (breakdown["dominant_stage"], breakdown["cause"]) == ("commit", cause)
+    assert f"Likely cause: {words}" in text
+    assert breakdown["slowest"][0]["key"] in text
+
+
+def test_load_summary_names_too_few_terminals(checkout):
+    checkout.shell("./kessai up -t one-site-3node")
+    text, result = summary_of(checkout, "load --rate 600 --terminals 1 --duration 3")
+    breakdown = result["latency_breakdown"]
+    assert (breakdown["dominant_stage"], breakdown["cause"]) == ("generator", "terminals")
+    assert "Likely cause: too few terminals" in text
+    assert breakdown["slowest"][0]["node"] in {"a1", "a2", "a3"}
+
+
+def test_load_summary_has_the_stages_of_postgres(checkout):
+    checkout.shell("./kessai up -t postgres-3node")
+    try:
+        _, result = summary_of(checkout, "load --rate 20 --terminals 20 --duration 3")
+    finally:
+        checkout.shell("./kessai down")
+    overall = result["latency_breakdown"]["overall"]
+    assert overall["stages_ms"]["commit"] > 0
+    assert overall["stages_ms"]["apply"] > 0
+    assert overall["fsync_ms"] is None
+
+
+def test_load_summary_says_not_reported_with_stage_timing_off(checkout):
+    text = (checkout.root / "deploy/topologies/one-site-3node.toml").read_text()
+    (checkout.root / "untimed.toml").write_text(f"{text}\n[limits]\nstage_timing = false\n")
+    checkout.shell("./kessai up -t untimed.toml")
+    text, result = summary_of(checkout, "load --rate 20 --terminals 20 --duration 2")
+    stages_ms = result["latency_breakdown"]["overall"]["stages_ms"]
+    assert stages_ms["commit"] is None
+    assert stages_ms["unreported"] > 0
+    assert "not reported" in text
