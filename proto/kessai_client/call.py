@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from kessai_client.endpoints import EndpointSelector
+from kessai_client.endpoints import EndpointSelector, HedgeBudget
 from kessai_client.hedging import HedgedAttempt
 from kessai_client.records import Intent, Reply, Result, ResultRecord
 from kessai_client.request import Request
@@ -103,10 +103,23 @@ class RecordedCall:
         self._write_intent()
         return self._step(Begin())
 
-    def hedge(self, send: Send) -> HedgedAttempt:
-        """Start hedging a `Send`. Pass its one result to `on_attempt`."""
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        """The nodes that this call may be sent to."""
+        return self._selector.endpoints
+
+    def hedge(self, send: Send, budget: HedgeBudget | None = None) -> HedgedAttempt:
+        """Start hedging a `Send`, by default on the selector's own budget.
+
+        Pass its one result to `on_attempt`.
+        """
         self._hedged = HedgedAttempt(
-            send, self._selector, self._policy, self.now_ms(), self._retry.deadline_ms
+            send,
+            self._selector,
+            self._policy,
+            budget or self._selector.hedge_budget,
+            self.now_ms(),
+            self._retry.deadline_ms,
         )
         return self._hedged
 

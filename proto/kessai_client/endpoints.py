@@ -37,22 +37,34 @@ class Directory(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 @dataclass(slots=True)
 class HedgeBudget:
-    """A token bucket that limits the hedges of all the calls of one terminal.
+    """A token bucket that limits the hedges of many calls, and what those calls have learnt.
+
+    Threads may share it without a lock: a lost update costs one extra hedge.
 
     Attributes:
         full_at_ms: When the bucket will be full again.
         next_at_ms: The earliest next hedge. Concurrent calls take turns, and share what they learn.
         paused_until_ms: No hedges before this time, because a node has reported overload.
+        last_responder: The node that last settled a request directly.
+        sent_at_ms: Per endpoint, when it was last sent a hedge.
+        unanswered: The endpoints that have not responded to their last hedge.
     """
 
     full_at_ms: float = -math.inf
     next_at_ms: float = -math.inf
     paused_until_ms: float = -math.inf
+    last_responder: str = ""
+    sent_at_ms: dict[str, float] = field(default_factory=dict)
+    unanswered: set[str] = field(default_factory=set)
+
+    def is_available(self, now_ms: float, per_s: float, burst: float) -> bool:
+        """Whether hedging is not paused, and the bucket holds a token."""
+        missing = max(0.0, self.full_at_ms - now_ms) * per_s / 1000.0
+        return now_ms >= self.paused_until_ms and missing + 1 <= burst
 
     def spend(self, now_ms: float, per_s: float, burst: float) -> bool:
         """Take one token if possible. The bucket holds `burst` and gains `per_s` a second."""
-        missing = max(0.0, self.full_at_ms - now_ms) * per_s / 1000.0
-        if now_ms < self.next_at_ms or missing + 1 > burst:
+        if now_ms < self.next_at_ms or not self.is_available(now_ms, per_s, burst):
             return False
         self.full_at_ms = max(self.full_at_ms, now_ms) + 1000.0 / per_s
         return True

@@ -3,16 +3,18 @@
 A hedge never asks for relaying. A follower therefore only names its leader, so hedges neither get
 stuck behind a hung leader nor add to the load of a slow one. They continue until some node settles
 the request or names another leader.
+
+Calls that share a `HedgeBudget` search together: they take turns, avoid the nodes that left another
+call's hedge unanswered, and all follow the first call that a new leader settles.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
 from typing import Final
 
-from kessai_client.endpoints import EndpointSelector
-from kessai_client.retry import AttemptFailed, Refused, RetryPolicy, Send
+from kessai_client.endpoints import EndpointSelector, HedgeBudget
+from kessai_client.retry import AttemptFailed, Refused, Responded, RetryPolicy, Send
 from kessai_client.wire import AttemptResult
 
 _LATENCY_FACTOR: Final = 3.0
@@ -36,6 +38,7 @@ class HedgedAttempt:
         first: Send,
         selector: EndpointSelector,
         policy: RetryPolicy,
+        budget: HedgeBudget,
         now_ms: float,
         deadline_ms: float,
     ) -> None:
@@ -44,16 +47,16 @@ class HedgedAttempt:
         self.decided_by = first, now_ms
         self._selector = selector
         self._policy = policy
+        self._budget = budget
         self._began_ms = now_ms
         self._deadline_ms = deadline_ms
         self._delay_ms = max(policy.hedge_after_ms, _LATENCY_FACTOR * selector.median_latency_ms)
         self.due_ms = now_ms + self._delay_ms if len(selector.endpoints) > 1 else math.inf
         self._open = {first.endpoint: now_ms}  # the time of sending, by endpoint
         self._stalled = {first.endpoint, selector.leader if first.relay else ""}
-        self._responder = selector.last_responder
+        self._responder = ""
         self._leader = ""  # a leader that is not stalled, once one is known
         self._followed: set[str] = set()
-        self._sent: Counter[str] = Counter()
         self._not_before_ms: dict[str, float] = {}
         self._result: AttemptResult | None = None
         self._failed_in_doubt = False
@@ -69,25 +72,31 @@ class HedgedAttempt:
 
     def next_hedge(self, now_ms: float) -> Send | None:
         """Return the hedge to send now, if the budget allows one, and advance `due_ms`."""
-        selector, budget = self._selector, self._selector.hedge_budget
+        selector, policy, budget = self._selector, self._policy, self._budget
         if now_ms >= self._deadline_ms:
             self.due_ms = math.inf
             return None
         self.due_ms = now_ms + self._interval_ms(now_ms)
-        if selector.last_responder != self._responder:  # a concurrent call has found the leader
-            self._responder = selector.last_responder
+        if budget.last_responder != self._responder:  # another call may have found the leader
+            self._responder = budget.last_responder
             self._learn_leader(self._responder, now_ms)
-        endpoint = self._choose(now_ms)
-        if endpoint is None or now_ms < budget.paused_until_ms:
+        available = budget.is_available(now_ms, policy.hedges_per_s, policy.hedge_burst)
+        if not available:  # under overload, waiting calls must not keep the client busy either
+            self.due_ms = max(self.due_ms, now_ms + self._delay_ms)
+        may_send = self._leader or (available and now_ms >= budget.next_at_ms)
+        if not may_send or now_ms < budget.paused_until_ms:
+            return None
+        if (endpoint := self._choose(now_ms)) is None:
             return None
         if endpoint == self._leader and endpoint not in self._followed:
             self._followed.add(endpoint)  # free: it is the next retry, sent early
-        elif not budget.spend(now_ms, self._policy.hedges_per_s, self._policy.hedge_burst):
+        elif not budget.spend(now_ms, policy.hedges_per_s, policy.hedge_burst):
             return None
         else:
             budget.next_at_ms = self.due_ms
         self.hedges += 1
-        self._sent[endpoint] += 1
+        budget.sent_at_ms[endpoint] = now_ms
+        budget.unanswered.add(endpoint)
         self._open[endpoint] = now_ms
         self.due_ms = max(self.due_ms, now_ms + self._delay_ms)
         address = selector.address(endpoint)
@@ -102,6 +111,10 @@ class HedgedAttempt:
         A response decides at once. A refusal waits for every other `Send`, which may yet settle.
         """
         sent_ms, event = self._open.pop(send.endpoint), result.event
+        if not (isinstance(event, AttemptFailed) and (event.timed_out or event.disconnected)):
+            self._budget.unanswered.discard(send.endpoint)
+        if isinstance(event, Responded) and not send.relay:
+            self._budget.last_responder = send.endpoint
         if isinstance(event, AttemptFailed):
             self._on_failure(send, event, now_ms)
         if not isinstance(event, AttemptFailed) or (send is self.first and self._result is None):
@@ -120,7 +133,7 @@ class HedgedAttempt:
         self._failed_in_doubt |= event.outcome_unknown
         if event.overloaded:
             pause_ms = max(event.retry_after_ms, _OVERLOAD_PAUSE_MS)
-            self._selector.hedge_budget.pause(now_ms + pause_ms)
+            self._budget.pause(now_ms + pause_ms)
         unreachable = event.timed_out or event.disconnected
         wait_ms = self._policy.suspect_ms if unreachable else event.retry_after_ms
         self._not_before_ms[send.endpoint] = now_ms + wait_ms
@@ -138,7 +151,8 @@ class HedgedAttempt:
 
     def _choose(self, now_ms: float) -> str | None:
         """Prefer the known leader, then the stalled node's site, where the next one is elected."""
-        selector = self._selector
+        selector, budget = self._selector, self._budget
+        recent_ms = now_ms - self._policy.suspect_ms
         site = selector.sites.get(self.first.endpoint)
         return min(
             (
@@ -151,10 +165,11 @@ class HedgedAttempt:
             ),
             key=lambda each: (
                 each != self._leader,
+                each in budget.unanswered and budget.sent_at_ms[each] > recent_ms,
                 selector.is_suspect(each, now_ms),
                 selector.is_site_suspect(each, now_ms),
                 selector.sites.get(each) != site,
-                self._sent[each],
+                budget.sent_at_ms.get(each, -math.inf),
             ),
             default=None,
         )

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from kessai_client.endpoints import EndpointSelector
@@ -29,9 +29,9 @@ class RetryPolicy:
         suspect_ms: How long a node and its site are avoided after a timeout.
         relay_ms: How long to use a relay before calling an unreachable leader directly again.
         hedge_after_ms: When a late attempt is also sent to another node, or after three times the
-            median recent latency if that is longer. The default, `math.inf`, sends no hedges.
-        hedges_per_s: The sustained rate of hedges, for all the calls of one terminal.
-        hedge_burst: How many hedges the terminal can save up.
+            median recent latency if that is longer. `math.inf` turns hedging off.
+        hedges_per_s: The sustained rate of hedges, for all of a process's calls to one cluster.
+        hedge_burst: How many hedges the process can save up.
     """
 
     attempt_timeout_ms: float = 600.0
@@ -41,14 +41,18 @@ class RetryPolicy:
     overdue_backoff_cap_ms: float = 1_000.0
     suspect_ms: float = 800.0
     relay_ms: float = 3_000.0
-    hedge_after_ms: float = math.inf
-    hedges_per_s: float = 3.0
-    hedge_burst: float = 30.0
+    hedge_after_ms: float = 100.0
+    hedges_per_s: float = 5.0
+    hedge_burst: float = 60.0
 
     def __post_init__(self) -> None:
         for name in ("hedge_after_ms", "hedges_per_s", "hedge_burst"):
             if not (value := getattr(self, name)) > 0:
                 raise ValueError(f"{name} must be positive, not {value}")
+
+    def with_hedging(self, enabled: bool) -> RetryPolicy:
+        """Return this policy, or a copy that sends no hedges if `enabled` is false."""
+        return self if enabled else replace(self, hedge_after_ms=math.inf)
 
 
 @dataclass(frozen=True, slots=True)

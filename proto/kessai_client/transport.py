@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from types import ModuleType
 from typing import Any, Final, Self
 
@@ -21,6 +21,7 @@ import grpc.aio
 
 from kessai_client import wire
 from kessai_client.call import RecordedCall
+from kessai_client.endpoints import HedgeBudget
 from kessai_client.hedging import HedgedAttempt
 from kessai_client.request import Call, Request
 from kessai_client.retry import GiveUp, Send
@@ -99,7 +100,7 @@ class ChannelPool(_BasePool):
 
     def send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
         """Make one attempt, and hedge it if it is late."""
-        hedged, until_ms = call.hedge(send), monotonic_ms() + within_ms
+        hedged, until_ms = _begin_attempt(call, send), monotonic_ms() + within_ms
         try:
             if hedged.due_ms < math.inf:
                 return self._send_hedged(call, hedged, until_ms)
@@ -160,7 +161,7 @@ class AsyncChannelPool(_BasePool):
 
     async def send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
         """Make one attempt, and hedge it if it is late."""
-        hedged, until_ms = call.hedge(send), monotonic_ms() + within_ms
+        hedged, until_ms = _begin_attempt(call, send), monotonic_ms() + within_ms
         if hedged.due_ms == math.inf:
             return await self._send_one(call.request, send, until_ms)
         in_flight = {asyncio.create_task(self._send_one(call.request, send, until_ms)): send}
@@ -240,6 +241,16 @@ async def run_call_async(call: RecordedCall, channels: AsyncChannelPool, within_
             if action.at_ms >= until_ms:
                 call.give_up()
             action = call.on_timer()
+
+
+def _begin_attempt(call: RecordedCall, send: Send) -> HedgedAttempt:
+    return call.hedge(send, _process_budget(frozenset(call.endpoints)))
+
+
+@lru_cache(maxsize=256)
+def _process_budget(endpoints: frozenset[str]) -> HedgeBudget:
+    """One budget per cluster, so that hedges do not multiply with a gateway's terminals."""
+    return HedgeBudget()
 
 
 def _seconds_until(at_ms: float) -> float:

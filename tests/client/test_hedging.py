@@ -8,6 +8,7 @@ import random
 import msgspec
 import pytest
 
+from kessai_client import transport
 from kessai_client.call import CallContext, RecordedCall
 from kessai_client.endpoints import EndpointSelector, HedgeBudget
 from kessai_client.records import Result, ResultRecord
@@ -22,7 +23,8 @@ STOPPED = AttemptResult(Refused(temporary=True), Result.REFUSED)
 SHED = AttemptResult(AttemptFailed(retry_after_ms=50, outcome_unknown=False, overloaded=True))
 TIMED_OUT = AttemptResult(AttemptFailed(timed_out=True))
 HANGS = (math.inf, None)
-HEDGING = RetryPolicy(hedge_after_ms=100)
+HEDGING = RetryPolicy()
+NO_HEDGING = HEDGING.with_hedging(False)
 
 
 def redirect(leader, retry_after_ms=0):
@@ -129,8 +131,8 @@ def test_hedges_neither_reach_a_slow_leader_nor_ask_for_relaying():
     assert not call.in_doubt
 
 
-def test_default_policy_sends_no_hedge():
-    terminal = Terminal(RetryPolicy())
+def test_policy_without_hedging_sends_no_hedge():
+    terminal = Terminal(NO_HEDGING)
     call = terminal.call(failover(200, "a2"))
     assert (call.last.hedges, call.last.heard_ms > 600) == (0, True)
     assert len(terminal.sent) == call.last.attempts
@@ -144,7 +146,7 @@ def test_policy_refuses_a_hedge_setting_that_is_not_positive(name, value):
         RetryPolicy(**{name: value})
 
 
-@pytest.mark.parametrize(("policy", "hedged"), [(HEDGING, True), (RetryPolicy(), False)])
+@pytest.mark.parametrize(("policy", "hedged"), [(HEDGING, True), (NO_HEDGING, False)])
 def test_simulated_terminal_overtakes_a_hung_leader_only_with_hedging(policy, hedged):
     cluster = Town()
     cluster.terminal.policy = policy
@@ -212,6 +214,41 @@ def test_concurrent_calls_share_one_search_for_the_leader():
     assert others == [None] * 49
     calls[0].on_attempt(attempts[0].on_result(hedge, APPROVED, 110))
     assert {each.next_hedge(125).endpoint for each in attempts[1:]} == {hedge.endpoint}
+
+
+def attempts_of_terminals(count, budget):
+    calls = [Terminal().new_call() for _ in range(count)]
+    return [call.hedge(call.begin(), budget) for call in calls]
+
+
+def test_many_terminals_stay_within_one_budget_under_a_slow_leader():
+    attempts, hedges = attempts_of_terminals(200, HedgeBudget()), 0
+    for now_ms in range(0, 9_000, 25):
+        for each in attempts:
+            if each.due_ms <= now_ms and (hedge := each.next_hedge(now_ms)):
+                each.on_result(hedge, redirect("a1"), now_ms)
+                hedges += 1
+    assert 20 < hedges <= HEDGING.hedge_burst + 9 * HEDGING.hedges_per_s
+
+
+def test_terminals_avoid_nodes_that_left_another_terminals_hedge_unanswered():
+    attempts = attempts_of_terminals(5, HedgeBudget())
+    hedges = [each.next_hedge(100 + 25 * turn) for turn, each in enumerate(attempts[:3])]
+    assert [hedge.endpoint for hedge in hedges] == ["a2", "a3", "b1"]
+    attempts[2].on_result(hedges[2], APPROVED, 155)
+    assert [each.next_hedge(160).endpoint for each in attempts[3:]] == ["b1", "b1"]
+
+
+def test_channel_pools_of_one_process_share_a_budget_per_cluster():
+    def hedge_of_new_terminal(nodes):
+        terminal = Terminal()
+        terminal.selector = EndpointSelector.create(nodes)
+        call = terminal.new_call()
+        return transport._begin_attempt(call, call.begin()).next_hedge(100)
+
+    assert hedge_of_new_terminal(("x1", "x2"))
+    assert not hedge_of_new_terminal(("x2", "x1"))
+    assert hedge_of_new_terminal(("y1", "y2"))
 
 
 def test_call_that_was_given_up_sends_no_hedge():
