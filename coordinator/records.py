@@ -178,14 +178,26 @@ class Reach(StrEnum):
     SILENT = "silent"  # refused, or nothing in time
 
 
+LEADER_SILENT_KEY: Final = "leader_silent_ms"
+"""The ErrorInfo metadata in which a follower tells a probe how long its leader has been silent."""
+
+NO_RESPONSE: Final = "leadership check timed out"
+"""The reason for STALLS when a node accepts connections but does not respond to the probe."""
+
+
 class NodeObservation(msgspec.Struct, frozen=True):
-    """A node's probe result in a coordinator's report, with its duration and reason."""
+    """A node's probe result in a coordinator's report, with its duration and reason.
+
+    `leader_silent_ms` is how long the node had been without contact from the leader when it
+    responded. It is 0 if unknown, or if the active site has served since.
+    """
 
     node: str
     site: str
     reach: Reach
     for_ms: int
     reason: str = ""
+    leader_silent_ms: int = 0
 
 
 class View(Record, frozen=True):

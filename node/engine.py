@@ -46,7 +46,14 @@ class LeaderElsewhere(EngineError):
 
 
 class NotLeader(LeaderElsewhere):
-    """This node is not the leader; the command was not logged."""
+    """This node is not the leader; the command was not logged.
+
+    `leader_silent_ms` tells a coordinator's probe how long ago the leader was last in contact.
+    """
+
+    def __init__(self, leader_endpoint: str = "", leader_silent_ms: int = 0) -> None:
+        super().__init__(leader_endpoint)
+        self.leader_silent_ms = leader_silent_ms
 
 
 class NotProposed(LeaderElsewhere):

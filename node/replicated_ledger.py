@@ -156,7 +156,7 @@ class ReplicatedLedger:
         """Never without a quorum: callers must learn of that at once, and try another node."""
         return not self._no_quorum and self.batcher.is_backlogged()
 
-    def _must_serve(self) -> None:
+    def _must_serve(self, *, probe: bool = False) -> None:
         """Raise an `EngineError` unless this node is a serving leader with a quorum."""
         if self._serving:
             if self._no_quorum:
@@ -166,10 +166,11 @@ class ReplicatedLedger:
         if isinstance(role, Halted):
             raise StorageDown(role.reason)
         endpoint = "" if isinstance(role, Leader) else self.leader_endpoint()
-        raise NotLeader(endpoint)
+        silent_ms = self._replica.leader_silent_ms(self.driver.now_ms()) if probe else 0
+        raise NotLeader(endpoint, silent_ms)
 
     async def inquire(self, key: str) -> InquiryResult:
-        self._must_serve()
+        self._must_serve(probe=key == PROBE_KEY)
         if len(self._asked) + self._inquiries >= READS_BOUND:
             raise Overloaded()
         self._inquiries += 1

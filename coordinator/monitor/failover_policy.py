@@ -5,6 +5,10 @@ The timeout is longer if the site can still recover, by electing a leader or by 
 partitioned standby. A majority of coordinators must agree, in fresh reports about the same
 configuration. One that cannot reach the standby either has no vote, since it may be partitioned
 itself.
+
+If no node of the active site responds, the standby's replicas are a second source of evidence. They
+report how long they have missed the leader's heartbeats, not counting their own pauses. That dates
+the start of the outage, and distinguishes a hung site from a busy one, whose heartbeats continue.
 """
 
 from __future__ import annotations
@@ -17,12 +21,15 @@ import msgspec
 from coordinator.configuration import Configuration, majority, switch_refusal, takeover_size
 from coordinator.monitor.settings import Mode, Switching
 from coordinator.monitor.site_health import AgedReport
-from coordinator.records import NodeObservation, Reach, ReportRecord, View
+from coordinator.records import NO_RESPONSE, NodeObservation, Reach, ReportRecord, View
 
 STALLED_MS: Final = 5000
 """Timeout for a reachable leader without a quorum. It allows for an eviction (S6) that is delayed
 by an election within etcd.
 """
+
+HUNG_FACTOR: Final = 2
+"""A site that only accepts connections is hung after this many `agree_ms` without a heartbeat."""
 
 STARTUP_GRACE_MS: Final = 10_000
 """Timeout for a site that has not served since it became active or monitoring started."""
@@ -94,7 +101,8 @@ def decide(
 def describe_outage(report: View, configuration: Configuration, switching: Switching) -> str:
     """Describe the active site's outage if this report is a vote for failover; otherwise ""."""
     active = configuration.active_site
-    if report.unserved_ms < patience_ms(report, configuration, switching):
+    silent_ms = site_silence_ms(report, configuration)
+    if max(report.unserved_ms, silent_ms) < patience_ms(report, configuration, switching):
         return ""
     if 0 <= report.failover_ms < FAILOVER_COOLDOWN_MS:
         return ""
@@ -105,7 +113,26 @@ def describe_outage(report: View, configuration: Configuration, switching: Switc
         for node in report.nodes
         if node.site == active
     )
-    return f"{report.unserved_ms / 1000:.1f} s: {there}"
+    if silent_ms:
+        there += f"; no heartbeat at the standby for {silent_ms / 1000:.1f} s"
+    return f"{max(report.unserved_ms, silent_ms) / 1000:.1f} s: {there}"
+
+
+def site_silence_ms(report: View, configuration: Configuration) -> int:
+    """How long the standby has had no heartbeat from an active site in which no node responds.
+
+    This is the shortest silence among the standby's responding members, which must be a majority.
+    It is 0 without such evidence.
+    """
+    standby = configuration.standby_site
+    if standby is None or report.awaited:
+        return 0
+    responding = [node for node in report.nodes if _answers(node) and node.reason != NO_RESPONSE]
+    if any(node.site == configuration.active_site for node in responding):
+        return 0
+    members = {member.node for member in configuration.in_sync[standby]}
+    silences = [node.leader_silent_ms for node in responding if node.node in members]
+    return min(silences, default=0) if len(silences) >= majority(len(members)) else 0
 
 
 def patience_ms(report: View, configuration: Configuration, switching: Switching) -> float:
@@ -114,7 +141,11 @@ def patience_ms(report: View, configuration: Configuration, switching: Switching
         return max(STARTUP_GRACE_MS, switching.agree_ms)
     there = [node for node in report.nodes if node.site == configuration.active_site]
     if any(node.reach is Reach.STALLS for node in there):
-        return max(STALLED_MS, switching.agree_ms)
+        stalled_ms, hung_ms = max(STALLED_MS, switching.agree_ms), HUNG_FACTOR * switching.agree_ms
+        # A leader without followers looks the same while it evicts a partitioned standby.
+        if len(configuration.active_set) > 1 and site_silence_ms(report, configuration) >= hung_ms:
+            return min(hung_ms, stalled_ms)
+        return stalled_ms
     answering = {node.node for node in there if _answers(node)}
     members = {member.node for member in configuration.active_set}
     takeover = takeover_size(len(members))

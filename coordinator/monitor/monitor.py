@@ -1,10 +1,10 @@
 """The monitor loop: probe every node, publish a report, apply the failover policy to all reports.
 
 Each node has its own probe task, so a timeout delays no other. The rest runs in sequential rounds,
-so a slow etcd never piles up requests. Coordinators have no leader: any that sees a majority sends
+so few requests wait for a slow etcd. Coordinators have no leader: any that sees a majority sends
 the guarded transaction, and only one succeeds.
 
-Normally only the leader is probed often. When it is unavailable or slow, all nodes of its site are,
+Normally only the leader is probed often. When it is unavailable or slow, all nodes are,
 and rounds become more frequent.
 """
 
@@ -20,8 +20,9 @@ from coordinator.clocks import AwakeClock, EventStamp, wait_for_event
 from coordinator.configuration import Configuration, SwitchRefused
 from coordinator.event_log import EventRecorder
 from coordinator.journal import NO_FACTS
-from coordinator.keyvalue import EtcdRequestError, Get, KeyValueStore, OutcomeUnknown, Put
+from coordinator.keyvalue import EtcdRequestError, Get, KeyValueStore, Outcome, OutcomeUnknown, Put
 from coordinator.monitor.failover_policy import (
+    HUNG_FACTOR,
     Decision,
     decide,
     describe_outage,
@@ -40,6 +41,15 @@ REPORT_MS: Final = 300
 
 HEALTHY_REPORT_MS: Final = 1000
 """Interval between rounds while the cluster is healthy."""
+
+VOTE_REPORT_MS: Final = 100
+"""Interval between rounds during the first `VOTE_RUSH_MS` of a vote for failover.
+
+A report without a response is sent again as often: etcd drops requests when its own leader is lost
+with the site, and waiting for their deadline would outlast etcd's election.
+"""
+
+VOTE_RUSH_MS: Final = 1500
 
 FOLLOWER_PROBE_MS: Final = 3000
 """Probe interval for non-leaders while the cluster is healthy."""
@@ -82,7 +92,6 @@ class Monitor:
         self._away_since_ms: float | None = None
         self._configuration: Configuration | None = None
         self._trouble = asyncio.Event()
-        self._asked_often = {node.site: asyncio.Event() for node in settings.nodes}
         self._urgent = asyncio.Event()
         self._says = "monitoring started"
         self._proposal = ""
@@ -114,38 +123,59 @@ class Monitor:
                 begun_ms, asked_ms = _now_ms(), self._awake.now_ms()
                 serves = self._health.serves(node.node)
                 alarm = loop.call_later(probe.late_s, self._warn, True) if serves else None
-                answer = await probe.ask()
+                answer = await probe.ask(all_paths=self._is_in_doubt(node))
                 if alarm is not None:
                     alarm.cancel()
                 self._health.saw(node.node, answer, asked_ms, self._awake.now_ms())
                 self._weigh()
-                await _until(begun_ms + max(self._switching.probe_ms, 2000 * probe.usual_s))
+                await _until(begun_ms + max(self._probe_interval_ms(answer), 2000 * probe.usual_s))
                 if not self._health.serves(node.node):
-                    await _until(begun_ms + FOLLOWER_PROBE_MS, self._asked_often[node.site])
+                    await _until(begun_ms + FOLLOWER_PROBE_MS, self._trouble)
         finally:
             await probe.close()
+
+    def _is_in_doubt(self, node: MonitoredNode) -> bool:
+        """Whether the node may have failed together with a leader that is late or unavailable."""
+        return self._trouble.is_set() and node.site == self._health.active_site
+
+    def _probe_interval_ms(self, last: ProbeResult) -> float:
+        """`probe_ms`, or less if the silence that a follower reported reaches a timeout sooner."""
+        agree_ms, probe_ms = self._switching.agree_ms, self._switching.probe_ms
+        for timeout_ms in (agree_ms, HUNG_FACTOR * agree_ms):
+            if 0 < last.leader_silent_ms < timeout_ms:
+                return min(probe_ms, timeout_ms - last.leader_silent_ms + CLOCK_POLL_MS / 10)
+        return probe_ms
 
     def _weigh(self) -> None:
         """Adjust the probe and health-check rates to the current state."""
         self._warn(not self._health.served or self._away_since_ms is not None)
         self._registry.watch_closely(self._trouble.is_set())
+        self._check_outage()
 
     def _warn(self, trouble: bool) -> None:
-        """Turn frequent probing of the active site on or off."""
-        for site, often in ((None, self._trouble), *self._asked_often.items()):
-            if trouble and site in (None, self._health.active_site):
-                often.set()
-            else:
-                often.clear()
+        """Turn frequent probing on or off."""
+        if trouble:
+            self._trouble.set()
+        else:
+            self._trouble.clear()
+
+    def _check_outage(self) -> None:
+        """Start a round at once if this location has a new vote for failover."""
+        if self._trouble.is_set() and not self._complained and self._configuration is not None:
+            now_ms = self._awake.now_ms()
+            if describe_outage(self._health.view(now_ms), self._configuration, self._switching):
+                self._health.record_vote(now_ms)
+                self._urgent.set()
+
+    def _has_recent_vote(self) -> bool:
+        return self._health.voting_ms(self._awake.now_ms()) < VOTE_RUSH_MS
 
     async def _stay_awake(self) -> None:
         """Poll the pause-aware clock, and start a round as soon as an outage is detected."""
         while True:
-            begun_ms, now_ms = _now_ms(), self._awake.now_ms()
-            if self._trouble.is_set() and not self._complained and self._configuration is not None:
-                view = self._health.view(now_ms)
-                if describe_outage(view, self._configuration, self._switching):
-                    self._urgent.set()
+            begun_ms = _now_ms()
+            self._awake.now_ms()
+            self._check_outage()
             await asyncio.sleep(CLOCK_POLL_MS / 1000)
             await _until(begun_ms + 2 * CLOCK_POLL_MS, self._trouble)
 
@@ -157,16 +187,37 @@ class Monitor:
                 await self._round()
             except EtcdRequestError as problem:
                 self._etcd_is_away(str(problem), begun_ms)
-                await _until(begun_ms + REPORT_MS)
-            await _until(begun_ms + REPORT_MS, self._urgent)
+                await _until(begun_ms + self._round_interval_ms())
+            await _until(begun_ms + self._round_interval_ms(), self._urgent)
             await _until(begun_ms + HEALTHY_REPORT_MS, self._trouble)
+
+    def _round_interval_ms(self) -> float:
+        return VOTE_REPORT_MS if self._has_recent_vote() else REPORT_MS
+
+    async def _publish(self) -> Outcome:
+        """Write our report and read the cluster's state. Raises `EtcdRequestError`."""
+        keys, own = self._keys, self._keys.report(self._settings.place)
+        reads = (Get(keys.configuration), Get(keys.leader), Get(keys.pause))
+        requests: list[asyncio.Task[Outcome]] = []
+        try:
+            while not (done := [each for each in requests if each.done()]):
+                if not requests or self._has_recent_vote():
+                    self._check_outage()
+                    operations = (Put(own, self._report().to_json()), *reads)
+                    requests.append(asyncio.create_task(self._registry.transact((), operations)))
+                await asyncio.wait(
+                    requests, timeout=VOTE_REPORT_MS / 1000, return_when=asyncio.FIRST_COMPLETED
+                )
+            return done[-1].result()
+        finally:
+            for request in requests:
+                if not request.cancel() and not request.cancelled():
+                    request.exception()  # superseded by the result above
 
     async def _round(self) -> None:
         """Publish our report, read the others and act on them. Raises `EtcdRequestError`."""
-        keys, own = self._keys, self._keys.report(self._settings.place)
-        report = self._report()
-        reads = (Get(keys.configuration), Get(keys.leader), Get(keys.pause))
-        outcome = await self._registry.transact((), (Put(own, report.to_json()), *reads))
+        keys = self._keys
+        outcome = await self._publish()
         self._paused = keys.pause in outcome.found
         listing = await self._registry.list(keys.reports)
         self._etcd_is_back()

@@ -15,7 +15,7 @@ from google.rpc import error_details_pb2, status_pb2
 
 from coordinator.addresses import split_address
 from coordinator.monitor.site_health import ProbeResult
-from coordinator.records import PROBE_HEADER, PROBE_KEY, Reach
+from coordinator.records import LEADER_SILENT_KEY, NO_RESPONSE, PROBE_HEADER, PROBE_KEY, Reach
 from coordinator.tls import Credentials, dial
 from kessai_wire import settlement_pb2
 
@@ -103,7 +103,9 @@ def classify_failure(code: grpc.StatusCode, details: bytes) -> ProbeResult:
     with suppress(DecodeError):
         any(detail.Unpack(info) for detail in status_pb2.Status.FromString(details).details)
     if info.reason:  # it is the node itself that refuses
-        return ProbeResult(_REACHES.get(info.reason, Reach.ANSWERS), info.reason)
+        silence = info.metadata.get(LEADER_SILENT_KEY, "")
+        silent_ms = int(silence) if silence.isdecimal() else 0
+        return ProbeResult(_REACHES.get(info.reason, Reach.ANSWERS), info.reason, silent_ms)
     return UNREACHABLE if code in _TRANSPORT_CODES else ProbeResult(Reach.ANSWERS, code.name)
 
 
@@ -173,14 +175,17 @@ class Probe:
         """A timeout of at least `least_s`, scaled to recent latency."""
         return max(least_s, min(LATENCY_FACTOR * self.usual_s, _LATE * self._least_s))
 
-    async def ask(self) -> ProbeResult:
-        """Probe the node, in about one deadline at most. Never raises."""
+    async def ask(self, *, all_paths: bool = False) -> ProbeResult:
+        """Probe the node, in about one deadline at most. Never raises.
+
+        With `all_paths`, the other paths are tried at once instead of after a delay.
+        """
         self._asked += 1
         first = self._in_use
         asked = [self._begin(self._ask_over(first, self._asked))]
         others = [path for path in self._paths if path is not first]
         if others:
-            done, _ = await asyncio.wait(asked, timeout=self.late_s)
+            done, _ = await asyncio.wait(asked, timeout=0 if all_paths else self.late_s)
             if not done or done.pop().result().reach is Reach.SILENT:
                 asked += [self._begin(self._ask_over(path, self._asked)) for path in others]
         answer = UNREACHABLE
@@ -218,7 +223,7 @@ class Probe:
             path.unanswered = 0
             await path.line.anew()
         if there:
-            return ProbeResult(Reach.STALLS, "leadership check timed out")
+            return ProbeResult(Reach.STALLS, NO_RESPONSE)
         return ProbeResult(Reach.SILENT, "timed out")
 
     async def _inquire(self, path: _Path, number: int, heard: asyncio.Future[ProbeResult]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 
 import msgspec
@@ -11,10 +12,11 @@ from coordinator.records import NodeObservation, Reach, ReportRecord, View
 
 
 class ProbeResult(msgspec.Struct, frozen=True):
-    """The result of probing a node, with the reason that it gave."""
+    """The result of probing a node, with the reason and the leader's silence that it reported."""
 
     reach: Reach
     reason: str = ""
+    leader_silent_ms: int = 0
 
 
 class _NodeState(msgspec.Struct):
@@ -23,13 +25,14 @@ class _NodeState(msgspec.Struct):
     site: str
     answer: ProbeResult
     for_ms: float = 0.0
+    leader_silent_ms: int = 0
 
 
 class SiteHealth:
     """Tracks the active site's availability as seen from one coordinator.
 
-    `nodes` maps node names to sites. A site change after at least `agree_ms` of downtime counts as
-    a failover; a planned switchover is faster.
+    `nodes` maps node names to sites. A site change counts as a failover after a vote for one, or
+    after at least `agree_ms` of downtime; a planned switchover is faster.
     """
 
     def __init__(self, nodes: Mapping[str, str], agree_ms: float, now_ms: float) -> None:
@@ -43,6 +46,7 @@ class SiteHealth:
         self._unserved_ms = 0.0
         self._served_at_ms = now_ms
         self._failover_ms: float | None = None
+        self._voted_at_ms: float | None = None
 
     @property
     def served(self) -> bool:
@@ -54,13 +58,24 @@ class SiteHealth:
         seen = self._nodes[node]
         return seen.site == self.active_site and seen.answer.reach is Reach.SERVES
 
+    def record_vote(self, now_ms: float) -> None:
+        """Record that this coordinator votes for a failover."""
+        if self._voted_at_ms is None:
+            self._voted_at_ms = now_ms
+
+    def voting_ms(self, now_ms: float) -> float:
+        """The time since the first vote in the current outage; infinite without one."""
+        return math.inf if self._voted_at_ms is None else now_ms - self._voted_at_ms
+
     def configured(self, revision: int, active_site: str, now_ms: float) -> None:
         """Record the current configuration. A new active site resets the downtime."""
         self._advance(now_ms)
         self._revision = revision
         if active_site != self.active_site:
             if self.active_site:
-                self._failover_ms = 0.0 if self._unserved_ms >= self._agree_ms else None
+                failed = self._voted_at_ms is not None or self._unserved_ms >= self._agree_ms
+                self._failover_ms = 0.0 if failed else None
+            self._voted_at_ms = None
             self.active_site = active_site
             self._unserved_ms = 0.0
             self._awaited = not self.served
@@ -76,12 +91,15 @@ class SiteHealth:
         seen = self._nodes[node]
         if answer.reach is not seen.answer.reach:
             seen.for_ms = took_ms
-        seen.answer = answer
+        seen.answer, seen.leader_silent_ms = answer, answer.leader_silent_ms
         if self.served:
             self._unserved_ms = 0.0
             self._awaited = False
+            self._voted_at_ms = None
             if answer.reach is Reach.SERVES and seen.site == self.active_site:
                 self._served_at_ms = now_ms
+                for each in self._nodes.values():
+                    each.leader_silent_ms = 0
         elif was_served:
             self._unserved_ms = min(took_ms, now_ms - self._served_at_ms)
 
@@ -96,7 +114,12 @@ class SiteHealth:
             failover_ms=-1 if self._failover_ms is None else int(self._failover_ms),
             nodes=tuple(
                 NodeObservation(
-                    node, seen.site, seen.answer.reach, int(seen.for_ms), seen.answer.reason
+                    node,
+                    seen.site,
+                    seen.answer.reach,
+                    int(seen.for_ms),
+                    seen.answer.reason,
+                    seen.leader_silent_ms,
                 )
                 for node, seen in self._nodes.items()
             ),

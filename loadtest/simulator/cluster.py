@@ -339,7 +339,7 @@ class SimulatedCluster(Cluster):
         well, etcd, network = self._healthy_members(), self.world.etcd, self.world.network
         if self._etcd_leader not in well:
             self._etcd_leader = ""
-            etcd.away(refusing=not self._etcd_up)
+            etcd.away(refusing=not self._etcd_up, electing=bool(well))
             if well:
                 self.world.timeline.after(_ELECTION_MS, self._elect)
         cut = self._links(self._cut)

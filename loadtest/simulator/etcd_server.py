@@ -92,16 +92,18 @@ class SimEtcd:
 
     # -- faults ------------------------------------------------------------------------------------
 
-    def away(self, *, refusing: bool | None = None) -> None:
+    def away(self, *, refusing: bool | None = None, electing: bool = False) -> None:
         """Start an outage that lasts until `back`.
 
-        `refusing` selects refused connections over timeouts; None chooses at random.
+        `refusing` selects refused connections over timeouts; None chooses at random. With
+        `electing`, the watches stay open, as they do while etcd replaces its own leader.
         """
+        if not electing:
+            self.watches.end()
         if not self.present:
             return
         by_lot = self._rng.random() < _REFUSING
         self.present = False
-        self.watches.end()
         self.leases.rest()
         if by_lot if refusing is None else refusing:
             self.loop = None

@@ -13,6 +13,7 @@ from google.protobuf.any_pb2 import Any as AnyMessage
 from google.protobuf.duration_pb2 import Duration
 from google.rpc import error_details_pb2, status_pb2
 
+from coordinator.records import LEADER_SILENT_KEY
 from kessai_wire import settlement_pb2 as pb
 from node.engine import (
     AuditUnavailable,
@@ -200,8 +201,10 @@ def of_engine(error: EngineError) -> Rejection:
         retry_after_ms = ELECTION_MS
     # The leader may be in the other site; terminals know both.
     where = f"at {leader}" if leader else "at any node: no leader is known yet"
+    silent_ms = error.leader_silent_ms if isinstance(error, NotLeader) else 0
     return msgspec.structs.replace(
         known,
+        facts=((LEADER_SILENT_KEY, str(silent_ms)),) if silent_ms else (),
         message=known.message.format(error=error, where=where),
         leader_endpoint=leader,
         retry_after_ms=retry_after_ms,

@@ -71,6 +71,16 @@ it, but finite, because one corrupted bit can cause this.
 """
 
 
+JITTER_FACTOR = 4
+"""The suspicion timeout grows by this multiple of the leader's recent lateness (T2)."""
+
+JITTER_HALF_LIFE_MS = 10_000.0
+"""How quickly a late message from the leader is forgotten."""
+
+STAGGER = 0.25
+"""The largest random addition to a candidate's timeout, as a fraction of `suspicion_ms`."""
+
+
 def accept(state: State, leader: str, append: Append) -> None:
     """Check an Append (M1, M2), persist its new entries, and reply once they are durable.
 
@@ -140,9 +150,11 @@ def _before_epoch(state: State, index: int) -> int:
 class Follower(msgspec.Struct):
     """The follower role: monitors the leader and campaigns when it fails.
 
-    `usual_ms` is the longest recent gap between the leader's messages. `patience` is a random
-    timeout factor. `called` is the epoch whose leader requested a transfer to us (H1, H2). The
-    leader of epoch `distrusted` is ignored until `distrusted_until` (M2). Times are milliseconds.
+    `usual_ms` is the longest recent gap between the leader's messages. `jitter_ms` is the most by
+    which a recent gap exceeded two heartbeat intervals, the longest that a healthy leader leaves.
+    `patience` is a random factor from 1 to 2. `called` is the epoch whose leader requested a
+    transfer to us (H1, H2). The leader of epoch `distrusted` is ignored until `distrusted_until`
+    (M2). Times are milliseconds.
     """
 
     state: State
@@ -151,6 +163,7 @@ class Follower(msgspec.Struct):
     leader_epoch: int = 0
     heard_at: float = 0.0
     usual_ms: float = 0.0
+    jitter_ms: float = 0.0
     refused: bool = False
     key_absent_since: float | None = None
     key_absent_at: int = 0
@@ -178,11 +191,24 @@ class Follower(msgspec.Struct):
             return  # says nothing about the liveness of the newer leader (T2)
         if epoch != self.leader_epoch or leader != self.leader:
             self._new_epoch(leader, epoch)
+        else:
+            self._record_gap(now - self.heard_at)
         self.usual_ms = max(now - self.heard_at, 0.95 * self.usual_ms)
         self.heard_at = now
         self.refused = False
         self.losses = 0
         self.votes.clear()
+
+    def _record_gap(self, gap_ms: float) -> None:
+        timings = self.state.timings
+        late_ms = min(gap_ms - 2 * timings.heartbeat_ms, timings.suspicion_ms)
+        self.jitter_ms = max(late_ms, self.jitter_ms * 0.5 ** (gap_ms / JITTER_HALF_LIFE_MS))
+
+    @property
+    def timeout_ms(self) -> float:
+        """The suspicion timeout: up to twice `suspicion_ms` if the leader has been late (T2)."""
+        suspicion_ms = self.state.timings.suspicion_ms
+        return suspicion_ms + min(JITTER_FACTOR * self.jitter_ms, suspicion_ms)
 
     def distrust(self, leader: ReplicaId, epoch: int, breach: PeerViolation, now: float) -> None:
         """Ignore this leader. It is replaced if the others agree (T1), or else evicts us (S6)."""
@@ -225,7 +251,7 @@ class Follower(msgspec.Struct):
             self._new_epoch("", epoch)
             self.heard_at = now
         agreed = epoch == self.leader_epoch and (
-            self.refused or now - self.heard_at > self.state.timings.suspicion_ms
+            self.refused or now - self.heard_at > self.timeout_ms
         )
         self.state.send(asker.node, Suspicion(epoch, agreed))
 
@@ -271,7 +297,8 @@ class Follower(msgspec.Struct):
 
     def is_urgent(self, now: float) -> bool:
         """Whether the leader may have failed and this replica is eligible to replace it."""
-        missed = self.refused or self.key_absent_since is not None or self.misses_leader(now)
+        late = now - self.heard_at > self.timeout_ms - self.state.timings.heartbeat_ms
+        missed = self.refused or self.key_absent_since is not None or late
         return missed and self.state.is_member()
 
     def misses_leader(self, now: float) -> bool:
@@ -287,7 +314,7 @@ class Follower(msgspec.Struct):
         if self.refused:
             return True
         timings = self.state.timings
-        limit = timings.suspicion_ms * self.patience
+        limit = self.timeout_ms + STAGGER * timings.suspicion_ms * (self.patience - 1)
         if takeover_size(len(self._active_set())) == 1:
             # Our vote alone is a quorum, so give a live leader time to evict us first.
             limit = timings.eviction_ms + limit + timings.etcd_deadline_ms

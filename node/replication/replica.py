@@ -163,7 +163,13 @@ class Replica:
 
     def is_urgent(self, now: float) -> bool:
         """Does something wait for time to pass? Then ticks should come faster than heartbeats."""
-        return self.role.is_urgent(now)
+        starting = isinstance(self.role, Leader) and not self.role.serving
+        return starting or self.role.is_urgent(now)
+
+    def leader_silent_ms(self, now: float) -> int:
+        """The time since this follower's last contact with a leader; 0 in any other case."""
+        role = self.role
+        return int(now - role.heard_at) if isinstance(role, Follower) and role.leader_epoch else 0
 
     def misses_somebody(self, now: float) -> bool:
         """Whether the leader or a member is so late that etcd may soon be needed."""
@@ -375,7 +381,9 @@ class Replica:
             why = "no longer a member" if expected and not member else "won too late"
             self.give_up(won.epoch, why, now)
             return
-        self.role = Takeover(state, won.epoch, won.configuration, now)
+        assert isinstance(role, Follower)
+        last_contact = (role.leader, role.heard_at)
+        self.role = Takeover(state, won.epoch, won.configuration, now, last_contact=last_contact)
         self.role.begin(now)
 
     def _resign_if_disk_hangs(self, role: Leader | Takeover, now: float) -> None:
@@ -409,6 +417,8 @@ class Replica:
             leader = Leader(self.state, role.epoch, role.configuration, self.state.revision)
             self.role = leader
             leader.begin(now)
+            for node, since in role.silent_since().items():
+                leader.peers[node].heard_at = since
         elif isinstance(role, Takeover) and role.unfit:
             self.give_up(role.epoch, role.unfit, now)
             if isinstance(self.role, Follower):

@@ -10,7 +10,12 @@ from collections.abc import Set
 
 import msgspec
 
-from coordinator.configuration import Configuration, ReplicaId, is_takeover_quorum
+from coordinator.configuration import (
+    Configuration,
+    ReplicaId,
+    is_takeover_quorum,
+    is_write_quorum,
+)
 from node.replication.interface import FenceAsked, Fenced, Load, Loaded
 from node.replication.log import Entry, is_chain
 from node.replication.messages import Entries, Fence, Fetch, Promise, Refuse
@@ -97,7 +102,7 @@ class Takeover(msgspec.Struct):
     """The role between winning an election and leading: fences peers and recovers the log.
 
     `configuration` was read after the win (T3). `donor` is the replica whose log is being fetched.
-    Times are milliseconds.
+    `last_contact` is the previous leader and the time of its last message. Times are milliseconds.
     """
 
     state: State
@@ -116,6 +121,7 @@ class Takeover(msgspec.Struct):
     ready: bool = False
     unfit: str = ""
     resigning: bool = False
+    last_contact: tuple[str, float] = ("", 0.0)
 
     role = "takeover"
 
@@ -141,6 +147,26 @@ class Takeover(msgspec.Struct):
     def answering(self, now: float) -> Set[ReplicaId]:
         """Who has promised."""
         return self.promises.keys()
+
+    def silent_since(self) -> dict[str, float]:
+        """The nodes whose eviction timeout began before the takeover, and when (S5).
+
+        These are the previous leader and, after a site failover, the rest of its site, if no write
+        quorum remains without them. Each has at least one heartbeat interval to respond to Fence.
+        """
+        (previous, heard_at), sites = self.last_contact, self.state.identity.peers
+        if previous not in sites:
+            return {}
+        lost = {previous}
+        if sites[previous] != self.state.identity.site:
+            lost = {node for node, site in sites.items() if site == sites[previous]}
+        lost -= {replica.node for replica in self.promises}
+        others = {member for member in self.configuration.members if member.node not in lost}
+        if is_write_quorum(self.configuration, others):
+            return {}
+        timings = self.state.timings
+        earliest = self.started_at - max(0, timings.eviction_ms - timings.heartbeat_ms)
+        return dict.fromkeys(lost, max(heard_at, earliest))
 
     def on_persisted(self, now: float) -> None:
         """The own promise counts once it is on disk, like anybody's (D3, D4)."""

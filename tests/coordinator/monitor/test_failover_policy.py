@@ -11,6 +11,7 @@ from coordinator.configuration import Configuration, ReplicaId
 from coordinator.monitor.failover_policy import (
     ELECTION_MS,
     FAILOVER_COOLDOWN_MS,
+    HUNG_FACTOR,
     STALLED_MS,
     STARTUP_GRACE_MS,
     Decision,
@@ -18,7 +19,7 @@ from coordinator.monitor.failover_policy import (
 )
 from coordinator.monitor.settings import Mode, Switching
 from coordinator.monitor.site_health import AgedReport
-from coordinator.records import NodeObservation, Reach, ReportRecord
+from coordinator.records import NO_RESPONSE, NodeObservation, Reach, ReportRecord
 
 REVISION = 100
 SITES = {"a": ("a1", "a2", "a3"), "b": ("b1", "b2", "b3")}
@@ -150,6 +151,50 @@ TWO_SILENT = {"a1": Reach.SILENT, "a2": Reach.SILENT}
 def test_what_is_done(to: str, seen: list[Any]) -> None:
     decision = judged(*seen)
     assert (decision.to, decision.event) == (to, "")
+
+
+HUNG_MS = HUNG_FACTOR * AGREE_MS
+A_HUNG = dict.fromkeys(SITES["a"], Reach.STALLS)
+
+
+def with_silences(reaches, silences_ms, *, reason=NO_RESPONSE, **more):
+    """Two reports of a short outage, in which the standby's nodes report the leader's silence."""
+    silent = dict(zip(SITES["b"], silences_ms, strict=True))
+
+    def observed(node):
+        stalls = node.reach is Reach.STALLS
+        silent_ms = silent.get(node.node, 0)
+        return replace(node, reason=reason if stalls else "", leader_silent_ms=silent_ms)
+
+    reports = both(reaches, 100, **more)
+    return [replace(each, nodes=tuple(map(observed, each.nodes))) for each in reports]
+
+
+@pytest.mark.parametrize(
+    ("to", "seen"),
+    [
+        ("b", with_silences(A_HUNG, [HUNG_MS] * 3)),
+        ("b", with_silences(A_HUNG | {"b3": Reach.SILENT}, [HUNG_MS, HUNG_MS, 0])),
+        ("b", with_silences(A_SILENT, [AGREE_MS] * 3)),
+        ("", with_silences(A_SILENT, [AGREE_MS - 1] * 3)),
+        ("", with_silences(A_HUNG, [HUNG_MS, HUNG_MS, HUNG_MS - 1])),
+        # One replica still has heartbeats, or runs a release that does not report them.
+        ("", with_silences(A_HUNG, [HUNG_MS, HUNG_MS, 0])),
+        # The standby is as slow as the active site.
+        ("", with_silences(A_HUNG | {"b2": Reach.STALLS, "b3": Reach.STALLS}, [HUNG_MS] * 3)),
+        # A node of the active site responds, so the link between the sites may be cut.
+        ("", with_silences(A_HUNG | {"a3": Reach.ANSWERS}, [HUNG_MS] * 3)),
+        ("", with_silences(A_HUNG, [HUNG_MS] * 3, reason="NO_QUORUM")),
+        ("", with_silences(A_HUNG, [STARTUP_GRACE_MS] * 3, awaited=True)),
+    ],
+)
+def test_standby_silence_counts_only_if_no_active_node_responds(to, seen):
+    assert judged(*seen).to == to
+
+
+def test_leader_without_followers_is_not_taken_for_a_hung_site():
+    alone = BOTH.with_set("a", {ReplicaId("a1", "disk-a1")})
+    assert judged(*with_silences(A_HUNG, [HUNG_MS] * 3), configuration=alone).to == ""
 
 
 def test_after_a_switch_it_does_not_go_back_to_a_site_that_is_not_in_sync() -> None:

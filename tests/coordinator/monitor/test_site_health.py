@@ -150,3 +150,20 @@ def test_each_place_has_an_age_of_its_own_and_what_cannot_be_read_is_left_out() 
     book.look([pair(5), pair(6, "witness"), KeyValue("reports/x", b"{", 7)], 0.0)
     heard = book.look([pair(5), pair(8, "witness"), KeyValue("reports/x", b"{", 9)], 300.0)
     assert [(each.report.place, each.age_ms) for each in heard] == [("b", None), ("witness", 0.0)]
+
+
+def test_reported_silence_is_forgotten_once_the_site_serves():
+    health = SiteHealth({"a1": "a", "b1": "b"}, AGREE_MS, 0.0)
+    health.configured(1, "a", 0.0)
+    health.saw("b1", ProbeResult(Reach.ANSWERS, "NOT_LEADER", 900), 0.0, 1.0)
+    assert health.view(2.0).nodes[1].leader_silent_ms == 900
+    health.saw("a1", ProbeResult(Reach.SERVES), 2.0, 3.0)
+    assert health.view(4.0).nodes[1].leader_silent_ms == 0
+
+
+def test_site_change_after_a_vote_starts_the_cooldown_however_short_the_outage():
+    health = SiteHealth({"a1": "a", "b1": "b"}, AGREE_MS, 0.0)
+    health.configured(1, "a", 0.0)
+    health.record_vote(10.0)
+    health.configured(2, "b", 20.0)
+    assert health.view(30.0).failover_ms == 10

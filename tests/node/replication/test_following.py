@@ -260,11 +260,34 @@ def test_T1_only_a_member_of_the_active_site_campaigns_when_the_key_is_absent(
 
 def test_T2_suspicion_counts_from_first_learning_of_the_epoch() -> None:
     solo = following()
-    silence(solo, 700)
+    silence(solo, 500)
     solo.feed(LeaderSeen(9, "a3", "da3", 9))
-    silence(solo, 700)
+    silence(solo, 500)
     assert not solo.follower.suspects(solo.now)
     silence(solo, 100)
+    assert solo.follower.suspects(solo.now)
+
+
+def follower_after_gaps(*gaps_ms):
+    solo = following()
+    for gap_ms in gaps_ms:
+        solo.tick(gap_ms)
+        solo.hear(A2, append(7))
+    return solo
+
+
+@pytest.mark.parametrize(
+    ("gaps_ms", "timeout_ms"),
+    [([50, 100, 50], 500), ([50, 150], 700), ([5_000], 1_000), ([150, *[100] * 100], 600)],
+)
+def test_T2_timeout_grows_with_the_leaders_recent_lateness(gaps_ms, timeout_ms):
+    solo = follower_after_gaps(*gaps_ms)
+    solo.tick(timeout_ms - 5)
+    assert not solo.follower.suspects(solo.now)
+    assert sent(solo.hear(A3, Suspect(7)), Suspicion, "a3") == [Suspicion(7, False)]
+    solo.tick(10)
+    assert sent(solo.hear(A3, Suspect(7)), Suspicion, "a3") == [Suspicion(7, True)]
+    solo.tick(TIMINGS.suspicion_ms / 4)
     assert solo.follower.suspects(solo.now)
 
 
@@ -314,7 +337,7 @@ def test_T2_where_one_may_take_over_alone_it_waits_for_the_leader_to_evict_first
     if refused:
         solo.feed(PeerRefused("a2"))
     else:
-        wait = TIMINGS.eviction_ms + TIMINGS.suspicion_ms * 1.5 + TIMINGS.etcd_deadline_ms
+        wait = TIMINGS.eviction_ms + TIMINGS.suspicion_ms * 1.125 + TIMINGS.etcd_deadline_ms
         assert not silence(solo, wait - 20)
     assert [campaign.suspected for campaign in silence(solo, 50)] == [7]
 

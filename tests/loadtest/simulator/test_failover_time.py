@@ -1,0 +1,51 @@
+"""Failover times of the default topology, in virtual time."""
+
+from itertools import pairwise
+
+import pytest
+
+from deploy.topology import find
+from loadtest.simulator.cluster import SimulatedCluster
+
+SITE_A = ("a1", "a2", "a3", "ca")  # without its etcd member, whose election would hide the waits
+
+
+@pytest.fixture
+def cluster():
+    with SimulatedCluster(find("renewed-3node"), 1, terminals=4, rate=20) as made:
+        made.start()
+        made.sleep(2.5)
+        yield made
+
+
+def longest_gap_ms(cluster, for_s):
+    began_ms = cluster.now_ms()
+    cluster.sleep(for_s)
+    responses = sorted(each.heard_ms for each in cluster.world.history.heard)
+    times = [began_ms, *(each for each in responses if each > began_ms), cluster.now_ms()]
+    return max(after - before for before, after in pairwise(times))
+
+
+@pytest.mark.parametrize(("fault", "within_ms"), [("kill", 700), ("pause", 1_100)])
+def test_S5_site_failover_overlaps_detection_and_eviction(cluster, fault, within_ms):
+    getattr(cluster, fault)(SITE_A)
+    assert 400 < longest_gap_ms(cluster, 1.5) < within_ms
+    assert cluster.world.etcd.configuration.active_site == "b"
+
+
+def test_site_failover_follows_etcds_own_election_closely(cluster):
+    cluster.kill((*SITE_A, "e1"))
+    assert 700 < longest_gap_ms(cluster, 1.5) < 1_050
+
+
+def test_site_that_hangs_briefly_stays_active(cluster):
+    cluster.pause(SITE_A)
+    cluster.sleep(0.7)
+    cluster.resume(SITE_A)
+    cluster.sleep(1.5)
+    assert cluster.world.etcd.configuration.active_site == "a"
+
+
+def test_hung_leader_delays_payments_for_less_than_the_attempt_timeout(cluster):
+    cluster.pause([cluster.world.etcd.leader.node])
+    assert 150 < longest_gap_ms(cluster, 1.0) < 400
