@@ -62,7 +62,7 @@ def serve(topology: Topology, file: Path, state: Path | None) -> None:
     from deploy.merchants.notices.channels import Channels
 
     with cli_errors(), suppress(KeyboardInterrupt):
-        loaded = settings.load(file)
+        loaded = settings.load(file, lambda text: click.echo(f"Warning: {text}", err=True))
         channels = Channels(
             loaded,
             smtp_password=settings.smtp_password() if loaded.smtp and loaded.smtp.username else "",

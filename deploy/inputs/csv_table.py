@@ -1,49 +1,49 @@
-"""Streams the rows of a CSV file as spreadsheets save it (docs/input.md)."""
+"""Streams the rows of a table as spreadsheets save it: as CSV or as a workbook (docs/input.md)."""
 
 from __future__ import annotations
 
-import csv
-import itertools
 import re
 import stat
-import unicodedata
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from importlib.util import find_spec
 from pathlib import Path
-from typing import Final, TextIO, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
-from deploy.inputs.files import detect_encoding, naming
-from deploy.inputs.values import InputError
+from deploy.inputs import totals
+from deploy.inputs.files import OLE_SIGNATURE, ZIP_SIGNATURE
+from deploy.inputs.header import Column as Column
+from deploy.inputs.header import Header, HeaderFinder, fold
+from deploy.inputs.records import BrokenCell, MergedCell, Record, csv_sources
+from deploy.inputs.summary import Lines, TableSummary
+from deploy.inputs.values import InputError, quote, to_ascii
 
-HEADER_WITHIN_LINES: Final = 50
-MAX_LINE_CHARS: Final = 1024 * 1024
+TOTAL: Final = "total"
+"""The reason for skipping a total row."""
 
 _T = TypeVar("_T")
-_SEPARATORS: Final = ",\t;|"
-_WORKBOOK_SIGNATURES: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
-_TOTAL_LABELS: Final = frozenset({"total", "subtotal", "grand total", "合計", "小計", "総計"})
-_TOTAL_VALUE: Final = re.compile(r"[-\d,. ¥￥\\円件]+")
-_GROUPED_NUMBER: Final = re.compile(r"(?:^|,)[-¥￥\\▲△]*[1-9]\d{0,2},\d{3}(?!\d)")
-_DECORATION: Final = re.compile(r"[(\[](?:円|¥|jpy|yen|税込|jst|必須|任意)[)\]]|[-_*#\s\ufeff]")
-
-
-@dataclass(frozen=True, slots=True)
-class Column:
-    """A column to look for in the header, under its `name` or one of its `aliases`."""
-
-    name: str
-    aliases: tuple[str, ...] = ()
-    required: bool = False
+_SUFFIXES: Final = (".csv", ".tsv", ".txt", ".xlsx", ".xlsm", ".xls")
+_SHEET: Final = re.compile(r"(.+\.xls[xm])#(.+)", re.I)
+_GROUPED_NUMBER: Final = re.compile(r"(?:^|,)[-(¥￥\\▲△ ]*[1-9]\d{0,2},\d{3}(?!\d)")
+_FIRST_GROUP: Final = re.compile(r"[-+(¥￥\\▲△ ]*(?:JPY ?)?[1-9]\d{0,2}")
+_LATER_GROUP: Final = re.compile(r"\d{3}(?:\.\d+)? ?[円)]?")
+_COMMENT: Final = re.compile(r"[#＃※]|```|以\s*上$")
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A data row that starts at `line`, counted from 1. `cells` is keyed by `Column.name`."""
+    """A data row that starts at `line`, counted from 1. `cells` is keyed by `Column.name`.
+
+    `values` has all cells by position, and `labels` the positions of words such as `Total`.
+    """
 
     path: Path
     line: int
     cells: Mapping[str, str]
+    values: Sequence[str] = ()
+    labels: Sequence[int] = ()
 
     def __getitem__(self, column: str) -> str:
         """The cell's text; empty if the file lacks the column."""
@@ -61,138 +61,296 @@ class Row:
         return InputError(f"{self.path}: line {self.line}: {reason}")
 
 
-class CsvTable:
-    """A CSV file that can be iterated any number of times, in constant memory.
+class _Shape(NamedTuple):
+    """What all rows show about the numbers in one column that an unquoted comma may have split."""
 
-    `found` maps the names of the columns that the file has to their positions, and `ignored` has
-    its other headings. The constructor and iteration raise `InputError`.
+    narrowest: int
+    """The number of cells in the shortest row."""
+    group_is_usual: bool
+    """Whether the next column has three digits in a row that cannot have been split."""
+    has_whole_row: bool
+    """Whether one of the shortest rows does not look split."""
+
+
+class CsvTable:
+    """A CSV file or worksheet that can be iterated any number of times, in bounded memory.
+
+    `found` maps the names of the columns that the file has to their positions, and `units` to the
+    unit in or below their heading. The constructor and iteration raise `InputError`.
     """
 
     def __init__(self, path: Path, columns: Sequence[Column]) -> None:
         self.path = path
-        self._required = [each for each in columns if each.required]
-        self._names = {
-            _fold(spelling): each.name
-            for each in columns
-            for spelling in (each.name, *each.aliases)
-        }
         with _reading(path):
-            self._encoding = _encoding_of(path)
-            with path.open(encoding=self._encoding) as file:
-                head = list(itertools.islice(_lines(file), HEADER_WITHIN_LINES))
-            self._title_lines, self._separator, self._header = self._find_header(head)
+            self._header = _find_header(path, HeaderFinder(columns))
+            self._source, self.headings = self._header.source, self._header.record.cells
+            self.separator = self._source.separator
             self.found = self._positions()
-        self.ignored = [each for each in self._header if each and _fold(each) not in self._names]
+            self._columns = [each for each in columns if each.name in self.found]
+            self.units = {name: each[0].unit for name, each in self._header.matches.items()}
+            self._units_line = self._read_units()
+        self._most = max(at + 1 for at, heading in enumerate(self.headings) if heading)
+        self._least = max((self.found[e.name] + 1 for e in self._columns if e.required), default=0)
+        self._shapes: dict[int | None, _Shape] = {}
+        self._rows = 0
+        self._skipped: defaultdict[str, Lines] = defaultdict(Lines)
+        self._warnings: defaultdict[str, Lines] = defaultdict(Lines)
+
+    @property
+    def ignored(self) -> list[str]:
+        """The headings that name no column."""
+        used = set(self.found.values())
+        return [each for at, each in enumerate(self.headings) if each and at not in used]
 
     def __iter__(self) -> Iterator[Row]:
-        most = max(index + 1 for index, heading in enumerate(self._header) if heading)
-        least = max((self.found[each.name] + 1 for each in self._required), default=0)
-        with _reading(self.path), self.path.open(encoding=self._encoding) as file:
-            for line, cells in _records(_lines(file), self._separator, self._title_lines):
-                if cells == self._header or _is_filler(cells):
+        self._rows = 0
+        self._skipped.clear()
+        self._warnings.clear()
+        for line in range(1, self._header.record.line):
+            self._skipped["above the header"].add(line)
+        with _reading(self.path):
+            for record in self._body():
+                labels = totals.find_labels(record.cells)
+                if reason := self._reason_to_skip(record, labels):
+                    self._skipped[reason].add(record.line)
                     continue
-                if len(cells) < least or any(cells[most:]) or self._splits_number(cells):
-                    hint = f"; put quotes around a value that contains {self._separator!r}"
-                    raise InputError(
-                        f"line {line}: expected {most} cells, not {len(cells)}"
-                        + (hint if len(cells) > most else "")
-                    )
-                named = {name: cells[at] for name, at in self.found.items() if at < len(cells)}
-                yield Row(self.path, line, named)
+                self._check(record)
+                self._rows += 1
+                yield self._row(record, labels)
+
+    def scan(self) -> Iterator[Row]:
+        """The rows, unchecked, to learn about a column. It does not disturb an iteration."""
+        with _reading(self.path):
+            yield from self._unchecked_rows()
+
+    def skip(self, row: Row, reason: str) -> None:
+        """Record that the caller found a row not to be data."""
+        self._rows -= 1
+        self._skipped[reason].add(row.line)
+
+    def warn(self, line: int, warning: str) -> None:
+        """Record a doubt. Equal ones are reported together, so their number must be bounded."""
+        self._warnings[warning].add(line)
+
+    def ignore(self, column: str) -> None:
+        """Treat a column that was found as one of the ignored ones."""
+        del self.found[column]
+        self._columns = [each for each in self._columns if each.name != column]
 
     def heading(self, column: str) -> str:
         """The file's name for a column, normalised; empty if it lacks the column."""
-        return _fold(self._header[self.found[column]]) if column in self.found else ""
+        return fold(self.headings[self.found[column]]) if column in self.found else ""
 
-    def _splits_number(self, cells: list[str]) -> bool:
-        """Whether an extra empty cell comes from an unquoted `1,080`, not a trailing separator."""
-        wider = len(cells) > len(self._header)
-        return wider and bool(_GROUPED_NUMBER.search(self._separator.join(cells)))
-
-    def _find_header(self, head: list[str]) -> tuple[int, str, list[str]]:
-        """The number of lines above the header, the separator and the headings."""
-        missing = self._required
-        for skip in range(len(head)):
-            splits = {each: _first_record(head[skip:], each) for each in _SEPARATORS}
-            separator, cells = max(splits.items(), key=lambda each: len(self._known(each[1])))
-            known = self._known(cells)
-            absent = [each for each in self._required if each.name not in known]
-            if known and not absent:
-                return skip, separator, cells
-            missing = min(missing, absent, key=len)
-        wanted = "; ".join(" or ".join((each.name, *each.aliases)) for each in missing)
-        raise InputError(f"has no header row with the columns: {wanted or ', '.join(self._names)}")
-
-    def _known(self, headings: list[str]) -> set[str]:
-        return {self._names[each] for each in map(_fold, headings) if each in self._names}
+    def summary(self) -> TableSummary:
+        """What the latest iteration read and skipped."""
+        return TableSummary(
+            format=self._source.description,
+            columns={name: self.headings[at] for name, at in self.found.items()},
+            ignored_columns=self.ignored,
+            rows=self._rows,
+            skipped=dict(self._skipped),
+            warnings=[f"{lines}: {warning}" for warning, lines in self._warnings.items()],
+        )
 
     def _positions(self) -> dict[str, int]:
-        found: dict[str, int] = {}
-        for index, heading in enumerate(self._header):
-            name = self._names.get(_fold(heading))
-            if name and found.setdefault(name, index) != index:
+        for name, (best, *others) in self._header.matches.items():
+            if others and others[0].rank == best.rank <= 1:
+                first, second = self.headings[best.position], self.headings[others[0].position]
                 raise InputError(
-                    f"line {self._title_lines + 1}: {self._header[found[name]]!r} and {heading!r} "
+                    f"line {self._header.record.line}: {first!r} and {second!r} "
                     f"both name the column {name!r}; rename or remove one"
                 )
-        return found
+        return {name: each[0].position for name, each in self._header.matches.items()}
+
+    def _read_units(self) -> int:
+        """Adopt the units in the row below the header, and return its line; 0 without one."""
+        for record in self._source.head():
+            if record.line > self._header.record.line and any(record.cells):
+                cells = self._row(record, ()).cells
+                units = {k: fold(text.strip("()[]（）")) for k, text in cells.items() if text}
+                if units and all(
+                    units[e.name] in e.units for e in self._columns if e.name in units
+                ):
+                    self.units.update(units)
+                    return record.line
+                break
+        return 0
+
+    def _body(self) -> Iterator[Record]:
+        records = self._source.records(self._header.record.line)
+        next(records, None)
+        return records
+
+    def _unchecked_rows(self) -> Iterator[Row]:
+        for record in self._body():
+            labels = totals.find_labels(record.cells)
+            if not self._reason_to_skip(record, labels):
+                yield self._row(record, labels)
+
+    def _row(self, record: Record, labels: Sequence[int]) -> Row:
+        cells = record.cells
+        named = {name: cells[at] for name, at in self.found.items() if at < len(cells)}
+        return Row(self.path, record.line, named, cells, labels)
+
+    def _reason_to_skip(self, record: Record, labels: list[int]) -> str:
+        cells = record.cells
+        filled = [each for each in cells if each and not isinstance(each, MergedCell)]
+        if not filled:
+            return "empty"
+        if record.line == self._units_line:
+            return "units"
+        if all(cells[at : at + 1] == [self.headings[at]] for at in self.found.values()):
+            return "repeated header"
+        if len(filled) == 1 and not isinstance(filled[0], BrokenCell) and _COMMENT.match(filled[0]):
+            return "comment"
+        return TOTAL if labels and self._cannot_be_data(cells, labels) else ""
+
+    def _cannot_be_data(self, cells: list[str], labels: list[int]) -> bool:
+        """Whether a label is where a value must be, or the row lacks a value that data has."""
+        for column in self._columns:
+            at = self.found[column.name]
+            if at in labels and not column.free_text:
+                return True
+            if column.expected and not any(cells[at : at + 1]):
+                return True
+            if column.numeric and at >= len(cells):
+                return True
+        return False
+
+    def _check(self, record: Record) -> None:
+        line, cells, warning = record
+        if warning:
+            self.warn(line, warning)
+        if "\ufffd" in "".join(cells):
+            self.warn(line, "U+FFFD stands for text that an earlier conversion has lost")
+        if not self.separator:
+            self._check_worksheet_cells(record)
+        elif len(cells) < self._least or any(cells[self._most :]):
+            hint = f"; put quotes around a value that contains {self.separator!r}"
+            raise InputError(
+                f"line {line}: expected {self._most} cells, not {len(cells)}"
+                + (hint if len(cells) > self._most else "")
+            )
+        elif self.separator == ",":
+            self._check_split_numbers(record)
+
+    def _check_worksheet_cells(self, record: Record) -> None:
+        if any(record.cells[self._most :]):
+            self.warn(record.line, "a cell without a heading is ignored")
+        named = self._row(record, ()).cells
+        for column in self._columns:
+            cell, where = named.get(column.name), f"line {record.line}: {column.name}"
+            if isinstance(cell, BrokenCell):
+                raise InputError(f"{where}: the cell holds {cell}")
+            if isinstance(cell, MergedCell) and column.numeric:
+                raise InputError(f"{where}: a merged number may count once or twice; unmerge it")
+
+    def _check_split_numbers(self, record: Record) -> None:
+        """Refuse an unquoted `12,800`, unless the other rows show that it is two cells."""
+        line, cells, _ = record
+        is_wide = len(cells) > len(self.headings)
+        problem = f"expected {self._most} cells, not {len(cells)}; " if is_wide else ""
+        for at in (self.found[each.name] for each in self._columns if each.numeric):
+            if not _looks_split(cells, at):
+                continue
+            shape = self._shape(at)
+            if len(cells) > shape.narrowest:
+                is_doubtful = is_wide or not shape.group_is_usual
+            else:
+                is_doubtful = is_wide and not shape.has_whole_row
+            if is_doubtful:
+                raise InputError(
+                    f"line {line}: {problem}{quote(','.join(cells[at : at + 2]))} may be one "
+                    "number or two cells; put quotes around a number with a comma, or give every "
+                    "row as many cells as the header"
+                )
+            if shape.has_whole_row and not shape.group_is_usual:
+                self.warn(line, "read as two cells what may be one number with an unquoted comma")
+        has_group = is_wide and _GROUPED_NUMBER.search(to_ascii(",".join(cells)))
+        if has_group and len(cells) > self._shape(None).narrowest:
+            raise InputError(f"line {line}: {problem}put quotes around a value that contains ','")
+
+    def _shape(self, at: int | None) -> _Shape:
+        if at not in self._shapes:
+            usual, whole, widths = set(), set(), set()
+            for row in self._unchecked_rows():
+                cells = row.values
+                widths.add(len(cells))
+                if at is not None and not _looks_split(cells, at):
+                    whole.add(len(cells))
+                if at is not None and _has_later_group(cells, at):
+                    usual.add(len(cells) if _looks_split(cells, at) else 0)
+            least = min(widths)
+            is_usual = 0 in usual or (least in usual and len(widths) > 1)
+            self._shapes[at] = _Shape(least, is_usual, least in whole)
+        return self._shapes[at]
+
+
+def is_table(path: Path) -> bool:
+    """Whether a file is CSV or a workbook rather than TOML, by its name or its first bytes."""
+    with suppress(OSError, InputError):
+        if _signature(_split_sheet(path)[0]) in (ZIP_SIGNATURE, OLE_SIGNATURE):
+            return True
+    return path.suffix.lower() in _SUFFIXES
+
+
+def _find_header(path: Path, finder: HeaderFinder) -> Header:
+    file, sheet = _split_sheet(path)
+    signature = _signature(file)
+    if signature == OLE_SIGNATURE:
+        raise InputError(
+            "is an Excel workbook in the old .xls format or with a password; "
+            "save it as CSV, or as .xlsx without a password"
+        )
+    if signature != ZIP_SIGNATURE:
+        return finder.find(csv_sources(file))[0]
+    if not (find_spec("openpyxl") and find_spec("defusedxml")):
+        raise InputError(
+            "is an Excel workbook; save it as CSV, or install openpyxl and defusedxml: "
+            "run pip install '.[xlsx]' in a Kessai checkout"
+        )
+    from deploy.inputs.workbook import read_sheets
+
+    sheets = read_sheets(file, sheet)
+    headers = finder.find(sheets)
+    if len(headers) > 1:
+        names = [each.name for each in sheets if any(h.source is each for h in headers)]
+        raise InputError(
+            f"the sheets {', '.join(map(quote, names))} all have such a table; "
+            f"choose one, as in '{file.name}#{names[0]}'"
+        )
+    return headers[0]
+
+
+def _split_sheet(path: Path) -> tuple[Path, str]:
+    """The file and the sheet in `sales.xlsx#December`."""
+    found = _SHEET.fullmatch(path.name)
+    return (path.with_name(found[1]), found[2]) if found and not path.exists() else (path, "")
+
+
+def _signature(path: Path) -> bytes:
+    if not stat.S_ISREG(path.stat().st_mode):
+        raise InputError("is not a regular file")
+    with path.open("rb") as file:
+        return file.read(len(ZIP_SIGNATURE))
+
+
+def _looks_split(cells: Sequence[str], at: int) -> bool:
+    return _has_later_group(cells, at) and bool(_FIRST_GROUP.fullmatch(to_ascii(cells[at])))
+
+
+def _has_later_group(cells: Sequence[str], at: int) -> bool:
+    return at + 1 < len(cells) and bool(_LATER_GROUP.fullmatch(to_ascii(cells[at + 1])))
 
 
 @contextmanager
 def _reading(path: Path) -> Iterator[None]:
-    with naming(path):
-        try:
-            yield
-        except OSError as problem:
-            raise InputError(f"cannot be read: {problem.strerror}") from problem
-
-
-def _encoding_of(path: Path) -> str:
-    if not stat.S_ISREG(path.stat().st_mode):
-        raise InputError("is not a regular file")
-    with path.open("rb") as file:
-        if file.peek().startswith(_WORKBOOK_SIGNATURES):
-            raise InputError("is an Excel workbook or a ZIP archive; save it as CSV")
-        return detect_encoding(file)
-
-
-def _lines(file: TextIO) -> Iterator[str]:
-    for number, line in enumerate(iter(lambda: file.readline(MAX_LINE_CHARS + 1), ""), 1):
-        if len(line) > MAX_LINE_CHARS:
-            raise InputError(f"line {number}: is longer than {MAX_LINE_CHARS:,} characters")
-        # Concatenated exports keep their BOMs, and DOS programs end a file with Ctrl-Z.
-        yield line.strip("\ufeff\x1a").rstrip(" \n") + "\n"
-
-
-def _records(lines: Iterable[str], separator: str, skip: int) -> Iterator[tuple[int, list[str]]]:
-    rest = itertools.islice(lines, skip, None)
-    reader = csv.reader(rest, delimiter=separator, skipinitialspace=True, strict=True)
-    line = skip + 1
     try:
-        for cells in reader:
-            yield line, [_unwrap(each.strip()) for each in cells]
-            line = skip + reader.line_num + 1
-    except csv.Error as problem:
-        raise InputError(f"line {line}: {problem}; check the row's quotes") from problem
-
-
-def _first_record(lines: list[str], separator: str) -> list[str]:
-    with suppress(InputError):  # a title need not be valid CSV
-        return next(_records(lines, separator, 0))[1]
-    return []
-
-
-def _unwrap(cell: str) -> str:
-    """Exports write `="0012"` so that Excel keeps the leading zeros."""
-    return cell[2:-1] if cell.startswith('="') and cell.find('"', 2) == len(cell) - 1 else cell
-
-
-def _is_filler(cells: list[str]) -> bool:
-    first, *rest = [each for each in cells if each] or [""]
-    if first.lower() in _TOTAL_LABELS:
-        return all(map(_TOTAL_VALUE.fullmatch, rest))
-    return not first or (first.startswith(("#", "```")) and not rest)
-
-
-def _fold(heading: str) -> str:
-    return _DECORATION.sub("", unicodedata.normalize("NFKC", heading).casefold())
+        yield
+    except OSError as problem:
+        raise InputError(f"{path}: cannot be read: {problem.strerror}") from problem
+    except ValueError as problem:
+        if isinstance(problem, InputError):  # keeps its subclass
+            problem.args = (f"{path}: {problem}",)
+            raise
+        raise InputError(f"{path}: {problem}") from problem

@@ -16,6 +16,10 @@ from deploy.inputs.values import InputError
 
 MAX_BYTES: Final = 1024 * 1024
 
+ZIP_SIGNATURE: Final = b"PK\x03\x04"
+OLE_SIGNATURE: Final = b"\xd0\xcf\x11\xe0"
+"""The start of an .xls file, and of an .xlsx file with a password."""
+
 _T = TypeVar("_T")
 _CHUNK_BYTES: Final = 64 * 1024
 _BOMS: Final = (
@@ -32,9 +36,9 @@ def load(path: Path, kind: type[_T]) -> _T:
         return schema.convert(table, kind)
 
 
-def read_toml(path: Path) -> dict[str, Any]:
+def read_toml(path: Path, max_bytes: int = MAX_BYTES) -> dict[str, Any]:
     """Read a TOML file. Raises `InputError`, with the line of a syntax error."""
-    text = read_text(path)
+    text = read_text(path, max_bytes)
     with naming(path):
         return toml_text.parse(text)
 
@@ -47,6 +51,8 @@ def read_text(path: Path, max_bytes: int = MAX_BYTES) -> str:
                 data = file.read(max_bytes + 1)
         except OSError as problem:
             raise InputError(f"cannot be read: {problem.strerror}") from problem
+        if data.startswith((ZIP_SIGNATURE, OLE_SIGNATURE)):
+            raise InputError("is an Excel workbook or a ZIP archive; expected a text file")
         if len(data) > max_bytes:
             raise InputError(f"is larger than the limit of {max_bytes:,} bytes")
         return re.sub(r"\r\n?", "\n", data.decode(detect_encoding(io.BytesIO(data))))

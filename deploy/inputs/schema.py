@@ -18,6 +18,7 @@ import msgspec
 from msgspec import inspect
 
 from deploy.inputs import values
+from deploy.inputs.toml_text import DottedThousands
 from deploy.inputs.values import InputError, did_you_mean, quote
 
 ServiceName = Annotated[
@@ -146,7 +147,11 @@ def _scalar(raw: object, declared: inspect.Type, key: str) -> object:
 
 def _number(raw: str | float, shape: inspect.IntType | inspect.FloatType, key: str) -> float:
     whole = isinstance(shape, inspect.IntType)
-    if not isinstance(raw, str):
+    if isinstance(raw, DottedThousands):
+        if whole:
+            raise InputError(f"{raw:.3f} may be {raw:.0f} or {raw * 1000:.0f}; write one of these")
+        number = float(raw)
+    elif not isinstance(raw, str):
         number = raw
     elif unit := _unit(key):
         number = values.parse_duration(raw, unit)

@@ -45,16 +45,24 @@ _HINTS: Final = (
 )
 
 
+class DottedThousands(float):
+    """A float written like `12.000`, which means twelve thousand in some countries."""
+
+
 def parse(text: str) -> dict[str, Any]:
     """Parse a TOML document. Raises `InputError` with the offending line."""
     normal = _normalise(text)
     _check_depth(normal)
     try:
-        return tomllib.loads(normal)
+        return tomllib.loads(normal, parse_float=_parse_float)
     except tomllib.TOMLDecodeError as problem:
         raise InputError(f"is not TOML: {_explain(str(problem), normal)}") from problem
     except ValueError as problem:  # Python's limit on the length of an integer
         raise InputError("is not TOML: a number has too many digits") from problem
+
+
+def _parse_float(text: str) -> float:
+    return DottedThousands(text) if re.fullmatch(r"[+-]?[1-9]\d{0,2}\.000", text) else float(text)
 
 
 def _normalise(text: str) -> str:
@@ -89,7 +97,12 @@ def _explain(message: str, text: str) -> str:
     found = re.match(r"line (\d+)", position)
     number = int(found[1]) if found else text.rstrip().count("\n") + 1
     line = text.split("\n")[number - 1].strip()
-    return f"line {number}: {reason[:200]} in {quote(line)}; {_hint(reason, line[:200])}"
+    syntax = _syntax(line)
+    if syntax.count("{") > syntax.count("}") and syntax.rstrip().endswith((",", "{")):
+        hint = "an inline table must be on one line, from { to }"
+    else:
+        hint = _hint(reason, line[:200])
+    return f"line {number}: {reason[:200]} in {quote(line)}; {hint}"
 
 
 def _hint(reason: str, line: str) -> str:
@@ -98,6 +111,8 @@ def _hint(reason: str, line: str) -> str:
     for pattern, hint in _HINTS:
         if re.search(pattern, line):
             return hint
+    if _syntax(line).count("{") > _syntax(line).count("}") and "inline table" in reason:
+        return "an inline table must be on one line, from { to }, with commas between its keys"
     if odd := re.search(r"[^\t -~]", _syntax(line)) or re.search("[“”‘’]", line):
         name = f"U+{ord(odd[0]):04X} {unicodedata.name(odd[0], '')}".strip()
         return f'{name} is allowed only between straight quotes, as in key = "text"'

@@ -14,7 +14,7 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal, NamedTuple, TypeVar
 
 from node.ledger.commands import Service
 from node.ledger.services import WORDINGS
@@ -24,6 +24,7 @@ JST: Final = timezone(timedelta(hours=9), "JST")
 INT64_MAX: Final = 2**63 - 1
 
 Unit = Literal["ms", "s", "min"]
+DateOrder = Literal["day first", "month first"]
 _E = TypeVar("_E", bound=Enum)
 
 _ASCII: Final = {
@@ -43,16 +44,51 @@ _LONGEST: Final = 80
 _DIGITS: Final = r"(?:(?:[1-9]\d{0,2}(?:,\d{3})+|\d+(?:_\d+)*)(?:\.\d*)?|\.\d+)"
 _NUMBER: Final = rf"[+-]?{_DIGITS}(?:e[+-]?\d\d?)?"
 _SPAN: Final = rf"({_DIGITS}) *({'|'.join(sorted(_MS_PER_UNIT, key=len, reverse=True))}) *"
-_DATE: Final = r"\d{4}[-/.年]\d\d?[-/.月]\d\d?日?|\d{8}"
-_CLOCK: Final = (
-    r"(\d\d?)[:時]([0-5]\d)(?:[:分]([0-5]\d(?:\.\d+)?)秒?|分)?"
-    r" *(z|utc|jst|[+-](?:[01]\d|2[0-3])(?::?[0-5]\d)?)?"
+_MONTHS: Final = (
+    *("january", "february", "march", "april", "may", "june", "july"),
+    *("august", "september", "october", "november", "december"),
 )
+_WEEKDAYS: Final = ("月mon", "火tue", "水wed", "木thu", "金fri", "土sat", "日sun")
+_ERAS: Final = {"r": 2018, "令和": 2018, "h": 1988, "平成": 1988}
+"""The year before the first of each Japanese era."""
+_DATE: Final = (
+    r"(?:(?P<year>\d{4})|(?P<era>[rh]|令和|平成) ?(?P<era_year>\d\d?|元))"
+    r"(?:[-/.]| ?年 *)(?P<month>\d\d?)(?:[-/.]| ?月 *)(?P<day>\d\d?)(?!\d)(?: ?日)?"
+    r"|(?P<compact>\d{8})"
+    r"|(?P<left>\d\d?|[a-z]{3,9})[-/. ] ?(?P<right>\d\d?|[a-z]{3,9})(?:[-/.]|,? )(?P<last>\d{4})"
+)
+_DATE_AND_REST: Final = (
+    rf"(?:{_DATE})(?: *\(?(?P<weekday>[月火水木金土日]|mon|tue|wed|thu|fri|sat|sun)(?:曜日?)?\)?)?"
+    r"(?P<rest>.*)"
+)
+_CLOCK: Final = (
+    r"(?P<before>午前|午後|am|pm)? *(?P<hours>\d\d?)"
+    r"(?::(?P<minutes>[0-5]\d)(?::(?P<seconds>[0-5]\d(?:[.,]\d+)?))?"
+    r"|時(?:(?P<minutes_ja>[0-5]?\d)(?:分(?:(?P<seconds_ja>[0-5]?\d(?:\.\d+)?)秒?)?)?)?)"
+    r" *(?P<after>午前|午後|[ap]\.?m\.?)?"
+    r" *(?P<zone>z|utc|jst|[+-](?:[01]\d|2[0-3])(?::?[0-5]\d)?)?"
+)
+_TIME_RANGE: Final = (
+    r"(.*\d[:時][\d:分秒]*(?: ?[ap]m)?)(?: *[~〜] *|-| +- +| to )(\d[\d:時分秒 apm]*)"
+)
+_MAX_HOURS: Final = 48
 _YEARS: Final = range(1970, 9999)
 
 
 class InputError(ValueError):
     """Invalid user input. The message is complete and can be shown as it is."""
+
+
+class Clock(NamedTuple):
+    """A time of day. `resolution_s` is 60 or 1, or 0 if it has a fraction of a second."""
+
+    since_midnight: timedelta
+    zone: timezone
+    resolution_s: int
+
+    def on(self, day: date) -> datetime:
+        """The moment in `JST`. An hour from 24 on belongs to the next day."""
+        return (datetime.combine(day, time(), self.zone) + self.since_midnight).astimezone(JST)
 
 
 def to_ascii(text: str) -> str:
@@ -146,46 +182,139 @@ def parse_duration(text: str, unit: Unit = "s") -> float:
     return float(_number(text, f"a duration, such as 300ms, 30s, 1h30m or a number of {bare}"))
 
 
-def parse_date(text: str) -> date:
-    """Parse a date, year first: `2017-05-29`, `2017/5/29`, `20170529` or `2017年5月29日`."""
-    if found := _match(_DATE, text):
-        year, month, day = map(int, re.findall(r"^\d{4}|\d\d?", found[0]))
-        if year in _YEARS:
-            with suppress(ValueError):
-                return date(year, month, day)
-    raise _invalid("a date from 1970 on, such as 2017-05-29", text)
+def parse_date(text: str, order: DateOrder | None = None) -> date:
+    """Parse `2017-05-29`, `20170529`, `2017年5月29日(月)`, `H29.5.29` or `29 May 2017`.
+
+    `order` decides a date such as `05/06/2017`, which is otherwise refused.
+    """
+    day, rest = split_date(text, order)
+    # Databases export a date as its midnight.
+    if day is None or not re.fullmatch(r"(00?:00(:00(\.0+)?)?|12:00(:00)? am)?", rest):
+        raise _invalid("a date from 1970 on, such as 2017-05-29", text)
+    return day
 
 
 def parse_time(text: str) -> time:
     """Parse `1:30` or `03:30:00+09:00` into a time of day in Japan, without a time zone."""
-    moment = _on_day(date(2000, 1, 1), text)
-    if moment is None:
-        raise _invalid("a time of day, such as 03:30", text)
+    clock = parse_clock(text)
+    moment = clock.on(date(2000, 1, 1))
+    if clock.since_midnight > timedelta(days=1):
+        raise InputError(f"the hour of {quote(text)} is above 24; write it such as {moment:%H:%M}")
     return moment.time()
 
 
 def parse_datetime(text: str) -> datetime:
     """Parse a date and time into an aware `datetime` in `JST`, the zone assumed if none is given.
 
-    `24:00` is the end of the day.
+    `24:00` is the end of the day, and `25:00` an hour later.
     """
-    if found := _match(rf"({_DATE})(?:t| +|(?<=日))(.+)", text):
-        with suppress(InputError):
-            if moment := _on_day(parse_date(found[1]), found[2]):
-                return moment
-    raise _invalid("a date and time, such as 2017-05-29 03:00", text)
+    day, rest = split_date(text)
+    if day is None or not rest:
+        raise _invalid("a date and time, such as 2017-05-29 03:00", text)
+    return parse_clock(rest, dated=True).on(day)
 
 
-def _on_day(day: date, clock: str) -> datetime | None:
-    found = _match(_CLOCK, clock)
+def parse_clock(text: str, *, dated: bool = False, offset: bool = False) -> Clock:
+    """Parse `13:05`, `13:05:09.5+09:00`, `1:05 PM`, `午後1時5分` or `25:00`.
+
+    After a date (`dated`), `130509` and a leading `T` are accepted too. `09:00-10:00` is refused
+    as a range, unless that `T` or the caller's knowledge (`offset`) makes its end a UTC offset.
+    """
+    normal = clean(text).lower()
+    if dated:
+        offset, normal = offset or normal.startswith("t"), normal.removeprefix("t")
+        if compact := _match(r"(\d\d)(\d\d)(\d\d(?:\.\d+)?)?(z|\+[\d:]+|-\d{4})?", normal):
+            normal = ":".join(filter(None, compact.groups()[:3])) + (compact[4] or "")
+    if not offset and (ends := split_time_range(normal)):
+        raise InputError(
+            f"{quote(text)} is a range of times, or a time with a UTC offset; write one time, "
+            f"such as {ends[0]}, and any offset after its seconds"
+        )
+    if found := _match(_CLOCK, normal):
+        hours, half = int(found["hours"]), found["before"] or found["after"]
+        if hours < (13 if half else _MAX_HOURS):
+            if half:
+                hours = hours % 12 + 12 * half.startswith(("p", "午後"))
+            minutes = int(found["minutes"] or found["minutes_ja"] or 0)
+            seconds = (found["seconds"] or found["seconds_ja"] or "").replace(",", ".")
+            elapsed = timedelta(hours=hours, minutes=minutes, seconds=float(seconds or 0))
+            return Clock(
+                elapsed, _zone(found["zone"]), 0 if "." in seconds else 1 if seconds else 60
+            )
+    raise _invalid("a time of day, such as 03:30", text)
+
+
+def split_time_range(text: str) -> tuple[str, str] | None:
+    """The ends of `9:00-10:00` or `9時～10時`. None for other text, such as `9:00:00-10:00`."""
+    found = _match(_TIME_RANGE, text)
     if found is None:
         return None
-    hours, minutes, seconds, zone = found.groups()
-    elapsed = timedelta(hours=int(hours), minutes=int(minutes), seconds=float(seconds or 0))
-    if elapsed > timedelta(days=1):
-        return None
-    offset = {None: "+09", "jst": "+09", "z": "+00", "utc": "+00"}.get(zone, zone)
-    return (datetime.fromisoformat(f"{day}T00:00{offset}") + elapsed).astimezone(JST)
+    is_offset = re.search(r"(:\d\d:\d\d-\d\d(:\d\d)?|-\d{4}|t\d\d:\d\d-[\d:]+)$", found[0])
+    return None if is_offset else (found[1], found[2])
+
+
+def split_date(text: str, order: DateOrder | None = None) -> tuple[date | None, str]:
+    """The date at the start of `text`, if any, and the normalised rest.
+
+    Raises `InputError` for a date that is impossible or has two readings.
+    """
+    found = _match(_DATE_AND_REST, text)
+    if found is None:
+        if _match(r"\d\d?[-/]\d\d?([-/]\d\d)?( .*)?|\d\d?月.*", text):
+            raise _invalid("a date with a year of four digits, such as 2017-05-29", text)
+        return None, clean(text).lower()
+    readings = _date_readings(found)
+    days = sorted({day for each, day in readings.items() if order in (None, each)})
+    if not days:
+        raise _invalid("a date from 1970 on, such as 2017-05-29", text)
+    if len(days) > 1:
+        raise InputError(
+            f"{quote(text)} may be {days[0]} or {days[1]}; write the year first, such as {days[0]}"
+        )
+    if found["weekday"] and found["weekday"] not in _WEEKDAYS[days[0].weekday()]:
+        raise InputError(f"{quote(text)} has the wrong weekday: {days[0]} is a {days[0]:%A}")
+    return days[0], found["rest"].lstrip(", ")
+
+
+def date_order(text: str) -> DateOrder | None:
+    """The order of day and month, if the date at the start of `text` can have only one."""
+    found = _match(_DATE_AND_REST, text)
+    readings = _date_readings(found) if found else {}
+    return next(iter(readings)) if len(readings) == 1 else None
+
+
+def _date_readings(found: re.Match[str]) -> dict[DateOrder, date]:
+    """The valid date in each order. Where the form fixes the order, both have the same one."""
+    if compact := found["compact"]:
+        year, month, day = int(compact[:4]), compact[4:6], compact[6:]
+    elif found["last"]:
+        year, month, day = int(found["last"]), found["left"], found["right"]
+    else:
+        year = _ERAS.get(found["era"], 0) + int(
+            found["year"] or found["era_year"].replace("元", "1")
+        )
+        month, day = found["month"], found["day"]
+    if day.isalpha():
+        month, day = day, month
+    if month.isalpha():
+        month = next((str(n) for n, name in enumerate(_MONTHS, 1) if name.startswith(month)), "0")
+    swaps = found["last"] and (found["left"] + found["right"]).isdigit()
+    orders: dict[DateOrder, tuple[str, str]] = {
+        "month first": (month, day),
+        "day first": (day, month) if swaps else (month, day),
+    }
+    readings = {}
+    for order, (month, day) in orders.items():
+        with suppress(ValueError):
+            readings[order] = date(year, int(month), int(day))
+    return readings if year in _YEARS else {}
+
+
+def _zone(name: str | None) -> timezone:
+    if name in (None, "jst"):
+        return JST
+    offset = "+00" if name in ("z", "utc") else name
+    return timezone(time.fromisoformat(f"00:00{offset}").utcoffset() or timedelta())
 
 
 def _number(text: str, expected: str) -> Decimal:

@@ -13,11 +13,16 @@ from urllib.parse import urlsplit
 from deploy.inputs.values import InputError, clean, parse_choice, parse_enum, parse_service, quote
 from node.ledger.registry import Channel, Contract
 
+_MAX_TERMINAL_CHARS: Final = 13
 _MAX_NAME_CHARS: Final = 100
 _MAX_EMAIL_CHARS: Final = 254
 _MAX_URL_CHARS: Final = 500
 _ATOM: Final = r"[A-Za-z0-9#$&'*+/=^_`{}~-]+"
 _EMAIL: Final = re.compile(rf"{_ATOM}(?:\.{_ATOM})*@[A-Za-z0-9-]+(?:\.[A-Za-z0-9-]+)+")
+_CARRIER_EMAIL: Final = re.compile(r'("?)([\w+-][\w.+-]*)\1@(.+)', re.ASCII)
+_LIST_SEPARATORS: Final = ",;|、､・･\n"
+_PLACEHOLDER: Final = re.compile(r"[-―─_]+|なし|無し?|n/a", re.I)
+_DOMESTIC_NUMBER: Final = re.compile(r"0[256789]0\d{8}|0(?![5789]0)[1-9]\d{8}", re.ASCII)
 _DECOMPOSED: Final = re.compile(".[\u0300-\u036f\u3099\u309a]+")
 _LOOPBACK: Final = frozenset({"127.0.0.1", "::1", "localhost"})
 _LANGUAGES: Final[Mapping[str, Literal["", "ja", "en"]]] = {
@@ -43,18 +48,48 @@ def parse_merchant_id(text: str) -> str:
 
 def parse_terminal_id(text: str) -> str:
     """Parse a terminal id as the settlement API accepts it."""
-    return _parse_id(text, 13)
+    return _parse_id(text, _MAX_TERMINAL_CHARS)
 
 
 def _parse_id(text: str, max_chars: int) -> str:
     name = clean(text)
     if len(name) <= max_chars and re.fullmatch(r"[A-Za-z0-9-]+", name):
+        if not name.strip("-"):
+            raise InputError(f"an id needs a letter or a digit, not only {quote(text)}")
         return name
     rounded = re.fullmatch(r"[\d.,]+E\+\d+", name, re.IGNORECASE)
     hint = "; a spreadsheet has rounded it: format the column as text" if rounded else ""
     raise InputError(
         f"expected 1 to {max_chars} ASCII letters, digits and hyphens, not {quote(text)}{hint}"
     )
+
+
+def parse_terminal_ids(text: str, warn: Callable[[str], None]) -> list[str]:
+    """Parse a list of terminal ids. Text that may also be one id or a range is refused."""
+    if re.fullmatch(r"\d{1,3}(,\d{3})+", clean(text)):
+        raise InputError(f"{quote(text)} may be one id or several: remove or replace the commas")
+    ids = []
+    for item in split_list(clean(text).replace("/", ","), spaces=False):
+        if re.search(r"\w(\s+-\s+|\s*[~〜]\s*|\s+to\s+)\w", item):
+            raise InputError(f"{quote(item)} looks like a range: list each terminal")
+        parts = item.split()
+        joined = "".join(parts)
+        if joined.isdigit() and len(joined) <= _MAX_TERMINAL_CHARS and len({*map(len, parts)}) > 1:
+            raise InputError(
+                f"{quote(item)} may be one id or several: remove the spaces, or use semicolons"
+            )
+        if len(parts) > 1:
+            warn("terminals: split at spaces into several ids; separate them with semicolons")
+        ends = re.fullmatch(r"([A-Za-z]+)(\d+)-\1(\d+)", item)
+        if ends and len(ends[2]) == len(ends[3]):
+            warn("terminals: what looks like a range is read as one id")
+        ids += map(parse_terminal_id, parts)
+    return ids
+
+
+def is_placeholder(text: str) -> bool:
+    """Whether a cell says that it has no value, as `－` and `なし` do."""
+    return bool(_PLACEHOLDER.fullmatch(clean(text)))
 
 
 def parse_name(text: str) -> str:
@@ -76,7 +111,7 @@ def parse_language(text: str) -> Literal["", "ja", "en"]:
 def parse_contracts(text: str) -> tuple[Contract, ...]:
     """Parse a list of contracts: `credit e-money`, `credit, transit IC` or `銀聯・交通系IC`."""
     found = set()
-    for item in split_list(re.sub("[/／・]", ",", text), spaces=False):
+    for item in split_list(clean(text).replace("/", ","), spaces=False):
         try:
             found.add(_parse_contract(item))
         except InputError:
@@ -92,8 +127,8 @@ def _parse_contract(text: str) -> Contract:
 
 
 def split_list(text: str, *, spaces: bool = True) -> list[str]:
-    """The items of a cell, separated by commas, semicolons, line breaks or `spaces`."""
-    items = re.split(r"[,;|、\s]" if spaces else r"[,;|、\n]", clean(text))
+    """The items of a cell, separated by punctuation, line breaks or `spaces`."""
+    items = re.split(rf"[{_LIST_SEPARATORS}\s]" if spaces else f"[{_LIST_SEPARATORS}]", clean(text))
     return [each.strip() for each in items if each.strip()]
 
 
@@ -106,11 +141,37 @@ def parse_email(text: str) -> str:
     return f"{mailbox}@{domain.lower()}"
 
 
+def parse_recipient(text: str) -> str:
+    """Like `parse_email`, but `a..b.@x.example` is accepted, and quoted as RFC 5321 requires.
+
+    Japanese mobile carriers issued such addresses until 2009.
+    """
+    found = _CARRIER_EMAIL.fullmatch(clean(text))
+    if found is None:
+        return parse_email(text)
+    mailbox = found[2]
+    with suppress(InputError):
+        domain = parse_email(f"{'x' * len(mailbox)}@{found[3]}").partition("@")[2]
+        return f'"{mailbox}"@{domain}' if ".." in f"{mailbox}." else f"{mailbox}@{domain}"
+    return parse_email(text)
+
+
 def parse_fax(text: str) -> str:
-    """Parse a fax number into digits. One that lost its leading zero would reach someone else."""
-    number = re.sub(r"[-ー(). ]", "", re.sub(r"^(\+[\d -]+)\(0\)", r"\1", clean(text)))
+    """Parse a fax number into digits. One with a digit too few or many would reach someone else."""
+    written = clean(text)
+    if re.search(r"\d.*(\(\d+\)$|内線|ext|[x#])", written, re.IGNORECASE):
+        raise InputError(f"a fax cannot be sent to an extension: {quote(text)}")
+    number = re.sub(r"[-(). ]", "", re.sub(r"^(\+[\d -]+)\(0\)", r"\1", written))
     if not re.fullmatch(r"[0+][0-9]{8,15}", number):
-        raise InputError(f"expected a number that starts with 0 or +, not {quote(text)}")
+        raise InputError(f"expected one number that starts with 0 or +, not {quote(text)}")
+    number = re.sub(r"^\+810", "+81", number)
+    domestic = re.sub(r"^\+81", "0", number)
+    # 010 and 00 are the prefixes for international calls and for choosing a carrier.
+    if not (re.match(r"\+|(010|00)\d{9}", domestic) or _DOMESTIC_NUMBER.fullmatch(domestic)):
+        raise InputError(
+            f"expected a Japanese number of 10 digits, or 11 after a prefix such as 050 or 090, "
+            f"not {quote(text)}"
+        )
     return number
 
 
@@ -129,14 +190,17 @@ def parse_webhook(text: str) -> str:
 def parse_addresses(channel: Channel, text: str) -> list[str]:
     """Parse a list of addresses. A URL may hold commas, and a fax number spaces."""
     if channel is Channel.WEBHOOK:
-        items = re.split(r"[,;]?\s+|[,;](?=https?://)", clean(text))
+        items = re.split(r"[,;]?\s+|[,;|](?=https?://)|[、､・･]", clean(text))
+        items = [each for each in items if each not in (",", ";", "|", "/")]
+    elif channel is Channel.EMAIL:  # a slash may be part of a mailbox, but not of a domain
+        items = split_list(re.sub(r"(@[\w.-]+)\s*/", r"\1,", clean(text)))
     else:
-        items = split_list(text, spaces=channel is Channel.EMAIL)
+        items = split_list(clean(text).replace("/", ","), spaces=False)
     return [_ADDRESS_PARSERS[channel](each) for each in items if each]
 
 
 _ADDRESS_PARSERS: Final[Mapping[Channel, Callable[[str], str]]] = {
-    Channel.EMAIL: parse_email,
+    Channel.EMAIL: parse_recipient,
     Channel.FAX: parse_fax,
     Channel.WEBHOOK: parse_webhook,
 }

@@ -1,20 +1,23 @@
-"""Reads a merchant file in CSV or TOML, and writes one in CSV."""
+"""Reads a merchant file in CSV, .xlsx or TOML, and writes one in CSV."""
 
 from __future__ import annotations
 
 import csv
 import re
 import unicodedata
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 from typing import Any, Final, TextIO
 
 import msgspec
 
 from deploy.inputs import files, schema, toml_text
-from deploy.inputs.csv_table import Column, CsvTable
+from deploy.inputs.csv_table import TOTAL, Column, CsvTable, Row
 from deploy.inputs.spreadsheet import as_text
+from deploy.inputs.summary import TableSummary
+from deploy.inputs.totals import is_certain
 from deploy.inputs.values import InputError, did_you_mean, quote
 from deploy.merchants import fields
 from deploy.merchants.registry import Registry
@@ -24,9 +27,18 @@ CONTRACTS: Final = Column(
     "contracts", ("contract", "services", "契約", "契約サービス"), required=True
 )
 COLUMNS: Final = (
-    Column("merchant", ("merchant_id", "加盟店ID", "加盟店番号", "加盟店コード"), required=True),
-    Column("name", ("merchant_name", "加盟店名")),
-    Column("terminals", ("terminal", "terminal_id", "tid", "端末ID", "端末番号", "端末識別番号")),
+    Column(
+        "merchant",
+        ("merchant_id", "加盟店ID", "加盟店番号", "加盟店コード"),
+        required=True,
+        free_text=True,
+    ),
+    Column("name", ("merchant_name", "加盟店名"), free_text=True),
+    Column(
+        "terminals",
+        ("terminal", "terminal_id", "tid", "端末ID", "端末番号", "端末識別番号"),
+        free_text=True,
+    ),
     CONTRACTS,
     Column("email", ("emails", "mail", "メール", "メールアドレス")),
     Column("fax", ("fax_number", "FAX番号")),
@@ -34,8 +46,11 @@ COLUMNS: Final = (
     Column("language", ("lang", "言語")),
 )
 
-_MAX_TOML_BYTES: Final = 64 * 1024 * 1024
+MAX_TOML_BYTES: Final = 64 * 1024 * 1024
 _FORMULA: Final = re.compile(r"'*[-=+@＝＋－＠]")
+_COUNT: Final = re.compile(r"([\d,]+ ?(件|店舗?|台|社)?)?")
+_HALF_WIDTH_AS_UTF8: Final = re.compile(rb"[ -~]*(?:[\xc6-\xdf][\xa1-\xbf][ -~]*)+")
+"""Half-width katakana in CP932 that is also valid UTF-8, for letters such as Cyrillic ones."""
 _IDENTIFIERS: Final = frozenset({"merchant", "terminals", "fax"})
 """The columns that a spreadsheet would turn into numbers or dates. They hold no apostrophe."""
 _SINGLE_VALUED: Final[Mapping[str, Callable[[str], object]]] = {
@@ -78,37 +93,78 @@ class _Draft:
 
 
 def read(path: Path, warn: Callable[[str], None] = lambda warning: None) -> Registry:
-    """Read and check a file, which is CSV unless its name ends in .toml. Raises `InputError`."""
+    """Read and check a file: a table, unless its name ends in .toml. Raises `InputError`."""
+    return read_with_summary(path, warn)[0]
+
+
+def read_with_summary(
+    path: Path, warn: Callable[[str], None]
+) -> tuple[Registry, TableSummary | None]:
+    """Like `read`, but also return the rows that were read and skipped, unless it is TOML."""
     drafts: dict[str, _Draft] = {}
     found = Registry()
-    is_toml = path.suffix.lower() == ".toml"
-    for where, cells in _toml_rows(path) if is_toml else _csv_rows(path, warn):
+    doubts: dict[str, list[str]] = {}
+    table = None if path.suffix.lower() == ".toml" else CsvTable(path, COLUMNS)
+    for where, cells in _table_rows(table, warn) if table else _toml_rows(path):
         with files.naming(f"{path}: {where}"):
-            with files.naming("id" if is_toml else "merchant"):
+            with files.naming("merchant" if table else "id"):
+                if table and drafts and not cells["merchant"]:
+                    raise InputError(
+                        "expected an id in every row; if the cell was merged with the one above, "
+                        "repeat the id, or use the .xlsx file"
+                    )
                 merchant = fields.parse_merchant_id(cells["merchant"])
+            cells = {k: v for k, v in cells.items() if k == "name" or not fields.is_placeholder(v)}
             _merge(drafts.setdefault(merchant, _Draft(where)), where, cells)
-            _add_terminals(found.terminals, merchant, cells.get("terminals", ""))
-    if not drafts and not is_toml:
+            for doubt in _add_terminals(found.terminals, merchant, cells.get("terminals", "")):
+                doubts.setdefault(doubt, []).append(where)
+    if table and not drafts:
         raise InputError(f"{path}: has no merchants; to remove all, apply `merchant = []` in TOML")
+    similar = dict(_similar_ids(drafts, "merchants"))
     for merchant, draft in drafts.items():
         if not draft.values.get("contracts"):
-            raise InputError(f"{path}: {draft.where}: contracts: {merchant} needs at least one")
+            hint = f"; {similar[merchant]}" if merchant in similar else ""
+            raise InputError(
+                f"{path}: {draft.where}: contracts: {merchant} needs at least one{hint}"
+            )
         contacts = tuple(sorted(draft.contacts))
         found.merchants[merchant] = Merchant(**{"name": "", **draft.values}, contacts=contacts)
-    for warning in _likely_mistakes(drafts):
+    summary = table.summary() if table else None
+    for warning in (
+        *(summary.warnings if summary else ()),
+        *(f"{_first_few(places)}: {doubt}" for doubt, places in doubts.items()),
+        *(f"{drafts[name].where}: {doubt}" for name, doubt in similar.items()),
+        *(doubt for _, doubt in _similar_ids(found.terminals, "terminals")),
+        *_likely_mistakes(drafts, is_table=bool(table)),
+    ):
         warn(f"{path}: {warning}")
-    return found
+    return found, summary
 
 
-def _likely_mistakes(drafts: Mapping[str, _Draft]) -> Iterator[str]:
+def _similar_ids(ids: Iterable[str], kind: str) -> Iterator[tuple[str, str]]:
+    """Each id that differs from an earlier one only in case or leading zeros, with a warning."""
     spellings: dict[str, str] = {}
-    for name, draft in drafts.items():
-        if (other := spellings.setdefault(name.upper(), name)) != name:
-            yield f"{draft.where}: {name} and {other} are different merchants: case matters"
+    for name in ids:
+        if (other := spellings.setdefault(name.upper().lstrip("0"), name)) != name:
+            reason = "case matters" if other.upper() == name.upper() else "leading zeros matter"
+            yield name, f"{name} and {other} are different {kind}: {reason}"
+
+
+def _likely_mistakes(drafts: Mapping[str, _Draft], *, is_table: bool) -> Iterator[str]:
+    for draft in drafts.values():
+        name = draft.values.get("name", "")
+        if "\ufffd" in name and not is_table:  # a table checks all its cells
+            yield f"{draft.where}: name: U+FFFD stands for text that an earlier conversion has lost"
+        if _HALF_WIDTH_AS_UTF8.fullmatch(name.encode()):
+            other = name.encode().decode("cp932")
+            yield f"{draft.where}: name: read as {quote(name)}, but in CP932 it is {quote(other)}"
     unreachable = [name for name, draft in drafts.items() if not draft.contacts]
     if 0 < len(unreachable) < len(drafts):  # without any contact, notices are not in use
-        more = f" and {len(unreachable) - 5:,} more" if len(unreachable) > 5 else ""
-        yield f"no contact, and so no notices, for {', '.join(unreachable[:5])}{more}"
+        yield f"no contact, and so no notices, for {_first_few(unreachable)}"
+
+
+def _first_few(items: Sequence[str]) -> str:
+    return ", ".join(items[:5]) + (f" and {len(items) - 5:,} more" if len(items) > 5 else "")
 
 
 def _merge(draft: _Draft, where: str, cells: Mapping[str, str]) -> None:
@@ -136,28 +192,43 @@ def _is_same(first: object, second: object) -> bool:
     )
 
 
-def _add_terminals(terminals: dict[str, str], merchant: str, text: str) -> None:
+def _add_terminals(terminals: dict[str, str], merchant: str, text: str) -> set[str]:
+    """Returns the doubts about `text`."""
+    doubts: set[str] = set()
     with files.naming("terminals"):
-        if re.fullmatch(r"\d{1,3}(,\d{3})+", text):
-            raise InputError(
-                f"{quote(text)} may be one id or several: remove or replace the commas"
-            )
-        for terminal in map(fields.parse_terminal_id, fields.split_list(text)):
+        for terminal in fields.parse_terminal_ids(text, doubts.add):
             if (other := terminals.setdefault(terminal, merchant)) != merchant:
                 raise InputError(f"{terminal} is listed for both {other} and {merchant}")
+    return doubts
 
 
-def _csv_rows(path: Path, warn: Callable[[str], None]) -> _Rows:
-    table = CsvTable(path, COLUMNS)
+def _table_rows(table: CsvTable, warn: Callable[[str], None]) -> _Rows:
     absent = [each.name for each in COLUMNS if each.name not in table.found]
     for heading in table.ignored:
-        warn(f"{path}: ignoring the column {quote(heading)}{did_you_mean(heading, absent)}")
+        warn(f"{table.path}: ignoring the column {quote(heading)}{did_you_mean(heading, absent)}")
+
+    @cache
+    def with_contracts() -> set[str]:
+        return {row["merchant"] for row in table.scan() if not _COUNT.fullmatch(row["contracts"])}
+
     for row in table:
-        yield f"line {row.line}", {name: _unescape(name, text) for name, text in row.cells.items()}
+        # A merchant may be named `TOTAL`, but then one of its rows has contracts.
+        if _has_total_label(table, row) and row["merchant"] not in with_contracts():
+            table.skip(row, TOTAL)
+        else:
+            yield f"line {row.line}", {k: _unescape(k, text) for k, text in row.cells.items()}
+
+
+def _has_total_label(table: CsvTable, row: Row) -> bool:
+    if row["merchant"]:
+        is_labelled = table.found["merchant"] in row.labels
+    else:
+        is_labelled = any(is_certain(row.values[at]) for at in row.labels)
+    return is_labelled and bool(_COUNT.fullmatch(row["contracts"]))
 
 
 def _toml_rows(path: Path) -> _Rows:
-    text = files.read_text(path, _MAX_TOML_BYTES)
+    text = files.read_text(path, MAX_TOML_BYTES)
     with files.naming(path):
         tables = schema.convert(toml_text.parse(text), MerchantFile).merchant
     for number, table in enumerate(tables):

@@ -34,7 +34,7 @@ class FileStop(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     what: tuple[Act, ...]
-    services: tuple[schema.ServiceName, ...] = ()
+    services: tuple[schema.ServiceName, ...] | None = None
     passes: tuple[Name, ...] = ()
     since: time | None = msgspec.field(default=None, name="from")
 
@@ -85,6 +85,8 @@ def read(path: Path, revision: int, in_force: Collection[Window] = ()) -> Window
 def _check(table: FileWindow) -> None:
     if not table.stop or not all(stop.what for stop in table.stop):
         raise InputError('stop: expected something to stop, such as [{ what = ["PAY"] }]')
+    if any(stop.services == () and set(stop.what) != {Act.WEB} for stop in table.stop):
+        raise InputError("stop: services = [] may mean none or all; to stop all, omit the key")
     if any(Act.WEB in stop.what and stop.services for stop in table.stop):
         raise InputError('stop: WEB has no services; give it its own stop, { what = ["WEB"] }')
     if table.reserve and table.reserve < table.start.date():
@@ -101,7 +103,7 @@ def _window(table: FileWindow) -> Window:
         if from_ms >= end_ms:
             hours = f"{local(start_ms)} to {local(end_ms)}"
             raise InputError(f"from: expected a time within the window ({hours}), not {stop.since}")
-        services = tuple(Service[name] for name in stop.services)
+        services = tuple(Service[name] for name in stop.services or ())
         stops.append(Stop(from_ms, stop.what, services, stop.passes))
     reserve_ms = 0
     if table.reserve:

@@ -25,6 +25,7 @@ from deploy.cli.options import cli_errors
 from deploy.cli.terminal import plain_console
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import NETWORK
+from deploy.inputs.files import read_text
 from deploy.inputs.values import InputError
 from deploy.local.open import Kind, choose, enter
 from deploy.state import STATE
@@ -34,7 +35,7 @@ from loadtest.cli.console import keep_open, start_live_page, watch_option
 from loadtest.cli.deprecated import planted_drills
 from loadtest.cli.drill_batch import junit_option, run_batch, runnable_drills
 from loadtest.cli.drill_hosts import HostDrills, HostOptions, host_options, stop
-from loadtest.cli.drill_options import PagePath, rate_option, repeat_option, seed_option
+from loadtest.cli.drill_options import PagePath, find_drill, rate_option, repeat_option, seed_option
 from loadtest.cli.drill_traffic import TrafficFiles, adapt_drills, fault_at_option, file_options
 from loadtest.cli.output import print_summary, show
 from loadtest.drills import record, targets
@@ -282,7 +283,7 @@ def new(file: Path | None) -> None:
 def check(name: str) -> None:
     """Validate a drill and print it as JSON, with defaults."""
     try:
-        found = find(name)
+        found = find_drill(name)
         choose(found.name, found.needs, found.on)
     except (ClusterError, DrillError) as problem:
         raise click.ClickException(str(problem)) from problem
@@ -294,8 +295,8 @@ def check(name: str) -> None:
 def show_(name: str) -> None:
     """Print the source of the drill NAME."""
     try:
-        click.echo(path_of(name).read_text(encoding="utf-8"), nl=False)
-    except (DrillError, OSError) as problem:
+        click.echo(read_text(path_of(name)), nl=False)
+    except (DrillError, InputError) as problem:
         raise click.ClickException(str(problem)) from problem
 
 
@@ -392,7 +393,7 @@ def run(
     if not drills:
         raise click.UsageError("Missing argument 'NAME' (or --all).")
     mix, traffic = files.for_drill(rate, fault_at)
-    found = {each: _with_load(find(each, topology), mix=mix) for each in drills}
+    found = {each: _with_load(find_drill(each, topology), mix=mix) for each in drills}
     if traffic:
         found = adapt_drills(found, traffic, named)
     if hosts:

@@ -9,6 +9,8 @@ from typing import Any
 import click
 
 from deploy.cli import params
+from loadtest.cli.load_options import warn
+from loadtest.drills.drill import Drill, find, likely_mistakes
 
 rate_option = click.option(
     "--rate",
@@ -49,3 +51,11 @@ class PagePath(click.ParamType[Path]):
             if nearest.is_dir() == (nearest == file) or not os.access(nearest, os.W_OK):
                 self.fail(f"cannot write {file}: check the type and permissions of {nearest}")
         return page
+
+
+def find_drill(name: str, topology: str = "") -> Drill:
+    """Load the drill that an argument names, and print its warnings. Raises `DrillError`."""
+    drill = find(name, topology)
+    for warning in likely_mistakes(drill):
+        warn(f"{name}: {warning}")
+    return drill

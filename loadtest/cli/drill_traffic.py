@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from deploy.cli.params import Duration
-from loadtest.cli.load_options import FILE_OPTIONS, warn
+from loadtest.cli.load_options import FILE_OPTIONS, print_understood, warn
 from loadtest.cli.params import option_group, refuse_options
 from loadtest.drills.drill import Drill, DrillError
 from loadtest.drills.file_traffic import FileTraffic
@@ -43,6 +43,7 @@ class TrafficFiles:
         file, mix = self._timed(rate), read_mix(self.mix, warn) if self.mix else None
         if file is None:
             return mix, None
+        print_understood(file.path, file.summary)
         at_s = max(_WARM_UP_S, file.peak_at_s) if fault_at_s is None else fault_at_s
         if at_s + 1 > file.profile.duration_s:
             raise click.UsageError(
@@ -57,10 +58,12 @@ class TrafficFiles:
             refuse_options({"speed"}, "does not change the peak of a rate table")
         if file := self._timed(None):
             refuse_options({"peak"}, "is taken from the file; to set it, use only --mix")
+            print_understood(file.path, file.summary)
             peak = file.peak_rate
             click.echo(f"peak of {file.path}: {peak:,g} requests/s", err=True)
-        source = self.mix or self.replay
-        return read_mix(source, warn, replay=bool(self.replay)) if source else None, peak
+        if self.replay:  # its warnings have been printed
+            return read_mix(self.replay, replay=True), peak
+        return read_mix(self.mix, warn) if self.mix else None, peak
 
     def _timed(self, rate: float | None) -> TimedFile | None:
         if self.replay:

@@ -150,7 +150,7 @@ def load(
         result = run_load_test(
             plan, criteria, lambda: cluster_of(started.current(topology)), reporter, options
         )
-        _report(result, Path(plan.history), junit, as_json=as_json)
+        _report(result, traffic, Path(plan.history), junit, as_json=as_json)
     sys.exit(_INTERRUPTED if result.interrupted else _EXIT[result.ruling])
 
 
@@ -215,7 +215,9 @@ def _announce(profile: Profile, plan: LoadPlan, say: Callable[[str], None]) -> N
         )
 
 
-def _report(result: LoadResult, history: Path, junit: Path | None, *, as_json: bool) -> None:
+def _report(
+    result: LoadResult, traffic: Traffic, history: Path, junit: Path | None, *, as_json: bool
+) -> None:
     say, figures = progress_printer(as_json), result.figures
     if result.steps:
         say("\noffered/s  served/s   p99 ms  errors")
@@ -240,7 +242,8 @@ def _report(result: LoadResult, history: Path, junit: Path | None, *, as_json: b
             elapsed_s = (figures.stopped_ms - figures.began_ms) / 1000
             junit.write_text(load_junit_xml(result.checks, summary, elapsed_s), encoding="utf-8")
     if as_json:
-        print_json({**asdict(result), "history": str(history), "evidence": str(history.parent)})
+        paths = {"history": str(history), "evidence": str(history.parent)}
+        print_json({**asdict(result), **paths, "input": traffic.summary})
 
 
 def _summary(figures: Figures) -> str:

@@ -19,9 +19,10 @@ from loadtest.gate.baseline import DEFAULT_REGRESSION_PERCENT, Workload
 from loadtest.load.mix import Mix
 from loadtest.load.mix_file import read_mix
 from loadtest.load.plan import Workers
-from loadtest.load.rate_table import read_rate_table
+from loadtest.load.rate_table import load_rate_table
 from loadtest.load.replay.compiler import Replay
 from loadtest.load.schedule import CATALOGUE, MAX_RATE, MAX_TERMINALS, Profile
+from loadtest.load.summary import TrafficSummary, report_warnings
 from loadtest.load.timed_file import TimedFile
 from loadtest.load.verdict import LoadThresholds
 
@@ -39,6 +40,13 @@ def warn(text: str) -> None:
     click.echo(f"Warning: {text}", err=True)
 
 
+def print_understood(path: Path, summary: TrafficSummary | None) -> None:
+    """Print what was read from a replay file or rate table, and the warnings about it."""
+    if summary:
+        click.echo("\n  ".join([f"{path}:", *summary.describe()]), err=True)
+        report_warnings(path, summary, warn)
+
+
 @dataclass(frozen=True, slots=True)
 class Traffic:
     """The traffic options, with their files read."""
@@ -47,6 +55,7 @@ class Traffic:
     mix: Mix | None = None
     replay: Replay | None = None
     constant: bool = False
+    summary: TrafficSummary | None = None
 
     @property
     def workload(self) -> Workload:
@@ -82,27 +91,33 @@ class TrafficOptions:
         """Read the files; a replay is compiled to `script`. Raises `InputError`."""
         if not self.replay:
             mix = read_mix(self.mix, warn) if self.mix else None
-            return Traffic(self.schedule(), mix, constant=self.pattern == "constant")
+            profile, summary = self._read_schedule()
+            return Traffic(profile, mix, constant=self.pattern == "constant", summary=summary)
         scheduling = {"profile", "rate", "peak", "duration", "pattern", "rate_table"}
         refuse_options({"mix", *scheduling}, "cannot be used with --replay")
         click.echo(f"checking {self.replay}", err=True)
         file = TimedFile.of_replay(self.replay, self.speed, script, self.terminals)
-        return Traffic(file.profile, replay=file.replay)
+        print_understood(file.path, file.summary)
+        return Traffic(file.profile, replay=file.replay, summary=file.summary)
 
     def schedule(self) -> Profile:
         """The rate over time, without a replay. Raises `InputError`."""
+        return self._read_schedule()[0]
+
+    def _read_schedule(self) -> tuple[Profile, TrafficSummary | None]:
         if self.rate_table:
             refuse_options({"profile"}, "cannot be used with --rate-table")
-            usual = read_rate_table(self.rate_table, self.rate or self.peak)
+            table = load_rate_table(self.rate_table, self.rate or self.peak)
+            usual, summary = table.profile, table.summary
+            print_understood(self.rate_table, summary)
         else:
             refuse_options({"speed"}, "needs --replay or --rate-table")
-            usual = _PROFILES[self.profile]
+            usual, summary = _PROFILES[self.profile], None
         if self.duration:
             refuse_options({"speed"}, "cannot be used with --duration")
         duration_s = self.duration or usual.duration_s / self.speed
-        return self._with_rates(
-            replace(usual, duration_s=duration_s, terminals=self.terminals or usual.terminals)
-        )
+        profile = replace(usual, duration_s=duration_s, terminals=self.terminals or usual.terminals)
+        return self._with_rates(profile), summary
 
     def _with_rates(self, profile: Profile) -> Profile:
         rate, peak = self.rate, self.peak
@@ -121,9 +136,9 @@ class TrafficOptions:
 
 
 FILE_OPTIONS: Final = (
-    click.option("--mix", type=_FILE, help="Traffic mix: a TOML file, or a CSV of transactions."),
-    click.option("--rate-table", type=_FILE, help="Follow a CSV file of times and rates."),
-    click.option("--replay", type=_FILE, help="Send the transactions of a CSV file."),
+    click.option("--mix", type=_FILE, help="Traffic mix: a TOML file, or a replay file."),
+    click.option("--rate-table", type=_FILE, help="Follow the rates of a CSV or .xlsx file."),
+    click.option("--replay", type=_FILE, help="Send the transactions of a CSV or .xlsx file."),
     click.option(
         "--speed",
         type=Number(0.001, 1_000_000),

@@ -321,6 +321,16 @@ def _check_values(drill: Drill) -> None:
                         raise ValueError('needs the old system, such as begins_as = "legacy-2node"')
 
 
+def likely_mistakes(drill: Drill) -> Iterator[str]:
+    """Yield a warning for each setting that is valid, but keeps the drill from passing."""
+    waits_s = sum(getattr(step, "for_s", 0) for step in drill.steps if not isinstance(step, Fault))
+    if waits_s >= drill.longest_s:
+        yield (
+            f"its steps take at least {waits_s:g} s, but it times out after {drill.longest_s:g} s; "
+            "raise longest_s"
+        )
+
+
 def _check_non_negative(table: msgspec.Struct, keys: Sequence[str]) -> None:
     for key in keys:
         value = getattr(table, key, None)

@@ -7,29 +7,35 @@ from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated
 
 import msgspec
 
 from deploy.inputs import files
-from deploy.inputs.schema import ServiceName
+from deploy.inputs.csv_table import is_table
 from deploy.inputs.values import InputError, parse_amount
 from loadtest.client.request import Call, Type
 from loadtest.client.services import Service
 from loadtest.load.mix import Mix, Share
-from loadtest.load.replay.rows import MAX_AMOUNT, ReplayFile, describe_ignored, parse_type
+from loadtest.load.replay.rows import MAX_AMOUNT, ReplayFile, parse_payment_service, parse_type
+from loadtest.load.summary import report_warnings
 from loadtest.load.traffic import AMOUNT_SPREAD
 from node.ledger.services import BEGINS, PAIRS
-
-CSV_SUFFIXES: Final = (".csv", ".tsv", ".txt")
 
 _NonNegative = Annotated[float, msgspec.Meta(ge=0)]
 _Percent = Annotated[float, msgspec.Meta(ge=0, lt=100)]
 _Amount = Annotated[int, msgspec.Meta(ge=1, le=MAX_AMOUNT, extra={"parse": parse_amount})]
+_Service = Annotated[
+    str,
+    msgspec.Meta(
+        description='a service, such as "credit"',
+        extra={"parse": lambda text: parse_payment_service(text).name},
+    ),
+]
 
 
 class _Payment(msgspec.Struct, forbid_unknown_fields=True):
-    service: ServiceName
+    service: _Service
     weight: _NonNegative
     type: str = ""
     amount: _Amount | None = None
@@ -53,12 +59,12 @@ class _MixFile(msgspec.Struct, forbid_unknown_fields=True):
 def read_mix(
     path: Path, warn: Callable[[str], None] = lambda text: None, *, replay: bool = False
 ) -> Mix:
-    """Read a mix file or, by its suffix or with `replay`, a replay file. Raises `InputError`."""
-    if replay or path.suffix.lower() in CSV_SUFFIXES:
+    """Read a mix file or, if it is a table or with `replay`, a replay file. Raises `InputError`."""
+    if replay or is_table(path):
         file = ReplayFile(path)
-        if file.ignored:
-            warn(f"{path}: {describe_ignored(file.ignored)}")
-        return _fit(file)
+        mix = _fit(file)
+        report_warnings(path, file.table.summary(), warn)
+        return mix
     written = files.load(path, _MixFile)
     shares: dict[tuple[int, int], Share] = {}
     for index, payment in enumerate(written.payment):

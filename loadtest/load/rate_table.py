@@ -1,49 +1,70 @@
-"""Reads a load profile from a CSV file of times and rates (docs/traffic.md)."""
+"""Reads a load profile from a table of times and rates (docs/traffic.md)."""
 
 from __future__ import annotations
 
 import math
+import re
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from deploy.inputs.csv_table import Column, CsvTable
-from deploy.inputs.values import InputError, parse_number
+from deploy.inputs.csv_table import TOTAL, Column, CsvTable, Row
+from deploy.inputs.values import InputError, clean, parse_number
 from loadtest.load.schedule import MAX_RATE, MAX_TERMINALS, Profile
+from loadtest.load.summary import TrafficSummary
 from loadtest.load.times import TIME_COLUMNS, TimeReader
 
-RATE: Final = Column("rate", ("tps", "rps", "requests/s", "レート", "件/秒"), required=True)
+_PERIODS_S: Final = {
+    **dict.fromkeys(["s", "sec", "second", "秒"], 1),
+    **dict.fromkeys(["min", "minute", "分"], 60),
+    **dict.fromkeys(["h", "hour", "時", "時間"], 3600),
+}
+_UNITS_S: Final = {
+    "tps": 1,
+    "rps": 1,
+    **{
+        f"{counted}{per}{period}": seconds
+        for counted in ("", "1", "req", "requests", "tx", "transactions", "件")
+        for per in ("/", "per")
+        for period, seconds in _PERIODS_S.items()
+    },
+}
+"""The seconds in which a rate of this unit is counted."""
+RATE: Final = Column(
+    "rate",
+    ("tps", "rps", "requests/s", "レート", "件/秒"),
+    required=True,
+    fallbacks=("req/s", "req/sec", "requests/sec", "requests_per_second", "秒間件数"),
+    units=_UNITS_S,
+    numeric=True,
+)
 MAX_ROWS: Final = 100_000
 _RATE_PER_TERMINAL: Final = 4
 _MIN_TERMINALS: Final = 100
 
 
+@dataclass(frozen=True, slots=True)
+class RateTable:
+    """A checked file."""
+
+    profile: Profile
+    summary: TrafficSummary
+
+
 def read_rate_table(path: Path, peak_rate: float | None = None) -> Profile:
+    """The profile of `load_rate_table`."""
+    return load_rate_table(path, peak_rate).profile
+
+
+def load_rate_table(path: Path, peak_rate: float | None = None) -> RateTable:
     """Each rate lasts until the next row. `peak_rate` scales them. Raises `InputError`."""
     table = CsvTable(path, (*TIME_COLUMNS, RATE))
-    reader = TimeReader(table)
-    times: list[float] = []
-    rates: list[float] = []
-    for row in table:
-        at_s, rate = reader.read(row), row.parse("rate", parse_number)
-        if times and at_s <= times[-1]:
-            raise row.error("time: must be later than the previous row; past midnight, add dates")
-        if not 0 <= rate <= MAX_RATE:
-            raise row.error(f"rate: expected 0 to {MAX_RATE:,} requests/s, not {rate:g}")
-        if len(times) == MAX_ROWS:
-            raise row.error(f"a rate table has at most {MAX_ROWS:,} rows")
-        times.append(at_s)
-        rates.append(rate)
-    if len(times) < 2 or not any(rates):
-        raise InputError(f"{path}: expected at least two rows, and a rate above 0")
-    if rates[-1]:
-        end_s = 2 * times[-1] - times[-2]
-    else:
-        end_s = times.pop()
-        rates.pop()
+    reader = TimeReader(table, intervals=True)
+    times, rates, end_s = _read_steps(table, reader)
     peak, duration_s = max(rates), end_s - times[0]
     peak_rate = peak_rate or peak
     terminals = max(_MIN_TERMINALS, math.ceil(peak_rate / _RATE_PER_TERMINAL))
-    return Profile(
+    profile = Profile(
         name="table",
         about=f"the rates of {path.name}",
         rate=peak_rate,
@@ -52,3 +73,52 @@ def read_rate_table(path: Path, peak_rate: float | None = None) -> Profile:
         shape=tuple(rate / peak for rate in rates),
         starts=tuple((at_s - times[0]) / duration_s for at_s in times),
     )
+    summary = TrafficSummary(
+        **vars(table.summary()),
+        start=reader.format(times[0]),
+        end=reader.format(end_s),
+        span_s=duration_s,
+        peak_per_s=peak,
+        requests=round(profile.requests * peak / peak_rate),
+    )
+    return RateTable(profile, summary)
+
+
+def _read_steps(table: CsvTable, reader: TimeReader) -> tuple[list[float], list[float], float]:
+    """The start and rate of each step, and the end of the last."""
+    times: list[float] = []
+    rates: list[float] = []
+    end_s, rows = None, 0
+    for row in table:
+        if row.labels and reader.peek(row) is None:
+            table.skip(row, TOTAL)
+            continue
+        at_s, rate = reader.read(row), _read_rate(table, row)
+        if times and (at_s <= times[-1] or (end_s is not None and at_s < end_s)):
+            raise row.error("time: must be later than the previous row; past midnight, add dates")
+        if (rows := rows + 1) > MAX_ROWS:
+            raise row.error(f"a rate table has at most {MAX_ROWS:,} rows")
+        if end_s is not None and at_s > end_s:  # nothing is sent between two ranges
+            times.append(end_s)
+            rates.append(0)
+        times.append(at_s)
+        rates.append(rate)
+        end_s = None if reader.length_s is None else at_s + reader.length_s
+    reader.finish()
+    if (rows < 2 and end_s is None) or not any(rates):
+        raise InputError(f"{table.path}: expected at least two rows, and a rate above 0")
+    if end_s is not None:
+        return times, rates, end_s
+    if rates[-1]:
+        return times, rates, 2 * times[-1] - times[-2]
+    return times[:-1], rates[:-1], times[-1]
+
+
+def _read_rate(table: CsvTable, row: Row) -> float:
+    rate = row.parse("rate", parse_number) / _UNITS_S.get(table.units["rate"], 1)
+    if not 0 <= rate <= MAX_RATE:
+        raise row.error(f"rate: expected 0 to {MAX_RATE:,} requests/s, not {rate:g}")
+    # Semicolons are the separator where the comma is the decimal mark.
+    if table.separator == ";" and re.fullmatch(r"[1-9]\d{0,2}[.,]\d{3}", clean(row["rate"])):
+        table.warn(row.line, "the rate is read with '.' as the decimal mark and ',' for thousands")
+    return rate

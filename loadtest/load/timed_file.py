@@ -6,10 +6,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from loadtest.load.rate_table import read_rate_table
+from loadtest.load.rate_table import load_rate_table
 from loadtest.load.replay.compiler import Replay, compile_replay
-from loadtest.load.replay.rows import describe_ignored
 from loadtest.load.schedule import NEAR_PEAK, Profile
+from loadtest.load.summary import TrafficSummary, describe_ignored
 
 _REPLAY_TAIL_S: Final = 0.1  # the last row must be due before the load ends
 
@@ -24,6 +24,7 @@ class TimedFile:
     peak_rate: float
     peak_at_s: float
     replay: Replay | None = None
+    summary: TrafficSummary | None = None
 
     @classmethod
     def of_replay(
@@ -40,12 +41,12 @@ class TimedFile:
             about += f"; {describe_ignored(replay.ignored_columns)}"
         rate = (replay.rows + replay.setup) / duration_s
         profile = Profile("replay", about, rate, duration_s, replay.terminals)
-        return cls(path, speed, profile, replay.peak_rate, replay.peak_at_s, replay)
+        return cls(path, speed, profile, replay.peak_rate, replay.peak_at_s, replay, replay.summary)
 
     @classmethod
     def of_rate_table(cls, path: Path, speed: float, peak_rate: float | None = None) -> TimedFile:
         """`peak_rate` scales the table. Raises `InputError`."""
-        table = read_rate_table(path, peak_rate)
-        profile = replace(table, duration_s=table.duration_s / speed)
+        table = load_rate_table(path, peak_rate)
+        profile = replace(table.profile, duration_s=table.profile.duration_s / speed)
         peak_at_s = next(start for start, _, share in profile.intervals if share >= NEAR_PEAK)
-        return cls(path, speed, profile, profile.rate, peak_at_s)
+        return cls(path, speed, profile, profile.rate, peak_at_s, summary=table.summary)

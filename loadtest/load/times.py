@@ -2,93 +2,267 @@
 
 from __future__ import annotations
 
+import math
 import re
-from typing import Final
+from datetime import date, datetime, timedelta
+from functools import cached_property
+from typing import Final, Literal, NamedTuple
 
 from deploy.inputs import values
 from deploy.inputs.csv_table import Column, CsvTable, Row
-from deploy.inputs.values import InputError
+from deploy.inputs.header import list_headings
+from deploy.inputs.values import JST, InputError, quote
+from loadtest.load.time_checks import BareNumbers, MidnightCheck
 
+_ELAPSED_UNITS: Final = {
+    **dict.fromkeys(["ms", "msec", "ミリ秒"], "ms"),
+    **dict.fromkeys(["s", "sec", "secs", "seconds", "秒"], "s"),
+    **dict.fromkeys(["min", "mins", "minutes", "分"], "min"),
+}
+_CLOCK_UNITS: Final = (
+    "hh:mm",
+    "hh:mm:ss",
+    "h:mm",
+    "h:mm:ss",
+    "時:分",
+    "時:分:秒",
+    "日本時間",
+    "utc",
+)
+_TIME: Final = Column(
+    "time",
+    ("timestamp", "datetime", "at", "offset", "seconds", "日時", "取引日時", "時刻", "取引時刻"),
+    fallbacks=(
+        *("売上日時", "決済日時", "利用日時", "処理日時", "売上時刻", "決済時刻", "利用時刻"),
+        *("処理時刻", "transaction_time", "date/time", "elapsed", "経過秒", "経過時間"),
+        *("start_time", "開始時刻", "時間帯", "取引時間", "時間"),
+    ),
+    units=(*_ELAPSED_UNITS, *_CLOCK_UNITS),
+    expected=True,
+)
+_DATES: Final = ("日付", "取引日")
 TIME_COLUMNS: Final = (
+    _TIME,
     Column(
-        "time",
-        (
-            "timestamp",
-            "datetime",
-            "at",
-            "offset",
-            "seconds",
-            "日時",
-            "取引日時",
-            "時刻",
-            "取引時刻",
+        "date",
+        _DATES,
+        fallbacks=(
+            "売上日",
+            "決済日",
+            "利用日",
+            "年月日",
+            "transaction_date",
+            "営業日",
+            "business_date",
         ),
     ),
-    Column("date", ("日付", "取引日")),
 )
+
+_Kind = Literal["an elapsed time", "a time of day", "a date and time"]
+_DAY_S: Final = 86_400
+_ANY_DAY: Final = date(2000, 1, 1)
 _MAX_FIRST_OFFSET_S: Final = 3600
-_CLOCK: Final = re.compile(r"(\d\d?)[:時]\d\d(?:[:分](\d\d)(\.\d+)?)?")
-_CLOCK_HEADING: Final = re.compile("時刻|日時|datetime")
+_CLOCK_HEADING: Final = re.compile("時刻|日時|時間帯|date/?time")
+_ELAPSED_HEADING: Final = re.compile("seconds|offset|elapsed|経過")
+_CLOCK_MARK: Final = re.compile(r"\d(:|時(?!間))")
+_YEAR_LAST: Final = re.compile(r"\d\d?[-/. ]+\d\d?[-/. ]+\d{4}")
 _FRACTION: Final = re.compile(r"\.|e-|ms|milli|ミリ", re.I)
+_EXAMPLE: Final = "expected a time such as 2017/5/29 12:00:05 or 12:00:05"
+
+
+class _Time(NamedTuple):
+    kind: _Kind
+    at_s: float
+    resolution_s: int
+    length_s: float | None = None
 
 
 class TimeReader:
     """Reads each row's time in seconds: dates with times, times of day, or elapsed times.
 
     `resolution_s` is 60 or 1 while every time so far was written in minutes or seconds, else 0.
+    With `intervals`, a range such as `9:00-10:00` is read as its start, and sets `length_s`.
     """
 
-    def __init__(self, table: CsvTable) -> None:
+    def __init__(self, table: CsvTable, *, intervals: bool = False) -> None:
+        self._table, self._intervals = table, intervals
+        heading, unit = table.heading("time"), table.units.get("time", "")
+        self._unit = _ELAPSED_UNITS.get(unit, "")
+        self._clock_only = bool(_CLOCK_HEADING.search(heading)) and not self._unit
+        self._elapsed_only = bool(self._unit or _ELAPSED_HEADING.search(heading))
+        if "date" in table.found and not self._has_dates():
+            table.ignore("date")
         if not {"time", "date"} & table.found.keys():
-            names = ", ".join(("time", *TIME_COLUMNS[0].aliases))
-            raise InputError(f"{table.path}: has no time column; expected one of {names}")
+            raise InputError(
+                f"{table.path}: has no time column; expected one of time, "
+                f"{', '.join(_TIME.aliases)}, but found {list_headings(table.headings)}"
+            )
         self.resolution_s = 60.0
-        self._clock_only = bool(_CLOCK_HEADING.search(table.heading("time")))
-        self._kind = ""
-        self._last: tuple[str, float] | None = None
+        self.length_s: float | None = None
+        self._kind: _Kind | None = None
+        self._last: tuple[tuple[str, str], _Time] | None = None
+        self._bare, self._midnight = BareNumbers(), MidnightCheck()
+        self._first_s, self._last_s = math.inf, -math.inf
+        self._late_row: Row | None = None
 
     def read(self, row: Row) -> float:
         """Raises `InputError`, also if the row has another kind of time than the first."""
-        dated = re.match(r"\d{4}.*\D", row["time"])
-        text = row["time"] if dated else f"{row['date']} {row['time']}"
-        if self._last is None or self._last[0] != text:
-            self._last = text, row.parse("time", lambda _: self._parse(values.clean(text)))
-        return self._last[1]
+        texts = row["date"], row["time"]
+        if self._last is None or self._last[0] != texts:
+            found = row.parse("time", lambda _: self._parse(row))
+            if self._kind not in (None, found.kind):
+                hint = "; is its date in a merged cell?" * (texts[0] == "" and "date" in row.cells)
+                raise row.error(
+                    f"time: expected {self._kind} as in the first row, not {quote(texts[1])}{hint}"
+                )
+            self._last, self._kind, self.length_s = (texts, found), found.kind, found.length_s
+            self.resolution_s = min(self.resolution_s, found.resolution_s)
+            self._first_s = min(self._first_s, found.at_s)
+            self._last_s = max(self._last_s, found.at_s)
+        return self._last[1].at_s
 
-    def _parse(self, text: str) -> float:
-        clock = _CLOCK.search(text)
-        if clock is None:
-            kind, seconds = "an elapsed time", self._elapsed(text)
-        elif clock.start():
-            kind, seconds = "a date and time", values.parse_datetime(text).timestamp()
-        else:
-            values.parse_time(text)  # for its error message; it cannot tell 24:00 from 0:00
-            kind, seconds = "a time of day", values.parse_datetime(f"2000-01-01 {text}").timestamp()
-        if self._kind not in ("", kind):
-            raise InputError(f"expected {self._kind} as in the first row, not {values.quote(text)}")
-        self._kind = kind
-        if clock:
-            resolution_s = 0 if clock[3] else 1 if clock[2] else 60
-        else:
-            resolution_s = 0 if _FRACTION.search(text) else 1
-        self.resolution_s = min(self.resolution_s, resolution_s)
-        return seconds
+    def peek(self, row: Row) -> float | None:
+        """The time of a row that may not be data; None if it has none like the rows before."""
+        try:
+            found = self._parse(row, observe=False)
+        except InputError:
+            return None
+        return found.at_s if self._kind in (None, found.kind) else None
 
-    def _elapsed(self, text: str) -> float:
+    def finish(self) -> None:
+        """Check the column as a whole. Raises `InputError`, or adds warnings to the table."""
+        self._bare.check(self._table, intervals=self._intervals)
+        self._midnight.check(self._table)
+        if self._late_row and self._last_s - self._first_s > _DAY_S:
+            raise self._late_row.error(
+                f"time: {quote(self._late_row['time'])} may be an hour above 24, or minutes and "
+                "seconds; write hours, minutes and seconds, or add dates"
+            )
+
+    def format(self, at_s: float) -> str:
+        """A time that `read` returned, in the file's form."""
+        if self._kind == "an elapsed time":
+            return f"{at_s:,.10g} s"
+        moment = datetime.fromtimestamp(at_s, JST)
+        if self._kind == "a date and time":
+            return f"{moment:%Y-%m-%d %H:%M:%S}"
+        return f"{moment.hour + 24 * max(0, (moment.date() - _ANY_DAY).days):02}:{moment:%M:%S}"
+
+    def _has_dates(self) -> bool:
+        """Whether to use the date column. One with a less certain heading must be needed."""
+        if self._table.heading("date") in ("date", *_DATES):
+            return True
+        row = next(self._table.scan(), None)
+        if row is None or not re.search(r"\d{4}|^[RH令平]", values.clean(row["date"])):
+            return False
+        text = values.clean(row["time"])
+        return not text or self._clock_only or bool(_CLOCK_MARK.search(text))
+
+    def _parse(self, row: Row, *, observe: bool = True) -> _Time:
+        text, day_text = values.clean(row["time"]), values.clean(row["date"])
+        if not text:
+            text, day_text = day_text, ""
+        if not text:
+            raise InputError("is empty; is this a total row, or is the cell merged with another?")
+        if text.isdigit() and len(text) <= 6 and not self._elapsed_only:
+            text = self._expand_compact(text) if day_text or self._clock_only else text
+        is_stamp = re.fullmatch(r"\d{8}[ Tt]?\d{4}(\d\d)?([Zz]|\+.*)?", text)
+        if not (is_stamp or _CLOCK_MARK.search(text)):
+            if day_text or re.search(r"\d[-/年]\d", text):
+                raise InputError(f"{_EXAMPLE}, not {quote(f'{day_text} {text}'.strip())}")
+            return self._elapsed(row, text, observe)
+        day, text = values.split_date(text, self._order(text))
+        dated = day is not None
+        if day is None and day_text:
+            day = values.parse_date(day_text, self._order(day_text))
+        clock, length_s = self._clock(text, dated)
+        at_s = clock.on(day or _ANY_DAY).timestamp()
+        if day is None and clock.resolution_s == 60:
+            if self._elapsed_only:
+                raise InputError(
+                    f"{quote(text)} may be minutes and seconds, or hours and minutes; "
+                    "write seconds, such as 30, or all three, such as 0:00:30"
+                )
+            if observe and clock.since_midnight > timedelta(days=1):
+                self._late_row = self._late_row or row
+        if observe and not dated:
+            self._midnight.add(row.line, at_s, day)
+        kind: _Kind = "a date and time" if day else "a time of day"
+        return _Time(kind, at_s, clock.resolution_s, length_s)
+
+    def _clock(self, text: str, dated: bool) -> tuple[values.Clock, float | None]:
+        ends = values.split_time_range(text) if self._intervals or "-" in text else None
+        offset = bool(ends) and self._has_offsets
+        length_s = None
+        if ends and self._intervals and not offset:
+            text, (start, end) = ends[0], map(values.parse_clock, ends)
+            length_s = (end.since_midnight - start.since_midnight).total_seconds()
+            if length_s % 60 == 59 or (end.resolution_s == 60 and length_s % 300 == 240):
+                length_s += end.resolution_s  # the end of 9:00-9:59 is inclusive
+            length_s = length_s % _DAY_S or _DAY_S
+        if self._table.units.get("time") == "utc" and not re.search(r"[-+zc]", text):
+            text += "z"
+        return values.parse_clock(text, dated=dated, offset=offset), length_s
+
+    def _elapsed(self, row: Row, text: str, observe: bool) -> _Time:
         if self._clock_only:  # Excel turns 000005 into 5, and an unformatted 12:00 into 0.5
             raise InputError(
-                f"expected a time such as 2017/5/29 12:00:05 or 12:00:05, not {values.quote(text)}"
-                "; for seconds from the start, name the column 'seconds'"
+                f"{_EXAMPLE}, not {quote(text)}; for seconds from the start, name the column "
+                "'seconds'"
             )
+        is_bare = not text[-1].isalpha()
         try:
-            seconds = values.parse_duration(text)
+            seconds = values.parse_duration(text + self._unit if is_bare else text)
         except InputError:
             seconds = -1
         # An Excel serial date, a Unix time or HHMMSS must not pass as a number of seconds.
-        ambiguous = re.match(r"0\d", text) or (not self._kind and seconds > _MAX_FIRST_OFFSET_S)
-        if seconds < 0 or ambiguous:
-            raise InputError(
-                "expected a time such as 2017/5/29 12:00:05 or 12:00:05, or seconds from the "
-                f"start, not {values.quote(text)}"
-            )
-        return seconds
+        too_late = not self._kind and not self._unit and seconds > _MAX_FIRST_OFFSET_S
+        if seconds < 0 or too_late or re.match(r"0\d", text):
+            raise InputError(f"{_EXAMPLE}, or seconds from the start, not {quote(text)}")
+        if observe and is_bare and not self._elapsed_only:
+            self._bare.add(row, seconds)
+        return _Time("an elapsed time", seconds, 0 if _FRACTION.search(text + self._unit) else 1)
+
+    def _expand_compact(self, text: str) -> str:
+        """`100005` as `10:00:05`, if the whole column shows that it is HHMMSS or HHMM."""
+        if not self._compact_width:
+            return text
+        return ":".join(re.findall("..", text.zfill(self._compact_width)))
+
+    @cached_property
+    def _compact_width(self) -> int:
+        widths, padded = set(), set()
+        for text in (values.clean(row["time"]) for row in self._table.scan()):
+            if text.isdigit():
+                widths.add(len(text))
+                padded |= {len(text)} if text.startswith("0") and text != "0" else set()
+        lost_zeros = "date" in self._table.found and max(widths) in (5, 6) and not padded
+        return 6 if widths == {6} or lost_zeros else 4 if widths == padded == {4} else 0
+
+    @cached_property
+    def _has_offsets(self) -> bool:
+        """Whether different times end alike, as `9:00-05:00` and `9:30-05:00`: no ranges do."""
+        starts, ends = set(), set()
+        for row in self._table.scan():
+            if found := values.split_time_range(row["time"] or row["date"]):
+                if len(starts) < 2:
+                    starts.add(found[0].split()[-1])
+                ends.add(found[1])
+                if len(ends) > 1 or not values.clean(row["time"] or row["date"]).endswith(
+                    f"-{found[1]}"
+                ):
+                    return False
+        return len(starts) > 1
+
+    def _order(self, text: str) -> values.DateOrder | None:
+        if not _YEAR_LAST.match(text):
+            return None
+        if self._column_order and values.date_order(text) not in (None, self._column_order):
+            raise InputError(f"expected the {self._column_order} as in other rows: {quote(text)}")
+        return self._column_order
+
+    @cached_property
+    def _column_order(self) -> values.DateOrder | None:
+        """The order of the first date that can have only one, such as `12/18/2026`."""
+        texts = (row[column] for row in self._table.scan() for column in ("time", "date"))
+        return next(filter(None, map(values.date_order, texts)), None)

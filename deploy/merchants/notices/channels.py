@@ -108,7 +108,7 @@ class Channels:
     def _compose(self, message: Message, smtp: Smtp, to: str) -> bytes:
         mail = EmailMessage(policy.SMTP.clone(refold_source="none"))
         mail.set_raw("From", _mailbox(smtp.sender_name, smtp.sender))
-        mail["To"] = Address(addr_spec=to)
+        mail.set_raw("To", to)  # `Address` would drop the quotes of "a..b"@x.example
         mail["Subject"] = message.subject
         mail["Date"] = datetime.fromtimestamp(message.event.at_ms / 1000, JST)
         mail["Message-ID"] = f"<{message.id}@{smtp.sender.partition('@')[2]}>"

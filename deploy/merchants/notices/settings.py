@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Annotated, Final, Literal
 
@@ -15,6 +16,7 @@ from deploy.merchants.fields import parse_email, parse_name, parse_webhook
 SMTP_PASSWORD: Final = "KESSAI_SMTP_PASSWORD"
 WEBHOOK_KEY: Final = "KESSAI_WEBHOOK_KEY"
 _MIN_KEY_CHARS: Final = 32
+_USUAL_TLS: Final[Mapping[int | None, str]] = {25: "starttls", 465: "implicit", 587: "starttls"}
 
 
 def _parse_gateway(text: str) -> str:
@@ -80,12 +82,17 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ca_file: str = ""
 
 
-def load(path: Path) -> Settings:
+def load(path: Path, warn: Callable[[str], None] = lambda warning: None) -> Settings:
     """Read and check a settings file. Raises `InputError`."""
     settings = files.load(path, Settings)
     if settings.smtp is None and settings.webhooks is None:
         raise InputError(f"{path}: has neither [smtp] nor [webhooks]")
     ca_file = settings.ca_file and str(files.resolve(settings.ca_file, path.parent))
+    if ca_file and not os.path.isfile(ca_file):
+        warn(f"{path}: ca_file: {ca_file} does not exist, and the sender cannot start without it")
+    smtp = settings.smtp
+    if smtp and (usual := _USUAL_TLS.get(smtp.port, smtp.tls)) != smtp.tls:
+        warn(f'{path}: smtp: port {smtp.port} normally needs tls = "{usual}", not "{smtp.tls}"')
     return msgspec.structs.replace(settings, ca_file=ca_file)
 
 

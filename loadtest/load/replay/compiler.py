@@ -6,6 +6,7 @@ Sorting and id lookups use temporary SQLite tables, so memory does not grow with
 from __future__ import annotations
 
 import itertools
+import math
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
@@ -22,13 +23,17 @@ from loadtest.client.services import Service
 from loadtest.load.replay.rows import ReplayFile, Transaction
 from loadtest.load.replay.script import SCHEMA, Step
 from loadtest.load.schedule import MAX_TERMINALS, NEAR_PEAK
+from loadtest.load.summary import Total, TrafficSummary
 from loadtest.load.traffic import FOLLOWS, top_up_type
 
 _DEFAULT_TERMINALS: Final = 100
-_WORK_TABLES: Final = """
+_ORDER: Final = f"at_s, (original != '') * (1 + (type != {Type.CAPTURE:d})), line"
+"""At one time: originals, then captures, then other follow-ups, whatever the order of the file."""
+_WORK_TABLES: Final = f"""
 PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA temp_store = FILE;
 CREATE TEMP TABLE input(line, at_s, service, type, amount, terminal, id, original);
-CREATE INDEX input_by_time ON input(at_s, original != '', line);
+CREATE INDEX input_by_time ON input({_ORDER});
+CREATE INDEX input_by_original ON input(original) WHERE original != '';
 CREATE INDEX input_by_id ON input(id);
 CREATE TEMP TABLE terminals(name PRIMARY KEY, number) WITHOUT ROWID;
 CREATE TEMP TABLE originals(id PRIMARY KEY, terminal, stan, service, state, amount) WITHOUT ROWID;
@@ -37,6 +42,23 @@ _PEAK: Final = """
 WITH seconds AS (
     SELECT CAST(at_ms / 1000 AS INT) AS at_s, count(*) AS n FROM steps WHERE NOT setup GROUP BY 1
 ) SELECT max(n), min(at_s) FROM seconds WHERE n >= ? * (SELECT max(n) FROM seconds)"""
+_BUSIEST_TIME: Final = """
+SELECT max(n) FROM (SELECT count(*) AS n FROM input GROUP BY CAST((at_s - ?) / ? AS INT))"""
+_DOUBTS: Final = {
+    "original: names no id, but differs from one only in leading zeros or case; it is read as a "
+    "payment outside the file": """
+        SELECT line FROM input WHERE original != '' AND original NOT IN (SELECT id FROM input)
+        AND lower(ltrim(original, '0')) IN (SELECT lower(ltrim(id, '0')) FROM input WHERE id != '')
+        ORDER BY line""",
+    "terminal: differs from another only in leading zeros or case; they are read as two": """
+        SELECT max(line) FROM (
+            SELECT terminal, min(line) AS line FROM input WHERE terminal != '' GROUP BY terminal
+        ) GROUP BY lower(ltrim(terminal, '0')) HAVING count(*) > 1 ORDER BY 1""",
+    "repeats the id, terminal, time and amount of another row; both are replayed": """
+        SELECT max(line) FROM input WHERE id != '' GROUP BY id, terminal, at_s, type, amount
+        HAVING count(*) > 1 ORDER BY 1""",
+}
+"""Each warning, and the query for the lines that it applies to."""
 
 _MAY_FOLLOW: Final = {
     Type.CAPTURE: {Type.AUTHORISE},
@@ -72,6 +94,7 @@ class Replay:
     ignored_columns: list[str]
     peak_rate: int
     peak_at_s: float
+    summary: TrafficSummary
 
 
 class _Original(NamedTuple):
@@ -98,7 +121,7 @@ def compile_replay(
             for elapsed_s, each in _in_time_order(database, file.times.resolution_s):
                 with naming(f"{path}: line {each.line}"):
                     scheduler.add(each, 1000 * elapsed_s / speed)
-            replay = scheduler.finish(file.ignored)
+            replay = scheduler.finish(file)
             database.execute("COMMIT")
     except (apsw.FullError, apsw.IOError, apsw.CantOpenError) as problem:
         raise InputError(f"{path}: cannot write temporary files (TMPDIR): {problem}") from problem
@@ -110,7 +133,7 @@ def _in_time_order(
 ) -> Iterator[tuple[float, Transaction]]:
     """Rows with the same time are spread evenly over its minute or second."""
     start_s = database.execute("SELECT min(at_s) FROM input").get
-    rows = database.execute("SELECT * FROM input ORDER BY at_s, original != '', line")
+    rows = database.execute(f"SELECT * FROM input ORDER BY {_ORDER}")
     for at_s, group in itertools.groupby(rows, key=lambda row: row[1]):
         count = database.execute("SELECT count(*) FROM input WHERE at_s = ?", (at_s,)).get
         for position, (line, _, service, kind, *rest) in enumerate(group):
@@ -146,10 +169,14 @@ class _Scheduler:
             try:
                 self._execute("INSERT INTO originals VALUES (?,?,?,?,?,?)", (each.id, *payment))
             except apsw.ConstraintError:
-                raise InputError(f"id: {quote(each.id)} is not unique") from None
+                referrer = "SELECT min(line) FROM input WHERE original = ? AND original != ''"
+                if line := self._execute(referrer, (each.id,)).get:
+                    raise InputError(
+                        f"id: {quote(each.id)} is not unique, and line {line} refers to it"
+                    ) from None
         add_to(self._totals, service, kind, amount)
 
-    def finish(self, ignored_columns: list[str]) -> Replay:
+    def finish(self, file: ReplayFile) -> Replay:
         """Set each top-up to what its account spends."""
         for step, amount in self._spent.items():
             update = "UPDATE steps SET amount = ? WHERE terminal = ? AND stan = ?"
@@ -162,9 +189,26 @@ class _Scheduler:
             terminals=len(self._last),
             duration_s=max(step.at_ms for step in self._last.values()) / 1000,
             totals=dict(sorted(self._totals.items())),
-            ignored_columns=ignored_columns,
+            ignored_columns=file.ignored,
             peak_rate=peak_rate,
             peak_at_s=peak_at_s,
+            summary=self._summarise(file, rows),
+        )
+
+    def _summarise(self, file: ReplayFile, rows: int) -> TrafficSummary:
+        for warning, query in _DOUBTS.items():
+            for (line,) in self._execute(query):
+                file.table.warn(line, warning)
+        start_s, end_s = self._execute("SELECT min(at_s), max(at_s) FROM input").get
+        period_s = max(1.0, file.times.resolution_s)
+        return TrafficSummary(
+            **vars(file.table.summary()),
+            start=file.times.format(start_s),
+            end=file.times.format(end_s),
+            span_s=round(end_s - start_s, 6),
+            peak_per_s=math.ceil(self._execute(_BUSIEST_TIME, (start_s, period_s)).get / period_s),
+            requests=rows,
+            totals={kind: Total(*each) for kind, each in sorted(self._totals.items())},
         )
 
     def _terminal(self, name: str) -> int:

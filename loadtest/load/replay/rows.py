@@ -2,39 +2,60 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 import unicodedata
+from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from deploy.inputs import values
-from deploy.inputs.csv_table import Column, CsvTable, Row
+from deploy.inputs.csv_table import TOTAL, Column, CsvTable, Row
 from deploy.inputs.values import InputError
 from loadtest.client.request import TYPE_NAMES, Type
 from loadtest.client.services import Service
+from loadtest.load.replay.totals import SubtotalFinder
 from loadtest.load.times import TIME_COLUMNS, TimeReader
 from node.ledger.services import PAIRS
 from node.ledger.validation import holds_card_number
 
 MAX_AMOUNT: Final = 99_999_999
 
-AMOUNT: Final = Column("amount", ("amount_minor", "金額", "取引金額", "売上金額"), required=True)
+AMOUNT: Final = Column(
+    "amount",
+    ("amount_minor", "金額", "取引金額", "売上金額"),
+    required=True,
+    fallbacks=("決済金額", "支払金額", "利用金額", "税込金額", "transaction_amount"),
+    units=("円", "¥", "\\", "jpy", "yen", "税込み", "税込・円", "円・税込", "単位:円"),
+    numeric=True,
+)
 _COLUMNS: Final = (
     *TIME_COLUMNS,
     AMOUNT,
     Column("service", ("サービス", "決済種別", "決済手段")),
     Column("type", ("transaction_type", "種別", "取引種別", "取引区分")),
-    Column("terminal", ("terminal_id", "端末", "端末ID", "端末番号")),
-    Column("id", ("transaction_id", "取引ID", "取引番号")),
-    Column("original", ("original_id", "元取引ID", "元取引番号")),
+    Column("terminal", ("terminal_id", "端末", "端末ID", "端末番号"), free_text=True),
+    Column("id", ("transaction_id", "取引ID", "取引番号"), free_text=True),
+    Column("original", ("original_id", "元取引ID", "元取引番号"), free_text=True),
 )
 _MAY_HOLD_CARDS: Final = re.compile(
-    r"card|token|memo|note|(?<![a-z])pan(?![a-z])|カード|会員番号|トークン|メモ|備考", re.I
+    r"card|token|memo|note|pan|カード|会員番号|トークン|メモ|備考", re.I
 )
+_WORDS_WITH_PAN: Final = re.compile(r"compan[yi]|japan|timespan|panel|expan[ds]|participant", re.I)
 _CREDITS: Final = frozenset({Type.REFUND, Type.VOID, Type.CANCEL, Type.REVERSAL})
-_SYNONYMS: Final = {"authorize": "authorise", "authorization": "authorise", "返金": "refund"}
+_SYNONYMS: Final = {
+    **dict.fromkeys(["authorize", "authorization"], "authorise"),
+    **dict.fromkeys(["取消し", "取り消し"], "取消"),
+    "返金": "refund",
+    "売上げ": "売上",
+    "売り上げ": "売上",
+}
+_TRANSIT_CARDS: Final = re.compile(r"交通系(ic(カード)?|電子マネー)?|transit[-_]?ic", re.I)
+_SHOWN_VALUES: Final = 8
+_MAX_COUNTED_ERRORS: Final = 10_000
 _UUID_OR_HASH: Final = re.compile(r"[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}|[\da-f]{64}", re.I)
 
 
@@ -52,34 +73,49 @@ class Transaction(NamedTuple):
 
 
 class ReplayFile:
-    """Streams a file's transactions. The constructor and iteration raise `InputError`."""
+    """Streams a file's transactions, once. The constructor and iteration raise `InputError`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.ignored = CsvTable(path, _COLUMNS).ignored
-        self._screened = [
-            each
-            for each in self.ignored
-            if _MAY_HOLD_CARDS.search(unicodedata.normalize("NFKC", each))
-        ]
-        self.table = CsvTable(path, (*_COLUMNS, *map(Column, self._screened)))
+        self.table = CsvTable(path, _COLUMNS)
         self.times = TimeReader(self.table)
+        self.ignored = self.table.ignored
+        self._subtotals = SubtotalFinder(self.table)
+        found = self.table.found
+        # Ids are exempt, as one in ten long numbers passes the Luhn check.
+        self._screened = {found[e]: e for e in ("amount", "service", "type") if e in found}
+        for at, heading in enumerate(self.table.headings):
+            name = _WORDS_WITH_PAN.sub(" ", unicodedata.normalize("NFKC", heading))
+            if at not in found.values() and _MAY_HOLD_CARDS.search(name):
+                self._screened[at] = heading
 
     def __iter__(self) -> Iterator[Transaction]:
-        row = None
-        for row in self.table:
-            # Ids are exempt, as one in ten long numbers passes the Luhn check.
-            for column in (*self._screened, "amount", "service", "type"):
-                if holds_card_number(row[column]) and not _UUID_OR_HASH.fullmatch(row[column]):
-                    raise row.error(f"{column}: holds a card number; remove it from the file")
-            yield self._parse(row)
-        if row is None:
+        rows, is_empty = iter(self.table), True
+        for row in rows:
+            try:
+                if row.labels and self._is_total(row):
+                    self.table.skip(row, TOTAL)
+                    continue
+                transaction = self._parse(row)
+            except InputError as problem:
+                raise InputError(f"{problem}{self._count_errors(row, rows)}") from problem
+            is_empty = False
+            yield transaction
+        if is_empty:
             raise InputError(f"{self.path}: has no rows below its header")
+        self.times.finish()
+
+    def _is_total(self, row: Row) -> bool:
+        at_s = self.times.peek(row)
+        if at_s is None:  # a total may have the number of its rows there
+            return bool(re.fullmatch(r"[\d,]* ?件?", values.clean(row["time"] or row["date"])))
+        return self._subtotals.is_total(row, at_s, row.parse("amount", _parse_signed_amount))
 
     def _parse(self, row: Row) -> Transaction:
+        self._screen(row)
         named = "service" in self.table.found
-        service = row.parse("service", _parse_service) if named else Service.CREDIT
-        amount = row.parse("amount", _parse_signed_amount)
+        service = row.parse("service", parse_payment_service) if named else Service.CREDIT
+        written = amount = row.parse("amount", _parse_signed_amount)
         kind = row.parse("type", lambda text: parse_type(text, service, negative=amount < 0))
         if kind is Type.ADVICE:
             raise row.error("type: a card write advice cannot be replayed")
@@ -87,13 +123,52 @@ class ReplayFile:
             amount = 0
         elif not 0 < (abs(amount) if kind in _CREDITS else amount) <= MAX_AMOUNT:
             raise row.error(f"amount: expected 1 to {MAX_AMOUNT:,}, not {amount:,}")
-        ids = (row.parse(column, _parse_id) for column in ("terminal", "id", "original"))
-        return Transaction(row.line, self.times.read(row), service, kind, abs(amount), *ids)
+        ids = [row.parse(column, _parse_id) for column in ("terminal", "id", "original")]
+        at_s = self.times.read(row)
+        self._subtotals.add(at_s, written, -abs(amount) if kind in _CREDITS else amount)
+        return Transaction(row.line, at_s, service, kind, abs(amount), *ids)
+
+    def _screen(self, row: Row) -> None:
+        for at, name in self._screened.items():
+            text = row.values[at] if at < len(row.values) else ""
+            if holds_card_number(text) and not _UUID_OR_HASH.fullmatch(text):
+                unused = "" if name in row.cells else ", or delete this column, which is not used"
+                raise row.error(
+                    f"{name}: holds a card number, or another long number that passes the Luhn "
+                    f"check; remove it{unused}"
+                )
+
+    def _count_errors(self, first: Row, rest: Iterator[Row]) -> str:
+        """How many rows have errors, with a count of each unknown service and type."""
+        unknown: Counter[str] = Counter()
+        count, is_complete = 0, False
+        with suppress(InputError):  # the rest may not be readable
+            for row in itertools.chain([first], rest):
+                try:
+                    if row is first or not row.labels:
+                        self._parse(row)
+                except InputError:
+                    count += 1
+                    unknown.update(_unknown_values(row))
+                if count == _MAX_COUNTED_ERRORS:
+                    break
+            else:
+                is_complete = True
+        if count < 2:
+            return ""
+        shown = [f"{value} in {n:,}" for value, n in unknown.most_common(_SHOWN_VALUES)]
+        details = f": unknown {', '.join(shown)}" if shown else ""
+        return f". {'' if is_complete else 'At least '}{count:,} rows have errors{details}"
 
 
-def describe_ignored(headings: list[str]) -> str:
-    """Names the columns that have no effect: one may hold the service under an unknown heading."""
-    return f"ignored columns: {', '.join(map(repr, headings))}"
+def _unknown_values(row: Row) -> Iterator[str]:
+    column = "service"
+    try:
+        service = parse_payment_service(row.cells.get(column, "credit"))
+        column = "type"
+        parse_type(row[column], service)
+    except InputError:
+        yield f"{column} {values.quote(row[column])}"
 
 
 @lru_cache(maxsize=256)
@@ -104,26 +179,31 @@ def parse_type(text: str, service: Service, *, negative: bool = False) -> Type:
     if not text:
         defaults = (Type.REFUND, Type.CANCEL) if negative else (Type.SALE, Type.REDEEM)
         return next(each for each in defaults if each in allowed)
+    name = _SYNONYMS.get(text.lower(), text)
     for kind in allowed:
-        if text.lower() in TYPE_NAMES[kind]:
+        if name.lower() in TYPE_NAMES[kind]:
             return kind
-    return values.parse_enum(_SYNONYMS.get(text.lower(), text), allowed)
+    return values.parse_enum(name, allowed)
 
 
 @lru_cache(maxsize=256)
-def _parse_service(text: str) -> Service:
+def parse_payment_service(text: str) -> Service:
+    """Parse the service of a payment. A transit card pays with e-money."""
+    if _TRANSIT_CARDS.fullmatch("".join(unicodedata.normalize("NFKC", text).split())):
+        return Service.E_MONEY
     return Service[values.parse_service(text).name]
 
 
 def _parse_id(text: str) -> str:
-    if re.fullmatch(r"\d(\.\d+)?E\+\d\d", text):
-        raise InputError(f"Excel has rounded this id to {text}; import the column as text")
-    return values.clean(text)
+    name = values.clean(unicodedata.normalize("NFKC", text))
+    if re.fullmatch(r"\d([.,]\d+)?E\+\d\d", name):
+        raise InputError(f"Excel has rounded this id to {name}; import the column as text")
+    return name
 
 
 def _parse_signed_amount(text: str) -> int:
     """Excel also writes `500.00`, and negative amounts as `-¥500`, `▲500` or `(500)`."""
-    text = re.sub(r"\.00?(?=\)?$)", "", text)
-    if negative := re.fullmatch(r"[-▲△](.+)|\((.+)\)", values.clean(text)):
+    text = re.sub(r"\.00?(?=\)?$)", "", values.clean(text))
+    if negative := re.fullmatch(r"[-▲△](.+)|\((.+)\)", text):
         return -abs(values.parse_amount(negative[1] or negative[2]))
     return values.parse_amount(text)

@@ -9,7 +9,10 @@ from deploy.inputs.csv_table import Column, CsvTable
 from deploy.inputs.values import InputError, parse_amount
 
 ALPHABET = 'a表,;|"#=\t\n'
-COLUMNS = (Column("name", ("店名",), required=True), Column("amount", ("金額",), required=True))
+COLUMNS = (
+    Column("name", ("店名",), required=True),
+    Column("amount", ("金額",), required=True, numeric=True),
+)
 
 
 def read(tmp_path, data):
@@ -36,7 +39,7 @@ def test_cp932_is_detected_after_a_long_ascii_start(tmp_path):
     ("text", "message"),
     [
         ("", "no header row"),
-        ("name,price\na,1", "columns: amount or 金額$"),
+        ("name,price\na,1", "columns: amount or 金額; line 1 has 'name', 'price'"),
         ("name,amount,金額", "line 1: .* both name"),
         ("name,amount\na,1,080", "line 2: expected 2 cells, not 3"),
         ("name,amount,memo\na,¥1,080,", "line 2: expected 3 cells, not 4"),

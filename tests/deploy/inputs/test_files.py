@@ -94,7 +94,8 @@ def test_oversized_and_binary_files_are_refused_in_one_short_line(load):
         ('"a".' * 30_000 + "a = 1", "limit of 16 levels"),
         ("a = " + "9" * 5000, "too many digits"),
         ('a = "' + '\\"' * 50_000, "line 1"),
-        (b"PK\3\4\0\0\0\0\xff", "save it as UTF-8"),
+        (b"\3\4\0\0\0\0\xff", "save it as UTF-8"),
+        (b"PK\3\4\0\0\0\0\xff", "is an Excel workbook"),
     ]:
         with pytest.raises(InputError, match=rf"plan\.toml: .{{0,80}}{message}.{{0,220}}\Z"):
             load(content)

@@ -135,7 +135,7 @@ def test_rows_are_sorted_spread_and_sped_up(write, tmp_path, times, expected_ms)
         ("1,credit,sale,-5", "amount: expected 1 to"),
         ("1,coupon,sale,5", "type: expected one of"),
         ("1,,sale,5", "service: expected"),
-        ("1,credit,sale,5,A", "id: 'A' is not unique"),
+        ("1,credit,sale,5,A\n2,credit,refund,5,,A", "id: 'A' is not unique"),
         ("1,credit,refund,101,,A", "amount: expected at most"),
         ("1,credit,refund,1,B,B", "original: line 3 is not earlier"),
         ("9:00,credit,sale,5", "time: expected an elapsed time"),

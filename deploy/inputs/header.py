@@ -1,0 +1,130 @@
+"""Finds a table's header row and matches its headings to columns."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from deploy.inputs.records import Record, Source
+from deploy.inputs.values import InputError, quote
+
+_DECORATION: Final = re.compile(r"[(\[](?:円|¥|jpy|yen|税込|jst|必須|任意)[)\]]|[-_*#\s\ufeff]")
+_WITH_UNIT: Final = re.compile(r"(.+?)[(\[【](.+)[)\]】]")
+_MAX_HEADING_CHARS: Final = 200
+_SHOWN_HEADINGS: Final = 12
+
+
+class HeaderError(InputError):
+    """No row has the required columns. `found` is the end of the message: the closest row."""
+
+    def __init__(self, message: str, found: str) -> None:
+        super().__init__(message + found)
+        self.found = found
+
+
+@dataclass(frozen=True, slots=True)
+class Column:
+    """A column to look for in the header, under its `name` or one of its `aliases`.
+
+    `fallbacks` are less certain headings, in order of preference, and so is a heading followed by
+    one of `units` in brackets. They count only if the file has no better one. A row with an
+    `expected` column is preferred as the header. A `numeric` column may have thousands separators.
+    A `free_text` column may hold a word such as `Total` in a data row.
+    """
+
+    name: str
+    aliases: tuple[str, ...] = ()
+    required: bool = False
+    fallbacks: tuple[str, ...] = ()
+    units: Collection[str] = ()
+    expected: bool = False
+    numeric: bool = False
+    free_text: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Match:
+    """A heading that names a column. `rank` is 0 for its name and aliases."""
+
+    rank: int
+    position: int
+    unit: str
+
+
+@dataclass(frozen=True, slots=True)
+class Header:
+    """A row of `source`, with the headings that match each column, best first."""
+
+    source: Source
+    record: Record
+    matches: dict[str, list[Match]]
+
+
+class HeaderFinder:
+    """Searches the first rows of a file for the given columns."""
+
+    def __init__(self, columns: Sequence[Column]) -> None:
+        self._columns = columns
+        self._spellings: dict[str, tuple[Column, int]] = {}
+        for column in columns:
+            ranked = [(0, each) for each in (column.name, *column.aliases)]
+            for rank, spelling in (*ranked, *enumerate(column.fallbacks, 2)):
+                self._spellings[fold(spelling)] = column, rank
+
+    def find(self, sources: Sequence[Source]) -> list[Header]:
+        """The first header in each source that has one, best first. Raises `InputError`."""
+        rows = [Header(s, each, self._match(each.cells)) for s in sources for each in s.head()]
+        complete = [each for each in rows if each.matches and not self._missing(each)]
+        if not complete:
+            raise self._not_found(rows)
+        expected = {each.name for each in self._columns if each.expected}
+        complete = [each for each in complete if expected <= each.matches.keys()] or complete
+        first: dict[Source, Header] = {}
+        for header in sorted(complete, key=lambda each: (each.record.line, -len(each.matches))):
+            first.setdefault(header.source, header)
+        return list(first.values())
+
+    def _match(self, headings: list[str]) -> dict[str, list[Match]]:
+        matches: dict[str, list[Match]] = {}
+        for position, heading in enumerate(headings):
+            if 0 < len(heading) <= _MAX_HEADING_CHARS:
+                for column, rank, unit in self._readings(fold(heading)):
+                    matches.setdefault(column.name, []).append(Match(rank, position, unit))
+        return {name: sorted(each, key=lambda m: m.rank) for name, each in matches.items()}
+
+    def _readings(self, heading: str) -> Iterator[tuple[Column, int, str]]:
+        if heading in self._spellings:
+            yield *self._spellings[heading], ""
+        elif (parts := _WITH_UNIT.fullmatch(heading)) and parts[1] in self._spellings:
+            column, rank = self._spellings[parts[1]]
+            if parts[2] in column.units:
+                yield column, rank or 1, parts[2]
+
+    def _missing(self, header: Header) -> list[Column]:
+        return [each for each in self._columns if each.required and each.name not in header.matches]
+
+    def _not_found(self, rows: list[Header]) -> HeaderError:
+        def closeness(row: Header) -> tuple[int, int]:
+            return len(row.matches), sum(map(bool, row.record.cells))
+
+        closest = max(rows, key=closeness, default=None)
+        missing = self._missing(closest) if closest else [e for e in self._columns if e.required]
+        wanted = "; ".join(" or ".join((e.name, *e.aliases)) for e in missing or self._columns)
+        found = ""
+        if closest and any(closest.record.cells):
+            found = f"; line {closest.record.line} has {list_headings(closest.record.cells)}"
+        return HeaderError(f"has no header row with the columns: {wanted}", found)
+
+
+def list_headings(headings: Sequence[str]) -> str:
+    """The first headings, quoted for a message."""
+    named = [each for each in headings if each]
+    return ", ".join(map(quote, named[:_SHOWN_HEADINGS])) + ", ..." * (len(named) > _SHOWN_HEADINGS)
+
+
+def fold(heading: str) -> str:
+    """A heading without differences of case, width, spacing and decoration."""
+    return _DECORATION.sub("", unicodedata.normalize("NFKC", heading).casefold())

@@ -1,0 +1,120 @@
+"""Splits a CSV file into records. `workbook` does the same for a worksheet."""
+
+from __future__ import annotations
+
+import csv
+import itertools
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple, Protocol, TextIO
+
+from deploy.inputs.files import detect_encoding
+from deploy.inputs.values import InputError
+
+HEADER_WITHIN_LINES: Final = 50
+MAX_LINE_CHARS: Final = 1024 * 1024
+MAX_COLUMNS: Final = 16_384
+"""As many as a worksheet has."""
+
+_SEPARATORS: Final = {",": "commas", "\t": "tabs", ";": "semicolons", "|": "bars"}
+
+
+class Record(NamedTuple):
+    """The cells that start at `line`, counted from 1. `warning` is a doubt about them."""
+
+    line: int
+    cells: list[str]
+    warning: str = ""
+
+
+class MergedCell(str):
+    """The text of a merged cell, repeated in one of its later rows."""
+
+
+class BrokenCell(str):
+    """A cell without a value. Its text is the reason."""
+
+
+class Source(Protocol):
+    """One way to read a file as a table: a separator, or a sheet."""
+
+    separator: str
+    description: str
+
+    def head(self) -> Iterator[Record]:
+        """The records that may be the header."""
+
+    def records(self, start: int) -> Iterator[Record]:
+        """The records from line `start` on. Raises `InputError` or `OSError`."""
+
+
+class CsvSource:
+    """A text file, split at one separator."""
+
+    def __init__(self, path: Path, encoding: str, separator: str, head: list[str]) -> None:
+        self._path, self._encoding, self._head = path, encoding, head
+        self.separator = separator
+        self.description = f"{encoding.upper().removesuffix('-SIG')} with {_SEPARATORS[separator]}"
+
+    def head(self) -> Iterator[Record]:
+        """Each of the first lines, parsed afresh, because a title need not be valid CSV."""
+        for skip in range(len(self._head)):
+            cells: list[str] = []
+            with suppress(csv.Error):
+                cells = next(self._reader(self._head[skip:]))
+            yield self._record(skip + 1, cells)
+
+    def records(self, start: int) -> Iterator[Record]:
+        """The records from line `start` on."""
+        with self._path.open(encoding=self._encoding) as file:
+            lines = itertools.islice(_lines(file), start - 1, None)
+            reader = csv.reader(lines, delimiter=self.separator, skipinitialspace=True, strict=True)
+            line = start
+            try:
+                for cells in reader:
+                    yield self._record(line, cells, spans_lines=start + reader.line_num > line + 1)
+                    line = start + reader.line_num
+            except csv.Error as problem:
+                raise InputError(f"line {line}: {problem}; check the row's quotes") from problem
+
+    def _reader(self, lines: Iterable[str]) -> Iterator[list[str]]:
+        return csv.reader(lines, delimiter=self.separator, skipinitialspace=True, strict=True)
+
+    def _record(self, line: int, cells: list[str], *, spans_lines: bool = False) -> Record:
+        if len(cells) > MAX_COLUMNS:
+            raise InputError(f"line {line}: has more than {MAX_COLUMNS:,} columns")
+        warning = ""
+        if spans_lines and any(self._holds_row(each, len(cells)) for each in cells):
+            warning = (
+                "a quoted cell contains what looks like another row, which is not read as one; "
+                'if " is a ditto mark, replace it with the value'
+            )
+        return Record(line, [_unwrap(each.strip()) for each in cells], warning)
+
+    def _holds_row(self, cell: str, width: int) -> bool:
+        opened_by_lone_quote = cell.startswith(("\n", self.separator))
+        needed = 1 if opened_by_lone_quote else max(1, width - 1)
+        return "\n" in cell and cell.count(self.separator) >= needed
+
+
+def csv_sources(path: Path) -> list[Source]:
+    """The file under each possible separator. Raises `InputError` or `OSError`."""
+    with path.open("rb") as data:
+        encoding = detect_encoding(data)
+    with path.open(encoding=encoding) as file:
+        head = list(itertools.islice(_lines(file), HEADER_WITHIN_LINES))
+    return [CsvSource(path, encoding, each, head) for each in _SEPARATORS]
+
+
+def _lines(file: TextIO) -> Iterator[str]:
+    for number, line in enumerate(iter(lambda: file.readline(MAX_LINE_CHARS + 1), ""), 1):
+        if len(line) > MAX_LINE_CHARS:
+            raise InputError(f"line {number}: is longer than {MAX_LINE_CHARS:,} characters")
+        # Concatenated exports keep their BOMs, and DOS programs end a file with Ctrl-Z.
+        yield line.strip("\ufeff\x1a").rstrip(" \n") + "\n"
+
+
+def _unwrap(cell: str) -> str:
+    """Exports write `="0012"` so that Excel keeps the leading zeros."""
+    return cell[2:-1] if cell.startswith('="') and cell.find('"', 2) == len(cell) - 1 else cell

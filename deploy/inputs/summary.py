@@ -1,0 +1,59 @@
+"""What a reader understood of a table, for `kessai validate` and the commands that use the file."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final
+
+from deploy.inputs.values import quote
+
+_EXAMPLES: Final = 5
+
+
+@dataclass(slots=True)
+class Lines:
+    """A number of lines, and the first few of them."""
+
+    count: int = 0
+    first: list[int] = field(default_factory=list)
+
+    def add(self, line: int) -> None:
+        """Count one more line."""
+        self.count += 1
+        if len(self.first) < _EXAMPLES:
+            self.first.append(line)
+
+    def __str__(self) -> str:
+        more = f" and {self.count - _EXAMPLES:,} more" if self.count > _EXAMPLES else ""
+        return f"line{'s' * (self.count > 1)} {', '.join(map(str, self.first))}{more}"
+
+
+@dataclass(kw_only=True)
+class TableSummary:
+    """`columns` has the heading that each column was read from. `skipped` is keyed by reason."""
+
+    format: str
+    columns: dict[str, str]
+    ignored_columns: list[str]
+    rows: int
+    skipped: dict[str, Lines]
+    warnings: list[str]
+
+    def describe(self) -> list[str]:
+        """The summary as lines of text, without the warnings."""
+        skipped = sum(each.count for each in self.skipped.values())
+        reasons = "; ".join(f"{reason}: {lines}" for reason, lines in self.skipped.items())
+        columns = (
+            name if name == heading else f"{name} from {quote(heading)}"
+            for name, heading in self.columns.items()
+        )
+        return [
+            f"{count_of(self.rows, 'row')} read, {skipped:,} skipped"
+            + (f" ({reasons})" if reasons else ""),
+            f"{self.format}; columns: {', '.join(columns)}",
+        ]
+
+
+def count_of(number: int, noun: str) -> str:
+    """`1 row` or `1,000 rows`."""
+    return f"{number:,} {noun}{'s' * (number != 1)}"

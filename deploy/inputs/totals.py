@@ -1,0 +1,38 @@
+"""Recognises the labels of total rows. A label alone does not make a row a total."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Sequence
+from typing import Final
+
+_ANY: Final = re.compile("計|total|sum|平均|最大|件数|average|avg|max|count", re.I)
+_CERTAIN: Final = re.compile(
+    r".*(合 *計|小 *計|総 *計|中計|累計)(金?額)?|(.* |.*(時台?|端末|店舗?))?計"
+    r"|(.* )?(sub|grand)[- ]?totals?"
+)
+_POSSIBLE: Final = re.compile(
+    r".*計|(.* )?totals?( .*)?|sum|平均値?|最大値?|件数|average|avg|max(imum)?|count"
+)
+_DECORATION: Final = re.compile(r"^[\W_]+|[\W_]+$")
+_COUNT: Final = re.compile(r"[(: ] *[\d,]+ *(件|rows?)?\)?$")
+_MAX_CHARS: Final = 60
+
+
+def find_labels(cells: Sequence[str]) -> list[int]:
+    """The positions of the cells that could label a total: `Total`, `【合　計】` or `T1 小計`."""
+    if not _ANY.search(unicodedata.normalize("NFKC", "\n".join(cells))):
+        return []
+    return [at for at, e in enumerate(cells) if is_certain(e) or _POSSIBLE.fullmatch(_word(e))]
+
+
+def is_certain(label: str) -> bool:
+    """Whether the label is no plausible name, as `Total` and `山田時計` are."""
+    return bool(_CERTAIN.fullmatch(_word(label)))
+
+
+def _word(cell: str) -> str:
+    if len(cell) > _MAX_CHARS:
+        return ""
+    return _DECORATION.sub("", _COUNT.sub("", unicodedata.normalize("NFKC", cell).casefold()))

@@ -1,0 +1,73 @@
+"""Tells a subtotal from a transaction when a row has both a time and a label such as `小計`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from deploy.inputs import totals
+from deploy.inputs.csv_table import CsvTable, Row
+from deploy.inputs.values import quote
+
+_LEVELS: Final = 8
+
+
+class _Sum:
+    """The rows since some point: their amounts as written, and net of refunds."""
+
+    def __init__(self) -> None:
+        self.rows = self.written = self.net = 0
+
+    def add(self, written: int, net: int) -> None:
+        self.rows, self.written, self.net = self.rows + 1, self.written + written, self.net + net
+
+    def equals(self, amount: int) -> bool:
+        return self.rows > 0 and amount in (self.written, self.net)
+
+
+class SubtotalFinder:
+    """A labelled row is a total if its amount is the sum of the transactions above it."""
+
+    def __init__(self, table: CsvTable) -> None:
+        self._table = table
+        self._all = _Sum()
+        self._since: dict[str, _Sum] = {}
+        """The rows since the latest total with each ending of a label, for nested totals."""
+        self._group = _Sum()
+        self._last_s: float | None = None
+        self._data_columns: set[int] = set()
+        """The columns in which a label was part of a transaction, such as a name."""
+
+    def add(self, at_s: float, written: int, net: int) -> None:
+        """Observe a transaction."""
+        for each in (self._all, self._group, *self._since.values()):
+            each.add(written, net)
+        self._last_s = at_s
+
+    def is_total(self, row: Row, at_s: float, amount: int) -> bool:
+        """Decide on a row with labels. Raises `InputError` if it may be either."""
+        at = max(row.labels, key=lambda each: totals.is_certain(row.values[each]))
+        label = row.values[at]
+        is_certain = totals.is_certain(label)
+        if at in self._data_columns and not is_certain:
+            return False
+        sums = [
+            each for each in (self._all, self._group, *self._since.values()) if each.equals(amount)
+        ]
+        rows = max((each.rows for each in sums), default=0)
+        # One row above may have the same amount by chance.
+        repeats_row = at not in self._data_columns and (is_certain or at_s == self._last_s)
+        if rows > 1 or (rows and repeats_row):
+            self._group = _Sum()
+            self._since[label[-2:]] = _Sum()
+            if len(self._since) > _LEVELS:
+                del self._since[next(iter(self._since))]
+            return True
+        if is_certain and at in self._table.found.values():
+            raise row.error(
+                f"{quote(label)} looks like a total row, but {amount:,} is not the sum of the rows "
+                "above; remove the row, or rename it if it is a transaction"
+            )
+        if is_certain or rows:
+            self._table.warn(row.line, "read as a transaction, although it has a total's label")
+        self._data_columns.add(at)
+        return False
