@@ -96,6 +96,7 @@ class Driver:
         self.on_receipts: Callable[[Receipts], None] = lambda receipts: None
         self.on_abandon: Callable[[], None] = lambda: None
         self.on_step: Callable[[], None] = lambda: None
+        self.before_apply: Callable[[], None] = lambda: None
         self.on_clock: Callable[[str, int], None] = lambda node, wall_ms: None
         """Told what another node's wall clock shows now."""
         self._store = store
@@ -265,6 +266,7 @@ class Driver:
         entries, self._unapplied = self._unapplied, []
         size, self._unapplied_bytes = self._unapplied_bytes, 0
         is_awaited = isinstance(self.replica.role, Leader) and size < APPLY_BYTES
+        self.before_apply()
         self._store.apply(entries, inline=is_awaited)
 
     def _load(self, load: Load) -> None:

@@ -130,6 +130,7 @@ class ReplicatedLedger:
         driver.on_receipts = self._on_receipts
         driver.on_abandon = self._on_abandon
         driver.on_step = self._on_step
+        driver.before_apply = self._advance_timer  # an inline apply must not count as commit
 
     @property
     def _replica(self) -> Replica:
@@ -446,6 +447,10 @@ class ReplicatedLedger:
         if self.log_timer:
             self.log_timer.clear()
 
+    def _advance_timer(self) -> None:
+        if self.log_timer:
+            self.log_timer.advance(self._replica.state.durable_index, self._replica.state.commit)
+
     def _on_step(self) -> None:
         replica = self._replica
         if not isinstance(replica.role, Leader) or replica.role.change is None:
@@ -467,8 +472,7 @@ class ReplicatedLedger:
             self._no_quorum = ""
             self._accepting = False
             return
-        if self.log_timer:
-            self.log_timer.advance(replica.state.durable_index, replica.state.commit)
+        self._advance_timer()
         now = self.driver.now_ms()
         role = replica.role
         if isinstance(role, Leader) and now - self._quorum_checked_at >= QUORUM_CHECK_MS:

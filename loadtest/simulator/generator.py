@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -342,7 +342,7 @@ def _setup(
             late=rng.uniform(0.02, 0.25),
             watch_ms=rng.choice((5.0, 40.0, 300.0)),
         )
-    small = {}
+    small: dict[str, Any] = {}
     if "log" in stressed or rng.random() < 0.5:
         small = {
             "append_bytes": rng.choice((1, 600, 4_000)),
