@@ -48,9 +48,13 @@ class SteadyState(msgspec.Struct, frozen=True, tag="steady"):
 
 
 class Capacity(msgspec.Struct, frozen=True, tag="capacity"):
-    """The highest throughput with acceptable latency, in requests/s."""
+    """The highest throughput with acceptable latency, in requests/s.
+
+    It is a `lower_bound` if the ramp ran out of terminals before the cluster reached its limit.
+    """
 
     rate: float
+    lower_bound: bool = False
 
 
 class Impact(msgspec.Struct, frozen=True, tag="impact"):
@@ -82,9 +86,9 @@ class Run(msgspec.Struct, frozen=True):
 
     `rate` is the planned load and `actual_rate` the one sustained. `evidence` names the evidence
     directory. `problem` says why scenarios are missing. `violations` lists the failed checkers, and
-    `failed_checks` the step checks that would fail a drill. `busy_share` is the processor time
-    that other programs used just before and after the run. Older results lack it, `date` and
-    `version`.
+    `failed_checks` the step checks that would fail a drill. `busy_share` is the larger share
+    of the processors that other programs used just before or after the run. Older results lack it,
+    `date` and `version`.
     """
 
     name: str
@@ -121,7 +125,8 @@ def observe(evidence: DrillEvidence, batch: Sequence[Scenario]) -> dict[str, Obs
         if latency := latency_between(finished, start_ms, end_ms):
             found[STEADY.name] = SteadyState(latency)
     if CAPACITY in batch and verdict.course.carried and verdict.course.carried[0].rate:
-        found[CAPACITY.name] = Capacity(verdict.course.carried[0].rate)
+        measured = verdict.course.carried[0]
+        found[CAPACITY.name] = Capacity(measured.rate, measured.lower_bound)
     return found | dict(_impacts(evidence, batch))
 
 

@@ -81,7 +81,7 @@ def run_missing(
             machine,
             date=datetime.now().astimezone().date().isoformat(),
             version=importlib.metadata.version("kessai"),
-            busy_share=(busy_before + busy_after) / 2,
+            busy_share=max(busy_before, busy_after),
         )
         run = _record(job, run, evidence)
         store.runs.append(run)

@@ -26,6 +26,7 @@ from loadtest.drills.steps import (
     Steady,
     Step,
 )
+from loadtest.load.schedule import MAX_TERMINALS
 from loadtest.reports.words import BilingualText
 
 STEADY_STATE_S: Final = 10.0
@@ -232,7 +233,8 @@ def _capacity_terminals(topology: Topology) -> int:
     The ramp ends when half of them wait. At `_CAPACITY_RATE`, that allows each request
     `_CAPACITY_LATENCY_S` and two round trips between the sites.
     """
-    return round(2 * _CAPACITY_RATE * (_CAPACITY_LATENCY_S + 2 * topology.rtt_ms / 1000))
+    in_flight = _CAPACITY_RATE * (_CAPACITY_LATENCY_S + 2 * topology.rtt_ms / 1000)
+    return min(MAX_TERMINALS, round(2 * in_flight))
 
 
 def _failover_timeout_s(topology: Topology) -> float:

@@ -15,6 +15,7 @@ from loadtest.reports.markdown import escape_markdown, markdown
 from loadtest.reports.model import DowntimeEnd
 from loadtest.reports.words import BilingualText, same
 from loadtest.review import modelled, words
+from loadtest.review.observations import Capacity
 from loadtest.review.scenarios import (
     CAPACITY,
     DOUBLE_FAILURES,
@@ -30,7 +31,7 @@ from loadtest.review.scenarios import (
     SWITCH,
     Scenario,
 )
-from loadtest.review.summary import Attribution, Benefit, Outcome, Review, System
+from loadtest.review.summary import Attribution, Benefit, Outcome, Review, System, samples
 from loadtest.review.words import text
 from loadtest.review.yearly import anchor, model_recovers
 
@@ -233,7 +234,9 @@ def _summary_cells(system: System, estimate: Estimate) -> Iterator[Cell]:
     yield Cell(same(str(system.servers)), anchor(system.name, "topology"))
     yield _cost(system, STEADY, system.p50_ms, " ms")
     yield _cost(system, STEADY, system.p99_ms, " ms")
-    yield _cost(system, CAPACITY, system.capacity, "/s")
+    capacity = _cost(system, CAPACITY, system.capacity, "/s")
+    is_bound = any(each.lower_bound for each in samples(system.runs, CAPACITY, Capacity))
+    yield replace(capacity, details=(text("lower_bound"),)) if is_bound else capacity
 
 
 def _longest_tolerated(system: System, *, wait: bool) -> Cell:
@@ -267,7 +270,7 @@ def worst_cases(system: System) -> list[Cell]:
         Cell(
             words.downtime(worst),
             anchor(system.name, slowest),
-            _assumed(system, worst),
+            (SCENARIOS[slowest].title, *_assumed(system, worst)),
             not worst.tolerated,
         ),
         Cell(

@@ -211,7 +211,7 @@ def test_an_interrupted_review_resumes(store, evidence):
     assert started == planned[:3] + planned[2:]
 
 
-@pytest.mark.parametrize(("later_share", "warns"), [(0.1, False), (0.9, True)])
+@pytest.mark.parametrize(("later_share", "warns"), [(0.1, False), (0.5, True)])
 def test_review_warns_when_other_work_starts_on_the_machine(store, evidence, later_share, warns):
     store.plan = msgspec.structs.replace(store.plan, chosen_scenarios=("leader",))
     samples = [later_share, 0.05, 0.0]  # popped before, between and after the two runs

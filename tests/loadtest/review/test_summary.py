@@ -10,6 +10,7 @@ from loadtest.availability.estimate import estimate
 from loadtest.availability.measurements import SILENT
 from loadtest.evidence.ruling import Ruling
 from loadtest.review import tables
+from loadtest.review.observations import Capacity
 from loadtest.review.summary import Benefit, Outcome, benefit, summarise
 from loadtest.review.words import describe, headline, warnings
 from loadtest.review.yearly import measurements
@@ -128,8 +129,17 @@ def test_longest_wait_is_shown_beside_downtime():
     design = review.systems[review.design]
     estimates = {design.name: estimate(design.name, design.topology, load_assumptions(), {})}
     cells = [str(row.cells[0]) for row in tables.summary(review, estimates)]
-    assert cells[1] == "until repair"
+    assert cells[1] == "until repair, Active site is lost during a standby outage"
     assert cells[3:5] == ["4.20 s, Active site hangs", "4.90 s, Active site hangs"]
+
+
+@pytest.mark.parametrize("lower_bound", [True, False])
+def test_capacity_that_the_generator_limited_is_shown_as_a_lower_bound(lower_bound):
+    review = reviewed("one-site-3node", capacity=Capacity(900, lower_bound))
+    design = review.systems[review.design]
+    estimates = {design.name: estimate(design.name, design.topology, load_assumptions(), {})}
+    *_, capacity = tables.summary(review, estimates)
+    assert ("or more" in str(capacity.cells[0])) is lower_bound
 
 
 def test_a_violation_in_a_variant_fails_the_verdict():
