@@ -20,7 +20,9 @@ from deploy.downtime import Wait, longest_stall
 Commits = Sequence[tuple[int, int]]
 """The timestamp and request count of each log entry, in order."""
 
-_MIN_SLOW_REQUEST_MS: Final = 500.0
+_MIN_SLOW_REQUEST_MS: Final = 200.0
+_MIN_ISOLATED_REQUEST_MS: Final = 500.0
+"""Outside steady traffic, a shorter wait is ordinary latency, such as that of a cold start."""
 _RECENT_MS: Final = 5_000
 _MIN_STEADY_REQUESTS: Final = 3
 _MAX_MISSED_ARRIVALS: Final = 10
@@ -97,7 +99,10 @@ class OutageFinder:
             pause = _longest_pause(commits, from_ms - most_ms, to_ms)
             # A pause that is longer than the request can have waited includes idle time.
             includes_idle = pause.to_ms - pause.from_ms > most_ms
-            yield Outage(pause.to_ms - least_ms, pause.to_ms) if includes_idle else pause
+            if least_ms >= _MIN_ISOLATED_REQUEST_MS:
+                yield Outage(pause.to_ms - least_ms, pause.to_ms) if includes_idle else pause
+            elif not includes_idle and _is_steady(commits, pause.from_ms, pause.to_ms):
+                yield pause
 
 
 def _during_interruption(commits: Commits, from_ms: float, to_ms: float) -> Outage | None:

@@ -58,8 +58,10 @@ def test_ongoing_outage_counts_only_if_it_interrupted_traffic(last_commit_ms, do
     assert observe(traffic((0, last_commit_ms)), failover(50_010, END_MS + 1)) == downtime_s
 
 
-def test_stall_of_a_serving_leader_is_found_from_its_latency_histogram():
-    assert observe(traffic((0, 10_000), (11_700, 20_000)), slow={12_000: 1.7}) == 1.7
+@pytest.mark.parametrize("stall_ms", [400, 1700])
+def test_stall_of_a_serving_leader_is_found_from_its_latency_histogram(stall_ms):
+    commits = traffic((0, 11_700 - stall_ms), (11_700, 20_000))
+    assert observe(commits, slow={12_000: stall_ms / 1000}) == stall_ms / 1000
 
 
 def test_slow_request_after_idle_time_counts_only_its_own_wait():
