@@ -70,14 +70,15 @@ async def export(
         lines.close()
 
     while True:
-        with _store_errors():
+        with _store_errors(), store.bulk_read():
             chunk = await loop.run_in_executor(None, lambda: list(islice(lines, EXPORT_LINES)))
         if not chunk:
             return
         # While they are open, the write-ahead log grows with all that is settled.
         ending = loop.call_later(patience_s, end)
         try:
-            yield chunk
+            with store.bulk_read():
+                yield chunk
         finally:
             ending.cancel()
         if ended:

@@ -43,7 +43,7 @@ from node.replication.interface import (
 )
 from node.replication.leader import Leader
 from node.replication.log import Entry
-from node.replication.messages import Message, Offer, Promise
+from node.replication.messages import HealthReport, Message, Offer, PeerMessage, Promise
 from node.storage import SnapshotFile, Storage, StoreClosed, StoreFailed
 
 URGENT_MS = 20
@@ -99,6 +99,7 @@ class Driver:
         self.before_apply: Callable[[], None] = lambda: None
         self.on_clock: Callable[[str, int], None] = lambda node, wall_ms: None
         """Told what another node's wall clock shows now."""
+        self.on_health: Callable[[str, HealthReport], None] = lambda node, report: None
         self._store = store
         self._send = send
         self._journal = journal
@@ -149,12 +150,19 @@ class Driver:
             self._busy = False
         self._hurry()
 
-    def hear(self, sender: ReplicaId, messages: Sequence[Message]) -> None:
+    def hear(self, sender: ReplicaId, messages: Sequence[PeerMessage]) -> None:
         """Feed a peer's messages. A follower also runs a nearly due tick, saving a wake-up."""
+        received = []
         for message in messages:
+            if isinstance(message, HealthReport):
+                self.on_health(sender.node, message)
+                continue
             if isinstance(message, Promise):
                 self.on_clock(sender.node, message.wall_ms)
-        self.feed(*(Received(sender, message) for message in messages))
+            received.append(Received(sender, message))
+        if not received:
+            return
+        self.feed(*received)
         ticking, half_s = self._ticking, self._heartbeat_ms / 2000
         if (
             ticking is not None

@@ -26,6 +26,7 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from kessai_wire.control_pb2 import NodeStatus
+from node.health.detector import CAUSES
 from node.ledger.commands import Outcome, Service
 from node.rebuild.files import archives
 
@@ -240,6 +241,12 @@ class Metrics(Collector):
         in_sync = {"active": len(now.in_sync), "standby": len(now.standby_in_sync)}
         for name, text, label, values in (
             ("kessai_role", "1 for the node's role", "role", {r: now.role == r for r in ROLES}),
+            (
+                "kessai_node_slow",
+                "1 while this node is much slower than a peer, or on probation after that",
+                "cause",
+                {cause: now.slow_cause == cause for cause in CAUSES},
+            ),
             ("kessai_peer_lag", "Replication lag in log entries", "peer", lag),
             ("kessai_peer_connected", "1 while the peer is connected", "peer", connected),
             ("kessai_in_sync_replicas", "In-sync replicas, by site", "site", in_sync),

@@ -60,7 +60,7 @@ from node.wiring import hand_over, make_engine, make_replica
 RECORDED = frozenset(
     {"alarm", "breach", "fenced", "follower", "handover", "in-sync", "rolled-back", "serving"}
     | {"failover", "halted", "overload", "set-change", "snapshot", "switch", "window", "windows"}
-    | {"rebuild"}
+    | {"healthy", "rebuild"}
 )
 """Event kinds that are written to etcd as well as to the node's log."""
 
@@ -200,6 +200,7 @@ class Node:
             session.on_clock = engine.batcher.stamps.told
             self._driver.session = session
             self._driver.start()
+            engine.health.start()
             for address in settings.bound(settings.replication):
                 await self._listener.listen(address)
             self._peers.start()
@@ -412,6 +413,7 @@ class Node:
             with contextlib.suppress(Exception):
                 await server.stop(0.2)
         await self._relay.close()
+        self._engine.health.stop()
         self._driver.stop()
         await self._driver.snapshots.stop()
         await self._peers.stop()

@@ -44,6 +44,7 @@ from node.engine import (
     StorageDown,
     course_reply,
 )
+from node.health.monitor import HealthMonitor
 from node.ledger.admission import Refusal
 from node.ledger.apply import Interim
 from node.ledger.commands import Command, newest_format
@@ -85,6 +86,7 @@ class ReplicatedLedger:
         store: Storage,
         readers: Executor,
         *,
+        health: HealthMonitor,
         cluster_id: str,
         terminals: Mapping[str, str],
         connected: Callable[[], Mapping[str, bool]],
@@ -95,6 +97,7 @@ class ReplicatedLedger:
         """
         self.driver = driver
         self.batcher = batcher
+        self.health = health
         self.admission: AdmissionQueue[Any] = AdmissionQueue(batcher.limits, self._is_backlogged)
         """Where the API server holds calls until this engine has room for them."""
         self._loop = asyncio.get_running_loop()
@@ -335,6 +338,7 @@ class ReplicatedLedger:
         said.queue_delay_ms = round(1000 * self.admission.delay_s(now))
         if self._serving:
             said.open_windows.extend(self.windows.open_at(self.batcher.stamps.next()))
+        self.health.add_to(said)
         self.extend_status(said)
         return said
 

@@ -30,8 +30,11 @@ class Peer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Timings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A node's configurable timeouts and intervals, in milliseconds.
 
-    `suspicion_ms` is multiplied by a random factor between 1 and 2.
+    `suspicion_ms` is multiplied by a random factor between 1 and 2. `slow_node_ms` is the least
+    delay for which a node counts as slow (`node.health`); 0 turns that detection off.
     """
+
+    OMIT_IF_DEFAULT: ClassVar = ("slow_node_ms",)
 
     heartbeat_ms: Positive = 50
     suspicion_ms: Positive = 200
@@ -40,6 +43,7 @@ class Timings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     lease_ms: Positive = 5000
     handover_ms: Positive = 200
     retransmit_ms: Positive = 300
+    slow_node_ms: Annotated[int, msgspec.Meta(ge=0)] = 20
 
 
 class Limits(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -18,6 +18,8 @@ from node.batcher import Batcher
 from node.driver import Driver, FetchFile
 from node.failover_events import FailoverReporter
 from node.group_commit import Pacer
+from node.health.monitor import HealthMonitor
+from node.health.processor import HostProcessor, Processor
 from node.ledger.admission import offered_only, supported_only
 from node.ledger.contracts import contracted_only
 from node.ledger.references import failover_offset
@@ -26,7 +28,7 @@ from node.replicated_ledger import ReplicatedLedger
 from node.replication import Identity, Log, Replica, Timings
 from node.replication.interface import Event, HandoverAsked
 from node.replication.leader import Leader
-from node.replication.messages import Message, Promise
+from node.replication.messages import PeerMessage, Promise
 from node.settings import Limits, Settings
 from node.storage import Recovered, Storage
 from node.storage.log_table import newest_stamp
@@ -103,7 +105,7 @@ def make_engine(
     recovered: Recovered,
     *,
     readers: Executor,
-    send: Callable[[str, Message], None],
+    send: Callable[[str, PeerMessage], None],
     journal: Callable[[Event], None],
     say: Callable[[str, str], None],
     fetch_file: FetchFile,
@@ -111,13 +113,15 @@ def make_engine(
     clock_ms: Callable[[], int],
     steady_ms: Callable[[], float],
     pacer: Pacer,
+    processor: Processor | None = None,
 ) -> ReplicatedLedger:
     """Build the driver, batcher and engine for `replica`, on the running event loop.
 
-    The driver is not started and has no etcd session yet. For the clocks, see `TimestampSource`.
+    The driver and the health monitor are not started, and there is no etcd session yet. For the
+    clocks, see `TimestampSource`. `processor` defaults to this machine's.
     """
 
-    def tell(node: str, message: Message) -> None:
+    def tell(node: str, message: PeerMessage) -> None:
         if isinstance(message, Promise):  # a new leader may have no reference clock yet (C3)
             message = msgspec.structs.replace(message, wall_ms=clock_ms())
         send(node, message)
@@ -155,11 +159,17 @@ def make_engine(
             replica.state.discarded_replicas, replica.state.log_format
         ),
     )
+    threshold_ms = settings.timings.slow_node_ms
+    health = HealthMonitor(
+        driver, store, processor or HostProcessor(), threshold_ms, send=send, journal=journal
+    )
+    driver.on_health = health.receive
     engine = ReplicatedLedger(
         driver,
         batcher,
         store,
         readers,
+        health=health,
         cluster_id=recovered.meta.cluster_id,
         terminals={
             settings.node: settings.terminals,

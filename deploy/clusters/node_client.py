@@ -95,6 +95,8 @@ class NodeStatus:
     damaged: bool = False
     page_checksums_off: bool = False
     log_format_max: int = 0
+    slow_cause: str = ""
+    slow_detail: str = ""
 
     @property
     def replica(self) -> str:

@@ -143,6 +143,16 @@ tests:
         eval_time: 1m
         exp_samples: *firing
 
+  - name: KessaiNodeSlow
+    interval: 1m
+    input_series:
+      - {series: 'kessai_node_slow{cluster="firing"}', values: 0x10 1 0x10}
+      - {series: 'kessai_node_slow{cluster="quiet"}', values: 1 0x20}
+    promql_expr_test:
+      - expr: group by (cluster) (ALERTS{alertname="KessaiNodeSlow", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: *firing
+
   - name: KessaiNodeRestarting
     interval: 1m
     input_series:

@@ -100,6 +100,12 @@ groups:
         annotations:
           summary: '{{ $labels.node }} replaced damaged data automatically: check its hardware'
           runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/disk-lost.md#automatic-rebuilding'
+      - alert: KessaiNodeSlow
+        expr: max_over_time(kessai_node_slow[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.node }} was much slower than its peers: check its {{ $labels.cause }}'
+          runbook_url: '{{ or $externalLabels.kessai_docs "docs" }}/operations/slow-node.md'
       - alert: KessaiNodeRestarting
         expr: changes(process_start_time_seconds{job=~".*kessai-node"}[15m]) > 3
         labels: {severity: warning}

@@ -57,6 +57,7 @@ ALARM_TYPES: Final = {
     "etcd-full": AlarmType("critical", "etcd-full", "etcd が容量超過、リーダー交代不可"),
     "etcd-faulty": AlarmType("critical", "etcd-restored", "etcd が破損、リーダー交代不可"),
     "overloaded": AlarmType("warning", "overload", "{} が過負荷、要求の一部を拒否"),
+    "slow-node": AlarmType("warning", "slow-node", "{} が他のノードより大幅に低速"),
     "services-limited": AlarmType("warning", "promotion-with-loss", "サイト {} は一部サービスのみ"),
     "standby-down": AlarmType("warning", "standby-site-lost", "待機系サイト {} が停止または孤立"),
     "standby-stalled": AlarmType("warning", "link-lost", "待機系サイト {} への一括送信が停止"),
@@ -98,6 +99,7 @@ _ADVISORY: Final = {
     "page-checksums-off",
     "reference-numbers-low",
     "services-limited",
+    "slow-node",
 }
 
 
@@ -151,6 +153,7 @@ def alarms(cluster: ClusterStatus) -> list[Alarm]:
         *_asynchronous_standby(cluster),
         *_proposals(cluster),
         *_nodes(cluster),
+        *_slow_nodes(cluster),
         *_page_checksums(cluster),
         *_redundancy(cluster),
         *_etcd_members(cluster),
@@ -321,6 +324,12 @@ def _nodes(cluster: ClusterStatus) -> Iterator[Alarm]:
         answers = cluster.statuses.get(peer.node) is not None  # else its lag is not known
         if answers and peer.lag >= LAG_ALARM and peer.feed != "in batches":
             yield Alarm("not-in-sync", f"{peer.node} is {peer.lag} entries behind", peer.node)
+
+
+def _slow_nodes(cluster: ClusterStatus) -> Iterator[Alarm]:
+    for name, status in cluster.statuses.items():
+        if status is not None and status.slow_cause:
+            yield Alarm("slow-node", f"{name} is slow: {status.slow_detail}", name)
 
 
 def _catch_up(status: NodeStatus, leader: NodeStatus) -> str:

@@ -100,6 +100,9 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     number of services on offer. `refused_percent`: refused requests; if `services` allows some
     services to stop, refusals for a stopped service are expected and not counted.
 
+    `p50_ratio`: the median latency from `p50_after_ms` after the first fault until its repair, as a
+    multiple of the median before it.
+
     For each `overload` step: `goodput_percent` is the minimum goodput relative to the peak, and
     `recovery_ms` and `leader_changes` are maximums.
     """
@@ -116,6 +119,8 @@ class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     goodput_percent: Annotated[float, msgspec.Meta(ge=0, le=100)] | None = None
     recovery_ms: float | None = None
     leader_changes: int | None = None
+    p50_ratio: Annotated[float, msgspec.Meta(gt=0)] | None = None
+    p50_after_ms: Annotated[float, msgspec.Meta(ge=0)] = 3000.0
 
 
 class Overrides(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -182,6 +182,9 @@ def judge_evidence(
         disturbed = (-math.inf, math.inf)  # without a fault, the longest wait is that of the run
     figures = measure(told.history, course.steady_ms, disturbed)
     course = replace(course, resumed_ms=resumed(told.history, course.healed_ms))
+    if thresholds.p50_ratio is not None:
+        payments, after_ms = metrics.payments_of(told.history), thresholds.p50_after_ms
+        course = verdict.with_fault_medians(course, payments, after_ms, figures.stopped_ms)
     findings = ask_all(replace(told, before_format_3=evidence_format < 3))
     return verdict.judge(thresholds, figures, course, findings, evidence_format)
 

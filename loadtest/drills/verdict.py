@@ -34,8 +34,8 @@ from loadtest.evidence.events import (
     Stopped,
     sentence,
 )
-from loadtest.evidence.latency import FaultLatency
-from loadtest.evidence.metrics import Figures
+from loadtest.evidence.latency import FaultLatency, latency_between
+from loadtest.evidence.metrics import Figures, Payment
 from loadtest.evidence.overload import OverloadResult
 from loadtest.evidence.ruling import Ruling
 from loadtest.evidence.thresholds import bounded_downtime_ms, is_at_least, is_at_most
@@ -92,6 +92,7 @@ class RunSummary:
     `unplayed`: why it could not be completed. `broken`: the step checks that failed.
     `disturbed_from_ms`, `disturbed_to_ms`: the first fault and the last steady state, if any.
     `healed_ms`: the first repair. `services`: the minimum number available at any probe.
+    `steady_p50_ms`, `fault_p50_ms`: the medians that the threshold `p50_ratio` compares.
     """
 
     leader_before: str = ""
@@ -111,6 +112,8 @@ class RunSummary:
     carried: tuple[CapacityMeasured, ...] = ()
     observed: tuple[Observed, ...] = ()
     overloads: tuple[OverloadResult, ...] = ()
+    steady_p50_ms: float | None = None
+    fault_p50_ms: float | None = None
 
     @property
     def disturbed(self) -> tuple[float, float]:
@@ -299,7 +302,36 @@ def _rows(
                 thresholds.resumed_ms,
             )
         )
-    return (*rows, *_service_rows(thresholds, course))
+    return (*rows, *_p50_rows(thresholds, course), *_service_rows(thresholds, course))
+
+
+def with_fault_medians(
+    course: RunSummary, payments: Sequence[Payment], after_ms: float, stopped_ms: float
+) -> RunSummary:
+    """Add the median latency before the first fault, and from `after_ms` after it to the repair."""
+    if course.steady_ms is None or course.disturbed_from_ms is None:
+        return course
+    from_ms = course.disturbed_from_ms + _ON_THE_WAY_MS + after_ms
+    to_ms = stopped_ms if course.healed_ms is None else course.healed_ms
+    steady = latency_between(payments, course.steady_ms, course.disturbed_from_ms)
+    during = latency_between(payments, from_ms, to_ms)
+    return replace(
+        course,
+        steady_p50_ms=steady.p50_ms if steady else None,
+        fault_p50_ms=during.p50_ms if during else None,
+    )
+
+
+def _p50_rows(thresholds: Thresholds, course: RunSummary) -> Iterator[Row]:
+    ratio, steady_ms, fault_ms = thresholds.p50_ratio, course.steady_p50_ms, course.fault_p50_ms
+    if ratio is None:
+        return
+    value, good = "no data", False
+    if steady_ms is not None and fault_ms is not None:
+        value = f"{fault_ms:,.1f} ms (steady: {steady_ms:,.1f} ms)"
+        good = fault_ms <= ratio * steady_ms
+    limit = f"<= {ratio:g} x after {thresholds.p50_after_ms / 1000:g} s"
+    yield Row("p50 during the fault", "障害中の応答時間 p50", value, limit, good)
 
 
 def _downtime_row(figures: Figures, limit_ms: float | None) -> Row:

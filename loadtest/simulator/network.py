@@ -88,7 +88,8 @@ class Network:
         host is reachable but its process is down.
         """
         link = (source, target)
-        rng = self.rngs.of(f"link {source}>{target}")
+        # Periodic reports draw separately, so that they do not shift the fate of other messages.
+        rng = self.rngs.of(f"{'health' if what == 'HealthReport' else 'link'} {source}>{target}")
         profile = self.special.get(link, self.profile)
         # Always draw, so that cutting a link does not shift its random sequence.
         lost, late, repeated = rng.random(), rng.random(), rng.random()

@@ -27,6 +27,7 @@ from loadtest.simulator.grpc import (
 from loadtest.simulator.loop import VirtualLoop
 from loadtest.simulator.observer import check_step
 from loadtest.simulator.plan import CLUSTER
+from loadtest.simulator.processor import SimProcessor
 from loadtest.simulator.store import SimStore
 from node.driver import Progress
 from node.group_commit import FixedPacer
@@ -34,7 +35,7 @@ from node.ledger.commands import newest_format
 from node.process import RECORDED
 from node.replication import Replica
 from node.replication.interface import Event, Input, Output, PeerRefused
-from node.replication.messages import Message, Offer
+from node.replication.messages import Offer, PeerMessage
 from node.storage import DAMAGED, FULL, SnapshotFile, StoreFull, StoreRefused
 from node.wiring import hand_over, make_engine, make_replica
 
@@ -166,6 +167,7 @@ class NodeIncarnation:
             clock_ms=node.wall_ms,
             steady_ms=lambda: loop.time() * 1000,
             pacer=FixedPacer(gap_s=0.004),
+            processor=SimProcessor(),
         )
         self.service = service(self.engine)
         self.driver = self.engine.driver
@@ -192,6 +194,7 @@ class NodeIncarnation:
         self.driver.session = self.session
         store.start(self.driver)
         self.driver.start()
+        self.engine.health.start()
         loop.create_task(self._stand()).add_done_callback(raise_if_failed)
 
     async def _stand(self) -> None:
@@ -201,7 +204,7 @@ class NodeIncarnation:
 
     # -- peers -----------------------------------------------------------------------------------
 
-    def _send(self, target: str, message: Message) -> None:
+    def _send(self, target: str, message: PeerMessage) -> None:
         node, me = self._sim.nodes[target], self.me
 
         def receive() -> None:
@@ -324,6 +327,7 @@ class NodeIncarnation:
     async def leave(self) -> None:
         """A planned stop: hand over first, as node/process.py does (H1)."""
         await hand_over(self.driver)
+        self.engine.health.stop()
         self.driver.stop()
         await self.session.stop()
         self.store.close()

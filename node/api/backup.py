@@ -54,7 +54,11 @@ class BackupHandler:
         if request is None:
             await refuse(context, UNREADABLE)
         try:
-            await (self._send_snapshot if request.snapshot else self._send_log)(request, context)
+            if request.snapshot:
+                with self._store.bulk_read():
+                    await self._send_snapshot(request, context)
+            else:
+                await self._send_log(request, context)
         except TimeoutError:
             await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "the client stopped reading")
         except StoreDamaged as problem:

@@ -193,6 +193,18 @@ class HandoverAsked(msgspec.Struct, frozen=True):
     target: str
 
 
+class HealthAssessed(msgspec.Struct, frozen=True):
+    """Replica input: the nodes that are slow now, and those that are or recently were (H3, S7).
+
+    If this node is slow, `reason` says why and `successors` are the peers that would do better.
+    """
+
+    slow: frozenset[str] = frozenset()
+    on_probation: frozenset[str] = frozenset()
+    successors: frozenset[str] = frozenset()
+    reason: str = ""
+
+
 class SwitchAsked(msgspec.Struct, frozen=True):
     """Replica input: a request for a planned switchover to the other site (H2)."""
 
@@ -249,6 +261,7 @@ Input = (
     | StorageFailed
     | PeerRefused
     | HandoverAsked
+    | HealthAssessed
     | SwitchAsked
     | UpgradeAsked
     | FenceAsked

@@ -15,6 +15,7 @@ from coordinator.configuration import Configuration, ReplicaId, is_write_quorum,
 from coordinator.election_messages import ConfigurationSeen, GuardPassed
 from node.replication import membership, transfer
 from node.replication.interface import (
+    HealthAssessed,
     Loaded,
     Placed,
     ReadReady,
@@ -25,6 +26,7 @@ from node.replication.interface import (
 from node.replication.log import EPOCH_START
 from node.replication.messages import Ack, Mismatch, Offer
 from node.replication.progress import Progress
+from node.replication.slow_nodes import SlowNodes
 from node.replication.state import State
 
 READ_ROUND_MS = 1.0
@@ -78,6 +80,7 @@ class Leader(msgspec.Struct):
     beat_at: float = -1e18
     floor_told: int = 0
     resigning: bool = False
+    slow_nodes: SlowNodes = msgspec.field(default_factory=SlowNodes)
 
     role = "leader"
 
@@ -185,14 +188,26 @@ class Leader(msgspec.Struct):
 
     def transfer(self, now: float, *, wanted: str = "", site: str | None = None) -> None:
         """Start a handover (H1) or a switchover to `site` (H2), or set `move_refused`."""
+        avoid = self.slow_nodes.health.on_probation
         target = self._move_refusal() or transfer.choose_target(
-            self.state, self.configuration, self.peers.values(), wanted, site
+            self.state, self.configuration, self.peers.values(), wanted, site, avoid
         )
         if isinstance(target, str):
             self.move_refused = target
             self.state.event("handover" if site is None else "switch", f"refused: {target}")
             return
         self.move_refused = ""
+        self._begin_move(target, site or "", now)
+
+    def on_health(self, health: HealthAssessed, now: float) -> None:
+        """Record which nodes are slow, and hand over if this one is (H3)."""
+        self.slow_nodes.health = health
+        if health.successors and not self._move_refusal():
+            target = self.slow_nodes.choose_successor(self.configuration, self.peers.values(), now)
+            if target is not None:
+                self._begin_move(target, "", now, health.reason)
+
+    def _begin_move(self, target: Progress, site: str, now: float, slow_reason: str = "") -> None:
         self.move = transfer.Transfer(
             self.state,
             self.state.next_attempt(),
@@ -200,8 +215,9 @@ class Leader(msgspec.Struct):
             self.revision,
             self.configuration,
             target,
-            site or "",
+            site,
             now,
+            slow_reason=slow_reason,
         )
         self.move.advance(now)
 
@@ -257,14 +273,16 @@ class Leader(msgspec.Struct):
             return
         if self.move is not None and self.move.site:
             return  # both would name the same revision of the configuration
+        answering = self.answering(now)
         seen = membership.MembershipView(
             self.configuration,
-            self.peers,
-            self.answering(now),
+            self.slow_nodes.without_deferred(self.configuration, self.peers, answering),
+            answering,
             self.answering(now, self.state.timings.eviction_ms),
             max(self.start_index, self.floor_told),
         )
         due = membership.next_change(self.state, seen, now)
+        due = due or self.slow_nodes.next_eviction(self.configuration, self.state.me, answering)
         if due is not None:
             self._begin_change(*due, now)
 

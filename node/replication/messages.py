@@ -135,6 +135,27 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=27):
         return Entry(self.index, self.entry_epoch, b"", self.hash)
 
 
+class HealthReport(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
+    """A node's recent delays and its diagnosis of itself, for `node.health` (H3).
+
+    It is sent only to a peer whose Welcome accepts it, and never reaches the replica. `echo_ms` is
+    the `sent_ms` of the last report in the other direction, or 0, and `held_ms` the time since that
+    arrived. The three delays are recent peaks, or None if unknown.
+    """
+
+    sequence: Count
+    sent_ms: Count
+    echo_ms: Count
+    held_ms: Count
+    disk_ms: Count | None = None
+    lag_ms: Count | None = None
+    link_ms: Count | None = None
+    is_slow: bool = False
+    on_probation: bool = False
+    wants_probe: bool = False
+    spare_cpu_percent: Count = 0
+
+
 Message = (
     Fence
     | Promise
@@ -149,3 +170,7 @@ Message = (
     | Handover
     | Offer
 )
+"""The messages of the replication core."""
+
+PeerMessage = Message | HealthReport
+"""Everything that a replication connection carries."""

@@ -25,6 +25,7 @@ from node.replication.interface import (
     FenceAsked,
     Fenced,
     HandoverAsked,
+    HealthAssessed,
     Input,
     Inquired,
     Loaded,
@@ -245,6 +246,11 @@ class Replica:
                 role.on_peer_refused(node)
             case HandoverAsked(target) if isinstance(role, Leader):
                 role.transfer(now, wanted=target)
+            case HealthAssessed() if isinstance(role, Leader):
+                role.on_health(input, now)
+            case HealthAssessed() if isinstance(role, Follower):
+                if state.me.node in input.slow and not role.is_urgent(now):
+                    role.step_back(now)  # H3: if the leader fails, a healthy peer goes first
             case StorageFailed(reason):
                 self.halt(f"storage failed: {reason}")
             case SwitchAsked(site) if isinstance(role, Leader):

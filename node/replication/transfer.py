@@ -2,12 +2,12 @@
 
 The leader stops proposing, waits until everything is committed and acknowledged by the target, and
 asks it to campaign. For a switchover, one etcd transaction activates the site and deletes the
-leader key. On timeout, the leader resumes.
+leader key. On timeout, the leader resumes. A slow leader does not wait before it asks (H3).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 
 import msgspec
 
@@ -22,7 +22,7 @@ class Transfer(msgspec.Struct):
     """A leadership transfer in progress to `target`.
 
     `site` is the site to activate, or "" for a handover. `number` identifies the etcd transaction.
-    Times are milliseconds.
+    `slow_reason` is set if the leader hands over because it is slow. Times are milliseconds.
     """
 
     state: State
@@ -34,6 +34,7 @@ class Transfer(msgspec.Struct):
     site: str
     started_at: float
     asked_at: float | None = None
+    slow_reason: str = ""
 
     @property
     def kind(self) -> str:
@@ -46,14 +47,20 @@ class Transfer(msgspec.Struct):
         return "draining" if self.asked_at is None else "asking etcd"
 
     def advance(self, now: float) -> None:
-        """Ask the target once it has everything and everything is committed."""
-        last = self.state.log.last_index
-        if self.asked_at is not None or not self.state.commit == last == self.target.match:
+        """Ask the target once it has everything and everything is committed.
+
+        A slow leader asks at once, because draining may need its own disk or link. The target
+        obtains any committed entry that it lacks as in every takeover (T5).
+        """
+        is_drained = self.state.commit == self.state.log.last_index == self.target.match
+        if self.asked_at is not None or not (is_drained or self.slow_reason):
             return
         self.asked_at = now
         # Safe before the transaction, because the target also waits for the change in etcd.
         self.state.send(self.target.node, Handover(self.epoch))
         words = f"transferring leadership to {self.target.node}"
+        if self.slow_reason:
+            words += f" because {self.state.me.node} is slow: {self.slow_reason}"
         if self.site:
             words = f"switching over to site {self.site}, new leader {self.target.node}"
             switched = msgspec.structs.replace(self.configuration, active_site=self.site)
@@ -77,10 +84,12 @@ def choose_target(
     peers: Iterable[Progress],
     wanted: str,
     site: str | None,
+    avoid: Set[str],
 ) -> Progress | str:
     """Select the next leader, or return the reason why there is none.
 
     It is the in-sync peer `wanted`, or else the most up-to-date one in `site` (by default ours).
+    A node in `avoid` is selected only if there is no other.
     """
     if site is not None:
         every_ms = state.identity.batches.get(site, 0)
@@ -99,7 +108,7 @@ def choose_target(
         if peer.replica in members and wanted in ("", peer.node) and not peer.probing
     ]
     if fit:
-        return max(fit, key=lambda peer: (peer.match, peer.heard_at))
+        return max(fit, key=lambda peer: (peer.node not in avoid, peer.match, peer.heard_at))
     if site:
         return f"no replica of site {site} is caught up"
     return f"no in-sync peer {wanted or 'at all'} to hand over to"

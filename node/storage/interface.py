@@ -61,6 +61,7 @@ class Storage(ABC):
         self._closed = False
         self._unneeded = 0
         self._audits: list[AuditJob] = []
+        self._bulk_reads = 0
         self._snapshot: Future[SnapshotFile] | None = None
 
     # -- writing ---------------------------------------------------------------------------------
@@ -191,6 +192,21 @@ class Storage(ABC):
     def audit_progress(self) -> str:
         """The running audits, as in "full 37%"; empty if there are none."""
         return ", ".join(f"{job.kind} {job.percent}%" for job in self._audits.copy())
+
+    @property
+    def is_in_maintenance(self) -> bool:
+        """Whether an audit, a snapshot or a `bulk_read` is loading this node."""
+        is_copying = self._snapshot is not None and not self._snapshot.done()
+        return is_copying or bool(self._audits or self._bulk_reads)
+
+    @contextmanager
+    def bulk_read(self) -> Iterator[None]:
+        """Marks a backup or an export as running. Event loop only."""
+        self._bulk_reads += 1
+        try:
+            yield
+        finally:
+            self._bulk_reads -= 1
 
     def export(self, at_index: int) -> Future[Generator[str]]:
         """Log and ledger at exactly `at_index` (0: now) as lines of JSON (`node.storage.export`).

@@ -1,8 +1,9 @@
 """The replication wire format: length-prefixed MessagePack frames.
 
 Both ends first send `PREFACE`. A frame is a 4-byte big-endian length and a body: an array of the
-message's tag and fields. An empty frame is a ping or its reply. Increase `WIRE_FORMAT` when you add
-or change a message.
+message's tag and fields. An empty frame is a ping or its reply. A receiver ignores extra fields at
+the end of a message, but rejects an unknown tag. A new message must therefore be announced in the
+handshake, and any other change needs a higher `WIRE_FORMAT`.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import Any, Final, Generic, TypeVar, cast
 
 import msgspec
 
-from node.replication.messages import Message
+from node.replication.messages import PeerMessage
 
 WIRE_FORMAT: Final = 2
 MAGIC: Final = b"KESSAI"
@@ -109,4 +110,4 @@ class Codec(Generic[T]):
 
 _pack: Final = msgspec.msgpack.Encoder().encode
 
-MESSAGES: Final[Codec[Message]] = Codec(Message)
+MESSAGES: Final[Codec[PeerMessage]] = Codec(PeerMessage)

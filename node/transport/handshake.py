@@ -55,10 +55,14 @@ class SnapshotRequest(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """The handshake reply that accepts a connection and identifies the receiver."""
+    """The handshake reply that accepts a connection and identifies the receiver.
+
+    Earlier releases omit `accepts_health`, and close a connection that carries a `HealthReport`.
+    """
 
     node: Name
     disk_id: Name
+    accepts_health: bool = False
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=4):

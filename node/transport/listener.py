@@ -10,7 +10,7 @@ from typing import Final, cast
 from coordinator.addresses import split_address
 from coordinator.configuration import ReplicaId
 from coordinator.tls import Credentials
-from node.replication.messages import Message
+from node.replication.messages import PeerMessage
 from node.transport.frames import (
     FRAME_BYTES,
     MESSAGES,
@@ -50,7 +50,7 @@ class Listener:
         self,
         hello: Callable[[], Hello],
         sites: Mapping[str, str],
-        on_messages: Callable[[ReplicaId, Sequence[Message]], None],
+        on_messages: Callable[[ReplicaId, Sequence[PeerMessage]], None],
         on_stranger: Callable[[str], None],
         send_snapshot: SendSnapshot,
         *,
@@ -161,7 +161,7 @@ class _InboundConnection(asyncio.Protocol):
         self._sender = ReplicaId(opening.node, opening.disk_id)
         listener.validator.heard(self._sender)
         self._frames.most = FRAME_BYTES
-        self._transport.write(ANSWER.encode(Welcome(us.node, us.disk_id)))
+        self._transport.write(ANSWER.encode(Welcome(us.node, us.disk_id, accepts_health=True)))
 
     def _hear(self, sender: ReplicaId, bodies: Sequence[Body]) -> None:
         messages = [MESSAGES.decode(body) for body in bodies if body]

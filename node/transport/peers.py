@@ -17,7 +17,7 @@ from typing import Final, cast
 
 from coordinator.addresses import split_address
 from coordinator.tls import Credentials
-from node.replication.messages import Message
+from node.replication.messages import HealthReport, PeerMessage
 from node.transport.frames import (
     MESSAGES,
     PING,
@@ -102,7 +102,7 @@ class PeerLink:
         """The peer's address over which messages go now."""
         return self._used.address
 
-    def send(self, message: Message) -> None:
+    def send(self, message: PeerMessage) -> None:
         """Send a message; without a connection it is dropped (M3). Where the path changes, it may
         come before what was sent earlier.
         """
@@ -185,10 +185,13 @@ class Connection(asyncio.Protocol):
         self._answered = asyncio.Event()
         self._ended = asyncio.Event()
         self._problem = ""
+        self._accepts_health = False
         self._task: asyncio.Task[None] | None = None
 
-    def send(self, message: Message) -> None:
+    def send(self, message: PeerMessage) -> None:
         """Send a message. Without a connection, or where too much waits, it is dropped (M3)."""
+        if not self._accepts_health and isinstance(message, HealthReport):
+            return
         transport = self._transport
         if transport is not None and transport.get_write_buffer_size() <= WAITING_BYTES:
             transport.write(MESSAGES.encode(message))
@@ -296,6 +299,7 @@ class Connection(asyncio.Protocol):
             return answer.reason
         if answer.node != self._node:
             return self._misled(f"is {answer.node}, not {self._node}")
+        self._accepts_health = answer.accepts_health
         assert self._opened is not None, "it answers over a connection"
         return wrong_certificate(self._tls, self._opened, self._node)
 
@@ -309,7 +313,7 @@ class Peers:
     def __init__(self, links: Mapping[str, PeerLink]) -> None:
         self._links = dict(links)
 
-    def send(self, node: str, message: Message) -> None:
+    def send(self, node: str, message: PeerMessage) -> None:
         """Send a message to `node`; unknown names are dropped."""
         link = self._links.get(node)
         if link is not None:

@@ -124,6 +124,23 @@ class Lossy(Fault, frozen=True, tag="lossy"):
             yield interface.Loss(there, here, self.share)
 
 
+class LossyNode(Fault, frozen=True, tag="lossy-node"):
+    """Drop a `share` (0 to 1) of the packets between a node and the other nodes, on every path."""
+
+    share: Annotated[float, Meta(gt=0, le=1)]
+
+    needs = frozenset({Ability.LOSS})
+    target_kinds = (TargetKind.NODE,)
+    words = ("{} loses packets", "{} パケット損失")
+
+    def impairments(self, topology: Topology, names: Sequence[str]) -> Iterable[Impairment]:
+        for here in names:
+            for there in topology.nodes:
+                if there.name != here:
+                    yield interface.Loss(here, there.name, self.share)
+                    yield interface.Loss(there.name, here, self.share)
+
+
 class LossySwitch(Fault, frozen=True, tag="lossy-switch"):
     """Drop a `share` (0 to 1) of the packets at a network switch while its links stay up.
 

@@ -22,6 +22,7 @@ from node.storage.faults import DiskFault
     [
         "leader-crash",
         "leader-pause",
+        "leader-slow-disk",
         "handover",
         "disk-lost",
         "site-switch",

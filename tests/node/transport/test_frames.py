@@ -9,10 +9,11 @@ from typing import Any, get_args
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import Struct
 from msgspec.structs import fields
 
 from node.replication.log import Count, Entry
-from node.replication.messages import Message
+from node.replication.messages import HealthReport, PeerMessage
 from node.transport.frames import MESSAGES, PREFACE, WIRE_FORMAT, Codec, FrameError, FrameReader
 from node.transport.handshake import (
     ANSWER,
@@ -27,7 +28,7 @@ from node.transport.snapshot_transfer import ANSWER as SNAPSHOT_ANSWER
 from node.transport.snapshot_transfer import SnapshotSize
 
 KINDS: dict[type, Codec[Any]] = {
-    **dict.fromkeys(get_args(Message), MESSAGES),
+    **dict.fromkeys(get_args(PeerMessage), MESSAGES),
     Hello: OPENING,
     SnapshotRequest: OPENING,
     Welcome: ANSWER,
@@ -42,6 +43,7 @@ entries = st.builds(Entry, counts, counts, st.binary(max_size=50), st.binary(max
 
 BY_TYPE: dict[Any, tuple[st.SearchStrategy[Any], Any]] = {
     Count: (counts, 300),
+    Count | None: (st.none() | counts, 300),
     bool: (st.booleans(), True),
     bytes: (st.binary(max_size=32), b"\1\2"),
     str: (st.text(max_size=200), "why"),
@@ -70,9 +72,24 @@ def test_a_message_comes_out_as_it_went_in(message: Any) -> None:
     assert codec.decode(body) == message
 
 
+class EarlierWelcome(Struct, frozen=True, array_like=True, tag=3):
+    """The Welcome of releases that know no HealthReport."""
+
+    node: str
+    disk_id: str
+
+
+def test_welcome_is_compatible_with_earlier_releases_in_both_directions() -> None:
+    old, new = EarlierWelcome("a1", "d"), Welcome("a1", "d", accepts_health=True)
+    assert Codec(EarlierWelcome).decode(ANSWER.encode(new)[4:]) == old
+    assert ANSWER.decode(Codec(EarlierWelcome).encode(old)[4:]) == Welcome("a1", "d", False)
+
+
 def test_wire_format_2_is_these_bytes() -> None:
     """When this fails, another release can no longer be spoken to: raise `WIRE_FORMAT`."""
-    sent = b"".join(codec.encode(plain(kind)) for kind, codec in KINDS.items())
+    first = {kind: plain(kind) for kind in KINDS if kind is not HealthReport}
+    first[Welcome] = EarlierWelcome("a1", "a1")
+    sent = b"".join(KINDS[kind].encode(message) for kind, message in first.items())
     assert WIRE_FORMAT == 2
     assert hashlib.sha256(PREFACE + sent).hexdigest() == WIRE_FORMAT_2
 

@@ -21,8 +21,16 @@ from coordinator.tls import CLUSTER_CA, SHOPS_CA, Credentials
 from deploy.tls import certificates
 from deploy.topology import find
 from node.replication.log import Entry
-from node.replication.messages import Ack, Append, Message
-from node.transport.frames import FRAME_BYTES, MAGIC, MESSAGES, PING, PREFACE, WIRE_FORMAT
+from node.replication.messages import Ack, Append, Handover, HealthReport, Message
+from node.transport.frames import (
+    FRAME_BYTES,
+    MAGIC,
+    MESSAGES,
+    PING,
+    PREFACE,
+    WIRE_FORMAT,
+    FrameReader,
+)
 from node.transport.handshake import (
     ALIVE_S,
     ANSWER,
@@ -311,7 +319,9 @@ async def test_what_is_no_message_ends_the_connection_and_nothing_else(
     async with receiving(ear) as address, speaking(address, A2) as a2:
         async with calling(address) as (reader, writer):
             writer.write(PREFACE + OPENING.encode(A2))
-            assert await reader.read(1000) == PREFACE + ANSWER.encode(Welcome("a1", "disk-a1"))
+            assert await reader.read(1000) == PREFACE + ANSWER.encode(
+                Welcome("a1", "disk-a1", True)
+            )
             writer.write(bad)
             assert await everything(reader) == b""
         assert said in await ear.knows_stranger()
@@ -322,7 +332,7 @@ async def test_every_question_is_answered_and_only_messages_are_handed_on() -> N
     ear = Ear()
     async with receiving(ear) as address, calling(address) as (reader, writer):
         writer.write(PREFACE + OPENING.encode(A2) + PING)
-        welcome = PREFACE + ANSWER.encode(Welcome("a1", "disk-a1"))
+        welcome = PREFACE + ANSWER.encode(Welcome("a1", "disk-a1", True))
         assert await reader.readexactly(len(welcome) + 4) == welcome + PING
         writer.write(MESSAGES.encode(Ack(1, 1, 7)) + PING)
         assert await reader.readexactly(4) == PING
@@ -433,6 +443,25 @@ def test_a_conversation_carries_every_kind_of_message_both_ways(said: list[Any])
         assert second.heard == [(ReplicaId("a1", "disk-a1"), message) for message in said]
 
     asyncio.run(converse())
+
+
+async def test_health_reports_are_not_sent_to_an_earlier_release() -> None:
+    """It would close the connection at the unknown tag."""
+    frames, bodies = FrameReader(10_000), list[Any]()
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(PREFACE + ANSWER.encode(Welcome("a1", "disk-a1")))
+        while data := await reader.read(1000):
+            bodies.extend(frames.feed(data))
+        writer.close()
+
+    server = await asyncio.start_server(serve, "127.0.0.1", 0)
+    async with server, speaking(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", A2) as a2:
+        await a2.stands()
+        a2.link.send(HealthReport(1, 1, 0, 0))
+        a2.link.send(Handover(7))
+        await until(lambda: len(bodies) >= 2)
+    assert MESSAGES.decode(bodies[1]) == Handover(7)
 
 
 async def test_a_slow_reader_loses_messages_and_holds_up_nobody() -> None:

@@ -1,0 +1,66 @@
+"""Measures the link to one peer from the health reports. No I/O; times are milliseconds.
+
+Reports share the replication connection, so they wait for the same TCP retransmissions as log
+entries do. Unlike acknowledgements, they do not wait for the peer's disk.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from node.health.window import Window
+from node.replication.messages import HealthReport
+
+FRESH_MS: Final = 1_000.0
+"""A report is evidence for this long."""
+
+LOSS_MS: Final = 300.0
+"""The delay that a lost report counts as, and the most that a late one does."""
+
+
+class Link:
+    """The last report from one peer, and the recent delay of round trips to it.
+
+    To another site, only the delay beyond the shortest round trip counts.
+    """
+
+    def __init__(self, *, same_site: bool) -> None:
+        self.same_site = same_site
+        self.report: HealthReport | None = None
+        self.delay = Window(4, 1_000.0, outliers=1)  # a lossy link has lucky seconds
+        self.history = Window(30, 1_000.0, outliers=2)
+        self._received_at = -math.inf
+        self._base_ms = 0.0 if same_site else math.inf
+        self._sent = 0
+
+    def is_fresh(self, now: float) -> bool:
+        """Whether the last report is recent."""
+        return now - self._received_at <= FRESH_MS
+
+    @property
+    def peak_ms(self) -> float | None:
+        """The recent peak delay, or None. A few lucky seconds do not clear a lossy link."""
+        peak_ms = self.delay.peak
+        return None if peak_ms is None else max(peak_ms, self.history.recurring)
+
+    def next_header(self, now: float) -> tuple[int, int, int, int]:
+        """The `sequence`, `sent_ms`, `echo_ms` and `held_ms` of the next report to this peer."""
+        self._sent += 1
+        if self.report is None or not self.is_fresh(now):
+            return self._sent, round(now), 0, 0
+        return self._sent, round(now), self.report.sent_ms, round(now - self._received_at)
+
+    def receive(self, report: HealthReport, now: float) -> None:
+        """Record a report and its round trip. Duplicated and overtaken reports are ignored."""
+        previous = self.report.sequence if self.report is not None else 0
+        if report.sequence <= previous and self.is_fresh(now):
+            return  # a restarted peer counts from 1, and is accepted once its last report is stale
+        self.report, self._received_at = report, now
+        round_trip_ms = now - report.echo_ms - report.held_ms
+        if not report.echo_ms or round_trip_ms < -1:  # the peer echoes an earlier incarnation
+            return
+        self._base_ms = min(self._base_ms, max(0.0, round_trip_ms))
+        delay_ms = LOSS_MS if 0 < previous < report.sequence - 1 else round_trip_ms - self._base_ms
+        for window in (self.delay, self.history):
+            window.add(min(max(0.0, delay_ms), LOSS_MS), now)

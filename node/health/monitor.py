@@ -1,0 +1,173 @@
+"""Samples a node's disk and CPU, exchanges health reports, and informs the replica."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+from kessai_wire.control_pb2 import NodeStatus
+from node.driver import Driver
+from node.health.detector import Sample, SlowNodeDetector
+from node.health.processor import Processor
+from node.replication.interface import Event, HealthAssessed
+from node.replication.leader import Leader
+from node.replication.messages import HealthReport, PeerMessage
+from node.storage import Storage
+
+SAMPLE_MS: Final = 100.0
+
+STANDBY_EVERY: Final = 3
+"""Samples per report in the standby site, where no handover waits for the evidence."""
+
+PENDING_MS: Final = 150.0
+"""Unfinished disk work counts as a sample from this age. The core's timer is less precise."""
+
+PROBE_VALID_MS: Final = 1_500.0
+"""How long the result of a CPU probe is reported. No other probe starts meanwhile."""
+
+_HEALTHY: Final = HealthAssessed()
+
+
+class HealthMonitor:
+    """Runs a `SlowNodeDetector` on a timer, at no cost per request or batch. Event loop only."""
+
+    def __init__(
+        self,
+        driver: Driver,
+        store: Storage,
+        processor: Processor,
+        threshold_ms: int,
+        *,
+        send: Callable[[str, PeerMessage], None],
+        journal: Callable[[Event], None],
+    ) -> None:
+        """With a `threshold_ms` of 0 the monitor does nothing."""
+        self._driver = driver
+        self._store = store
+        self._processor = processor
+        self._send = send
+        self._journal = journal
+        self._loop = asyncio.get_running_loop()
+        self._state = driver.replica.state
+        identity = self._state.identity
+        self._node = identity.replica.node
+        self._detector = SlowNodeDetector(self._node, identity.site, identity.peers, threshold_ms)
+        self._is_enabled = threshold_ms > 0
+        # In a site of two, only the other site can show at which end the one link is faulty.
+        self._reports_to_all = min(Counter([identity.site, *identity.peers.values()]).values()) < 3
+        self._timer: asyncio.TimerHandle | None = None
+        self._samples = 0
+        self._sampled_at = self._now_ms()
+        self._used_s = processor.used_s()
+        self._commits, self._commit_s = store.fsyncs, store.fsync_seconds
+        self._assessed = _HEALTHY
+        self._probe: asyncio.Task[None] | None = None
+        self._spare_cpu = 0.0
+        self._probed_at = -math.inf
+
+    def start(self) -> None:
+        """Begin to sample and report."""
+        if self._is_enabled:
+            self._sampled_at = self._now_ms()
+            self._timer = self._loop.call_later(SAMPLE_MS / 1000, self._on_timer)
+
+    def stop(self) -> None:
+        """Stop sampling and reporting."""
+        for running in (self._timer, self._probe):
+            if running is not None:
+                running.cancel()
+        self._timer = self._probe = None
+
+    def receive(self, peer: str, report: HealthReport) -> None:
+        """Record a peer's report, and start the CPU probe that it may request."""
+        link, now = self._detector.links.get(peer), self._now_ms()
+        if link is None or self._timer is None:
+            return
+        link.receive(report, now)
+        if report.wants_probe and self._probe is None and now - self._probed_at > PROBE_VALID_MS:
+            self._probe = self._loop.create_task(self._run_probe())
+
+    def add_to(self, status: NodeStatus) -> None:
+        """Add this node's diagnosis to its status."""
+        if diagnosis := self._detector.diagnosis:
+            status.slow_cause = diagnosis.cause
+            status.slow_detail = str(diagnosis)
+
+    def _now_ms(self) -> float:
+        return self._loop.time() * 1000
+
+    async def _run_probe(self) -> None:
+        try:
+            self._spare_cpu = await self._processor.probe()
+        finally:
+            self._probe, self._probed_at = None, self._now_ms()
+
+    def _on_timer(self) -> None:
+        self._timer = self._loop.call_later(SAMPLE_MS / 1000, self._on_timer)
+        now, detector = self._now_ms(), self._detector
+        before = detector.diagnosis
+        detector.observe(self._take_sample(now), now)
+        if before is None and (found := detector.diagnosis) is not None:
+            self._journal(Event("alarm", f"{self._node} is slow: {found}", {"cause": found.cause}))
+        elif before is not None and detector.diagnosis is None:
+            self._journal(Event("healthy", f"{self._node} is no longer slow"))
+        self._send_reports(now)
+        previous, self._assessed = self._assessed, detector.assess(now)
+        if not previous == self._assessed == _HEALTHY:
+            self._driver.feed(self._assessed)
+
+    def _take_sample(self, now: float) -> Sample:
+        elapsed_ms, self._sampled_at = now - self._sampled_at, now
+        used_before_s, self._used_s = self._used_s, self._processor.used_s()
+        return Sample(
+            lag_ms=elapsed_ms - SAMPLE_MS,
+            cpu_share=1000 * (self._used_s - used_before_s) / max(elapsed_ms, SAMPLE_MS),
+            disk_ms=self._sample_disk(),
+            in_maintenance=self._sample_maintenance(),
+        )
+
+    def _sample_disk(self) -> float | None:
+        """The mean duration of the new commits, or else the age of the work in progress."""
+        commits = self._store.fsyncs - self._commits
+        if commits:
+            before_s, self._commit_s = self._commit_s, self._store.fsync_seconds
+            self._commits += commits
+            return 1000 * (self._commit_s - before_s) / commits
+        state = self._state
+        pending_ms = self._driver.now_ms() - state.disk_done_at
+        is_writing = state.writes_persisted < state.writes_issued
+        return pending_ms if is_writing and pending_ms >= PENDING_MS else None
+
+    def _sample_maintenance(self) -> bool:
+        """Whether this node is auditing, exporting, or making, sending or installing a snapshot."""
+        state, role = self._state, self._driver.replica.role
+        return (
+            self._store.is_in_maintenance
+            or state.fetching is not None
+            or state.durable_index < state.log.base_index
+            or (
+                isinstance(role, Leader)
+                and any(
+                    peer.wants_snapshot and not peer.is_silent(peer.replica, self._driver.now_ms())
+                    for peer in role.peers.values()
+                    if peer.replica is not None
+                )
+            )
+        )
+
+    def _send_reports(self, now: float) -> None:
+        configuration = self._state.configuration
+        if configuration is None:
+            return
+        self._samples += 1
+        is_standby = configuration.active_site != self._state.identity.site
+        is_due = not is_standby or self._reports_to_all or self._samples % STANDBY_EVERY == 0
+        spare_cpu = self._spare_cpu if now - self._probed_at <= PROBE_VALID_MS else 0.0
+        leader, is_diagnosed = self._driver.replica.leader, self._detector.diagnosis is not None
+        for peer, link in self._detector.links.items():
+            is_wanted = link.same_site or self._reports_to_all or (is_diagnosed and peer == leader)
+            if is_wanted and (is_due or peer == self._detector.probe_peer):
+                self._send(peer, self._detector.report_for(peer, spare_cpu, now))

@@ -1,0 +1,64 @@
+"""Summarises recent samples of a delay. No I/O; times are milliseconds."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from statistics import fmean
+
+
+class Window:
+    """The last `count` intervals of a measurement, each reduced to one value by `summarise`.
+
+    An interval ends with the first sample after `interval_ms`. Sparse samples therefore stretch the
+    window, and a burst of samples after one long stall fills only one or two intervals.
+    """
+
+    def __init__(
+        self,
+        count: int,
+        interval_ms: float,
+        summarise: Callable[[Sequence[float]], float] = fmean,
+        *,
+        outliers: int = 0,
+    ) -> None:
+        self._interval_ms = interval_ms
+        self._outliers = outliers
+        self._summarise = summarise
+        self._values: deque[float] = deque(maxlen=count)
+        self._samples: list[float] = []
+        self._started_at: float | None = None
+
+    def add(self, sample: float, now: float) -> None:
+        """Record one sample."""
+        self._samples.append(sample)
+        if self._started_at is None or now - self._started_at >= self._interval_ms:
+            self._values.append(self._summarise(self._samples))
+            self._samples, self._started_at = [], now
+
+    def clear(self) -> None:
+        """Forget all samples."""
+        self._values.clear()
+        self._samples.clear()
+
+    @property
+    def sustained(self) -> float:
+        """The level that all intervals but `outliers` reached; 0 until the window is full."""
+        is_full = len(self._values) == self._values.maxlen
+        return sorted(self._values)[self._outliers] if is_full else 0.0
+
+    @property
+    def peak(self) -> float | None:
+        """The level of the worst interval; None without data."""
+        return max(self._values, default=None)
+
+    @property
+    def recurring(self) -> float:
+        """The level of the worst interval after the `outliers` worst; 0 without enough data."""
+        values = sorted(self._values, reverse=True)
+        return values[self._outliers] if len(values) > self._outliers else 0.0
+
+    @property
+    def mean(self) -> float:
+        """The mean of the intervals; 0 without data."""
+        return sum(self._values) / max(1, len(self._values))

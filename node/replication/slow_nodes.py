@@ -1,0 +1,106 @@
+"""The leader's response to slow nodes: it hands over (H3), or evicts a slow follower (S7).
+
+The diagnoses come from `node.health`. Times are milliseconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Set
+from typing import Final
+
+import msgspec
+
+from coordinator.configuration import Configuration, ReplicaId, is_write_quorum, majority
+from node.replication.interface import HealthAssessed
+from node.replication.progress import Progress
+
+RETRY_MS: Final = (1_000.0, 60_000.0)
+"""The first and the longest wait after a handover that failed. Each one holds requests back."""
+
+
+class SlowNodes(msgspec.Struct):
+    """The latest diagnoses, and the back-off between one leader's attempts to hand over."""
+
+    health: HealthAssessed = HealthAssessed()
+    retry_at: float = -1e18
+    retry_ms: float = RETRY_MS[0]
+
+    def choose_successor(
+        self, configuration: Configuration, peers: Iterable[Progress], now: float
+    ) -> Progress | None:
+        """The healthy member to hand over to now, if any. Choosing one starts the back-off."""
+        if now < self.retry_at:
+            return None
+        fit = [
+            peer
+            for peer in peers
+            if peer.node in self.health.successors
+            and peer.replica in configuration.active_set
+            and not peer.is_silent(peer.replica, now)
+        ]
+        if not fit:
+            return None
+        if now - self.retry_at > RETRY_MS[1]:
+            self.retry_ms = RETRY_MS[0]
+        self.retry_at = now + self.retry_ms
+        self.retry_ms = min(2 * self.retry_ms, RETRY_MS[1])
+        return max(fit, key=lambda peer: peer.match)
+
+    def next_eviction(
+        self, configuration: Configuration, me: ReplicaId, responsive: Set[ReplicaId]
+    ) -> tuple[Configuration, str] | None:
+        """The change that evicts the slow members that every commit waits for, and why.
+
+        A site that has a majority without its slow members keeps them, and no site is emptied.
+        """
+        slow = self.health.slow
+        if not slow or me.node in slow:
+            return None
+        fast = {replica for replica in responsive if replica.node not in slow}
+        for site, members in configuration.in_sync.items():
+            kept = frozenset(member for member in members if member.node not in slow)
+            if not kept or kept == members or _has_majority(members, fast):
+                continue
+            target = configuration.with_set(site, kept)
+            if (
+                _has_majority(kept, fast)
+                and target.copies() >= target.copies_min
+                and is_write_quorum(target, responsive)
+            ):
+                return target, "evict slow " + " ".join(sorted(map(str, members - kept)))
+        return None
+
+    def without_deferred(
+        self,
+        configuration: Configuration,
+        peers: Mapping[str, Progress],
+        responsive: Set[ReplicaId],
+    ) -> Mapping[str, Progress]:
+        """`peers`, less the non-members on probation that every commit would wait for.
+
+        Admission is not deferred if the cluster needs the replica to commit or to have a standby.
+        """
+        on_probation = self.health.on_probation
+        if (
+            not on_probation
+            or configuration.copies() < configuration.copies_min
+            or not is_write_quorum(configuration, responsive)
+        ):
+            return peers
+        fast = {replica for replica in responsive if replica.node not in on_probation}
+
+        def is_deferred(peer: Progress) -> bool:
+            site = peer.state.identity.peers[peer.node]
+            members = configuration.in_sync.get(site, frozenset())
+            return (
+                peer.node in on_probation
+                and bool(members)
+                and all(member.node != peer.node for member in members)
+                and len(members & fast) < majority(len(members) + 1)
+            )
+
+        return {node: peer for node, peer in peers.items() if not is_deferred(peer)}
+
+
+def _has_majority(members: Set[ReplicaId], replicas: Set[ReplicaId]) -> bool:
+    return len(members & replicas) >= majority(len(members))

@@ -1,0 +1,33 @@
+"""The threshold `p50_ratio` passes only if latency recovers while the fault lasts."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from loadtest.drills.drill import Overrides, Thresholds, find
+from loadtest.drills.verdict import Ruling, RunSummary, judge
+from loadtest.simulator.drill import play_drill
+from tests.loadtest.drills.test_verdict import PASSED, figures
+
+
+@pytest.mark.parametrize(
+    ("steady_ms", "fault_ms", "ruling"),
+    [
+        (10, 20, Ruling.PASS),
+        (10, 20.1, Ruling.FAIL),
+        (10, None, Ruling.FAIL),
+        (None, 10, Ruling.FAIL),
+        (None, None, Ruling.FAIL),
+    ],
+)
+def test_p50_ratio_needs_both_medians_within_the_limit(steady_ms, fault_ms, ruling):
+    course = RunSummary(steady_p50_ms=steady_ms, fault_p50_ms=fault_ms)
+    assert judge(Thresholds(p50_ratio=2), figures(), course, PASSED).ruling is ruling
+
+
+def test_slow_disk_drill_misses_p50_ratio_if_the_leader_stays(tmp_path):
+    drill = replace(find("leader-slow-disk"), overrides=Overrides(timings={"slow_node_ms": 0}))
+    verdict, _ = play_drill(drill, seed=1, keep=tmp_path)
+    assert verdict.course.fault_p50_ms > 10 * verdict.course.steady_p50_ms
+    assert "p50 during the fault" in [row.what for row in verdict.rows if row.good is False]

@@ -1,0 +1,257 @@
+"""Slow nodes in a simulated cluster: masking (H3, S7), alarms, and no flapping."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from statistics import median
+
+import pytest
+from msgspec.structs import replace
+
+from deploy.clusters.interface import SITE, Delay
+from deploy.clusters.node_client import leader_of
+from deploy.operations.alarms import alarms
+from deploy.topology import find
+from loadtest.client.history import ResultRecord
+from loadtest.simulator.cluster import SimulatedCluster
+from loadtest.simulator.injector import FaultInjector
+from loadtest.simulator.plan import At, Fault, FaultKind, Target
+from node.storage.faults import DiskFault
+
+ONE_SITE, TWO_SITES, TWO_PER_SITE = "one-site-3node", "renewed-3node", "two per site"
+soak = pytest.mark.soak
+
+
+class Scenario:
+    """A simulated cluster under load, with the latency of its steady state."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self.cluster = cluster
+        self.world = cluster.world
+        cluster.sleep(1)
+        self.steady_ms = self.p50_ms(3)
+        self.first = self.leader.node
+        self.followers = [name for name in self.world.setup.sites["a"] if name != self.first]
+        self._terms_before = len(self.events("serving"))
+
+    @property
+    def leader(self):
+        return leader_of(self.cluster.statuses())
+
+    @property
+    def leader_changes(self) -> int:
+        return len(self.events("serving")) - self._terms_before
+
+    def events(self, kind: str) -> list[str]:
+        logs = (node.log for node in self.world.nodes.values())
+        return [event.detail for log in logs for _, event in log if event.kind == kind]
+
+    def slow_causes(self) -> dict[str, str]:
+        statuses = self.cluster.statuses().items()
+        return {name: each.slow_cause for name, each in statuses if each and each.slow_cause}
+
+    def p50_ms(self, seconds: float) -> float:
+        """Run for `seconds`, and return the median latency of the responses in that time."""
+        start = len(self.world.lines)
+        self.cluster.sleep(seconds)
+        results = [each for each in self.world.lines[start:] if isinstance(each, ResultRecord)]
+        return median(each.heard_ms - each.intended_ms for each in results)
+
+    def slow_disk(self, node: str, delay_ms: int) -> None:
+        self.cluster.set_disk(node, DiskFault(slow_sync_ms=delay_ms) if delay_ms else None)
+
+    def inject(self, kind: FaultKind, names, magnitude: float):
+        fault = Fault(At(0), kind, Target.LEADER, magnitude=magnitude)
+        return FaultInjector(self.world).inject(fault, tuple(names))
+
+    def assert_masked_within(self, seconds: float) -> None:
+        self.cluster.sleep(seconds)
+        assert self.p50_ms(3) <= 2 * self.steady_ms
+
+
+@contextmanager
+def running(
+    name: str = ONE_SITE, rate: float = 20, *, seed: int = 1, delay_ms: float = 0, **timings: int
+) -> Iterator[Scenario]:
+    topology = find(TWO_SITES if name == TWO_PER_SITE else name)
+    if name == TWO_PER_SITE:
+        sites = tuple(replace(site, nodes=site.nodes[:2]) for site in topology.sites)
+        topology = replace(topology, sites=sites)
+    topology = replace(topology, timings=replace(topology.timings, **timings))
+    with SimulatedCluster(topology, seed, terminals=max(20, int(rate)), rate=rate) as cluster:
+        cluster.start()
+        if delay_ms:
+            ends = SITE + "a", SITE + "b"
+            cluster.set_network([Delay(*ends, delay_ms), Delay(*reversed(ends), delay_ms)])
+        yield Scenario(cluster)
+
+
+@pytest.mark.parametrize(
+    ("topology", "rate", "fsync_ms", "delay_ms"),
+    [
+        (ONE_SITE, 4, 30, 0),
+        (TWO_SITES, 20, 300, 10),
+        (TWO_PER_SITE, 20, 100, 0),
+        pytest.param(ONE_SITE, 20, 700, 0, marks=soak),
+        pytest.param(ONE_SITE, 4, 2000, 0, marks=soak),
+        pytest.param(TWO_SITES, 300, 30, 0, marks=soak),
+        pytest.param(TWO_PER_SITE, 4, 30, 4, marks=soak),
+        pytest.param(TWO_PER_SITE, 50, 300, 0, marks=soak),
+        pytest.param(TWO_PER_SITE, 20, 2000, 0, marks=soak),
+    ],
+)
+def test_H3_leader_with_slow_disk_is_masked_within_3_s(topology, rate, fsync_ms, delay_ms):
+    with running(topology, rate, delay_ms=delay_ms) as run:
+        run.slow_disk(run.first, fsync_ms)
+        run.assert_masked_within(3)
+        assert run.leader_changes == 1
+        assert run.slow_causes() == {run.first: "disk"}
+        assert ("slow-node", run.first) in [(a.kind, a.about) for a in alarms(run.cluster.view())]
+
+
+def test_H3_leader_with_starved_cpu_is_masked():
+    with running() as run:
+        run.inject(FaultKind.BUSY, [run.first], 150)
+        run.assert_masked_within(6)
+        assert run.leader_changes == 1
+        assert any("waits for a CPU" in each for each in run.events("handover"))
+
+
+@pytest.mark.parametrize("topology", [ONE_SITE, TWO_PER_SITE])
+@pytest.mark.parametrize(("kind", "magnitude"), [(FaultKind.LOSSY, 0.15), (FaultKind.LAGGING, 40)])
+def test_H3_leader_with_bad_link_is_masked(topology, kind, magnitude):
+    with running(topology) as run:
+        run.inject(kind, [run.first], magnitude)
+        run.assert_masked_within(8)
+        assert run.leader_changes == 1
+        assert any("its links delay" in each for each in run.events("handover"))
+
+
+@pytest.mark.parametrize(
+    ("kind", "magnitude"),
+    [
+        (FaultKind.DISK_SLOW, 100),
+        (FaultKind.BUSY, 300),
+        (FaultKind.LAGGING, 30),
+        (FaultKind.LOSSY, 0.05),
+    ],
+)
+def test_H3_equally_slow_nodes_keep_their_leader(kind, magnitude):
+    with running(rate=10) as run:
+        heal = run.inject(kind, run.world.nodes, magnitude)
+        run.cluster.sleep(12)
+        heal()
+        run.cluster.sleep(4)
+        assert run.events("handover") == run.events("alarm") == []
+
+
+@soak
+@pytest.mark.parametrize("loss", [0.03, 0.08])
+def test_H3_equal_loss_causes_no_handover_by_chance(loss):
+    with running(rate=1) as run:
+        run.inject(FaultKind.LOSSY, run.world.nodes, loss)
+        run.cluster.sleep(200)
+        assert run.events("handover") == []
+
+
+def test_H3_single_disk_stall_causes_no_handover():
+    with running() as run:
+        for _ in range(3):
+            run.world.nodes[run.first].disk.hang(True)
+            run.cluster.sleep(1.2)
+            run.world.nodes[run.first].disk.hang(False)
+            run.cluster.sleep(2)
+        assert (run.leader_changes, run.slow_causes()) == (0, {})
+
+
+def test_H3_handover_waits_for_the_end_of_a_backup():
+    with running() as run:
+        with run.world.nodes[run.first].running.store.bulk_read():
+            run.slow_disk(run.first, 60)
+            run.cluster.sleep(5)
+        assert (run.leader_changes, run.slow_causes()) == (0, {})
+        run.assert_masked_within(5)
+
+
+def test_H3_slow_node_ms_0_turns_detection_off():
+    with running(slow_node_ms=0) as run:
+        run.slow_disk(run.first, 100)
+        run.cluster.sleep(5)
+        assert (run.leader_changes, run.slow_causes()) == (0, {})
+
+
+@pytest.mark.parametrize("how", ["handover", "crash"])
+def test_H3_leadership_does_not_return_to_a_slow_node(how):
+    with running(TWO_SITES, 10) as run:
+        run.slow_disk(run.first, 40)
+        run.cluster.sleep(3)
+        second = run.leader.node
+        run.cluster.handover(second) if how == "handover" else run.cluster.kill([second])
+        run.assert_masked_within(3)
+        assert run.leader.node not in (run.first, second)
+        assert run.leader_changes == 2
+
+
+def test_H3_fault_that_follows_the_leader_causes_ever_fewer_handovers():
+    with running(rate=5) as run:
+        for _ in range(120):
+            if leader := run.leader:
+                for name in run.world.nodes:
+                    run.slow_disk(name, 50 if name == leader.node else 0)
+            run.cluster.sleep(0.5)
+        # Three nodes, on probation for 10, 20 and then 40 s. Without that there would be 25.
+        assert 3 <= run.leader_changes <= 9
+
+
+def test_H3_failed_handovers_back_off():
+    with running(rate=5) as run:
+        run.world.etcd.away()
+        run.slow_disk(run.first, 50)
+        run.cluster.sleep(20)
+        assert 3 <= sum("transferring" in each for each in run.events("handover")) <= 5
+        assert run.leader.node == run.first
+
+
+def test_S7_slow_follower_stays_if_copies_min_needs_it():
+    with running(rate=10) as run:
+        slow, dead = run.followers
+        run.cluster.kill([dead])
+        run.slow_disk(slow, 50)
+        run.cluster.sleep(5)
+        assert run.slow_causes() == {slow: "disk"}
+        assert run.leader.in_sync_nodes == {run.first, slow}
+
+
+def test_S7_evicted_slow_node_is_readmitted_when_the_quorum_needs_it():
+    with running(TWO_PER_SITE, 10) as run:
+        slow = run.followers[0]
+        run.slow_disk(slow, 50)
+        run.cluster.sleep(3)
+        assert slow not in run.leader.in_sync_nodes
+        run.cluster.kill(["b1", "b2"])
+        run.cluster.sleep(4)
+        assert run.leader.in_sync_nodes == {run.first, slow}
+
+
+def test_S7_slow_follower_outside_the_quorum_stays_a_member():
+    with running() as run:
+        run.slow_disk(run.followers[0], 100)
+        run.assert_masked_within(0)
+        assert run.slow_causes() == {run.followers[0]: "disk"}
+        assert (run.leader_changes, len(run.leader.in_sync)) == (0, 3)
+
+
+@pytest.mark.parametrize("is_standby", [False, True])
+def test_S7_slow_follower_in_every_quorum_is_evicted_until_it_recovers(is_standby):
+    with running(TWO_PER_SITE, 10) as run:
+        slow = "b1" if is_standby else run.followers[0]
+        run.slow_disk(slow, 50)
+        run.assert_masked_within(3)
+        run.slow_disk(slow, 0)
+        run.cluster.sleep(5)
+        assert slow not in run.leader.in_sync_nodes
+        run.cluster.sleep(8)
+        assert slow in run.leader.in_sync_nodes
+        assert (run.leader_changes, run.slow_causes()) == (0, {})
+        assert sum("completed: evict" in each for each in run.events("set-change")) == 1
