@@ -71,7 +71,7 @@ it, but finite, because one corrupted bit can cause this.
 """
 
 
-JITTER_FACTOR = 4
+JITTER_FACTOR = 6
 """The suspicion timeout grows by this multiple of the leader's recent lateness (T2)."""
 
 JITTER_HALF_LIFE_MS = 10_000.0
@@ -201,14 +201,14 @@ class Follower(msgspec.Struct):
 
     def _record_gap(self, gap_ms: float) -> None:
         timings = self.state.timings
-        late_ms = min(gap_ms - 2 * timings.heartbeat_ms, timings.suspicion_ms)
+        late_ms = min(gap_ms - 2 * timings.heartbeat_ms, timings.suspicion_ms / 2)
         self.jitter_ms = max(late_ms, self.jitter_ms * 0.5 ** (gap_ms / JITTER_HALF_LIFE_MS))
 
     @property
     def timeout_ms(self) -> float:
-        """The suspicion timeout: up to twice `suspicion_ms` if the leader has been late (T2)."""
+        """The suspicion timeout: up to three times `suspicion_ms` after late messages (T2)."""
         suspicion_ms = self.state.timings.suspicion_ms
-        return suspicion_ms + min(JITTER_FACTOR * self.jitter_ms, suspicion_ms)
+        return suspicion_ms + min(JITTER_FACTOR * self.jitter_ms, 2 * suspicion_ms)
 
     def distrust(self, leader: ReplicaId, epoch: int, breach: PeerViolation, now: float) -> None:
         """Ignore this leader. It is replaced if the others agree (T1), or else evicts us (S6)."""

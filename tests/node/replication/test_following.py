@@ -278,7 +278,7 @@ def follower_after_gaps(*gaps_ms):
 
 @pytest.mark.parametrize(
     ("gaps_ms", "timeout_ms"),
-    [([50, 100, 50], 500), ([50, 150], 700), ([5_000], 1_000), ([150, *[100] * 100], 600)],
+    [([50, 100, 50], 500), ([50, 150], 800), ([5_000], 1_500), ([150, *[100] * 100], 650)],
 )
 def test_T2_timeout_grows_with_the_leaders_recent_lateness(gaps_ms, timeout_ms):
     solo = follower_after_gaps(*gaps_ms)
