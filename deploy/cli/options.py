@@ -92,6 +92,9 @@ def _needed() -> Topology:
     return found
 
 
+no_hedge_option = click.option(
+    "--no-hedge", is_flag=True, help="Do not also send a late request to other nodes."
+)
 topology_option = _option(_needed, "the cluster that is up", must_run=lambda _: True)
 topology_or_database = _option(
     _needed, "the cluster that is up", must_run=lambda t: not (t.postgres and t.postgres.dsn)

@@ -22,7 +22,7 @@ from deploy.cli import params
 from deploy.cli.errors import Interrupted
 from deploy.cli.json_output import json_option
 from deploy.cli.language import tr
-from deploy.cli.options import require_reachable, topology_option
+from deploy.cli.options import no_hedge_option, require_reachable, topology_option
 from deploy.cli.receipt import inquiry_headline, money, receipt
 from deploy.clusters.directory import directory
 from deploy.inputs import values
@@ -174,6 +174,7 @@ def _parse_dcc(text: str) -> Dcc | None:
     show_default=True,
     help="Seconds to retry before printing a fault slip.",
 )
+@no_hedge_option
 @json_option
 def pay(
     topology: Topology,
@@ -193,6 +194,7 @@ def pay(
     stan: int | None,
     date: datetime.date | None,
     deadline: float,
+    no_hedge: bool,
     as_json: bool,
 ) -> None:
     """Send one payment and print its receipt.
@@ -228,7 +230,7 @@ def pay(
         intent = journal.begin(request) if stan else journal.begin_new(request)
     request = intent.request
     try:
-        heard, call = _send(topology, journal, intent, deadline)
+        heard, call = _send(topology, journal, intent, deadline, not no_hedge)
     except KeyboardInterrupt:
         raise _OutcomeUnknown(
             f"Interrupted: the outcome is unknown.\n{_retry_advice(request)}"
@@ -387,7 +389,7 @@ def _with_original_date(
 
 
 def _send(
-    topology: Topology, journal: TerminalJournal, intent: Intent, deadline_s: float
+    topology: Topology, journal: TerminalJournal, intent: Intent, limit_s: float, hedge: bool = True
 ) -> tuple[ResultRecord, RecordedCall]:
     """Send a journaled request, and retry until it gets a response or the deadline passes."""
     results: list[ResultRecord] = []
@@ -408,11 +410,11 @@ def _send(
         intent.request,
         intended_ms=intent.intended_ms,
         selector=nodes.selector(),
-        policy=RetryPolicy(deadline_ms=deadline_s * 1000.0),
+        policy=RetryPolicy(deadline_ms=limit_s * 1000.0).with_hedging(hedge),
         context=CallContext(monotonic_ms, random.SystemRandom().random, record),
     )
     with ChannelPool(nodes.tls) as lines:
-        run_call(call, lines, within_ms=deadline_s * 1000.0)
+        run_call(call, lines, within_ms=limit_s * 1000.0)
     return results[-1], call
 
 

@@ -16,10 +16,17 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 import click
+import msgspec
 
 from deploy.cli.errors import CannotRunError, Interrupted
 from deploy.cli.json_output import json_option, print_json, progress_printer
-from deploy.cli.options import cli_errors, cluster_of, require_reachable, topology_option
+from deploy.cli.options import (
+    cli_errors,
+    cluster_of,
+    no_hedge_option,
+    require_reachable,
+    topology_option,
+)
 from deploy.cli.params import Integer
 from deploy.clusters.directory import directory
 from deploy.inputs.values import InputError
@@ -83,6 +90,7 @@ def _write_not_run(junit: Path | None, reason: str) -> None:
 @click.command()
 @topology_option
 @traffic_options
+@no_hedge_option
 @click.option("--verify", is_flag=True, help="Check the ledgers for lost and duplicate payments.")
 @threshold_options
 @click.option(
@@ -108,6 +116,7 @@ def _write_not_run(junit: Path | None, reason: str) -> None:
 def load(
     topology: Topology,
     sending: TrafficOptions,
+    no_hedge: bool,
     verify: bool,
     limits: LoadThresholds,
     baseline: Path | None,
@@ -127,6 +136,7 @@ def load(
     options = [f"--{name}={path}" for name, path in (("html", html), ("csv", csv)) if path]
     if web:
         options += [f"--max-p99-ms={limits.max_p99_ms or 0}"]
+        options += ["--no-hedge"] if no_hedge else []
         options += [f"--run-time={math.ceil(sending.duration)}"] if sending.duration else []
         with _status_2(None):
             _exec_web_ui(_reachable_nodes(topology), sending.schedule(), options, web_port)
@@ -145,6 +155,7 @@ def load(
         )
         workers = distribution.resolve(traffic.profile.terminals)
         plan = _plan(_reachable_nodes(topology), traffic, sending.seed, script, workers)
+        plan = msgspec.structs.replace(plan, no_hedge=no_hedge)
         _announce(traffic.profile, plan, say)
         reporter = ProgressReporter(say, lambda second: say(progress_line(second)))
         result = run_load_test(
@@ -158,7 +169,9 @@ def _refuse_unused_options(sending: TrafficOptions, *, web: bool, baseline: bool
     if web:
         values = click.get_current_context().params
         implied = {"web": True, "profile": "steady", "pattern": "poisson"}
-        others = {name for name, value in values.items() if value != implied.get(name)}
+        others = {name for name, value in values.items() if value != implied.get(name)} - {
+            "no_hedge"
+        }
         refuse_options(others - _WEB_OPTIONS, "cannot be used with --web")
     else:
         refuse_options({"web_port"}, "needs --web")

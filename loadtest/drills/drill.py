@@ -81,6 +81,7 @@ class Load(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     Without `--rate`, the rate is reduced until the machine's measured capacity is `headroom` times
     the rate, but never below `min_rate`. `mix` is the content of the file that the table names.
+    The terminals hedge late requests unless `hedge` is false.
     """
 
     rate: float = 300.0
@@ -88,6 +89,7 @@ class Load(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     headroom: Annotated[float, msgspec.Meta(ge=HEADROOM, le=100)] = HEADROOM
     min_rate: Annotated[float, msgspec.Meta(gt=0)] = DEFAULT_MIN_RATE
     mix: Mix | msgspec.UnsetType = msgspec.UNSET
+    hedge: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Thresholds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

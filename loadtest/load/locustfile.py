@@ -93,7 +93,7 @@ class Terminal(User):
             request,
             intended_ms=self._came_ms,
             selector=self._selector,
-            policy=RetryPolicy(),
+            policy=RetryPolicy().with_hedging(not self.environment.parsed_options.no_hedge),
             context=CallContext(monotonic_ms, random.random, lambda line: None),
         )
         try:
@@ -162,6 +162,9 @@ def _add_options(parser: Any) -> None:
         default=1.0,
         help="Mean seconds between the requests of one user (a terminal): "
         "100 users at a pace of 2 send 50 requests/s",
+    )
+    parser.add_argument(
+        "--no-hedge", action="store_true", help="Do not also send a late request to other nodes"
     )
     parser.add_argument(
         "--max-p99-ms",

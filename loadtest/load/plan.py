@@ -44,6 +44,7 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     `mix` replaces the built-in traffic mix. `script`, a compiled replay, replaces both mix and
     schedule. `constant`: evenly spaced arrivals. `worker_index` selects one worker's terminals.
+    `no_hedge` turns off the terminals' hedged requests.
     """
 
     run: str
@@ -62,6 +63,7 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     constant: bool = False
     workers: Workers | None = None
     worker_index: int = 0
+    no_hedge: bool = False
 
     @property
     def own_terminals(self) -> range:
@@ -70,7 +72,7 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def to_json(self) -> bytes:
         """The content of `load-plan.json`, without the optional features that are not in use."""
-        optional = ("mix", "script", "constant", "workers", "worker_index")
+        optional = ("mix", "script", "constant", "workers", "worker_index", "no_hedge")
         fields = msgspec.structs.asdict(self)
         used = {name: value for name, value in fields.items() if value or name not in optional}
         return msgspec.json.format(msgspec.json.encode(used), indent=2)

@@ -247,6 +247,7 @@ class TerminalPool:
             self._recorder.write,
         )
         selector = plan.nodes.selector(number)
+        policy = RetryPolicy().with_hedging(not plan.no_hedge)
         begin_ms = self._begin.get()
         self._at_work += 1
         sent, dates = 0, 0
@@ -264,7 +265,7 @@ class TerminalPool:
                     action.request,
                     intended_ms=intended_ms,
                     selector=selector,
-                    policy=RetryPolicy(),
+                    policy=policy,
                     context=call_context,
                     again=action.again,
                 )

@@ -38,6 +38,8 @@ def play_drill(drill: Drill, seed: int, keep: Path) -> tuple[DrillVerdict, Event
     """
     topology = drill.changed(find(drill.topology))
     with SimulatedCluster(topology, seed, terminals=_TERMINALS, rate=_RATE) as cluster:
+        for terminal in cluster.world.terminals:
+            terminal.policy = terminal.policy.with_hedging(drill.load.hedge is not False)
         cluster.start()
         log = EventLog(clock=cluster.now_ms)
         load = LoadControl(cluster, _RATE, _TERMINALS, BUSINESS_DATE, log, fitted=True)

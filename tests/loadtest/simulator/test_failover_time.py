@@ -5,7 +5,9 @@ from itertools import pairwise
 import pytest
 
 from deploy.topology import find
+from loadtest.drills.drill import from_plain
 from loadtest.simulator.cluster import SimulatedCluster
+from loadtest.simulator.drill import play_drill
 
 SITE_A = ("a1", "a2", "a3", "ca")  # without its etcd member, whose election would hide the waits
 
@@ -49,3 +51,15 @@ def test_site_that_hangs_briefly_stays_active(cluster):
 def test_hung_leader_delays_payments_for_less_than_the_attempt_timeout(cluster):
     cluster.pause([cluster.world.etcd.leader.node])
     assert 150 < longest_gap_ms(cluster, 1.0) < 400
+
+
+@pytest.mark.parametrize(("load", "hedged"), [({}, True), ({"hedge": False}, False)])
+def test_drill_terminals_hedge_unless_the_file_turns_it_off(tmp_path, load, hedged):
+    steps = [{"do": "steady", "for_s": 1}, {"do": "pause", "target": "leader"}]
+    steps += [{"do": "hold", "for_s": 1}, "heal"]
+    drill = from_plain(
+        {"name": "hang", "title": "Hang", "about": "The leader hangs.", "steps": steps}
+        | {"topology": "one-site-3node", "load": load}
+    )
+    verdict, _ = play_drill(drill, 1, tmp_path)
+    assert (verdict.figures.longest_wait_ms < 600) == hedged
