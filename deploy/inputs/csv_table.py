@@ -128,14 +128,22 @@ class CsvTable:
         self._rows -= 1
         self._skipped[reason].add(row.line)
 
+    def count_skipped(self, reason: str) -> int:
+        """The rows that the current iteration has skipped for this reason."""
+        return self._skipped[reason].count if reason in self._skipped else 0
+
     def warn(self, line: int, warning: str) -> None:
         """Record a doubt. Equal ones are reported together, so their number must be bounded."""
         self._warnings[warning].add(line)
 
     def ignore(self, column: str) -> None:
         """Treat a column that was found as one of the ignored ones."""
-        del self.found[column]
+        del self.found[column], self.units[column]
         self._columns = [each for each in self._columns if each.name != column]
+
+    def is_fallback(self, column: str) -> bool:
+        """Whether the column was found under one of its less certain headings."""
+        return column in self.found and self._header.matches[column][0].rank > 0
 
     def heading(self, column: str) -> str:
         """The file's name for a column, normalised; empty if it lacks the column."""
@@ -167,12 +175,18 @@ class CsvTable:
         for record in self._source.head():
             if record.line > self._header.record.line and any(record.cells):
                 cells = self._row(record, ()).cells
-                units = {k: fold(text.strip("()[]（）")) for k, text in cells.items() if text}
-                if units and all(
-                    units[e.name] in e.units for e in self._columns if e.name in units
-                ):
+                named = {name: fold(text.strip("()[]（）")) for name, text in cells.items()}
+                units = {name: unit for name, unit in named.items() if unit}
+                known = {each.name: each.units for each in self._columns}
+                if any(cells.values()) and all(unit in known[name] for name, unit in units.items()):
                     self.units.update(units)
                     return record.line
+                unknown = [e.name for e in self._columns if e.numeric and units.get(e.name)]
+                if unknown and not re.search(r"\d", "".join(record.cells)) and len(units) == 1:
+                    raise InputError(
+                        f"line {record.line}: {unknown[0]}: {quote(cells[unknown[0]])} is not a "
+                        "number or a known unit; if this is a row of units, remove it"
+                    )
                 break
         return 0
 

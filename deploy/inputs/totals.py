@@ -9,7 +9,7 @@ from typing import Final
 
 _ANY: Final = re.compile("計|total|sum|平均|最大|件数|average|avg|max|count", re.I)
 _CERTAIN: Final = re.compile(
-    r".*(合 *計|小 *計|総 *計|中計|累計)(金?額)?|(.* |.*(時台?|端末|店舗?))?計"
+    r".*(合 *計|小 *計|総 *計|中計|累計)(金?額)?|(.* |.*(\d時|時台|端末|店舗?))?計"
     r"|(.* )?(sub|grand)[- ]?totals?"
 )
 _POSSIBLE: Final = re.compile(
@@ -30,6 +30,11 @@ def find_labels(cells: Sequence[str]) -> list[int]:
 def is_certain(label: str) -> bool:
     """Whether the label is no plausible name, as `Total` and `山田時計` are."""
     return bool(_CERTAIN.fullmatch(_word(label)))
+
+
+def is_sum(label: str) -> bool:
+    """Whether the label is a usual one for a sum, although it may also be a name."""
+    return is_certain(label) or bool(re.fullmatch(r"(.* )?totals?|sum", _word(label)))
 
 
 def _word(cell: str) -> str:

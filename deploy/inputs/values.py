@@ -72,6 +72,11 @@ _TIME_RANGE: Final = (
     r"(.*\d[:時][\d:分秒]*(?: ?[ap]m)?)(?: *[~〜] *|-| +- +| to )(\d[\d:時分秒 apm]*)"
 )
 _MAX_HOURS: Final = 48
+_NUMBER_HINTS: Final = (
+    (r"\D*\d{1,3}(\.\d{3})+\D*", "; its dot may be a decimal mark or separate thousands"),
+    (r"\d+,\d\d?", "; its comma may be a decimal mark or separate two values"),
+    (r"\d(\.\d+)?e\+\d+", "; a spreadsheet may have rounded it, so format the cell as a number"),
+)
 _YEARS: Final = range(1970, 9999)
 
 
@@ -169,7 +174,7 @@ def parse_amount(text: str) -> int:
         with suppress(InputError):
             if abs(amount := parse_integer(found[1])) <= INT64_MAX:
                 return amount
-    raise _invalid("a whole amount of up to 18 digits, such as 1080 or ¥1,080", text)
+    raise _invalid_number("a whole amount of up to 18 digits, such as 1080 or ¥1,080", text)
 
 
 def parse_duration(text: str, unit: Unit = "s") -> float:
@@ -190,7 +195,8 @@ def parse_date(text: str, order: DateOrder | None = None) -> date:
     day, rest = split_date(text, order)
     # Databases export a date as its midnight.
     if day is None or not re.fullmatch(r"(00?:00(:00(\.0+)?)?|12:00(:00)? am)?", rest):
-        raise _invalid("a date from 1970 on, such as 2017-05-29", text)
+        problem = _invalid("a date from 1970 on, such as 2017-05-29", text)
+        raise InputError(f"{problem}{serial_date_hint(text)}")
     return day
 
 
@@ -276,6 +282,12 @@ def split_date(text: str, order: DateOrder | None = None) -> tuple[date | None, 
     return days[0], found["rest"].lstrip(", ")
 
 
+def serial_date_hint(text: str) -> str:
+    """Advice for an error message if `text` looks like an unformatted Excel date, else ""."""
+    is_serial = _match(r"[3-6]\d{4}(\.\d+)?", text)
+    return "; if this is an Excel date, format the cell as one" if is_serial else ""
+
+
 def date_order(text: str) -> DateOrder | None:
     """The order of day and month, if the date at the start of `text` can have only one."""
     found = _match(_DATE_AND_REST, text)
@@ -320,7 +332,7 @@ def _zone(name: str | None) -> timezone:
 def _number(text: str, expected: str) -> Decimal:
     found = _match(_NUMBER, text)
     if found is None:
-        raise _invalid(expected, text)
+        raise _invalid_number(expected, text)
     return _decimal(found[0])
 
 
@@ -335,6 +347,11 @@ def _match(pattern: str, text: str) -> re.Match[str] | None:
 
 def _fold(name: str) -> str:
     return re.sub(r"[-_ ]", "", clean(name)).casefold()
+
+
+def _invalid_number(expected: str, text: str) -> InputError:
+    hint = next((hint for pattern, hint in _NUMBER_HINTS if _match(pattern, text)), "")
+    return InputError(f"{_invalid(expected, text)}{hint}")
 
 
 def _invalid(expected: str, text: str) -> InputError:

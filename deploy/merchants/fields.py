@@ -166,8 +166,10 @@ def parse_fax(text: str) -> str:
         raise InputError(f"expected one number that starts with 0 or +, not {quote(text)}")
     number = re.sub(r"^\+810", "+81", number)
     domestic = re.sub(r"^\+81", "0", number)
+    has_extra_digit = len(number) == 11 and re.match(r"\(?0\d\D", written)  # 06-… is not 060-…
     # 010 and 00 are the prefixes for international calls and for choosing a carrier.
-    if not (re.match(r"\+|(010|00)\d{9}", domestic) or _DOMESTIC_NUMBER.fullmatch(domestic)):
+    is_valid = re.match(r"\+|(010|00)\d{9}", domestic) or _DOMESTIC_NUMBER.fullmatch(domestic)
+    if has_extra_digit or not is_valid:
         raise InputError(
             f"expected a Japanese number of 10 digits, or 11 after a prefix such as 050 or 090, "
             f"not {quote(text)}"

@@ -113,6 +113,8 @@ def _detect_kind(file: Path) -> str:
     if is_table(file):
         return _detect_table(file)
     table = read_toml(file, registry_file.MAX_TOML_BYTES)  # each reader applies its own limit
+    if not table:
+        raise InputError("is empty")
     for kind, keys in _IDENTIFYING_KEYS.items():
         if keys & table.keys():
             return kind

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import re
 from datetime import date, datetime, timedelta
@@ -40,12 +41,11 @@ _TIME: Final = Column(
     units=(*_ELAPSED_UNITS, *_CLOCK_UNITS),
     expected=True,
 )
-_DATES: Final = ("日付", "取引日")
 TIME_COLUMNS: Final = (
     _TIME,
     Column(
         "date",
-        _DATES,
+        ("日付", "取引日"),
         fallbacks=(
             "売上日",
             "決済日",
@@ -86,6 +86,8 @@ class TimeReader:
 
     def __init__(self, table: CsvTable, *, intervals: bool = False) -> None:
         self._table, self._intervals = table, intervals
+        if table.is_fallback("time") and _date_column_has_times(table):
+            table.ignore("time")
         heading, unit = table.heading("time"), table.units.get("time", "")
         self._unit = _ELAPSED_UNITS.get(unit, "")
         self._clock_only = bool(_CLOCK_HEADING.search(heading)) and not self._unit
@@ -150,7 +152,7 @@ class TimeReader:
 
     def _has_dates(self) -> bool:
         """Whether to use the date column. One with a less certain heading must be needed."""
-        if self._table.heading("date") in ("date", *_DATES):
+        if not self._table.is_fallback("date"):
             return True
         row = next(self._table.scan(), None)
         if row is None or not re.search(r"\d{4}|^[RH令平]", values.clean(row["date"])):
@@ -207,8 +209,8 @@ class TimeReader:
     def _elapsed(self, row: Row, text: str, observe: bool) -> _Time:
         if self._clock_only:  # Excel turns 000005 into 5, and an unformatted 12:00 into 0.5
             raise InputError(
-                f"{_EXAMPLE}, not {quote(text)}; for seconds from the start, name the column "
-                "'seconds'"
+                f"{_EXAMPLE}, not {quote(text)}{values.serial_date_hint(text)}; "
+                "for seconds from the start, name the column 'seconds'"
             )
         is_bare = not text[-1].isalpha()
         try:
@@ -218,7 +220,8 @@ class TimeReader:
         # An Excel serial date, a Unix time or HHMMSS must not pass as a number of seconds.
         too_late = not self._kind and not self._unit and seconds > _MAX_FIRST_OFFSET_S
         if seconds < 0 or too_late or re.match(r"0\d", text):
-            raise InputError(f"{_EXAMPLE}, or seconds from the start, not {quote(text)}")
+            hint = values.serial_date_hint(text)
+            raise InputError(f"{_EXAMPLE}, or seconds from the start, not {quote(text)}{hint}")
         if observe and is_bare and not self._elapsed_only:
             self._bare.add(row, seconds)
         return _Time("an elapsed time", seconds, 0 if _FRACTION.search(text + self._unit) else 1)
@@ -266,3 +269,11 @@ class TimeReader:
         """The order of the first date that can have only one, such as `12/18/2026`."""
         texts = (row[column] for row in self._table.scan() for column in ("time", "date"))
         return next(filter(None, map(values.date_order, texts)), None)
+
+
+def _date_column_has_times(table: CsvTable) -> bool:
+    """Whether any of the first dates has a time other than midnight."""
+    texts = (values.clean(row["date"]) for row in itertools.islice(table.scan(), 100))
+    return any(
+        re.search(r"\d:\d\d", e) and not re.search(r"\D(0?0|12):00(:00)?( AM)?$", e) for e in texts
+    )

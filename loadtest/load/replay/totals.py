@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from deploy.inputs import totals
-from deploy.inputs.csv_table import CsvTable, Row
+from deploy.inputs.csv_table import TOTAL, CsvTable, Row
 from deploy.inputs.values import quote
 
 _LEVELS: Final = 8
@@ -32,13 +32,16 @@ class SubtotalFinder:
         self._all = _Sum()
         self._since: dict[str, _Sum] = {}
         """The rows since the latest total with each ending of a label, for nested totals."""
-        self._group = _Sum()
+        self._group, self._totals_above = _Sum(), 0
         self._last_s: float | None = None
         self._data_columns: set[int] = set()
         """The columns in which a label was part of a transaction, such as a name."""
 
     def add(self, at_s: float, written: int, net: int) -> None:
         """Observe a transaction."""
+        # The table skips the totals that have no time by itself.
+        if (count := self._table.count_skipped(TOTAL)) != self._totals_above:
+            self._group, self._totals_above = _Sum(), count
         for each in (self._all, self._group, *self._since.values()):
             each.add(written, net)
         self._last_s = at_s
@@ -54,10 +57,14 @@ class SubtotalFinder:
             each for each in (self._all, self._group, *self._since.values()) if each.equals(amount)
         ]
         rows = max((each.rows for each in sums), default=0)
-        # One row above may have the same amount by chance.
-        repeats_row = at not in self._data_columns and (is_certain or at_s == self._last_s)
-        if rows > 1 or (rows and repeats_row):
-            self._group = _Sum()
+        # A transaction may equal the sum by chance, so an uncertain label needs more evidence.
+        is_usual, same_time = totals.is_sum(label), at_s == self._last_s
+        if rows > 1:
+            is_total = is_usual or (same_time and label.endswith("計"))
+        else:
+            is_first = rows == 1 and at not in self._data_columns
+            is_total = is_first and (is_certain or (is_usual and same_time))
+        if is_total:
             self._since[label[-2:]] = _Sum()
             if len(self._since) > _LEVELS:
                 del self._since[next(iter(self._since))]
@@ -67,7 +74,7 @@ class SubtotalFinder:
                 f"{quote(label)} looks like a total row, but {amount:,} is not the sum of the rows "
                 "above; remove the row, or rename it if it is a transaction"
             )
-        if is_certain or rows:
+        if is_certain or (rows and is_usual):
             self._table.warn(row.line, "read as a transaction, although it has a total's label")
         self._data_columns.add(at)
         return False

@@ -252,6 +252,17 @@ def test_a_missing_idle_busy_foreign_or_damaged_outbox_is_reported(tmp_path):
     assert "not a database" in notices(tmp_path, "list").output
 
 
+async def test_old_mobile_address_stays_quoted_in_envelope_and_header(receiver):
+    address, channels = '"a..b."@carrier.example', receiver.channels()
+    channels.settings = replace(channels.settings, retry=Retry(timeout_s=300))
+    message = Message("id", EVENTS[0], "M", "", "", Contact(Channel.EMAIL, address))
+    await channels.send(message)
+    assert [each.address for each in receiver.received] == [address]
+    assert f"To: {address}\r\n".encode() in channels._compose(
+        message, channels.settings.smtp, address
+    )
+
+
 async def test_nothing_is_sent_to_an_untrusted_server_or_accepted_with_a_wrong_key(receiver):
     settings = receiver.channels().settings
     settings = replace(settings, retry=Retry(timeout_s=300))

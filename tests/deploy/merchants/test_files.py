@@ -4,6 +4,7 @@ import csv
 import json
 from contextlib import suppress
 
+import openpyxl
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -170,3 +171,110 @@ def test_the_preview_of_the_second_night_says_when_payments_stop():
     assert line(SECOND, 0).endswith(
         "stops WEB; PAY CLOSE INTERIM of all services from 2017-06-12 01:30 JST"
     )
+
+
+def read_rows(tmp_path, rows, header=HEADER):
+    (tmp_path / "m.csv").write_text(header + rows)
+    return registry_file.read(tmp_path / "m.csv", (warnings := []).append), warnings
+
+
+@pytest.mark.parametrize(
+    ("rows", "error"),
+    [
+        ("A,54321 876 32109,credit", "one id or several"),
+        ("A,１，２３４，５６７,credit", "one id or several"),
+        ("A,P01 - P09,credit", "looks like a range"),
+        ("A,P01～P09,credit", "looks like a range"),
+        ("A,P01;-,credit", "needs a letter or a digit"),
+        ("A,T1,credit\n,T2,", "line 3: merchant: .* merged"),
+        ("Shop,T1,credit\nSHOP,T2,", "SHOP needs at least one; .* case matters"),
+        ("A,T1,credit,,06-0000-0001(2)", "extension"),
+        ("A,T1,credit,,06-0000-001", "10 digits"),
+        ("A,T1,credit,,06-0000-00011", "10 digits"),
+        ("A,T1,credit,,+81 50 0000 001", "10 digits"),
+    ],
+)
+def test_ambiguous_or_impossible_value_is_refused(tmp_path, rows, error):
+    with pytest.raises(InputError, match=error):
+        read_rows(tmp_path, rows)
+
+
+@pytest.mark.parametrize(
+    ("rows", "terminals", "warning"),
+    [
+        ("A,－,credit,なし,-", [], ""),
+        ("A,T1 T2,credit", ["T1", "T2"], "split at spaces"),
+        ("A,T01-T05,credit", ["T01-T05"], "looks like a range"),
+        ("007,T1,credit\n7,T2,credit", ["T1", "T2"], "merchants: leading zeros"),
+        ("A,007;7,credit", ["007", "7"], "terminals: leading zeros"),
+        ("TOTAL,1,\nTOTAL,2,credit\n合計,2,\nTotal,2,1", ["1", "2"], ""),
+    ],
+)
+def test_terminals_are_read_with_a_warning_if_in_doubt(tmp_path, rows, terminals, warning):
+    registry, warnings = read_rows(tmp_path, rows)
+    assert list(registry.terminals) == terminals
+    assert [warning in each for each in warnings] == [True] * bool(warning)
+
+
+@pytest.mark.parametrize(
+    ("name", "warning"),
+    [("\ufffd店", "U+FFFD"), ("ﾒｲ".encode("cp932").decode(), "in CP932"), ("é", "")],
+)
+def test_name_that_an_encoding_may_have_changed_gets_a_warning(tmp_path, name, warning):
+    _, warnings = read_rows(tmp_path, f"A,{name},credit", "merchant,name,contracts\n")
+    assert [warning in each for each in warnings] == [True] * bool(warning)
+
+
+@pytest.mark.parametrize("separator", ["; ", "、", "・", "･", "／", " / ", "｜", "，", "\n"])
+def test_every_list_takes_the_same_separators(tmp_path, separator):
+    lists = [
+        ["T1", "T2"],
+        ["credit", "電子マネー"],
+        ["a@a.example", "b@a.example"],
+        ["06-0000-0001", "+81-06-0000-0002"],
+    ]
+    registry, _ = read_rows(tmp_path, ",".join(["A", *(f'"{separator.join(e)}"' for e in lists)]))
+    assert list(registry.terminals) == lists[0]
+    assert registry.merchants["A"].contracts == (Contract.CREDIT, Contract.E_MONEY)
+    addresses = {each.address for each in registry.merchants["A"].contacts}
+    assert addresses == {*lists[2], "0600000001", "+81600000002"}
+
+
+@pytest.mark.parametrize("text", ["a..b.@Carrier.example", '"a..b."@carrier.example'])
+def test_old_mobile_address_is_quoted_and_survives_an_export(tmp_path, text):
+    registry, _ = read_rows(tmp_path, 'A,T1,credit,"{}"'.format(text.replace('"', '""')))
+    assert registry.merchants["A"].contacts[0].address == '"a..b."@carrier.example'
+    with (path := tmp_path / "export.csv").open("w", newline="") as file:
+        registry_file.write_csv(registry, file)
+    assert registry_file.read(path) == registry
+
+
+def test_workbook_with_merged_merchant_cells_registers_each_terminal(tmp_path):
+    book = openpyxl.Workbook()
+    for row in (["加盟店番号", "契約", "端末番号"], [12, "クレジット", "T1"], [None, None, "T2"]):
+        book.active.append(row)
+    book.active["A2"].number_format = "0000"
+    book.active.merge_cells("A2:A3")
+    book.save(tmp_path / "m.xlsx")
+    assert registry_file.read(tmp_path / "m.xlsx").terminals == {"T1": "0012", "T2": "0012"}
+
+
+def test_validate_detects_a_merchant_file_over_one_mebibyte(tmp_path):
+    (tmp_path / "m.toml").write_text("#" * 2**20 + '\n[[merchant]]\nid = "A"\ncontracts = "dcc"')
+    [result] = json.loads(kessai("validate", tmp_path / "m.toml", "--json").stdout)
+    assert result["summary"] == {"merchants": 1, "terminals": 0, "contacts": 0}
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "warning"),
+    [
+        ("[smtp]", "[smtp]\nport = 465", 'needs tls = "implicit"'),
+        ("[smtp]", "[smtp]\nport = 587\ntls = 'implicit'", 'needs tls = "starttls"'),
+        ("[smtp]", "ca_file = 'absent.pem'\n[smtp]", "absent.pem does not exist"),
+        ("[smtp]", "[smtp]\nport = 2525", ""),
+    ],
+)
+def test_settings_that_cannot_work_get_a_warning(tmp_path, old, new, warning):
+    (tmp_path / "n.toml").write_text((EXAMPLE / "notices.toml").read_text().replace(old, new))
+    load(tmp_path / "n.toml", (warnings := []).append)
+    assert [warning in each for each in warnings] == [True] * bool(warning)
