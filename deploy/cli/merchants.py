@@ -40,7 +40,7 @@ def merchants() -> None:
 @yes_option
 @json_option
 def apply(topology: Topology, file: Path, dry_run: bool, yes: bool, as_json: bool) -> None:
-    """Replace the registry with FILE (CSV or TOML).
+    """Replace the registry with FILE (CSV, .xlsx or TOML).
 
     The update is all or nothing. Payments continue meanwhile, and it survives a failover.
     """

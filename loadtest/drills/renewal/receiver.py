@@ -25,6 +25,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from coordinator.tls import Role
+from deploy.merchants.fields import parse_recipient
 from deploy.merchants.notices.channels import Channels
 from deploy.merchants.notices.settings import Retry, Settings, Smtp, Webhooks
 from deploy.merchants.notices.signing import merchant_secret, signature
@@ -93,7 +94,8 @@ class LocalReceiver:
         mail = email.message_from_bytes(envelope.original_content or b"", policy=email.policy.SMTP)
         key = mail["Message-ID"].strip().removeprefix("<").partition("@")[0]
         for to in envelope.rcpt_tos:
-            address = to.removesuffix(_FAX_DOMAIN)
+            # aiosmtpd removes the quotes that the registry has around `a..b`.
+            address = to.removesuffix(_FAX_DOMAIN) if _FAX_DOMAIN in to else parse_recipient(to)
             self.received.append(Received(key, address, str(mail["Subject"]), mail.get_content()))
         return "250 OK"
 
