@@ -68,7 +68,7 @@ def parse_terminal_ids(text: str, warn: Callable[[str], None]) -> list[str]:
     """Parse a list of terminal ids. Text that may also be one id or a range is refused."""
     if re.fullmatch(r"\d{1,3}(,\d{3})+", clean(text)):
         raise InputError(f"{quote(text)} may be one id or several: remove or replace the commas")
-    ids = []
+    ids: list[str] = []
     for item in split_list(clean(text).replace("/", ","), spaces=False):
         if re.search(r"\w(\s+-\s+|\s*[~〜]\s*|\s+to\s+)\w", item):
             raise InputError(f"{quote(item)} looks like a range: list each terminal")

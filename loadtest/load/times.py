@@ -245,7 +245,8 @@ class TimeReader:
     @cached_property
     def _has_offsets(self) -> bool:
         """Whether different times end alike, as `9:00-05:00` and `9:30-05:00`: no ranges do."""
-        starts, ends = set(), set()
+        starts: set[str] = set()
+        ends: set[str] = set()
         for row in self._table.scan():
             if found := values.split_time_range(row["time"] or row["date"]):
                 if len(starts) < 2:

@@ -83,7 +83,8 @@ class ReplayFile:
         self._subtotals = SubtotalFinder(self.table)
         found = self.table.found
         # Ids are exempt, as one in ten long numbers passes the Luhn check.
-        self._screened = {found[e]: e for e in ("amount", "service", "type") if e in found}
+        screened: tuple[str, ...] = ("amount", "service", "type")
+        self._screened = {found[each]: each for each in screened if each in found}
         for at, heading in enumerate(self.table.headings):
             name = _WORDS_WITH_PAN.sub(" ", unicodedata.normalize("NFKC", heading))
             if at not in found.values() and _MAY_HOLD_CARDS.search(name):
