@@ -274,11 +274,13 @@ class Leader(msgspec.Struct):
         if self.move is not None and self.move.site:
             return  # both would name the same revision of the configuration
         answering = self.answering(now)
+        cover = max(self.state.commit, self.start_index)
+        covering = self.slow_nodes.covering(self.durable(), cover)
         seen = membership.MembershipView(
             self.configuration,
             self.slow_nodes.without_deferred(self.configuration, self.peers, answering),
             answering,
-            self.answering(now, self.state.timings.eviction_ms),
+            self.answering(now, self.state.timings.eviction_ms) | covering,
             max(self.start_index, self.floor_told),
         )
         due = membership.next_change(self.state, seen, now)

@@ -83,6 +83,7 @@ class MembershipView(msgspec.Struct, frozen=True):
     """The leader's view of its peers, from which it decides evictions and admissions.
 
     `answering` replied within the suspicion timeout, and `live` within the eviction timeout.
+    `live` may include others that already satisfy S2 (S7).
     Admission requires at least index `caught_up_at`.
     """
 

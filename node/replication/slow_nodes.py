@@ -10,7 +10,13 @@ from typing import Final
 
 import msgspec
 
-from coordinator.configuration import Configuration, ReplicaId, is_write_quorum, majority
+from coordinator.configuration import (
+    Configuration,
+    ReplicaId,
+    is_write_quorum,
+    majority,
+    switch_refusal,
+)
 from node.replication.interface import HealthAssessed
 from node.replication.progress import Progress
 
@@ -52,6 +58,7 @@ class SlowNodes(msgspec.Struct):
         """The change that evicts the slow members that every commit waits for, and why.
 
         A site that has a majority without its slow members keeps them, and no site is emptied.
+        Neither is a site reduced so far that failover would become impossible.
         """
         slow = self.health.slow
         if not slow or me.node in slow:
@@ -66,6 +73,7 @@ class SlowNodes(msgspec.Struct):
                 _has_majority(kept, fast)
                 and target.copies() >= target.copies_min
                 and is_write_quorum(target, responsive)
+                and _allows_failover(target, site)
             ):
                 return target, "evict slow " + " ".join(sorted(map(str, members - kept)))
         return None
@@ -78,7 +86,7 @@ class SlowNodes(msgspec.Struct):
     ) -> Mapping[str, Progress]:
         """`peers`, less the non-members on probation that every commit would wait for.
 
-        Admission is not deferred if the cluster needs the replica to commit or to have a standby.
+        Admission is not deferred if the cluster needs the replica to commit or to fail over.
         """
         on_probation = self.health.on_probation
         if (
@@ -94,12 +102,33 @@ class SlowNodes(msgspec.Struct):
             members = configuration.in_sync.get(site, frozenset())
             return (
                 peer.node in on_probation
-                and bool(members)
+                and _allows_failover(configuration, site)
                 and all(member.node != peer.node for member in members)
                 and len(members & fast) < majority(len(members) + 1)
             )
 
         return {node: peer for node, peer in peers.items() if not is_deferred(peer)}
+
+    def covering(self, durable: Mapping[ReplicaId, int], index: int) -> set[ReplicaId]:
+        """While a node is on probation, the replicas that hold `index`, responsive or not.
+
+        They satisfy S2, so an evicted node can be readmitted after the standby site has failed.
+        Without it, `copies_min` may forbid the eviction of that site.
+        """
+        if not self.health.on_probation:
+            return set()
+        return {replica for replica, match in durable.items() if match >= index}
+
+
+def _allows_failover(configuration: Configuration, site: str) -> bool:
+    """Whether the in-sync set of `site` is large enough to be left without its slow nodes.
+
+    The standby site must be able to take over. The active site needs that or a follower.
+    """
+    if site == configuration.active_site and len(configuration.active_set) > 1:
+        return True
+    standby = configuration.standby_site
+    return standby is not None and not switch_refusal(configuration, standby)
 
 
 def _has_majority(members: Set[ReplicaId], replicas: Set[ReplicaId]) -> bool:

@@ -223,11 +223,12 @@ def test_S7_slow_follower_stays_if_copies_min_needs_it():
         assert run.leader.in_sync_nodes == {run.first, slow}
 
 
-def test_S7_evicted_slow_node_is_readmitted_when_the_quorum_needs_it():
+@pytest.mark.parametrize("fsync_ms", [50, 450])
+def test_S7_evicted_slow_node_is_readmitted_when_the_quorum_needs_it(fsync_ms):
     with running(TWO_PER_SITE, 10) as run:
         slow = run.followers[0]
-        run.slow_disk(slow, 50)
-        run.cluster.sleep(3)
+        run.slow_disk(slow, fsync_ms)
+        run.cluster.sleep(4)
         assert slow not in run.leader.in_sync_nodes
         run.cluster.kill(["b1", "b2"])
         run.cluster.sleep(4)
@@ -242,10 +243,46 @@ def test_S7_slow_follower_outside_the_quorum_stays_a_member():
         assert (run.leader_changes, len(run.leader.in_sync)) == (0, 3)
 
 
-@pytest.mark.parametrize("is_standby", [False, True])
-def test_S7_slow_follower_in_every_quorum_is_evicted_until_it_recovers(is_standby):
+@pytest.mark.parametrize(
+    ("topology", "slow"), [(TWO_PER_SITE, ["b1"]), (TWO_SITES, ["b1", "b2"])], ids=["1/2", "2/3"]
+)
+def test_S7_site_failover_succeeds_with_slow_standby_disks(topology, slow):
+    with running(topology, 5) as run:
+        for node in slow:
+            run.slow_disk(node, 30)
+        run.cluster.sleep(3)
+        assert set(run.slow_causes()) == set(slow)
+        run.cluster.kill([run.first, *run.followers])
+        run.cluster.sleep(2)
+        assert run.world.etcd.configuration.active_site == "b"
+
+
+def test_S7_slow_standby_node_is_readmitted_at_once_for_site_failover():
+    with running(TWO_PER_SITE, 5) as run:
+        run.slow_disk("b1", 30)
+        run.cluster.sleep(3)
+        run.cluster.pause(["b1"])
+        run.cluster.sleep(0.8)
+        assert "b1" not in run.leader.in_sync_nodes
+        run.cluster.resume(["b1"])
+        run.cluster.sleep(2)
+        assert "b1" in run.leader.in_sync_nodes
+
+
+def test_S7_last_follower_is_a_member_while_site_failover_is_impossible():
+    with running(TWO_PER_SITE, 5) as run:
+        slow = run.followers[0]
+        run.slow_disk(slow, 50)
+        run.cluster.sleep(3)
+        assert slow not in run.leader.in_sync_nodes
+        run.cluster.kill(["b2"])
+        run.cluster.sleep(2)
+        assert run.leader.in_sync_nodes == {run.first, slow, "b1"}
+
+
+def test_S7_slow_follower_in_every_quorum_is_evicted_until_it_recovers():
     with running(TWO_PER_SITE, 10) as run:
-        slow = "b1" if is_standby else run.followers[0]
+        slow = run.followers[0]
         run.slow_disk(slow, 50)
         run.assert_masked_within(3)
         run.slow_disk(slow, 0)
