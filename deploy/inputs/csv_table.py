@@ -29,6 +29,8 @@ _SHEET: Final = re.compile(r"(.+\.xls[xm])#(.+)", re.I)
 _GROUPED_NUMBER: Final = re.compile(r"(?:^|,)[-(¥￥\\▲△ ]*[1-9]\d{0,2},\d{3}(?!\d)")
 _FIRST_GROUP: Final = re.compile(r"[-+(¥￥\\▲△ ]*(?:JPY ?)?[1-9]\d{0,2}")
 _LATER_GROUP: Final = re.compile(r"\d{3}(?:\.\d+)? ?[円)]?")
+_NUMBER: Final = re.compile(r"[-+¥￥]?\d[\d,.]*円?")
+_DITTO_MARKS: Final = frozenset({"〃", "々", "同上"})
 _COMMENT: Final = re.compile(r"[#＃※]|```|以\s*上$")
 
 
@@ -70,6 +72,8 @@ class _Shape(NamedTuple):
     """Whether the next column has three digits in a row that cannot have been split."""
     has_whole_row: bool
     """Whether one of the shortest rows does not look split."""
+    next_has_numbers: bool
+    """Whether the next column has a number in such a row, or one that another column refers to."""
 
 
 class CsvTable:
@@ -237,6 +241,10 @@ class CsvTable:
             self.warn(line, warning)
         if "\ufffd" in "".join(cells):
             self.warn(line, "U+FFFD stands for text that an earlier conversion has lost")
+        if not _DITTO_MARKS.isdisjoint(cells):
+            for name, text in self._row(record, ()).cells.items():
+                if text in _DITTO_MARKS:
+                    self.warn(line, f"{name}: a ditto mark is read as text; write the value")
         if not self.separator:
             self._check_worksheet_cells(record)
         elif len(cells) < self._least or any(cells[self._most :]):
@@ -268,17 +276,20 @@ class CsvTable:
             if not _looks_split(cells, at):
                 continue
             shape = self._shape(at)
+            advice = "give every row as many cells as the header"
             if len(cells) > shape.narrowest:
                 is_doubtful = is_wide or not shape.group_is_usual
+            elif shape.has_whole_row:
+                is_doubtful = not (shape.group_is_usual or shape.next_has_numbers)
+                advice = "separate the cells with tabs"
             else:
-                is_doubtful = is_wide and not shape.has_whole_row
+                is_doubtful = is_wide
             if is_doubtful:
                 raise InputError(
                     f"line {line}: {problem}{quote(','.join(cells[at : at + 2]))} may be one "
-                    "number or two cells; put quotes around a number with a comma, or give every "
-                    "row as many cells as the header"
+                    f"number or two cells; put quotes around a number with a comma, or {advice}"
                 )
-            if shape.has_whole_row and not shape.group_is_usual:
+            if not shape.group_is_usual:
                 self.warn(line, "read as two cells what may be one number with an unquoted comma")
         has_group = is_wide and _GROUPED_NUMBER.search(to_ascii(",".join(cells)))
         if has_group and len(cells) > self._shape(None).narrowest:
@@ -287,16 +298,29 @@ class CsvTable:
     def _shape(self, at: int | None) -> _Shape:
         if at not in self._shapes:
             usual, whole, widths = set(), set(), set()
+            ids = [self.found[each.name] for each in self._columns if each.free_text]
+            groups: set[str] = set()  # these two hold only texts of three digits
+            references: set[str] = set()
+            has_numbers = False
             for row in self._unchecked_rows():
                 cells = row.values
                 widths.add(len(cells))
-                if at is not None and not _looks_split(cells, at):
+                if at is None:
+                    continue
+                is_split, following = _looks_split(cells, at), "".join(cells[at + 1 : at + 2])
+                if not is_split:
                     whole.add(len(cells))
-                if at is not None and _has_later_group(cells, at):
-                    usual.add(len(cells) if _looks_split(cells, at) else 0)
+                    has_numbers = has_numbers or bool(_NUMBER.fullmatch(to_ascii(following)))
+                elif len(following) == 3:
+                    groups.add(following)
+                if _has_later_group(cells, at):
+                    usual.add(len(cells) if is_split else 0)
+                others = (cells[each] for each in ids if each != at + 1 and each < len(cells))
+                references.update(each for each in others if len(each) == 3 and each.isdigit())
             least = min(widths)
             is_usual = 0 in usual or (least in usual and len(widths) > 1)
-            self._shapes[at] = _Shape(least, is_usual, least in whole)
+            has_numbers = has_numbers or not groups.isdisjoint(references)
+            self._shapes[at] = _Shape(least, is_usual, least in whole, has_numbers)
         return self._shapes[at]
 
 

@@ -13,7 +13,7 @@ _CERTAIN: Final = re.compile(
     r"|(.* )?(sub|grand)[- ]?totals?"
 )
 _POSSIBLE: Final = re.compile(
-    r".*計|(.* )?totals?( .*)?|sum|平均値?|最大値?|件数|average|avg|max(imum)?|count"
+    r".*(?<!時)計|(.* )?totals?( .*)?|sum|平均値?|最大値?|件数|average|avg|max(imum)?|count"
 )
 _DECORATION: Final = re.compile(r"^[\W_]+|[\W_]+$")
 _COUNT: Final = re.compile(r"[(: ] *[\d,]+ *(件|rows?)?\)?$")
@@ -28,7 +28,7 @@ def find_labels(cells: Sequence[str]) -> list[int]:
 
 
 def is_certain(label: str) -> bool:
-    """Whether the label is no plausible name, as `Total` and `山田時計` are."""
+    """Whether the label is no plausible name, as `Total` and `山田会計` are."""
     return bool(_CERTAIN.fullmatch(_word(label)))
 
 

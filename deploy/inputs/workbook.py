@@ -47,6 +47,8 @@ _JAPANESE_FORMATS: Final = {
 }
 """Built-in date and time formats of Japanese Excel, by id. openpyxl takes them for numbers."""
 _EXACT_DIGITS: Final = 15
+_UNIT_FORMAT: Final = re.compile(r"[#0,.]*[#0] ?(時間?|分|ミリ秒|ms|min|h|[千百万]+円|\w*/\w+)")
+"""A unit that changes a number's meaning. In `#,##0,"千円"`, only the display is scaled."""
 _NO_RESULT: Final = BrokenCell("a formula without a saved result; open and save the file in Excel")
 
 # openpyxl warns of the formatting that it would lose if it saved the workbook.
@@ -222,11 +224,13 @@ def _number_text(value: float, form: str) -> str:
         return f"{value:.5E}"
     text = f"{Decimal(f'{value:.{_EXACT_DIGITS}g}'):f}"
     mask = re.sub(r'[\\"]|_.', "", form)
-    if text.isdigit() and re.fullmatch(r"0[-0:]*0", mask):  # leading zeros, as in 000-0000
+    padded = re.fullmatch(r"([A-Za-z]+-?)?(0(?:[-0:]*0)?)", mask)  # 000-0000 or T000
+    if padded and text.isdigit():
         digits = list(text.zfill(mask.count("0")))
-        tail = [digits.pop() if each == "0" else each for each in reversed(mask)]
-        return "".join([*digits, *reversed(tail)])
-    return text
+        tail = [digits.pop() if each == "0" else each for each in reversed(padded[2])]
+        return "".join([padded[1] or "", *digits, *reversed(tail)])
+    unit = _UNIT_FORMAT.fullmatch(mask.partition(";")[0])
+    return text + unit[1] if unit and '"' in form else text
 
 
 def _time_text(value: date | time | timedelta, form: str) -> str:

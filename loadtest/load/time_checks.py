@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import itertools
+import re
 from datetime import date
 from typing import Final
 
 from deploy.inputs.csv_table import CsvTable, Row
-from deploy.inputs.values import quote
+from deploy.inputs.header import fold
+from deploy.inputs.values import clean, quote
 
 _SAMPLE: Final = 2000  # more than the minutes of a day
 _HALF_DAY_S: Final = 43_200
 _LATEST_HOUR: Final = 30
 _COINCIDENCE: Final = 20
 """This many numbers of seconds do not all look like HHMM by chance."""
+_PART_OF_TIME: Final = re.compile(
+    r"(\w{1,4}[-/.年])?\d\d?[/月]\d\d?(?!\d).*|\w{1,4}([-.])\w{1,3}\2\d{1,4}|[ap]m|午[前後]", re.I
+)
 
 
 class BareNumbers:
@@ -36,7 +41,7 @@ class BareNumbers:
         """Raises `InputError` if they may be times of day. `intervals`: it is a rate table."""
         if self._first is None:
             return
-        if reading := self._other_reading(intervals):
+        if reading := self._other_reading(intervals, table.heading("time")):
             raise self._first.error(
                 f"time: {quote(self._first['time'])} and the following may be seconds, or {reading}"
                 "; write times with colons, such as 9:00, or name the column 'seconds'"
@@ -48,7 +53,7 @@ class BareNumbers:
                 "name the column 'seconds' to confirm it",
             )
 
-    def _other_reading(self, intervals: bool) -> str:
+    def _other_reading(self, intervals: bool, heading: str) -> str:
         numbers = sorted(self._sample)
         steps = {later - earlier for earlier, later in itertools.pairwise(numbers)}
         if not all(each.is_integer() for each in numbers):
@@ -58,7 +63,7 @@ class BareNumbers:
             return "Excel's fractions of a day" if is_likely else ""
         if intervals and self._most <= _LATEST_HOUR:
             is_likely = self._least > 1 or (steps == {1} and self._most in (23, 24))
-            return "hours of the day" if is_likely else ""
+            return "hours of the day" if is_likely or heading == "時間" else ""
         if not all(map(_is_clock, numbers)) or self._most < 100:
             return ""
         minutes = [each // 100 * 60 + each % 100 for each in numbers]
@@ -98,6 +103,33 @@ class MidnightCheck:
                     f"the time jumps {'forward' if forward else 'back'} by over 12 hours, and is "
                     "read as on the same day; if the file passes midnight, add calendar dates, or "
                     "write 24:30 for 0:30",
+                )
+
+
+class IgnoredDates:
+    """Warns of an ignored column with several dates, or AM and PM, beside times of day."""
+
+    def __init__(self, table: CsvTable) -> None:
+        self._table = table
+        self._first: dict[int, str] | None = None  # the first row's text in each such column
+
+    def add(self, row: Row) -> None:
+        """Observe a row whose time has no date."""
+        headings = self._table.headings
+        if self._first is None:
+            self._first = {
+                at: text
+                for at, (heading, text) in enumerate(zip(headings, row.values, strict=False))
+                if at not in self._table.found.values()
+                and (fold(heading) in ("day", "日") or _PART_OF_TIME.fullmatch(clean(text)[:40]))
+            }
+        for at, text in list(self._first.items()):
+            if "".join(row.values[at : at + 1]) not in ("", text):
+                del self._first[at]
+                self._table.warn(
+                    row.line,
+                    f"the ignored column {quote(headings[at])} changes here, but all times are "
+                    "read as on one day of 24 hours; put dates such as 2017-05-29 under 'date'",
                 )
 
 

@@ -13,7 +13,7 @@ from deploy.inputs import values
 from deploy.inputs.csv_table import Column, CsvTable, Row
 from deploy.inputs.header import list_headings
 from deploy.inputs.values import JST, InputError, quote
-from loadtest.load.time_checks import BareNumbers, MidnightCheck
+from loadtest.load.time_checks import BareNumbers, IgnoredDates, MidnightCheck
 
 _ELAPSED_UNITS: Final = {
     **dict.fromkeys(["ms", "msec", "ミリ秒"], "ms"),
@@ -47,13 +47,8 @@ TIME_COLUMNS: Final = (
         "date",
         ("日付", "取引日"),
         fallbacks=(
-            "売上日",
-            "決済日",
-            "利用日",
-            "年月日",
-            "transaction_date",
-            "営業日",
-            "business_date",
+            *("取引年月日", "取引日付", "売上日", "売上年月日", "売上日付", "決済日", "利用日"),
+            *("年月日", "transaction_date", "営業日", "business_date"),
         ),
     ),
 )
@@ -61,10 +56,13 @@ TIME_COLUMNS: Final = (
 _Kind = Literal["an elapsed time", "a time of day", "a date and time"]
 _DAY_S: Final = 86_400
 _ANY_DAY: Final = date(2000, 1, 1)
+_EPOCH: Final = date(1970, 1, 1)
+"""Database tools put this date before a time of day."""
 _MAX_FIRST_OFFSET_S: Final = 3600
 _CLOCK_HEADING: Final = re.compile("時刻|日時|時間帯|date/?time")
 _ELAPSED_HEADING: Final = re.compile("seconds|offset|elapsed|経過")
 _CLOCK_MARK: Final = re.compile(r"\d(:|時(?!間))")
+_HALF_OF_DAY: Final = re.compile("[ap]m|午[前後]")
 _YEAR_LAST: Final = re.compile(r"\d\d?[-/. ]+\d\d?[-/. ]+\d{4}")
 _FRACTION: Final = re.compile(r"\.|e-|ms|milli|ミリ", re.I)
 _EXAMPLE: Final = "expected a time such as 2017/5/29 12:00:05 or 12:00:05"
@@ -104,6 +102,7 @@ class TimeReader:
         self._kind: _Kind | None = None
         self._last: tuple[tuple[str, str], _Time] | None = None
         self._bare, self._midnight = BareNumbers(), MidnightCheck()
+        self._ignored_dates = IgnoredDates(table)
         self._first_s, self._last_s = math.inf, -math.inf
         self._late_row: Row | None = None
 
@@ -121,6 +120,8 @@ class TimeReader:
             self.resolution_s = min(self.resolution_s, found.resolution_s)
             self._first_s = min(self._first_s, found.at_s)
             self._last_s = max(self._last_s, found.at_s)
+        if self._kind == "a time of day":
+            self._ignored_dates.add(row)
         return self._last[1].at_s
 
     def peek(self, row: Row) -> float | None:
@@ -175,7 +176,7 @@ class TimeReader:
             return self._elapsed(row, text, observe)
         day, text = values.split_date(text, self._order(text))
         dated = day is not None
-        if day is None and day_text:
+        if day in (None, _EPOCH) and day_text:
             day = values.parse_date(day_text, self._order(day_text))
         clock, length_s = self._clock(text, dated)
         at_s = clock.on(day or _ANY_DAY).timestamp()
@@ -197,11 +198,7 @@ class TimeReader:
         offset = bool(ends) and self._has_offsets
         length_s = None
         if ends and self._intervals and not offset:
-            text, (start, end) = ends[0], map(values.parse_clock, ends)
-            length_s = (end.since_midnight - start.since_midnight).total_seconds()
-            if length_s % 60 == 59 or (end.resolution_s == 60 and length_s % 300 == 240):
-                length_s += end.resolution_s  # the end of 9:00-9:59 is inclusive
-            length_s = length_s % _DAY_S or _DAY_S
+            text, length_s = ends[0], _range_length_s(*ends)
         if self._table.units.get("time") == "utc" and not re.search(r"[-+zc]", text):
             text += "z"
         return values.parse_clock(text, dated=dated, offset=offset), length_s
@@ -270,6 +267,24 @@ class TimeReader:
         """The order of the first date that can have only one, such as `12/18/2026`."""
         texts = (row[column] for row in self._table.scan() for column in ("time", "date"))
         return next(filter(None, map(values.date_order, texts)), None)
+
+
+def _range_length_s(first: str, last: str) -> float:
+    """The length of a range, which may pass midnight. Raises `InputError` if it is ambiguous."""
+    start, end = values.parse_clock(first), values.parse_clock(last)
+    length_s = (end.since_midnight - start.since_midnight).total_seconds()
+    if length_s % 60 == 59 or (end.resolution_s == 60 and length_s % 300 == 240):
+        length_s += end.resolution_s  # the end of 9:00-9:59 is inclusive
+    halves = sum(bool(_HALF_OF_DAY.search(each)) for each in (first, last))
+    may_lack_half = halves == 1 or (not halves and length_s < 0 and bool(end.since_midnight))
+    length_s = length_s % _DAY_S or _DAY_S
+    if may_lack_half and length_s > _DAY_S / 2:
+        hours = length_s / 3600
+        raise InputError(
+            f"{first} to {last} may last {hours:.3g} h, or {hours - 12:.3g} h on the 12-hour "
+            "clock; write hours from 0 to 47, such as 13:00-14:00 or 10:00-26:00"
+        )
+    return length_s
 
 
 def _date_column_has_times(table: CsvTable) -> bool:

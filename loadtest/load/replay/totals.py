@@ -65,6 +65,8 @@ class SubtotalFinder:
             is_first = rows == 1 and at not in self._data_columns
             is_total = is_first and (is_certain or (is_usual and same_time))
         if is_total:
+            if not is_usual:
+                self._table.warn(row.line, "skipped as a total, although it may be a transaction")
             self._since[label[-2:]] = _Sum()
             if len(self._since) > _LEVELS:
                 del self._since[next(iter(self._since))]

@@ -48,6 +48,8 @@ def amount_of(summary):
         ("terminal,time,amount / A,9:00,70 / B,9:01,20 / Total,2,90 / Total,,90", 2, 90, 2),
         ("terminal,seconds,amount / A,0,70 / Total,1,70 / B,2,5 / Total,3,145", 4, 290, 0),
         ("time,amount,item / 9:00,70,傘 / 9:01,20,本 / 9:02,90,腕時計", 3, 180, 0),
+        ("time,amount,item / 9:00,70,傘 / 9:00,20,本 / 9:00,90,腕時計", 3, 180, 0),
+        ("time,type,amount,id,original / 0,sale,500,101, / 1,refund,200,,101", 2, 700, 0),
         ("time,terminal,amount / 9:00,7,450, / 9:01,8,120,", 2, 570, 0),
         ("time,amount,terminal / 9:00,450,101, / 9:01,1200,102,", 2, 1650, 0),
         ("amount\ttime / 2,160\t9:00\t / 5\t9:01", 2, 2165, 0),
@@ -88,6 +90,9 @@ def test_replay_reads_each_transaction_and_no_total(write, text, rows, amount, t
         ("time / 12/11/2026 12:11 AM / 12/18/2026 12:11 PM", "2026-12-11 00:11:00", 648_000),
         ("time / 12/11/2026 0:11 / 13/11/2026 0:11", "2026-11-12 00:11:00", 86_400),
         ("time / 2026-12-25 09:00-05:00 / 2026-12-25 09:30-05:00", "2026-12-25 23:00:00", 1800),
+        ("取引年月日,時刻 / 20261225,9:00 / 20261226,9:00", "2026-12-25 09:00:00", 86_400),
+        ("date,time / 2026-12-25,1970-01-01 09:00:00", "2026-12-25 09:00:00", 0),
+        ("joined,time / 2020/1/5,9:00 / 2020/1/5,9:01", "09:00:00", 60),
         ("time (UTC) / 2026-12-25 09:00", "2026-12-25 18:00:00", 0),
         ("time (ms) / 0 / 20261225", "0 s", 20_261.225),
         ("offset / 0:00:00 / 0:00:30", "00:00:00", 30),
@@ -106,6 +111,9 @@ def test_replay_reads_each_spelling_of_a_time(write, text, start, span_s):
     [
         ("time,amount,id,original / 9:00,45,600,A / 9:01,7,B", "line 2: '45,600' may be one"),
         ("time,amount,memo / 9:00,7 / 9:01,¥4,560", "line 3: '¥4,560' may be one"),
+        ("time,amount,memo / 0,45,600 / 1,7,", "line 2: '45,600' may be one"),
+        ("time,amount,id / 0,500,A1 / 1,12,800", "line 3: '12,800' may be one"),
+        ("time,amount,item / 9:00,70,傘 / ,90,腕時計", "line 3: time: is empty"),
         ("time,price,amount,memo / 9:00,5,5, / 9:01,4,560,7,", "line 3: expected 4 cells, not 5"),
         ("time,amount / 08:00-09:00,1 / 09:00-10:00,1", "line 2: time: .* is a range"),
         ("time,amount / 2026/12/25 8:00～9:00,1", "line 2: time: .* is a range"),
@@ -151,7 +159,14 @@ def test_replay_is_refused_with_the_cause(write, text, message):
         ("time,type,amount,id,original / 0,sale,5,0007, / 1,void,5,8,7", "line 3: original: "),
         ("time,terminal,amount / 0,007,5 / 1,7,5", "line 3: terminal: "),
         ("time,amount,id / 0,5,A / 0,5,A", "line 3: repeats the id"),
-        ("time,amount,memo / 0,45,600 / 1,7,", "line 2: read as two cells"),
+        ("time,amount,points / 0,45,600 / 1,7,5", "line 2: read as two cells"),
+        ("time,amount,memo / 0,45,600 / 1,3,000", "lines 2, 3: read as two cells"),
+        ("time,amount,memo / 9:00,7,a / 9:00,5,b / 9:00,12,個別会計", "line 4: skipped as a total"),
+        ("Day,time,amount / 2026-12-25,9:00,1 / 2026-12-26,9:01,1", "line 3: the ignored column"),
+        ("売上日,時刻,金額 / 26/12/25,9:00,1 / 26/12/26,9:01,1", "line 3: the ignored column"),
+        ("月,日,時刻,金額 / 12,25,9:00,1 / 12,26,9:01,1", "line 3: the ignored column '日'"),
+        ("time,AM/PM,amount / 11:59,AM,1 / 1:00,PM,1", "line 3: the ignored column 'AM/PM'"),
+        ("time,terminal,amount / 9:00,A,1 / 9:01,〃,1", "line 3: terminal: a ditto mark"),
         ("time,amount,store / 0,5,\ufffd", "line 2: U+FFFD"),
         ("time,amount / 9,5 / 10,5", "line 2: the times are read as seconds"),
     ],
@@ -171,6 +186,8 @@ def test_replay_gets_a_warning_for_a_likely_mistake(write, text, warning):
         ("売上日,時刻,件/秒 / 2026/1/5,9:00,1 / 2026/1/6,9:30,0", 88_200, 88_200),
         ("time (min),rate(件/分) / 0,120 / 5,0", 300, 600),
         ("time,rate / min,req/h / 0,7200 / 5,0", 300, 600),
+        ("time,rate / 9:00-0:00,1", 54_000, 54_000),
+        ("time,rate / 9:00 AM - 10:00 PM,1 / 22:00-2:00,1", 61_200, 61_200),
         ("time,rate / 0,1 / 100,2 / 200,0", 200, 300),
     ],
 )
@@ -193,6 +210,17 @@ def test_rate_table_is_refused_if_its_seconds_may_be_times_of_day(write, times, 
     with pytest.raises(InputError, match=reading):
         load_rate_table(write(f"time,rate{rows}"))
     assert load_rate_table(write(f"seconds,rate{rows}")).summary.rows == len(times.split())
+
+
+@pytest.mark.parametrize("hours", ["1:00-2:00 PM", "午後1:00～2:00", "12:00-1:00", "9:00-5:00"])
+def test_rate_table_refuses_a_range_that_may_use_the_12_hour_clock(write, hours):
+    with pytest.raises(InputError, match=r"line 2: time: .*12-hour clock"):
+        load_rate_table(write(f"time,rate / {hours},5"))
+
+
+def test_rate_table_refuses_bare_numbers_under_a_heading_that_also_means_hours(write):
+    with pytest.raises(InputError, match="hours of the day"):
+        load_rate_table(write("時間,TPS / 0,5 / 6,20 / 12,30 / 18,10"))
 
 
 def test_mix_refuses_a_dotted_thousand_only_for_a_whole_number(write):
