@@ -83,7 +83,7 @@ def report(folders: tuple[str, ...], out: Path, by_topology: bool, as_json: bool
     reports: list[DrillReport] = []
     for name in folders:
         try:
-            folder = _folder(name)
+            folder = _folder(name, needs_drill=len(folders) > 1)
             if is_load_test(folder):
                 if len(folders) > 1:
                     raise CannotRunError(f"{folder} is a load test, which needs its own report")
@@ -105,20 +105,22 @@ def _announce(out: Path, content: str, as_json: bool) -> None:
         click.echo(out.with_suffix(".json").read_bytes())
 
 
-def _folder(name: str, *, needs_ledgers: bool = False) -> Path:
+def _folder(name: str, *, needs_ledgers: bool = False, needs_drill: bool = False) -> Path:
     """Resolves a path, an evidence name, or `latest`."""
     if Path(name).exists():
         return Path(name)
-    return _latest(needs_ledgers=needs_ledgers) if name == _LATEST else STATE / "evidence" / name
+    if name == _LATEST:
+        return _latest(needs_ledgers=needs_ledgers, needs_drill=needs_drill)
+    return STATE / "evidence" / name
 
 
-def _latest(*, needs_ledgers: bool) -> Path:
+def _latest(*, needs_ledgers: bool, needs_drill: bool) -> Path:
     """The newest run that the command can use. Warns if a newer one is skipped."""
     runs = [each for kind in ("evidence", "load") for each in STATE.glob(f"{kind}/[0-9]*/")]
     runs.sort(key=lambda each: each.name, reverse=True)  # their names begin with the time
     skipped = []
     for folder in runs:
-        if reason := _reason_to_skip(folder, needs_ledgers=needs_ledgers):
+        if reason := _reason_to_skip(folder, needs_ledgers=needs_ledgers, needs_drill=needs_drill):
             skipped.append(f"{folder.name} ({reason})")
             continue
         if skipped:
@@ -131,9 +133,11 @@ def _latest(*, needs_ledgers: bool) -> Path:
     raise EvidenceError(f"no drill has run here yet: try `kessai demo`{unusable}")
 
 
-def _reason_to_skip(folder: Path, *, needs_ledgers: bool) -> str:
+def _reason_to_skip(folder: Path, *, needs_ledgers: bool, needs_drill: bool) -> str:
     if not (folder / bundle.MANIFEST).exists():
         return "still running, or ended without a verdict"
+    if folder.parent.name == "load" and needs_drill:
+        return "a load test, which needs its own report"
     if folder.parent.name != "load" or not needs_ledgers or (folder / EVENTS).exists():
         return ""
     try:

@@ -53,3 +53,9 @@ def test_verify_of_latest_warns_of_a_failed_load_test_without_ledgers(failed_loa
     assert result.exit_code == 0
     assert NEWER in result.stderr
     assert "verdict FAIL" in result.stderr
+
+
+def test_report_of_several_runs_takes_the_latest_drill_with_a_warning(failed_load_test):
+    result = kessai("report", DRILL, "latest")
+    assert result.exit_code == 0
+    assert f"{NEWER} (a load test" in result.stderr
