@@ -128,7 +128,7 @@ def up(topology: Topology, new_ledger: bool, as_json: bool) -> None:
     with cli_errors():
         move_legacy_folder(cluster.root, progress_printer(as_json))
     cut_over = (cluster.root / started.CUT_OVER).exists()
-    if cut_over and cluster.topology != Folder(cluster.root).topology():
+    if cut_over and not Folder(cluster.root).has_topology(cluster.topology):
         raise click.ClickException(
             f"a cutover or reconfiguration has changed {topology.cluster}: "
             f"`kessai up -t {topology.cluster}` starts it as it is now"

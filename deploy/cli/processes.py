@@ -103,7 +103,7 @@ def _when_safe(topology: Topology, names: Sequence[str]) -> Iterator[str]:
 def started_cluster(topology: Topology, names: Sequence[str], as_json: bool) -> Cluster:
     """The cluster that `up` started. Checks every name before anything is stopped."""
     cluster = cluster_of(topology, as_json)
-    if not topology.hosts and Folder(cluster.root).topology() != cluster.topology:
+    if not topology.hosts and not Folder(cluster.root).has_topology(cluster.topology):
         raise ClusterError(
             f"`kessai up` started {topology.cluster} from a different topology: use that one, "
             "or apply the new one with `kessai down` and `kessai up`"

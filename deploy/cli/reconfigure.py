@@ -18,7 +18,7 @@ from deploy.local.ports import check_free, check_local
 from deploy.operations.reconfiguration.plan import Difference, Plan
 from deploy.operations.reconfiguration.runner import Reconfiguration, make_plan
 from deploy.operations.reconfiguration.steps import StepRunner
-from deploy.topology import Topology, with_certificates
+from deploy.topology import Topology, inherit_defaults, with_certificates
 
 
 @click.command()
@@ -52,7 +52,7 @@ def reconfigure(
     Edit a copy of the topology file and pass it as --to. After an interruption, the same command
     resumes. Runbook: docs/operations/reconfigure.md.
     """
-    new = with_certificates(to, options.CLUSTERS / to.cluster)
+    new = inherit_defaults(with_certificates(to, options.CLUSTERS / to.cluster), topology)
     with cli_errors():
         record = Reconfiguration(topology)
         plan = _plan(record, topology, new, instead=instead, allow_downtime=allow_downtime)

@@ -27,7 +27,7 @@ from coordinator.tls import CLUSTER_CA
 from deploy.clusters import ClusterError
 from deploy.tls import certificates
 from deploy.tls.checks import require_usable
-from deploy.topology import Topology, decode
+from deploy.topology import Topology, decode, inherit_defaults
 
 
 class Folder:
@@ -81,6 +81,11 @@ class Folder:
         except (OSError, msgspec.MsgspecError) as problem:
             raise ClusterError(f"{path} cannot be read: {problem}") from problem
 
+    def has_topology(self, topology: Topology) -> bool:
+        """Whether `topology` is the one written here. Raises `ClusterError` if there is none."""
+        stored = self.topology()
+        return inherit_defaults(topology, stored) == stored
+
     def prepare(self, topology: Topology, *, in_use: bool, faulty_disks: bool = False) -> None:
         """Writes the topology and each process's settings. `faulty_disks` enables fault files.
 
@@ -88,7 +93,10 @@ class Folder:
         """
         written = self.root / "topology.json"
         # An earlier release's file lacks newer keys. It is kept, so that a rollback can read it.
-        changed = self._stored_topology() != topology
+        stored = self._stored_topology()
+        if in_use and stored is not None:
+            topology = inherit_defaults(topology, stored)
+        changed = stored != topology
         if in_use and changed and written.exists():
             raise ClusterError(
                 f"{self.root} is running with another topology: `kessai down` stops it"

@@ -9,6 +9,7 @@ from deploy.topology.loader import (
     decode,
     find,
     fit_defaults,
+    inherit_defaults,
     load,
 )
 from deploy.topology.model import (
@@ -47,6 +48,7 @@ __all__ = [
     "decode",
     "find",
     "fit_defaults",
+    "inherit_defaults",
     "listen_host",
     "load",
     "readdressed",

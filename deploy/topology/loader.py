@@ -14,13 +14,16 @@ from deploy.inputs import files, schema
 from deploy.inputs.values import InputError, did_you_mean
 from deploy.topology import external_etcd, rules
 from deploy.topology.model import Topology
-from node.settings import Timings
+from node.settings import Limits, Timings
 
 FOLDER: Final = Path(__file__).resolve().parents[1] / "topologies"
 DEFAULT: Final = FOLDER / "renewed-3node.toml"
 
 _SLOW_TIMINGS: Final = Timings(suspicion_ms=500, eviction_ms=1500)
 """Fallback defaults. They were the first release's defaults, so its files keep their timings."""
+
+_EARLIER_BATCHES_UNDER_WAY: Final = 4
+"""The default up to 9fc186a, which wrote it into every stored topology."""
 
 _log: Final = logging.getLogger(__name__)
 
@@ -88,6 +91,19 @@ def fit_defaults(timings: Timings, given: Container[str]) -> Timings:
     if "eviction_ms" not in given and eviction_ms <= suspicion_ms:
         eviction_ms = _SLOW_TIMINGS.eviction_ms
     return msgspec.structs.replace(timings, suspicion_ms=suspicion_ms, eviction_ms=eviction_ms)
+
+
+def inherit_defaults(topology: Topology, stored: Topology) -> Topology:
+    """Return `topology` with the earlier release's defaults that `stored` has.
+
+    An unedited file then equals what that release stored. A running cluster must keep the value,
+    because all of its nodes need the same `batches_under_way` (N3).
+    """
+    values = (stored.limits.batches_under_way, topology.limits.batches_under_way)
+    if values != (_EARLIER_BATCHES_UNDER_WAY, Limits().batches_under_way):
+        return topology
+    limits = msgspec.structs.replace(topology.limits, batches_under_way=_EARLIER_BATCHES_UNDER_WAY)
+    return msgspec.structs.replace(topology, limits=limits)
 
 
 def find(name: str) -> Topology:

@@ -13,7 +13,7 @@ from deploy.cli.errors import CannotRunError
 from deploy.cli.extras import require
 from deploy.cli.json_output import json_option, print_result
 from deploy.inputs.values import InputError
-from deploy.topology import TopologyError, find
+from deploy.topology import TopologyError, find, inherit_defaults
 from loadtest.availability import labels, majority
 from loadtest.availability.assumptions import DEFAULTS, Assumptions, load_assumptions
 from loadtest.availability.comparison import assumptions_for, majority_alternative, unused_overrides
@@ -103,7 +103,7 @@ def _select(name: str, stored: Sequence[MeasuredTopology]) -> MeasuredTopology:
         hint = f"to model a majority quorum over three locations, use -t {majority.DEFAULT_NAME}"
         raise TopologyError(f"{problem}; {hint}") from problem
     for each in stored:
-        if each.topology == topology:
+        if each.topology == inherit_defaults(topology, each.topology):
             return msgspec.structs.replace(each, name=name)
     return MeasuredTopology(name, topology, {})
 

@@ -181,6 +181,25 @@ def test_etcd_follows_tls_being_turned_on_and_off_again(tmp_path, monkeypatch):
     assert registered_scheme(folder.data("e1"), secured.etcd[0]) == "http"
 
 
+def test_running_cluster_keeps_the_batch_window_of_an_earlier_release(tmp_path):
+    folder, topology = Folder(tmp_path), find("one-site-3node")
+
+    def with_window(size):
+        return replace(topology, limits=replace(topology.limits, batches_under_way=size))
+
+    def window_of_a1():
+        return json.loads(folder.settings("a1").read_text())["limits"]["batches_under_way"]
+
+    folder.prepare(with_window(4), in_use=False)
+    folder.prepare(topology, in_use=True)
+    assert window_of_a1() == 4
+    assert folder.has_topology(topology)
+    assert not folder.has_topology(with_window(6))
+    folder.prepare(topology, in_use=False)
+    assert window_of_a1() == 8
+    assert not folder.has_topology(with_window(4))
+
+
 def test_up_accepts_a_running_cluster_that_an_earlier_release_started(tmp_path):
     folder, topology = Folder(tmp_path), find("one-site-3node")
     folder.prepare(topology, in_use=False)
