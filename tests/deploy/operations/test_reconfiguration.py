@@ -17,7 +17,7 @@ from deploy.operations.reconfiguration.runner import Reconfiguration, make_plan
 from deploy.operations.reconfiguration.steps import StepRunner
 from deploy.topology import EtcdMember, Host, Node, Site, Topology
 from loadtest.drills.attached.lock import DrillLock
-from node.settings import Postgres
+from node.settings import Limits, Postgres
 from tests.deploy import small
 
 
@@ -171,4 +171,5 @@ def test_a_change_waits_for_a_drill_and_a_cutover_for_the_change(etcd):
 def test_a_record_of_format_1_is_read():
     stored = Path(__file__).with_name("reconfiguration-1.json").read_bytes()
     plan = msgspec.json.decode(stored, type=Plan)
-    assert (text(plan), plan.current) == ("stop a3, configure, start a3", topology("a1 a2 a3'"))
+    expected = topology("a1 a2 a3'", limits=Limits(batches_under_way=4))  # the default at that time
+    assert (text(plan), plan.current) == ("stop a3, configure, start a3", expected)

@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import Generator
 from concurrent.futures import Future
+from contextlib import nullcontext
 from pathlib import Path
 from typing import cast
 
@@ -72,6 +73,8 @@ async def test_an_export_that_is_not_read_on_ends_and_says_so() -> None:
             closed.set()
 
     class Endless:
+        bulk_read = nullcontext
+
         def export(self, at_index: int) -> Future[Generator[str]]:
             done: Future[Generator[str]] = Future()
             done.set_result(lines())

@@ -49,6 +49,7 @@ def follower(store: Store, readers: ThreadPoolExecutor) -> ReplicatedLedger:
         cluster_id="tokyo",
         connected=dict,
         journal=lambda event: None,
+        health=SimpleNamespace(),
     )
 
 
