@@ -124,8 +124,10 @@ class Batcher(CommandQueue):
 
         Call it before the epoch's first command, and then `propose_admitted`. The entries count as
         batches in flight, which keeps this leader's own uncommitted entries within the same bound.
+        The predecessor may have the default limit while this node still has a lower one.
         """
-        for _ in range(self._max_batches - 1):  # EpochStart has taken the first index
+        window = max(self._max_batches, Limits().batches_under_way)
+        for _ in range(window - 1):  # EpochStart has taken the first index
             self._under_way += 1
             self._admitted.append(Batch([], self._loop.time()))
 

@@ -349,3 +349,11 @@ async def test_a_ledger_that_cannot_be_read_is_told_and_blocks_nobody_after() ->
     bench.batcher.submit(sale(1))
     await bench.turn()
     assert len(bench.proposed) == 1
+
+
+@pytest.mark.parametrize(("window", "entries"), [(4, 7), (8, 7), (16, 15)])
+async def test_N3_padding_covers_a_predecessor_with_the_default_window(window, entries):
+    bench = Bench(batches_under_way=window)
+    bench.batcher.pad_log()
+    bench.batcher.propose_admitted()
+    assert [payload for _, payload in bench.proposed] == [b""] * entries
