@@ -111,6 +111,7 @@ class Driver:
         self._written = self._persisted = 0  # numbers of the last write queued, and on disk
         self._unapplied: list[Entry] = []  # committed, but not passed to the store yet
         self._unapplied_bytes = 0
+        self._apply_due = False
         self._prunes: deque[tuple[float, int]] = deque()  # when to prune, and up to which index
         self._busy = False
         self._ticking: asyncio.TimerHandle | None = None
@@ -215,6 +216,8 @@ class Driver:
     def _take_reports(self) -> None:
         while self._reports:
             self._reports.popleft()()
+        if self._apply_due and self._persisted >= self._written:
+            self._apply()
 
     def _on_applied(self, index: int, receipts: Receipts) -> None:
         applied = Applied(index)
@@ -271,7 +274,7 @@ class Driver:
 
     def _apply(self) -> None:
         """Pass the committed entries to the store."""
-        entries, self._unapplied = self._unapplied, []
+        entries, self._unapplied, self._apply_due = self._unapplied, [], False
         size, self._unapplied_bytes = self._unapplied_bytes, 0
         is_awaited = isinstance(self.replica.role, Leader) and size < APPLY_BYTES
         self.before_apply()
@@ -294,7 +297,10 @@ class Driver:
     def _tick(self, heartbeats: float = 1.0) -> None:
         self._ticking = self._loop.call_later(heartbeats * self._heartbeat_ms / 1000, self._tick)
         self.feed(Tick())
-        self._apply()
+        # The store applies before it writes, so let a pending write and its Ack go first, once.
+        self._apply_due = self._persisted < self._written and not self._apply_due
+        if not self._apply_due:
+            self._apply()
         while self._prunes and self._prunes[0][0] <= self._loop.time():
             self._store.prune(self._prunes.popleft()[1])
         if self.session is not None:

@@ -121,7 +121,8 @@ class Leader(msgspec.Struct):
         if peer is None or ack.epoch != self.epoch:
             return
         peer.on_ack(sender, ack, self.round, now)
-        self.count(now)
+        if ack.index > self.state.commit or self.change is not None or self.move is not None:
+            self.count(now)  # otherwise the quorum has already committed this index
         self._feed(now)
         self._answer_reads()
 

@@ -15,11 +15,11 @@ def day():
         yield made
 
 
-def test_follower_applies_what_is_committed_within_two_heartbeats(day):
+def test_follower_applies_what_is_committed_within_three_heartbeats(day):
     state = day.nodes["a2"].running.replica.state
     for _ in range(20):
         committed = state.commit
-        day.go(2 * day.setup.timings.heartbeat_ms)
+        day.go(3 * day.setup.timings.heartbeat_ms)
         assert state.applied >= committed
     assert committed > 0
 
