@@ -97,7 +97,10 @@ def run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
         findings = ask_all(evidence)
         _raise_on_findings(findings, excused)
         # The evidence leaves out the responses that a forced failover discarded.
-        if reissued := reissued_references(world.history, evidence.counting()):
+        is_all_lost = excused and not any(ledger.in_sync for ledger in evidence.ledgers)
+        if reissued := reissued_references(
+            world.history, () if is_all_lost else evidence.counting()
+        ):
             raise Violation("reference numbers", reissued[0])
     except Violation as violation:
         violated = ViolationRecord(violation.invariant, violation.words, world.timeline.now)
