@@ -301,3 +301,13 @@ async def test_a_node_whose_answers_take_long_is_not_hurried(ways: Ways) -> None
     for _ in range(20):
         await ways.ask()
     assert ways.probe.late_s == LATE_S
+
+
+async def test_one_slow_response_is_forgotten_between_infrequent_probes(ways, monkeypatch):
+    await ways.ask()
+    ways.probe.usual_s = 1.2
+    loop = asyncio.get_running_loop()
+    time = loop.time
+    monkeypatch.setattr(loop, "time", lambda: time() + 6.0)
+    await ways.ask()
+    assert ways.probe.usual_s < 0.3
