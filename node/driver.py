@@ -188,6 +188,8 @@ class Driver:
 
     def propose(self, ticket: int, payload: bytes) -> None:
         """Hand a batch to the replica; `ticket` comes back with its place, or with a refusal."""
+        if self._inbox and isinstance(previous := self._inbox[-1], Proposed):
+            self._inbox[-1] = Proposed(previous.ticket, previous.payload, more=True)
         self.feed(Proposed(ticket, payload))
 
     # -- from the store's thread ----------------------------------------------------------------

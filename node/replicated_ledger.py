@@ -467,8 +467,12 @@ class ReplicatedLedger:
         if self._serving and not was_serving:
             # What a snapshot brought was never in an entry seen here (C3).
             self.batcher.stamps.seen(self._store.prune_stamp_ms)
-            self.windows, self._edge_ms = self._store.windows(), 0
-            self.registry = RegistryView(self._store.read_rows)
+            try:
+                self.windows, self._edge_ms = self._store.windows(), 0
+                self.registry = RegistryView(self._store.read_rows)
+            except StoreFailed:
+                self._serving = False  # the store is about to halt the replica
+                return
             if self._needs_padding():
                 self.batcher.pad_log()
             self.on_serving()

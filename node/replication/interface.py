@@ -143,6 +143,7 @@ class Proposed(msgspec.Struct, frozen=True):
 
     ticket: int
     payload: bytes
+    more: bool = False  # another proposal follows at once, and both are sent together
 
 
 class Inquired(msgspec.Struct, frozen=True):

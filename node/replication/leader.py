@@ -98,12 +98,13 @@ class Leader(msgspec.Struct):
 
     # -- proposals and reads --------------------------------------------------------------------
 
-    def propose(self, ticket: int, payload: bytes, now: float) -> None:
+    def propose(self, ticket: int, payload: bytes, now: float, *, more: bool = False) -> None:
         """Append and replicate a batch. Requires `Replica.accepting`."""
         entry = self.state.log.follow(self.epoch, payload)
         self.state.write(entries=(entry,))
         self.state.out.answer.append(Placed(ticket, entry.index, self.epoch))
-        self._feed(now)
+        if not more:
+            self._feed(now)
 
     def inquire(self, read: int, now: float) -> None:
         """Start confirming leadership for a linearizable read (R1)."""

@@ -227,9 +227,9 @@ class Replica:
                 state.on_applied(index, now)
                 if isinstance(role, Leader):
                     role.on_applied(now)
-            case Proposed(ticket, payload):
+            case Proposed(ticket, payload, more):
                 if isinstance(role, Leader) and self.accepting:
-                    role.propose(ticket, payload, now)
+                    role.propose(ticket, payload, now, more=more)
                 else:
                     state.out.answer.append(NotProposed(ticket, self.leader))
             case Inquired(read):

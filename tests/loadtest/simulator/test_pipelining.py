@@ -4,8 +4,11 @@ from contextlib import closing
 
 import pytest
 
+from loadtest.simulator.invariants import Violation
 from node.driver import RETENTION_S_PER_ENTRY
+from node.replication.progress import Progress
 from node.settings import Limits
+from node.storage.errors import StoreDamaged
 from tests.loadtest.simulator.day import Day
 
 
@@ -38,3 +41,34 @@ def test_pruning_is_delayed_by_the_retention_time():
         assert node.running.store._unneeded < released
         day.go(10 + 2 * day.setup.timings.heartbeat_ms)
         assert node.running.store._unneeded >= released
+
+
+def test_N3_padding_travels_in_one_append(day, monkeypatch):
+    sizes, send = [], Progress._send
+
+    def record(peer, round_, previous, entries, *rest):
+        if peer.node == "b1" and peer.state.me.node != "a1":
+            sizes.append(sum(not entry.payload for entry in entries))
+        send(peer, round_, previous, entries, *rest)
+
+    monkeypatch.setattr(Progress, "_send", record)
+    day.lose(["a1"])
+    day.go(1_000)
+    assert max(sizes) >= day.setup.limits.batches_under_way - 1
+
+
+def test_new_leader_that_cannot_read_its_ledger_halts_without_serving(day):
+    def damage(store):
+        def fail():
+            with store.guard():
+                raise StoreDamaged("a bad page")
+
+        store.windows = fail
+
+    for name in ("a2", "a3"):
+        damage(day.nodes[name].running.store)
+    day.lose(["a1"])
+    # The simulator objects to the halt, because it did not damage this disk itself.
+    with pytest.raises(Violation, match=r"storage failed: .* a bad page"):
+        day.go(1_000)
+    assert not any(day.nodes[name].running.engine.status().serving for name in ("a2", "a3"))
