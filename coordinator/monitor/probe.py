@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, Final, Protocol, TypeVar
@@ -128,9 +127,6 @@ LATE_S: Final = 0.1
 LATENCY_FACTOR: Final = 3.0
 """Timeouts grow to this multiple of recent latency, to avoid adding load to a busy node."""
 
-_HALF_LIFE_S: Final = 1.0
-"""How quickly a slow response is forgotten once responses are fast again."""
-
 _STUCK: Final = 4
 """Consecutive timeouts before reconnecting. TCP can take many seconds to retry a restored path."""
 
@@ -162,7 +158,6 @@ class Probe:
         self._late = late
         self.usual_s = 0.0
         """What the slowest answer of late took."""
-        self._measured_at_s = -math.inf
         self._asked = 0
         self._answered = 0  # the newest inquiry that brought an answer, over any line
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -238,10 +233,12 @@ class Probe:
         answer = await path.line.inquire(PROBE_KEY, self._least_s * _LATE)
         answered = answer.reach is not Reach.SILENT
         if answered:
-            # Also by time, or a follower's few probes would remember one hang for a minute.
-            decay = min(0.8, 0.5 ** ((loop.time() - self._measured_at_s) / _HALF_LIFE_S))
-            self.usual_s = max(loop.time() - begun_s, decay * self.usual_s)
-            self._measured_at_s = loop.time()
+            took_s = loop.time() - begun_s
+            if answer.reach is Reach.ANSWERS:
+                # A follower is probed rarely, so one hang would stretch its deadline for a minute,
+                # and delay the failover of its whole site.
+                took_s = min(took_s, self._least_s / 2)
+            self.usual_s = max(took_s, 0.8 * self.usual_s)
         if not heard.done():
             heard.set_result(answer)
         elif answered and number > max(path.newest, self._answered):

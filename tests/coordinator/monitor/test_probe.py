@@ -303,11 +303,9 @@ async def test_a_node_whose_answers_take_long_is_not_hurried(ways: Ways) -> None
     assert ways.probe.late_s == LATE_S
 
 
-async def test_one_slow_response_is_forgotten_between_infrequent_probes(ways, monkeypatch):
-    await ways.ask()
-    ways.probe.usual_s = 1.2
-    loop = asyncio.get_running_loop()
-    time = loop.time
-    monkeypatch.setattr(loop, "time", lambda: time() + 6.0)
-    await ways.ask()
-    assert ways.probe.usual_s < 0.3
+async def test_late_response_of_a_follower_stretches_its_deadline_only_a_little(ways):
+    ways.first.answer, ways.second.answer = UNREACHABLE, None
+    assert await ways.ask(SHORT_MS) == NO_ANSWER
+    ways.second.speak(ELSEWHERE)
+    await soon(lambda: ways.late)
+    assert ways.probe.usual_s == pytest.approx(SHORT_MS / 2000)
