@@ -39,6 +39,11 @@ def parse_layout(name: str) -> Topology | None:
     return layout(counts)
 
 
+def name_of(topology: Topology) -> str:
+    """The full name of a layout, under which its own failure rates are given."""
+    return "majority-" + "+".join(str(len(site.nodes)) for site in topology.sites)
+
+
 def layout(counts: Sequence[int] = DEFAULT_COUNTS) -> Topology:
     """Three locations with these numbers of servers, two switches each, and no etcd."""
     sites = tuple(

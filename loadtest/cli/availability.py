@@ -94,7 +94,7 @@ def _select(name: str, stored: Sequence[MeasuredTopology]) -> MeasuredTopology:
         if each.name == name:
             return each
     if layout := majority.parse_layout(name):
-        return majority_alternative(name, layout, stored)
+        return majority_alternative(majority.name_of(layout), layout, stored)
     try:
         topology = find(name)
     except TopologyError as problem:

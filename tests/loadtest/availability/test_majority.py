@@ -87,7 +87,9 @@ def test_layout_borrows_the_designs_election_time_as_an_assumption():
     election_s = design["inputs"]["failover.leader_s"]["value"]
     times = [found["inputs"][f"failover.{k}_s"]["value"] for k in ("leader", "site", "standby")]
     assert times == [election_s, election_s, 0]
-    assert "modelled only" in run("-t", "2+2+1").stdout
+    short = run("-t", "2+2+1").stdout
+    assert "modelled only" in short
+    assert short == run("-t", "majority-2+2+1").stdout
 
 
 def test_file_with_three_sites_points_to_the_majority_layout(tmp_path):
