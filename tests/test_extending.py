@@ -49,6 +49,19 @@ def versions(heading: str, kind: str) -> list[str]:
     return list({printed(page, heading, kind): page for page in PAGES}.values())
 
 
+def with_current_paths(diff: str) -> str:
+    """Point a released patch at the files that now hold its lines, as docs/upgrading.md says."""
+    header = "--- a/{0}\n+++ b/{0}\n".format
+    services = header("node/ledger/services.py")
+    diff = diff.replace(header("node/ledger/commands.py"), header("proto/kessai_wire/values.py"))
+    return re.sub(
+        re.escape(services) + r"(@@[^\n]* ALLOWED:.*?\n)(?=@@)",
+        lambda hunk: header("proto/kessai_wire/services.py") + hunk[1] + services,
+        diff,
+        flags=re.DOTALL,
+    )
+
+
 class Project:
     """A copy that has the new service, and a small cluster that is up."""
 
@@ -60,7 +73,7 @@ class Project:
             shutil.copytree(ROOT / name, root / name, ignore=ignored)
         for name in ("kessai.py", "pyproject.toml"):
             shutil.copy(ROOT / name, root)
-        (root / "service.diff").write_text(printed(page, "A service", "diff"))
+        (root / "service.diff").write_text(with_current_paths(printed(page, "A service", "diff")))
         subprocess.run(["git", "apply", "service.diff"], cwd=root, check=True)
         self.run("proto/build_hook.py")
         text = on_free_ports(ROOT / "deploy/topologies/one-site-3node.toml")

@@ -16,6 +16,14 @@ from typing import Annotated, Final
 
 import msgspec
 
+from kessai_wire.keys import MESSAGE_CLASS as MESSAGE_CLASS
+from kessai_wire.keys import idempotency_key as idempotency_key
+from kessai_wire.values import CardWrite as CardWrite
+from kessai_wire.values import Dcc as Dcc
+from kessai_wire.values import Service as Service
+from kessai_wire.values import ServiceTotal as ServiceTotal
+from kessai_wire.values import State as State
+from kessai_wire.values import Type as Type
 from node.ledger.references import OFFSET_FORMAT
 
 LOG_FORMATS: Final[dict[int, str]] = {
@@ -40,91 +48,12 @@ def newest_format() -> int:
     return max(LOG_FORMATS)
 
 
-class Service(enum.IntEnum):
-    """The seven services; numbers as in proto/settlement.proto."""
-
-    CREDIT = 1
-    UNIONPAY = 2
-    J_DEBIT = 3
-    E_MONEY = 4
-    POINT = 5
-    COUPON = 6
-    DCC = 7
-
-
-class Type(enum.IntEnum):
-    """Transaction types; 1 to 12 as in proto/settlement.proto.
-
-    CLOSE has its own RPC. ORDER is an internal control command (windows.py, registry.py).
-    """
-
-    AUTHORISE = 1
-    CAPTURE = 2
-    SALE = 3
-    VOID = 4
-    REFUND = 5
-    REVERSAL = 6
-    TOP_UP = 7
-    BALANCE = 8
-    EARN = 9
-    REDEEM = 10
-    CANCEL = 11
-    ADVICE = 12
-    CLOSE = 20
-    ORDER = 30
-
-
-class CardWrite(enum.IntEnum):
-    """The result of an e-money terminal's write to the card; UNKNOWN is 処理未了."""
-
-    NONE = 0
-    UNKNOWN = 1
-    WRITTEN = 2
-    NOT_WRITTEN = 3
-
-
 class Outcome(enum.IntEnum):
     """The result of a logged command; numbers as in proto/settlement.proto."""
 
     APPROVED = 1
     DECLINED = 2
     MISMATCH = 3
-
-
-class State(enum.IntEnum):
-    """A transaction's lifecycle state; numbers as in proto/settlement.proto."""
-
-    AUTHORISED = 1
-    CAPTURED = 2
-    VOIDED = 3
-    REFUNDED = 4
-    REVERSED = 5
-    EXPIRED = 6
-    DECLINED = 7
-    UNKNOWN = 8
-    NOT_DONE = 9
-    DONE = 10
-
-
-class Dcc(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The cardholder's amount and currency in a dynamic currency conversion (DCC) payment.
-
-    `rate` is a decimal string, in card currency per JPY.
-    """
-
-    card_amount_minor: int
-    card_currency: str
-    rate: str
-
-
-class ServiceTotal(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One service's totals since the last close; amounts in minor units."""
-
-    service: int
-    count: int = 0
-    captured_minor: int = 0
-    voided_minor: int = 0
-    refunded_minor: int = 0
 
 
 class Command(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -188,30 +117,8 @@ class PayloadError(ValueError):
     """A log payload this version cannot read; applying stops rather than guesses."""
 
 
-MESSAGE_CLASS: Final[dict[Type, str]] = {
-    # ISO 8583: 01xx authorisation, 02xx financial, 04xx reversal, 05xx reconciliation.
-    Type.AUTHORISE: "0100",
-    Type.CAPTURE: "0220",
-    Type.SALE: "0200",
-    Type.VOID: "0420",
-    Type.REFUND: "0200",
-    Type.REVERSAL: "0400",
-    Type.TOP_UP: "0200",
-    Type.BALANCE: "0100",
-    Type.EARN: "0200",
-    Type.REDEEM: "0200",
-    Type.CANCEL: "0420",
-    Type.ADVICE: "0220",
-    Type.CLOSE: "0500",
-}
-
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Batch)
-
-
-def idempotency_key(terminal: str, business_date: int, stan: int, kind: Type) -> str:
-    """The key of a request: terminal, business date, STAN and message class, joined by dots."""
-    return f"{terminal}.{business_date:08d}.{stan:06d}.{MESSAGE_CLASS[kind]}"
 
 
 def fingerprint(*content: object) -> bytes:

@@ -1,4 +1,7 @@
-"""Each service's transaction types, limits, response codes and fallback instructions."""
+"""Each service's time limits, response codes and fallback instructions.
+
+The rules that a client can check by itself are defined in `kessai_wire.services`.
+"""
 
 from __future__ import annotations
 
@@ -7,22 +10,22 @@ from typing import Final
 
 import msgspec
 
-from node.ledger.commands import Service, Type
-
-AMOUNT_MAX_MINOR: Final = 999_999_999_999
-"""The largest amount of one transaction, and of one balance: 12 digits, as ISO 8583 field 4."""
-
-SUM_MAX_MINOR: Final = 9_000_000_000_000_000_000
-"""The largest open total of a terminal and service: below 2**63, so that no sum can overflow."""
+from kessai_wire.services import ALLOWED as ALLOWED
+from kessai_wire.services import AMOUNT_MAX_MINOR as AMOUNT_MAX_MINOR
+from kessai_wire.services import BEGINS as BEGINS
+from kessai_wire.services import KEEPS_ACCOUNT as KEEPS_ACCOUNT
+from kessai_wire.services import NAMES_ORIGINAL as NAMES_ORIGINAL
+from kessai_wire.services import PAIRS as PAIRS
+from kessai_wire.services import SETTLEMENT_CURRENCY as SETTLEMENT_CURRENCY
+from kessai_wire.services import STORED_VALUE as STORED_VALUE
+from kessai_wire.services import SUM_MAX_MINOR as SUM_MAX_MINOR
+from kessai_wire.values import Service
 
 AUTHORISATION_LIFE_MS: Final = 7 * 24 * 3600 * 1000
 """An authorisation not captured within 7 days has expired (our rule; schemes allow 5 to 30)."""
 
 RECEIPT_LIFE: Final = timedelta(days=30)
 """How long after a sale its points can be given."""
-
-SETTLEMENT_CURRENCY: Final = "JPY"
-"""What merchants settle in, for all seven services."""
 
 WITHDRAWN_CURRENCIES: Final = frozenset({"BGN"})
 """Removed from ISO 4217. New DCC payments are refused; earlier ones can still be refunded."""
@@ -54,42 +57,6 @@ TEST_DECLINES: Final[dict[str, tuple[str, str]]] = {
 """Ending of a card token -> response code and reason."""
 
 TEST_ENDINGS: Final = tuple(TEST_DECLINES)
-
-_CARD: Final = frozenset(
-    {Type.AUTHORISE, Type.CAPTURE, Type.SALE, Type.VOID, Type.REFUND, Type.REVERSAL}
-)
-
-ALLOWED: Final[dict[Service, frozenset[Type]]] = {
-    Service.CREDIT: _CARD,
-    Service.UNIONPAY: _CARD,
-    Service.J_DEBIT: frozenset({Type.SALE, Type.REFUND, Type.REVERSAL}),
-    Service.E_MONEY: frozenset(
-        {Type.SALE, Type.REFUND, Type.TOP_UP, Type.BALANCE, Type.ADVICE, Type.REVERSAL}
-    ),
-    Service.POINT: frozenset({Type.EARN, Type.REDEEM, Type.CANCEL, Type.BALANCE, Type.REVERSAL}),
-    Service.COUPON: frozenset({Type.REDEEM, Type.CANCEL, Type.REVERSAL}),
-    Service.DCC: _CARD,
-}
-"""The table above as sets. CLOSE is a request of its own, for any service."""
-
-PAIRS: Final = frozenset(
-    (int(service), int(kind)) for service, kinds in ALLOWED.items() for kind in kinds
-)
-"""The same as pairs of numbers."""
-
-BEGINS: Final = frozenset({Type.AUTHORISE, Type.SALE, Type.TOP_UP, Type.EARN, Type.REDEEM})
-"""Types that start a transaction, which can later be captured, refunded or undone."""
-
-NAMES_ORIGINAL: Final = frozenset(
-    {Type.CAPTURE, Type.VOID, Type.REFUND, Type.REVERSAL, Type.CANCEL, Type.ADVICE}
-)
-"""Types that act on another transaction, named by `original_key`."""
-
-STORED_VALUE: Final = frozenset({Service.E_MONEY, Service.POINT})
-"""Services whose balance the centre keeps, one account a card token; it opens at 0."""
-
-KEEPS_ACCOUNT: Final = STORED_VALUE | {Service.COUPON}
-"""Services with a row in the balance table; every request of theirs names its card token."""
 
 
 class Wording(msgspec.Struct, frozen=True):

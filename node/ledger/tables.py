@@ -8,6 +8,8 @@ from typing import Final, Protocol
 
 import msgspec
 
+from kessai_wire.keys import business_date_of as business_date_of
+from kessai_wire.keys import terminal_of as terminal_of
 from node.ledger.commands import Batch, Dcc, Receipt, ServiceTotal, Type
 from node.ledger.services import KEEPS_ACCOUNT
 
@@ -143,17 +145,6 @@ def closing_key(terminal: str, service: int, close_number: int) -> str:
 def claim_key(merchant: str, receipt_key: str) -> str:
     """The row of a merchant's receipt in table CLAIM."""
     return f"{merchant}/{receipt_key}"
-
-
-def business_date_of(key: str) -> int:
-    """The business date in an idempotency key, as YYYYMMDD, or 0 if it has none."""
-    digits = key.partition(".")[2][:8]
-    return int(digits) if digits.isdecimal() else 0
-
-
-def terminal_of(key: str) -> str:
-    """The terminal that an idempotency key names."""
-    return key.partition(".")[0]
 
 
 def replay_receipt(record: Record, fingerprint: bytes) -> Receipt | None:

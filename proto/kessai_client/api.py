@@ -16,7 +16,7 @@ from kessai_client.exceptions import (
 from kessai_client.request import CardWrite, Dcc, Request, Total, Type
 from kessai_client.results import Receipt, Transaction
 from kessai_client.retry import RetryPolicy
-from node.ledger.commands import Service, State
+from kessai_wire.values import Service, State
 
 __all__ = [
     "AsyncClient",

@@ -17,7 +17,7 @@ from kessai_client.results import Receipt, Transaction
 from kessai_client.retry import RetryPolicy
 from kessai_client.session import Operation, Session, check_certificate
 from kessai_client.transport import ChannelPool, run_call
-from node.ledger.commands import Service
+from kessai_wire.values import Service
 
 T = TypeVar("T")
 ReceiptT = TypeVar("ReceiptT")

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from kessai_client.request import JST, Total
 from kessai_wire import settlement_pb2 as pb
-from node.ledger.commands import State
+from kessai_wire.values import State
 
 
 @dataclass(frozen=True, slots=True)

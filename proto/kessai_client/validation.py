@@ -7,8 +7,8 @@ from msgspec.structs import astuple, replace
 
 from kessai_client.exceptions import InvalidRequestError
 from kessai_client.request import Call, Request, Type
-from node.ledger import validation
-from node.ledger.commands import Dcc, ServiceTotal
+from kessai_wire import validation
+from kessai_wire.values import Dcc, ServiceTotal
 
 
 def validate(request: Request) -> None:

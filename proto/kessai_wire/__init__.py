@@ -1,6 +1,6 @@
-"""The wire: two services, their messages, and the stubs generated from them at install.
+"""The wire protocol: what clients and nodes must agree on.
 
-`proto/settlement.proto` is what terminals speak, `control.proto` what operators speak.
-The `*_pb2*` modules beside this file are made by `proto/build_hook.py` when the
-project is installed and are never committed.
+`settlement.proto` is the terminals' API and `control.proto` the operators'. The `*_pb2*` modules
+are generated from them by `proto/build_hook.py` and are never committed. `values`, `keys`,
+`services` and `validation` define a valid request, and import neither gRPC nor protobuf.
 """

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from node.ledger import validation
+from kessai_wire import validation
 from node.ledger.commands import Dcc, Service, ServiceTotal, Type
 from node.ledger.services import AMOUNT_MAX_MINOR, SUM_MAX_MINOR
 from node.ledger.validation import (
