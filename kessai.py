@@ -5,8 +5,46 @@ Both load on first use, so that neither pays for the other's imports. See docs/c
 
 from __future__ import annotations
 
+import os
+import sys
 from importlib import import_module
-from typing import TYPE_CHECKING
+from importlib.util import find_spec
+from types import ModuleType
+from typing import TYPE_CHECKING, Final
+
+_SERVER_PACKAGES: Final = ("coordinator", "deploy", "loadtest", "node")
+_CLIENT_MISSING: Final = (
+    "Kessai's packages kessai_client and kessai_wire are missing. Uninstalling kessai-client "
+    "removes them, because both distributions contain them. Run `pip uninstall kessai`, then "
+    "install Kessai again from its source."
+)
+
+
+def _location(package: str) -> str | None:
+    """The file that importing `package` would run. A leftover empty directory has none."""
+    spec = find_spec(package)
+    return os.path.realpath(spec.origin) if spec and spec.origin else None
+
+
+def _load(module: str) -> ModuleType:
+    if not _location("kessai_client"):
+        raise ModuleNotFoundError(_CLIENT_MISSING, name="kessai_client")
+    return import_module(module)
+
+
+def _run_command() -> None:
+    """Run the `kessai` command, even if an application's `node` or `deploy` is on the path."""
+    if not _location("kessai_client"):
+        print(f"Error: {_CLIENT_MISSING}", file=sys.stderr)
+        sys.exit(2)
+    home = os.path.dirname(os.path.realpath(__file__))
+    ours = {name: os.path.join(home, name, "__init__.py") for name in _SERVER_PACKAGES}
+    if any(_location(name) != os.path.realpath(path) for name, path in ours.items()):
+        sys.path.insert(0, home)
+        # Nodes and other child processes inherit this variable.
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (home, os.getenv("PYTHONPATH"))))
+    import_module("loadtest.cli.main").main(prog_name="kessai")
+
 
 if TYPE_CHECKING:
     from kessai_client.api import *  # noqa: F403
@@ -15,10 +53,10 @@ else:
 
     def __getattr__(name: str) -> object:
         if name == "main":
-            return import_module("loadtest.cli.main").main
+            return _load("loadtest.cli.main").main
         if name == "__all__":
-            return [*import_module("kessai_client.api").__all__, "main"]
-        if name[:1].isupper() and hasattr(api := import_module("kessai_client.api"), name):
+            return [*_load("kessai_client.api").__all__, "main"]
+        if name[:1].isupper() and hasattr(api := _load("kessai_client.api"), name):
             return getattr(api, name)
         raise AttributeError(f"module 'kessai' has no attribute {name!r}")
 
@@ -27,6 +65,4 @@ else:
 
 
 if __name__ == "__main__":
-    from loadtest.cli.main import main
-
-    main(prog_name="kessai")
+    _run_command()

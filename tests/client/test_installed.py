@@ -1,12 +1,12 @@
-"""The documented programs, run from an installed wheel against a real two-site cluster."""
+"""The documented programs, run from an installed `kessai-client` against a real two-site cluster.
+
+Each environment is new, is filled from the package index, and cannot see the checkout.
+"""
 
 import json
 import re
-import shutil
 import subprocess
-import sys
-import sysconfig
-import venv
+import tarfile
 
 import pytest
 
@@ -17,9 +17,32 @@ from deploy.topology import find
 from kessai_client.discovery import discover
 from kessai_client.transport import ChannelPool
 from tests.deploy.small import leading, on_free_ports
-from tests.test_wheel import LEFT_OUT, PROJECT
+from tests.environments import (
+    PROJECT,
+    Environment,
+    add_application,
+    build,
+    copy_project,
+    git_url,
+    lower_bounds,
+    newest_python,
+)
 
 pytestmark = pytest.mark.soak
+
+RAW_STUBS = """
+import pickle, sys, grpc
+from kessai_client import wire
+from kessai_wire import control_pb2_grpc, settlement_pb2 as pb, settlement_pb2_grpc as rpc
+
+with grpc.secure_channel(sys.argv[1], wire.credentials(sys.argv[2]), [
+    ("grpc.default_authority", "kessai.internal"), *wire.CHANNEL_OPTIONS
+]) as channel:
+    reply = rpc.SettlementStub(channel).ListNodes(pb.ListNodesRequest(), wait_for_ready=True)
+assert pickle.loads(pickle.dumps(reply)) == reply
+rpc.add_SettlementServicer_to_server(rpc.SettlementServicer(), grpc.server(None))
+print(len(reply.nodes))
+"""
 
 
 def programs(page):
@@ -27,25 +50,41 @@ def programs(page):
 
 
 @pytest.fixture(scope="module")
-def python(tmp_path_factory):
-    """An environment with the wheel and our dependencies, which cannot see the checkout."""
-    root = tmp_path_factory.mktemp("installed")
-    shutil.copytree(PROJECT, root / "source", ignore=shutil.ignore_patterns(*LEFT_OUT))
-    build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", root]
-    subprocess.run(build, cwd=root / "source", check=True)
-    venv.create(root / "venv", symlinks=True)
-    python = root / "venv/bin/python"
-    install = [sys.executable, "-m", "pip", "--python", python, "install", "--no-compile"]
-    subprocess.run([*install, "--no-deps", "--no-index", *root.glob("*.whl")], check=True)
-    (site,) = root.glob("venv/lib/*/site-packages")
-    (site / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
-    where = [python, "-I", "-c", "import kessai_client; print(kessai_client.__file__)"]
-    assert subprocess.check_output(where, text=True).startswith(str(site))
-    return python
+def source(tmp_path_factory):
+    return copy_project(tmp_path_factory.mktemp("client") / "source")
+
+
+@pytest.fixture(scope="module")
+def oldest(source):
+    """The declared lower bounds, from an sdist."""
+    sdist = build(source / "proto", "sdist")
+    with tarfile.open(sdist) as archive:
+        assert not [name for name in archive.getnames() if "_pb2" in name]
+    environment = Environment(source.parent / "oldest")
+    environment.install(sdist, *lower_bounds(source / "proto"))
+    return environment
+
+
+@pytest.fixture(scope="module")
+def pinned(source):
+    """An application's own pins, from the directory."""
+    environment = Environment(source.parent / "pinned")
+    environment.install(source / "proto", "grpcio==1.71.0", "protobuf<6")
+    return environment
+
+
+@pytest.fixture(scope="module")
+def newest(source):
+    """The newest libraries on the newest Python of this machine, from a git URL."""
+    environment = Environment(source.parent / "newest", newest_python())
+    environment.install(f"{git_url(source)}#subdirectory=proto")
+    return environment
 
 
 @pytest.fixture
 def cluster(tmp_path):
+    """A two-site cluster whose certificates are in the directory of an application."""
+    add_application(tmp_path)
     file = tmp_path / "topology.toml"
     file.write_text(on_free_ports(PROJECT / "deploy/topologies/renewed-3node.toml"))
     root = tmp_path / ".kessai/clusters/renewed"
@@ -54,18 +93,27 @@ def cluster(tmp_path):
         yield cluster
 
 
-def command(python, program, address):
-    return [python, "-I", "-u", "-c", program.replace("127.0.0.1:7101", address)]
+def command(environment, program, address):
+    """Run a program with the application's directory first on the path and with one address."""
+    program = re.sub(r"127\.0\.0\.1:7101(, ?127\.0\.0\.1:\d+)*", address, program)
+    check = "import deploy, node; assert deploy.OWNER == node.OWNER == 'application'\n"
+    return [environment.python, "-E", "-u", "-c", check + program]
 
 
-def test_the_readme_program_pays_through_a_leader_kill_and_a_site_loss(python, cluster, tmp_path):
+@pytest.mark.parametrize("libraries", ["oldest", "pinned", "newest"])
+def test_readme_program_pays_once_through_leader_kill_and_site_loss(
+    libraries, request, cluster, tmp_path
+):
+    environment = request.getfixturevalue(libraries)
+    print(environment.site, environment.distributions())
+    assert len(environment.distributions()) <= 7
     (program,) = programs("README.md")
     assert len(program.splitlines()) <= 10
     first = leading(cluster, lambda leader: len(leader.standby_in_sync) == 3)
     printed = []
     # The small pipe keeps the program less than 100 payments ahead of the faults.
     with subprocess.Popen(
-        command(python, program, first.leader_endpoint),
+        command(environment, program, first.leader_endpoint),
         cwd=tmp_path,
         stdout=subprocess.PIPE,
         bufsize=0,
@@ -92,30 +140,24 @@ def test_the_readme_program_pays_through_a_leader_kill_and_a_site_loss(python, c
     assert sorted(ledger) == sorted(printed)
 
 
-def test_the_manuals_examples_run_from_a_standby_address(python, cluster, tmp_path):
+def test_manual_examples_run_from_a_standby_address(oldest, newest, cluster, tmp_path):
     nodes = directory(cluster.topology)
     with ChannelPool(nodes.tls) as channels:
         found = discover(nodes.endpoints[-1:], channels, 60_000)
     assert (found.sites, found.paths) == (nodes.sites, nodes.paths)
-    blocking, concurrent = (
-        command(python, each, nodes.endpoints[-1]) for each in programs("docs/client.md")
-    )
-    output = subprocess.check_output(blocking, cwd=tmp_path, text=True)
-    assert output.startswith("51\n")
-    assert "captured_minor=5980, voided_minor=980, refunded_minor=1200" in output
-    subprocess.run(concurrent, cwd=tmp_path, check=True)
+    for environment in (oldest, newest):
+        output = "".join(
+            subprocess.check_output(
+                command(environment, each, nodes.endpoints[-1]), cwd=tmp_path, text=True
+            )
+            for each in programs("docs/client.md")
+        )
+        assert output.startswith("51\n")
+        assert "captured_minor=5980, voided_minor=980, refunded_minor=1200" in output
+        assert environment.run("-c", RAW_STUBS, nodes.endpoints[0], nodes.tls).stdout == "6\n"
 
 
-def test_a_users_mypy_sees_the_types(python, tmp_path):
+def test_mypy_sees_the_types(newest, tmp_path):
     for number, program in enumerate(programs("README.md") + programs("docs/client.md")):
         (tmp_path / f"example{number}.py").write_text(program)
-    (tmp_path / "wrong.py").write_text(
-        "import kessai\n"
-        "async def pay(client: kessai.Client, other: kessai.AsyncClient) -> None:\n"
-        "    client.sale('1', 'tok')\n"
-        "    client.sale(1, 'tok', service='credit')\n"
-        "    (await other.sale(1, 'tok')).missing\n"
-    )
-    mypy = [sys.executable, "-m", "mypy", "--strict", "--python-executable", python, "."]
-    output = subprocess.run(mypy, cwd=tmp_path, capture_output=True, text=True).stdout
-    assert re.findall(r"(\S+): error", output) == [f"wrong.py:{n}" for n in (3, 4, 5)], output
+    assert newest.type_errors("kessai_client", tmp_path) == [f"wrong.py:{n}" for n in (3, 4, 5)]
