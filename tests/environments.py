@@ -23,12 +23,16 @@ class Environment:
 
     def __init__(self, root, python=sys.executable):
         subprocess.run([python, "-m", "venv", "--without-pip", root], check=True)
+        self._pip_python = python
+        if python != sys.executable:  # our pip may be too old to run there
+            subprocess.run([python, "-m", "venv", f"{root}-pip"], check=True)
+            self._pip_python = f"{root}-pip/bin/python"
         self.python = root / "bin/python"
         self.kessai = root / "bin/kessai"
         (self.site,) = {each.resolve() for each in root.glob("lib/*/site-packages")}
 
     def pip(self, *arguments):
-        pip = [sys.executable, "-m", "pip", "--python", self.python]
+        pip = [self._pip_python, "-m", "pip", "--python", self.python]
         subprocess.run([*pip, *arguments], check=True)
 
     def install(self, *arguments):
@@ -58,7 +62,7 @@ def newest_python():
     """The newest working interpreter on the PATH, which may be newer than the server supports."""
     for minor in range(sys.version_info.minor + 10, sys.version_info.minor, -1):
         found = shutil.which(f"python3.{minor}")
-        if found and not subprocess.run([found, "-c", "import venv"]).returncode:
+        if found and not subprocess.run([found, "-c", "import ensurepip, venv"]).returncode:
             return found
     return sys.executable
 
