@@ -15,6 +15,7 @@ from kessai import main
 
 ROOT = Path(__file__).parent.parent
 PROTOCOL = ROOT / "docs" / "protocol.md"
+RULE_TABLES = ROOT / "docs" / "protocol-tests.md"
 PATH = re.compile(r"^(?:node|coordinator|deploy|loadtest|proto|tests)/[\w/.]+$")
 TEST = re.compile(r"^(?:test_|Test)\w+$")
 ROW = re.compile(r"^\| (.+?) \| (.*?) \| (.*?) \|$", re.MULTILINE)
@@ -48,13 +49,17 @@ def rules(text: str) -> list[tuple[str, str, str]]:
 
 
 def test_every_module_named_exists() -> None:
-    paths = [name for name in quoted(PROTOCOL.read_text()) if PATH.match(name)]
+    paths = [
+        name for name in quoted(PROTOCOL.read_text() + RULE_TABLES.read_text()) if PATH.match(name)
+    ]
     assert len(paths) > 50
     assert [path for path in paths if not (ROOT / path).exists()] == []
 
 
 def test_every_test_named_exists() -> None:
-    tests = [name for name in quoted(PROTOCOL.read_text()) if TEST.match(name)]
+    tests = [
+        name for name in quoted(PROTOCOL.read_text() + RULE_TABLES.read_text()) if TEST.match(name)
+    ]
     assert len(tests) > 100
     assert [test for test in tests if test not in defined_tests()] == []
 
@@ -62,13 +67,13 @@ def test_every_test_named_exists() -> None:
 def test_every_rule_has_its_row_and_every_row_its_rule() -> None:
     text = PROTOCOL.read_text()
     stated = set(re.findall(r"^- \*\*([A-Z]\d+)\b", text, re.MULTILINE))
-    listed = {rule.split()[0] for rule, _, _ in rules(text)}
+    listed = {rule.split()[0] for rule, _, _ in rules(RULE_TABLES.read_text())}
     assert len(stated) > 40
     assert stated - listed == set()
     assert {rule for rule in listed if re.fullmatch(r"[A-Z]\d+", rule)} - stated == set()
 
 
-@pytest.mark.parametrize("rule", [r for r in rules(PROTOCOL.read_text()) if "(!)" in r[0]])
+@pytest.mark.parametrize("rule", [r for r in rules(RULE_TABLES.read_text()) if "(!)" in r[0]])
 def test_every_rule_that_must_be_kept_to_the_letter_has_a_test(rule: tuple[str, str, str]) -> None:
     number, where, tests = rule
     assert tests == NOT_BUILT or (quoted(where) and quoted(tests)), number
