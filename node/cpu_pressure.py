@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable
+from math import inf
 from pathlib import Path
 from typing import Final
 
@@ -36,6 +37,9 @@ class CpuPacer:
     `pressure` is the share of time in which the loop runs or waits for a CPU. Work on it queues for
     about cost * pressure / (1 - pressure). A gap of that length therefore delays a payment no more
     than the additional batches would. Waiting for the disk or the network adds nothing to it.
+
+    The scheduler does not report time in which the whole process or its virtual machine is stopped.
+    The gap is therefore also unlimited while `is_saturated` reports that requests are queuing.
     """
 
     def __init__(
@@ -50,7 +54,12 @@ class CpuPacer:
         self._sample = (now_s(), runnable_s())
         self._costs_s: deque[float] = deque(maxlen=_COSTS)
         self.pressure = 0.0
-        self.gap_s = 0.0
+        self._gap_s = 0.0
+        self.is_saturated: Callable[[], bool] = lambda: False
+
+    @property
+    def gap_s(self) -> float:
+        return inf if self.is_saturated() else self._gap_s
 
     def run(self, start_batch: Callable[[], None]) -> None:
         """Start a batch, and update `gap_s` from the CPU time that this took."""
@@ -65,4 +74,4 @@ class CpuPacer:
             weight = min(1.0, elapsed_s / (2 * SAMPLE_S))
             self.pressure += weight * (latest - self.pressure)
             cost_s = COST_FACTOR * min(self._costs_s)
-            self.gap_s = cost_s * self.pressure / (1 - self.pressure)
+            self._gap_s = cost_s * self.pressure / (1 - self.pressure)

@@ -137,8 +137,10 @@ class Node:
             connected=self._peers.connected,
             clock_ms=wall_ms,
             steady_ms=steady_ms,
-            pacer=CpuPacer(),
+            pacer=(pacer := CpuPacer()),
         )
+        loop_time = asyncio.get_running_loop().time
+        pacer.is_saturated = lambda: engine.admission.is_saturated(loop_time())
         self._driver = engine.driver
         self._metrics = metrics = Metrics(
             engine.status,

@@ -98,6 +98,10 @@ class AdmissionQueue(Generic[Call]):
         """How long the oldest call has waited."""
         return now - self._calls[0][0] if self._calls else 0.0
 
+    def is_saturated(self, now: float) -> bool:
+        """Are calls being shed, or queuing for longer than a small burst explains?"""
+        return self.is_shedding(now) or self.delay_s(now) > MIN_WAIT_S
+
     def is_overloaded(self, now: float) -> bool:
         """Has shedding lasted long enough for an alarm?"""
         return self.is_shedding(now) and self._last_shed - self._first_shed >= ALARM_AFTER_S

@@ -36,6 +36,15 @@ def test_gap_scales_with_the_speed_of_the_machine():
     assert Machine(3 * COST_S).run(0.5) == pytest.approx(3 * Machine().run(0.5))
 
 
+def test_gap_is_unlimited_only_while_the_node_is_saturated():
+    machine = Machine()
+    normal = machine.run(0.2)
+    machine.pacer.is_saturated = lambda: True
+    assert machine.pacer.gap_s == float("inf")
+    machine.pacer.is_saturated = lambda: False
+    assert machine.pacer.gap_s == normal
+
+
 def test_gap_is_finite_when_the_loop_never_rests():
     assert 0.03 < Machine().run(1.2) < 1.0
 

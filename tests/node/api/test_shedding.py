@@ -38,6 +38,16 @@ def test_callers_without_a_deadline_do_not_starve_one_with_a_short_deadline():
     assert queue.take(1, 5) == (["terminal"], ["patient"])
 
 
+def test_queue_is_saturated_while_calls_wait_long_or_are_shed():
+    queue = AdmissionQueue(Limits())
+    queue.push("call", 0, 8)
+    assert not queue.is_saturated(0.01)
+    assert queue.is_saturated(0.05)
+    assert queue.take(1, 3) == ([], ["call"])
+    assert queue.is_saturated(3.5)
+    assert not queue.is_saturated(4.5)
+
+
 def test_a_full_queue_sheds_its_oldest_calls():
     queue = AdmissionQueue(Limits(waiting_commands=2))
     for call in range(5):
