@@ -244,8 +244,11 @@ class RetryState:
             # Honour a retry delay at the same node once only: it may be a partitioned leader.
             self._staying = event.retry_after_ms > 0 and not self._staying
             if not self._staying:
+                failed = self._endpoint
                 self._endpoint = self._selector.next_endpoint(self._endpoint, now_ms)
                 self._selector.preferred = self._endpoint
+                if event.disconnected and self._attempts == 1 and self._endpoint != failed:
+                    return self._send(now_ms)  # another node may already lead
         return WaitUntil(now_ms + self._backoff_ms(event, now_ms, random))
 
     def _backoff_ms(
@@ -257,6 +260,8 @@ class RetryState:
         if event.overloaded:  # calls that were shed together must not return together
             wait = event.retry_after_ms + random() * max(bound, event.retry_after_ms)
         else:
+            # Attempts that fail at once must not grow the backoff beyond the outage so far.
+            bound = min(bound, max(policy.backoff_base_ms, now_ms - self._began_ms))
             wait = max(event.retry_after_ms, random() * bound)
         if not self.overdue:
             wait = min(wait, max(0.0, self._began_ms + policy.deadline_ms - now_ms))

@@ -141,16 +141,30 @@ def test_a_node_that_asks_for_patience_gets_it_once() -> None:
     assert play.next_send(AttemptFailed(retry_after_ms=150)).endpoint == B
 
 
-def test_waits_are_drawn_from_zero_up_to_a_doubling_bound() -> None:
-    for random, expected in ((none, [0, 0, 0, 0]), (full, [40, 80, 160, 200])):
-        play = Play(random=random)
-        waits = []
-        for _ in range(4):
-            wait = play.give(AttemptFailed())
-            assert isinstance(wait, WaitUntil)
-            waits.append(round(wait.at_ms - play.now_ms))
-            play.give(TimerFired())
-        assert waits == expected
+@pytest.mark.parametrize(
+    ("random", "attempt_ms", "expected"),
+    [(none, 100, [0, 0, 0, 0]), (full, 100, [40, 80, 160, 200]), (full, 15, [40, 40, 45, 60])],
+)
+def test_backoff_doubles_but_stays_within_the_elapsed_time(random, attempt_ms, expected) -> None:
+    play = Play(random=random)
+    waits = []
+    for _ in range(4):
+        wait = play.give(AttemptFailed(), attempt_ms)
+        assert isinstance(wait, WaitUntil)
+        waits.append(round(wait.at_ms - play.now_ms))
+        play.give(TimerFired())
+    assert waits == expected
+
+
+def test_only_the_first_connection_failure_is_retried_without_backoff() -> None:
+    play = Play(random=full)
+    assert play.give(AttemptFailed(disconnected=True)) == Send(B, 2, 500)
+    assert isinstance(play.give(AttemptFailed(disconnected=True)), WaitUntil)
+
+
+def test_connection_failure_backs_off_when_there_is_no_other_node() -> None:
+    play = Play(EndpointSelector.create((A,)), random=full)
+    assert isinstance(play.give(AttemptFailed(disconnected=True)), WaitUntil)
 
 
 def test_the_deadline_brings_one_slip_and_the_same_exchange_goes_on() -> None:
