@@ -34,10 +34,24 @@ def grpcurl():
     return from_conda_forge("grpcurl", "grpcurl")
 
 
+def nodejs():
+    """The directory of node and npm: the installed ones (20 or later), or conda-forge's."""
+    node = shutil.which("node")
+    if node and Path(node).with_name("npm").exists():
+        version = subprocess.check_output([node, "--version"], text=True)
+        if int(version.removeprefix("v").partition(".")[0]) >= 20:
+            return Path(node).parent
+    return _install_from_conda_forge("nodejs", "npm").parent
+
+
 def from_conda_forge(package, name):
     """The path of the program `name`, installed from `package` unless it is on PATH."""
+    return Path(shutil.which(name) or _install_from_conda_forge(package, name))
+
+
+def _install_from_conda_forge(package, name):
     prefix = TOOLS / package
-    program = Path(shutil.which(name) or prefix / "bin" / name)
+    program = prefix / "bin" / name
     if not program.exists():
         assert shutil.which("micromamba"), f"this test needs {name} or micromamba on PATH"
         command = ["micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge", package]

@@ -1,0 +1,114 @@
+// A Kessai client that finds the leader, and retries with the same idempotency key (docs/api.md).
+import { readFileSync } from "node:fs";
+import { join } from "node:path";
+import { setTimeout as sleep } from "node:timers/promises";
+import { fileURLToPath } from "node:url";
+
+import grpc from "@grpc/grpc-js";
+import { loadSync } from "@grpc/proto-loader";
+
+const ATTEMPT_TIMEOUT_MS = 2000; // the longest wait for a hung node
+const CHANNEL_OPTIONS = {
+  "grpc.ssl_target_name_override": "kessai.internal", // every node's certificate has this name
+  "grpc.enable_http_proxy": 0,
+  "grpc.max_reconnect_backoff_ms": 1000,
+  "grpc.keepalive_time_ms": 2000,
+  "grpc.keepalive_timeout_ms": 2000,
+};
+const { CANCELLED, DEADLINE_EXCEEDED, INTERNAL, RESOURCE_EXHAUSTED, UNAVAILABLE, UNKNOWN } = grpc.status;
+const TRANSPORT_FAILURES = new Set([CANCELLED, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE, UNKNOWN]);
+
+const types = loadSync(["settlement.proto", "status.proto"], {
+  includeDirs: [".", "../.."].map((path) => fileURLToPath(new URL(path, import.meta.url))),
+  keepCase: true,
+  longs: String, // an int64 may not fit a Number
+  enums: String,
+  defaults: true,
+});
+const { Settlement } = grpc.loadPackageDefinition(types).kessai.settlement.v1;
+
+/** The request charged nothing. */
+export class NotSettledError extends Error {}
+
+/** The request may have been settled. Send it again unchanged, never with a new STAN or date. */
+export class OutcomeUnknownError extends Error {}
+
+export class Client {
+  #stubs;
+  #leader;
+
+  /** `addresses` lists every node of both sites. `tls` is the directory of a client certificate. */
+  constructor(addresses, tls) {
+    const files = ["cluster-ca.pem", "client-key.pem", "client-cert.pem"];
+    const credentials = grpc.credentials.createSsl(...files.map((name) => readFileSync(join(tls, name))));
+    // One channel per node: grpc-js has no health checking, so it cannot pick the leader itself.
+    this.#stubs = new Map(addresses.map((each) => [each, new Settlement(each, credentials, CHANNEL_OPTIONS)]));
+    this.#leader = addresses[0];
+  }
+
+  /**
+   * Returns the SettleReply, which may be a decline. Throws NotSettledError or OutcomeUnknownError.
+   * Store `request` durably first. Set `resume` if an earlier call or process may have sent it.
+   */
+  async settle(request, { resume = false, timeoutMs = 30_000 } = {}) {
+    const giveUpAt = performance.now() + timeoutMs;
+    const remainingMs = () => Math.max(0, giveUpAt - performance.now());
+    let mayHaveSettled = resume;
+
+    // A round tries each node at most once, so that a stale hint cannot hide the real leader.
+    for (let backoffMs = 50; ; backoffMs = Math.min(2 * backoffMs, 1000)) {
+      const untried = new Set([this.#leader, ...this.#stubs.keys()]);
+      let failure;
+      while (untried.size > 0) {
+        const address = untried.has(failure?.leader) ? failure.leader : [...untried][0];
+        untried.delete(address);
+        try {
+          const reply = await this.#attempt(address, request, Math.min(ATTEMPT_TIMEOUT_MS, remainingMs()));
+          this.#leader = address;
+          return reply;
+        } catch (error) {
+          failure = classify(error);
+          // An error describes one attempt. An earlier attempt may still take effect.
+          mayHaveSettled ||= failure.outcomeUnknown;
+          if (!failure.retryable || remainingMs() <= failure.retryAfterMs) {
+            const Failure = mayHaveSettled ? OutcomeUnknownError : NotSettledError;
+            throw new Failure(`${address}: ${error.message}`, { cause: error });
+          }
+          if (error.code === RESOURCE_EXHAUSTED) break; // overload: back off instead of moving on
+        }
+      }
+      await sleep(Math.min(failure.retryAfterMs + backoffMs * Math.random(), remainingMs()));
+    }
+  }
+
+  close() {
+    // stub.close() and grpc.closeClient(stub) would both call the RPC named Close.
+    for (const stub of this.#stubs.values()) grpc.Client.prototype.close.call(stub);
+  }
+
+  #attempt(address, request, timeoutMs) {
+    return new Promise((resolve, reject) => {
+      const options = { deadline: Date.now() + timeoutMs };
+      this.#stubs.get(address).Settle(request, options, (error, reply) => (error ? reject(error) : resolve(reply)));
+    });
+  }
+}
+
+/** Reads the node's advice. Without any, a transport failure leaves the outcome unknown. */
+function classify(error) {
+  const advice = statusDetail(error, "kessai.settlement.v1.RetryAdvice");
+  const delay = statusDetail(error, "google.rpc.RetryInfo")?.retry_delay;
+  return {
+    retryable: advice?.retry_same_key ?? TRANSPORT_FAILURES.has(error.code),
+    outcomeUnknown: advice?.outcome_unknown ?? TRANSPORT_FAILURES.has(error.code),
+    leader: advice?.leader_endpoint,
+    retryAfterMs: delay ? delay.seconds * 1000 + delay.nanos / 1e6 : 0,
+  };
+}
+
+function statusDetail(error, name) {
+  const [status] = error.metadata?.get("grpc-status-details-bin") ?? [];
+  const details = status ? types["google.rpc.Status"].deserialize(status).details : [];
+  const detail = details.find((each) => each.type_url.endsWith(`/${name}`));
+  return detail && types[name].deserialize(detail.value);
+}

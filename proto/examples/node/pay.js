@@ -1,0 +1,45 @@
+// Settles the requests on standard input, one JSON object per line, and prints each result.
+// The input is the durable record: it fixes each STAN and date, so a second run charges nothing twice.
+import { createInterface } from "node:readline";
+import { parseArgs } from "node:util";
+
+import { Client, NotSettledError, OutcomeUnknownError } from "./client.js";
+
+const { values, positionals: addresses } = parseArgs({
+  allowPositionals: true,
+  options: { tls: { type: "string" }, resume: { type: "boolean" }, "timeout-ms": { type: "string" } },
+});
+const options = { resume: values.resume, timeoutMs: Number(values["timeout-ms"] ?? 30_000) };
+const hasAddresses = addresses.length > 0 && addresses.every((each) => /.:\d+$/.test(each));
+if (!values.tls || !hasAddresses || !(options.timeoutMs > 0)) {
+  console.error("usage: node pay.js --tls DIRECTORY [--resume] [--timeout-ms N] HOST:PORT... < REQUESTS");
+  process.exit(2);
+}
+
+const client = new Client(addresses, values.tls);
+try {
+  for await (const line of createInterface({ input: process.stdin })) {
+    if (!line.trim()) continue;
+    const request = JSON.parse(line);
+    // protobuf.js would silently truncate a fraction.
+    if (![request.amount_minor, request.stan].every(Number.isSafeInteger)) {
+      throw new NotSettledError("amount_minor and stan must be integers");
+    }
+    const { idempotency_key, outcome, rrn, replayed } = await client.settle(request, options);
+    console.log(JSON.stringify({ idempotency_key, outcome, rrn, replayed }));
+  }
+} catch (error) {
+  if (error instanceof OutcomeUnknownError) {
+    console.error(`outcome unknown: ${error.message}\nRun this again with the same input and --resume.`);
+    process.exitCode = 3;
+  } else if (error instanceof NotSettledError || error instanceof SyntaxError) {
+    console.error(`not settled: ${error.message}`);
+    process.exitCode = 2;
+  } else {
+    throw error;
+  }
+} finally {
+  client.close();
+}
+// A TLS handshake with a hung node outlives close(), and would keep the process running.
+process.stdout.write("", () => process.exit());

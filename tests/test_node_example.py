@@ -1,0 +1,185 @@
+"""Installs the Node.js example from npm, and runs it against a real two-site cluster."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+from contextlib import contextmanager
+from pathlib import Path
+
+import grpc
+import pytest
+
+from coordinator.tls import Role
+from deploy.local.processes import ProcessCluster
+from deploy.state import PROJECT
+from deploy.topology import find
+from kessai_wire import settlement_pb2 as pb
+from kessai_wire.settlement_pb2_grpc import SettlementStub
+from tests import stock_tools
+from tests.deploy.small import leading, on_free_ports
+from tests.test_stock_clients import code_block
+from tests.waiting import LIMIT_S
+
+pytestmark = pytest.mark.soak
+
+EXAMPLE = "proto/examples/node"
+SALE = json.loads((PROJECT / EXAMPLE / "sales.ndjson").read_text().splitlines()[0])
+
+
+@pytest.fixture(scope="module")
+def example(tmp_path_factory):
+    """The directory of an installed copy of the example, with Node.js on PATH."""
+    root = tmp_path_factory.mktemp("node")
+    shutil.copytree(PROJECT / EXAMPLE, root / EXAMPLE, ignore=lambda *_: ["node_modules"])
+    shutil.copy(PROJECT / "proto/settlement.proto", root / "proto")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PATH", str(stock_tools.nodejs()), prepend=os.pathsep)
+        install = ["npm", "install", "--ignore-scripts", "--no-audit", "--no-fund"]
+        subprocess.run(install, cwd=root / EXAMPLE, check=True, timeout=LIMIT_S)
+        yield root / EXAMPLE
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    root = tmp_path_factory.mktemp("cluster")
+    file = root / "topology.toml"
+    file.write_text(on_free_ports(PROJECT / "deploy/topologies/renewed-3node.toml"))
+    with ProcessCluster(find(str(file)), root / "renewed", owned=True) as cluster:
+        yield cluster
+
+
+def healthy_leader(cluster):
+    cluster.start(wait_s=LIMIT_S)
+    return leading(cluster, lambda leader: len(leader.in_sync) == len(leader.standby_in_sync) == 3)
+
+
+@contextmanager
+def pay_js(example, cluster, *options):
+    topology = cluster.topology
+    command = ["node", "pay.js", "--tls", topology.certificate(Role.GATEWAY), *options]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen(
+        [*command, *topology.terminal_endpoints.values()], cwd=example, **pipes
+    ) as child:
+        try:
+            yield child
+        finally:
+            child.kill()
+
+
+def send_sales(process, terminal, stans, **fields):
+    """Each sale's amount is its STAN, unless `fields` sets one."""
+    for stan in stans:
+        sale = SALE | {"terminal_id": terminal, "stan": stan, "amount_minor": stan} | fields
+        print(json.dumps(sale), file=process.stdin, flush=True)
+
+
+def read_replies(process, count):
+    return [json.loads(process.stdout.readline()) for _ in range(count)]
+
+
+def exit_status(process):
+    process.stdin.close()
+    return process.wait(LIMIT_S)
+
+
+def assert_ledger_has_exactly(cluster, terminal, replies):
+    """The replies are those of the sales 1 to N, and the ledger has each once and no other."""
+    stans = range(1, len(replies) + 1)
+    keys = [f"{terminal}.{SALE['business_date']}.{stan:06}.0200" for stan in stans]
+    assert [reply["idempotency_key"] for reply in replies] == keys
+    assert {reply["outcome"] for reply in replies} == {"OUTCOME_APPROVED"}
+    with connect(cluster) as channel:
+        stub = SettlementStub(channel)
+        stored = [stub.Inquire(pb.InquireRequest(idempotency_key=key)) for key in keys]
+        close = pb.CloseRequest(
+            merchant_id=SALE["merchant_id"],
+            terminal_id=terminal,
+            business_date=SALE["business_date"],
+            stan=len(replies) + 1,
+        )
+        (total,) = stub.Close(close).totals
+    assert [each.reply.rrn for each in stored] == [reply["rrn"] for reply in replies]
+    assert [each.captured_minor for each in stored] == list(stans)
+    assert (total.count, total.captured_minor) == (len(replies), sum(stans))
+
+
+def connect(cluster):
+    """A channel that follows the leader."""
+    gateway = Path(cluster.topology.certificate(Role.GATEWAY))
+    files = ("cluster-ca.pem", "client-key.pem", "client-cert.pem")
+    credentials = grpc.ssl_channel_credentials(*((gateway / name).read_bytes() for name in files))
+    options = {
+        "grpc.service_config": code_block("Service config"),
+        "grpc.default_authority": "kessai.internal",
+        "grpc.enable_http_proxy": 0,
+    }
+    target = f"ipv4:{','.join(cluster.topology.terminal_endpoints.values())}"
+    return grpc.secure_channel(target, credentials, list(options.items()))
+
+
+def test_documented_command_settles_the_sample_file(example, cluster):
+    healthy_leader(cluster)
+    command = code_block("Node.js").splitlines()[-1]
+    addresses = " ".join(cluster.topology.terminal_endpoints.values())
+    command = re.sub(r"(127\.0\.0\.1:\d+ )+", f"{addresses} ", command)
+    environment = os.environ | {"CERTS": cluster.topology.tls}
+    output = subprocess.check_output(["sh", "-c", command], cwd=example, env=environment, text=True)
+    assert output.count("OUTCOME_APPROVED") == 2
+
+
+@pytest.mark.parametrize(
+    ("options", "amount", "status"), [((), -1, 2), ((), 1.5, 2), (("--resume",), -1, 3)]
+)
+def test_refusal_is_final_only_if_never_sent_before(example, cluster, options, amount, status):
+    healthy_leader(cluster)
+    with pay_js(example, cluster, *options) as process:
+        send_sales(process, "REFUSED", [1], amount_minor=amount)
+        assert exit_status(process) == status
+
+
+def test_unknown_outcome_settles_once_when_resumed(example, cluster):
+    healthy_leader(cluster)
+    nodes = [node.name for node in cluster.topology.nodes]
+    cluster.pause(nodes)
+    try:
+        with pay_js(example, cluster, "--timeout-ms", "500") as process:
+            send_sales(process, "UNKNOWN", [1])
+            assert exit_status(process) == 3
+    finally:
+        cluster.resume(nodes)
+    with pay_js(example, cluster, "--resume", "--timeout-ms", str(LIMIT_S * 1000)) as process:
+        send_sales(process, "UNKNOWN", [1, 1])
+        reply, repeated = read_replies(process, 2)
+    assert repeated == reply | {"replayed": True}
+    assert_ledger_has_exactly(cluster, "UNKNOWN", [reply])
+
+
+def test_500_sales_settle_once_through_a_hang_a_leader_kill_and_a_site_loss(example, cluster):
+    replies = []
+
+    def pay_through(fault, count):
+        """The fault hits while sales are in flight. The last ten are certain to follow it."""
+        before = healthy_leader(cluster)
+        stans = range(len(replies) + 1, len(replies) + count + 1)
+        send_sales(process, "FAULTS", stans[:-10])
+        replies.extend(read_replies(process, 20))
+        fault(before)
+        send_sales(process, "FAULTS", stans[-10:])
+        replies.extend(read_replies(process, count - 20))
+        after = leading(cluster, lambda leader: leader.epoch > before.epoch)
+        assert after.node != before.node
+        return before, after
+
+    with pay_js(example, cluster, "--timeout-ms", str(LIMIT_S * 1000)) as process:
+        hung, _ = pay_through(lambda leader: cluster.pause([leader.node]), 150)
+        assert cluster.is_paused(hung.node)
+        cluster.resume([hung.node])
+        pay_through(lambda leader: cluster.kill([leader.node]), 150)
+        before, after = pay_through(lambda leader: cluster.kill([f"site:{leader.site}"]), 200)
+        assert after.site != before.site
+        assert exit_status(process) == 0
+    assert len(replies) == 500
+    assert_ledger_has_exactly(cluster, "FAULTS", replies)
