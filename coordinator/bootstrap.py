@@ -17,6 +17,7 @@ import msgspec
 from coordinator.cluster_id import ClusterIdFile
 from coordinator.configuration import Configuration, ConfigurationError, ReplicaId
 from coordinator.etcd import EtcdClient
+from coordinator.installation import doc_path
 from coordinator.keyvalue import (
     EtcdRequestError,
     Get,
@@ -49,10 +50,10 @@ class LedgerLost(InitialiseError):
     ) -> None:
         found = "its database has none" if database else "its nodes are empty"
         recover = (
-            "Check the DSN, or restore the database (docs/operations/database.md)"
+            f"Check the DSN, or restore the database ({doc_path('operations/database.md')})"
             if database
             else "Bring the data directories back, or run `kessai backup restore` "
-            "(docs/operations/backup.md)"
+            f"({doc_path('operations/backup.md')})"
         )
         super().__init__(
             f"{cluster} has had a ledger (cluster id {former_id}), but {found}. An empty ledger "

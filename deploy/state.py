@@ -15,6 +15,8 @@ from typing import Final
 PROJECT: Final = Path(__file__).resolve().parents[1]
 """The directory that contains Kessai's packages: a checkout, or site-packages."""
 
+IS_CHECKOUT: Final = (PROJECT / "pyproject.toml").exists()
+
 
 def state_folder(code: Path, environment: Mapping[str, str]) -> Path:
     """The state directory. Never in site-packages, which may be read-only or replaced."""

@@ -22,6 +22,7 @@ from pathlib import Path
 import uvloop
 
 from coordinator.etcd_credentials import EtcdCredentials
+from coordinator.installation import install_advice
 from coordinator.journal import print_error
 from coordinator.settings import SettingsError
 from coordinator.tls import CertificateError, Credentials, checked_credentials
@@ -107,7 +108,7 @@ def _run_on_postgres(settings: Settings, database: Postgres, tls: Credentials | 
         from node.postgres.process import PostgresNode
     except ImportError as problem:
         raise SettingsError(
-            f"the PostgreSQL engine needs the extra `kessai[postgres]`: {problem}"
+            f"the PostgreSQL engine needs its extra ({problem}): {install_advice('postgres')}"
         ) from problem
     _tune_interpreter()
     return uvloop.run(PostgresNode(settings, database, tls).run())

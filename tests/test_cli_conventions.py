@@ -82,7 +82,8 @@ def test_help_imports_no_subcommand():
     output = subprocess.check_output([sys.executable, "-c", code], cwd=PROJECT, text=True)
     modules = set(output.splitlines()[-1].split())
     assert "click" in modules
-    assert not modules & {"grpc", "rich", "msgspec", "node", "coordinator"}
+    assert not modules & {"grpc", "rich", "msgspec", "node"}
+    assert {name for name in modules if "coordinator." in name} == {"coordinator.installation"}
 
 
 @pytest.mark.parametrize(

@@ -31,6 +31,7 @@ def test_the_wheel_takes_no_name_of_others_and_works_elsewhere(tmp_path: Path) -
     # `proto` would overwrite the package of proto-plus, which Google's client libraries need.
     assert names == {
         "kessai.py",
+        "kessai-docs",
         "kessai-stubs",
         "kessai_client",
         "kessai_wire",

@@ -13,6 +13,7 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
+from coordinator.installation import docs_epilog
 from deploy.backup import BackupError, ObjectDamaged, install
 from deploy.backup.left_out import LeftOut
 from deploy.backup.restore import BackupReader, Restored, format_time, from_snapshot_file
@@ -33,7 +34,7 @@ from node.storage import StoreRefused
 from node.storage.restore import highest_serial
 
 
-@click.command()
+@click.command(epilog=docs_epilog("operations/backup.md"))
 @options.target_argument
 @topology_or_default
 @options.identity_option
@@ -77,7 +78,7 @@ def restore(
     """Start an empty cluster from a backup.
 
     TARGET may also be a snapshot file from `kessai database dump`. Nodes that hold data are
-    refused. The payments that are left out are listed in a file. See docs/operations/backup.md.
+    refused. The payments that are left out are listed in a file.
     """
     is_file, say = os.path.isfile(target), progress_printer(as_json)
     if is_file and (until or timeline):

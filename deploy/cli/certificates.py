@@ -11,6 +11,7 @@ import click
 import msgspec
 
 from coordinator.identity import MERCHANT_ROLES, CertificateError, Role, serial_key
+from coordinator.installation import doc_path
 from coordinator.keyvalue import EtcdRequestError, KeyValueStore, Listing, Put
 from coordinator.records import Keys
 from coordinator.revocations import REVOKED_FILE, RevocationList, Revocations, read_revocations
@@ -189,7 +190,7 @@ def revoke(
     else:
         click.echo(
             "Warning: etcd ignores revocations. This certificate keeps its access until it "
-            "expires or the cluster CA is replaced (docs/operations/certificates.md).",
+            f"expires or the cluster CA is replaced ({doc_path('operations/certificates.md')}).",
             err=True,
         )
 

@@ -14,9 +14,10 @@ from typing import Final
 import click
 
 from coordinator.event_log import events as recorded
+from coordinator.installation import doc_path
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.records import EventRecord
-from coordinator.tls import CertificateError
+from coordinator.tls import CertificateError, Role
 from deploy.cli import extras, options, params
 from deploy.cli.actions import confirm, is_interactive, record_action, yes_option
 from deploy.cli.bundle import plan as upgrade_plan
@@ -52,7 +53,7 @@ from deploy.topology import Topology
 from node.ledger.commands import newest_format
 
 _FOLLOW_INTERVAL_S: Final = 0.5
-_OUTAGE_RUNBOOK = "docs/operations/two-nodes-lost.md"
+_OUTAGE_RUNBOOK = doc_path("operations/two-nodes-lost.md")
 _ELECTION_WAIT_S: Final = 10.0
 
 
@@ -165,6 +166,8 @@ def up(topology: Topology, new_ledger: bool, as_json: bool) -> None:
             f"metrics {'https' if topology.secured else 'http'}://{node.metrics}/metrics"
         )
     click.echo(f"  etcd  {', '.join(topology.etcd_endpoints)}")
+    if topology.secured:
+        click.echo(f"  gateway certificate  {topology.certificate(Role.GATEWAY)}")
     if topology.patroni:
         click.echo(f"  PostgreSQL  {topology.database_dsn}")
     if topology.coordinators:
@@ -199,11 +202,13 @@ def _up_on_hosts(topology: Topology, new_ledger: bool, as_json: bool) -> None:
         record_action(topology, "started", ", ".join(new))
     with cli_errors():
         require_undamaged(cluster, new)
+    gateway = topology.certificate(Role.GATEWAY)
     print_result(
         as_json,
         _up_document(topology, cluster.root, new),
         f"{topology.cluster} is up; started {', '.join(new) or 'nothing'}",
         *(f"  {host.name}  {', '.join(host.processes)}" for host in topology.hosts),
+        *([f"  gateway certificate  {gateway}"] if gateway else []),
     )
 
 
@@ -213,6 +218,7 @@ def _up_document(topology: Topology, root: Path, new: list[str]) -> dict[str, ob
         "directory": str(root),
         "started": new,
         "endpoints": topology.terminal_endpoints,
+        "gateway_certificate": topology.certificate(Role.GATEWAY) or None,
     }
 
 

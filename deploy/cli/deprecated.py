@@ -7,6 +7,8 @@ from typing import Any, TypeVar
 
 import click
 
+from coordinator.installation import doc_path
+
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
@@ -16,7 +18,7 @@ class RemovedError(click.ClickException):
     exit_code = 2
 
     def __init__(self, feature: str, replacement: str) -> None:
-        super().__init__(f"{feature} was removed: {replacement} (see docs/upgrading.md)")
+        super().__init__(f"{feature} was removed: {replacement} (see {doc_path('upgrading.md')})")
 
 
 class RemovedOption(click.Option):

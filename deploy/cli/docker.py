@@ -39,7 +39,7 @@ def docker(arguments: tuple[str, ...]) -> None:
 def compose(topology: Topology, name: str, new_ledger: bool) -> None:
     """Print a Docker Compose file for a topology.
 
-    Settings and data go under .kessai. Other commands know the cluster as NAME-compose.
+    Settings and data go in the state directory. Other commands know the cluster as NAME-compose.
     """
     with cli_errors():
         if not name:

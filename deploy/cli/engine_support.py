@@ -6,6 +6,7 @@ from typing import Final
 
 import click
 
+from coordinator.installation import doc_path
 from deploy.cli.errors import CannotRunError
 from deploy.topology import Topology
 
@@ -32,5 +33,5 @@ def require_support(context: click.Context, topology: Topology) -> None:
             patronictl = "kessai patronictl" if topology.patroni else "patronictl"
             raise CannotRunError(
                 f"`kessai {command}` does not apply to the PostgreSQL engine: "
-                f"use {advice.format(patronictl=patronictl)} (docs/operations/database.md)"
+                f"use {advice.format(patronictl=patronictl)} ({doc_path('operations/database.md')})"
             )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from importlib.util import find_spec
 from typing import Final
 
+from coordinator.installation import install_advice
 from deploy.cli.errors import CannotRunError
 
 MODULES: Final = {
@@ -19,7 +20,4 @@ MODULES: Final = {
 def require(extra: str) -> None:
     """Raises `CannotRunError`, with the install command, unless the extra is installed."""
     if missing := [name for name in MODULES[extra] if find_spec(name) is None]:
-        raise CannotRunError(
-            f"this command needs {' and '.join(missing)}: "
-            f"run pip install '.[{extra}]' in a Kessai checkout"
-        )
+        raise CannotRunError(f"this command needs {' and '.join(missing)}: {install_advice(extra)}")

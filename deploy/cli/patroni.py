@@ -6,6 +6,7 @@ import os
 
 import click
 
+from coordinator.installation import doc_path
 from deploy.cli.errors import CannotRunError
 from deploy.cli.options import cli_errors, cluster_of, topology_option
 from deploy.environment import child_environment
@@ -24,7 +25,9 @@ def patronictl(topology: Topology, arguments: tuple[str, ...]) -> None:
     """
     cluster = cluster_of(topology)
     if not isinstance(cluster, PatroniCluster):
-        raise CannotRunError(f"Kessai runs no Patroni for {topology.cluster}: see docs/engines.md")
+        raise CannotRunError(
+            f"Kessai runs no Patroni for {topology.cluster}: see {doc_path('engines.md')}"
+        )
     with cli_errors():
         packages = patroni.find(lambda line: click.echo(line, err=True))
     configuration = cluster.servers[topology.nodes[0].name].configuration

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 from msgspec.structs import replace
 
+from coordinator.installation import docs_epilog
 from deploy.cli import options, params
 from deploy.cli.actions import confirm, dry_run_option, operator, record_action, yes_option
 from deploy.cli.json_output import json_option, print_result, progress_printer
@@ -21,7 +22,7 @@ from deploy.operations.reconfiguration.steps import StepRunner
 from deploy.topology import Topology, inherit_defaults, with_certificates
 
 
-@click.command()
+@click.command(epilog=docs_epilog("operations/reconfigure.md"))
 @topology_option
 @click.option("--to", required=True, type=TopologyFile(), help="The topology after the change.")
 @click.option(
@@ -50,7 +51,7 @@ def reconfigure(
     """Add, remove or move nodes, etcd members and coordinators without an outage.
 
     Edit a copy of the topology file and pass it as --to. After an interruption, the same command
-    resumes. Runbook: docs/operations/reconfigure.md.
+    resumes.
     """
     new = inherit_defaults(with_certificates(to, options.CLUSTERS / to.cluster), topology)
     with cli_errors():

@@ -99,4 +99,4 @@ def _print_status(cluster: ClusterStatus, windows: Sequence[Window]) -> None:
         label = Text(tr("alarm ", "警報 "), colour)
         console.print(label, tr(alarm.sentence, alarm.summary_ja), soft_wrap=True)
     if raised:
-        console.print(f"{tr('runbook', '手順書')}: {raised[0].runbook_path}")
+        console.print(f"{tr('runbook', '手順書')}: {raised[0].runbook_file}", soft_wrap=True)

@@ -278,6 +278,7 @@ def document(cluster: ClusterStatus, open_windows: Sequence[Window] = ()) -> byt
                 "subject": each.about,
                 "message": each.sentence,
                 "runbook": each.runbook_path,
+                "runbook_file": each.runbook_file,
             }
             for each in alarms(cluster)
         ],

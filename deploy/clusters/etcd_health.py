@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coordinator.etcd_admin import EtcdAdmin
+from coordinator.installation import doc_path
 from coordinator.keyvalue import EtcdRequestError
 from coordinator.tls import Credentials
 from deploy.topology import EtcdMember
@@ -52,7 +53,7 @@ def describe_alarm(alarm: str) -> str:
     )
     return (
         f"etcd {state} ({alarm}) and rejects writes, so failover is impossible now: "
-        f"see docs/operations/{runbook}.md"
+        f"see {doc_path(f'operations/{runbook}.md')}"
     )
 
 

@@ -20,6 +20,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from coordinator.installation import doc_path
 from coordinator.settings import SettingsError, dump, read
 from deploy.clusters import ClusterError
 from deploy.hosts import package
@@ -63,7 +64,7 @@ def host_archives(topology: Topology) -> dict[str, bytes]:
     Raises `ClusterError` or `CertificateError`.
     """
     if not topology.hosts:
-        raise ClusterError(f"{topology.cluster} has no [[hosts]]: see docs/install.md")
+        raise ClusterError(f"{topology.cluster} has no [[hosts]]: see {doc_path('install.md')}")
     if topology.patroni:
         raise ClusterError("Kessai does not install PostgreSQL on hosts: set `postgres.dsn`")
     if not Path(topology.tls).exists():

@@ -16,6 +16,7 @@ import msgspec
 
 from coordinator.bootstrap import InitialiseError
 from coordinator.configuration import majority
+from coordinator.installation import doc_path
 from deploy.clusters import ClusterError, cluster_status, etcd_health
 from deploy.clusters.interface import Ability, Cut, Impairment, Loss
 from deploy.clusters.live import LiveCluster
@@ -228,7 +229,7 @@ class SshCluster(LiveCluster):
         if with_data and empty and not all(map(self.has_empty_disk, nodes)):
             raise ClusterError(
                 f"etcd has no data on {', '.join(empty)}, and no quorum without it: "
-                "see docs/operations/etcd-restored.md"
+                f"see {doc_path('operations/etcd-restored.md')}"
             )
         self._where_possible("start", first)
         self._await(
@@ -259,7 +260,7 @@ class SshCluster(LiveCluster):
                 self._raise_if_crashed(involved)
                 raise ClusterError(
                     f"timed out after {wait_s:.0f} s waiting for {what}: see `kessai logs NAME`, "
-                    "and check host names, clocks and the ports in docs/install.md"
+                    f"and check host names, clocks and the ports in {doc_path('install.md')}"
                 )
 
     def _raise_if_crashed(self, names: Sequence[str]) -> None:

@@ -17,6 +17,7 @@ from pathlib import Path
 from py_compile import PycInvalidationMode
 from typing import Final, NamedTuple
 
+from coordinator.installation import DOCS, PACKAGED_DOCS
 from deploy.clusters import ClusterError
 from deploy.local import etcd
 from deploy.local.tools import wheels
@@ -141,7 +142,7 @@ def _own_files() -> Iterator[tuple[Path, Path]]:
     yield code / "kessai.py", PROJECT / "kessai.py"
     for name in _PACKAGES:
         yield from _tree(Path(import_module(name).__path__[0]), code / name)
-    yield from _tree(PROJECT / "docs/operations", code / "deploy/runbooks")
+    yield from _tree(DOCS, code / PACKAGED_DOCS)
     for script in ("postinst", "prerm", "postrm"):
         yield Path("DEBIAN", script), _DEBIAN / script
     for unit in _DEBIAN.glob("*.service"):

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Final, TypeVar
 
+from coordinator.installation import doc_path
 from deploy.clusters import ClusterError
 from deploy.topology import Host
 
@@ -28,7 +29,7 @@ _ADVICE: Final = {
     "HAS CHANGED": "its host key differs from the one in known_hosts",
     "Host key verification failed": "its host key is unknown; connect once with ssh to verify it",
     "a password is required": "this user needs sudo without a password",
-    "/usr/lib/kessai/bin/": "is Kessai installed there? See docs/install.md",
+    "/usr/lib/kessai/bin/": f"is Kessai installed there? See {doc_path('install.md')}",
 }
 
 

@@ -12,6 +12,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
+from coordinator.installation import install_advice
 from deploy.inputs import totals
 from deploy.inputs.files import OLE_SIGNATURE, ZIP_SIGNATURE
 from deploy.inputs.header import Column as Column
@@ -345,7 +346,7 @@ def _find_header(path: Path, finder: HeaderFinder) -> Header:
     if not (find_spec("openpyxl") and find_spec("defusedxml")):
         raise InputError(
             "is an Excel workbook; save it as CSV, or install openpyxl and defusedxml: "
-            "run pip install '.[xlsx]' in a Kessai checkout"
+            f"{install_advice('xlsx')}"
         )
     from deploy.inputs.workbook import read_sheets
 

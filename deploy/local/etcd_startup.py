@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from coordinator.configuration import majority
+from coordinator.installation import doc_path
 from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import read
 from deploy.local import etcd
@@ -57,7 +58,7 @@ class EtcdStartup:
         except ProgramFailed as problem:
             raise EtcdDegraded(
                 f"{problem}\nThe other processes were started: "
-                "see docs/operations/etcd-member-lost.md"
+                f"see {doc_path('operations/etcd-member-lost.md')}"
             ) from problem
         if self.alarm:
             raise EtcdDegraded(etcd_health.describe_alarm(self.alarm))

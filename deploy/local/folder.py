@@ -22,6 +22,7 @@ from typing import IO
 import msgspec
 
 from coordinator.cluster_id import ClusterIdFile
+from coordinator.installation import doc_path
 from coordinator.settings import dump
 from coordinator.tls import CLUSTER_CA
 from deploy.clusters import ClusterError
@@ -143,7 +144,7 @@ class Folder:
         if self.is_compose_twin(topology):
             raise ClusterError(
                 f"{self.root.name}-compose runs in containers: start and stop its processes with "
-                "`kessai docker compose` (docs/containers.md)"
+                f"`kessai docker compose` ({doc_path('containers.md')})"
             )
 
     def check_certificates(self, topology: Topology) -> None:

@@ -18,6 +18,7 @@ from typing import IO, ClassVar, Final
 import msgspec
 
 from coordinator import log_rotation
+from coordinator.installation import doc_path
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Ability, Corruption
 from deploy.clusters.live import LiveCluster
@@ -200,7 +201,7 @@ class ProcessCluster(DeprecatedMethods, LiveCluster):
         if imported and not self.topology.postgres and all(map(self.has_empty_disk, self._nodes)):
             raise ClusterError(
                 f"the ledger of {self.topology.cluster} was moved to PostgreSQL: "
-                "start the new topology, or move the ledger back (docs/postgres.md)"
+                f"start the new topology, or move the ledger back ({doc_path('postgres.md')})"
             )
         refuse_lost_ledger(self)
 

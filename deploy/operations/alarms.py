@@ -10,6 +10,7 @@ from typing import Final, Literal, NamedTuple
 
 from coordinator.configuration import majority
 from coordinator.identity import EXPIRY_WARNING
+from coordinator.installation import doc_path
 from coordinator.records import Reach, ReportRecord
 from deploy.clusters import etcd_health
 from deploy.clusters.cluster_status import ClusterStatus, strip_disk_ids
@@ -124,7 +125,13 @@ class Alarm:
 
     @property
     def runbook_path(self) -> str:
+        """The runbook's path in the source tree, which is the same in every installation."""
         return f"docs/operations/{self.type.runbook}.md"
+
+    @property
+    def runbook_file(self) -> str:
+        """The runbook's path in this installation."""
+        return doc_path(f"operations/{self.type.runbook}.md")
 
 
 def faults(cluster: ClusterStatus) -> list[Alarm]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from coordinator.installation import doc_path
 from deploy.clusters import ClusterError
 from deploy.clusters.interface import Cluster
 
@@ -18,4 +19,4 @@ def require_undamaged(cluster: Cluster, names: Collection[str]) -> None:
         if name in names and status is not None and status.damaged
     ]
     if problems:
-        raise ClusterError("\n".join([*problems, "see docs/operations/disk-lost.md"]))
+        raise ClusterError("\n".join([*problems, f"see {doc_path('operations/disk-lost.md')}"]))

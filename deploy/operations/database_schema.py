@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec
 
+from coordinator.installation import install_advice
 from deploy.clusters import ClusterError
 from deploy.topology import Topology
 from node.postgres.errors import DatabaseError
@@ -32,7 +33,7 @@ def has_schema(topology: Topology) -> bool:
 def require_psycopg() -> None:
     """Raises `ClusterError` unless the optional driver is installed."""
     if find_spec("psycopg") is None:
-        raise ClusterError("[postgres] needs psycopg: run pip install '.[postgres]' in a checkout")
+        raise ClusterError(f"[postgres] needs psycopg: {install_advice('postgres')}")
 
 
 @contextmanager

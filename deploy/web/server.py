@@ -24,12 +24,11 @@ from starlette.responses import HTMLResponse, Response, StreamingResponse
 from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
 
-from deploy.state import PROJECT
+from coordinator.installation import DOCS
 
 HERE: Final = Path(__file__).parent
 HOST: Final = "127.0.0.1"
-_INSTALLED: Final = PROJECT / "deploy" / "runbooks"  # where the wheel puts them
-RUNBOOKS: Final = _INSTALLED if _INSTALLED.exists() else PROJECT / "docs" / "operations"
+RUNBOOKS: Final = DOCS / "operations"
 
 _YEAR_S: Final = 365 * 24 * 3600
 _CHOICES: Final = {"lang": ("en", "ja"), "theme": ("auto", "light", "dark")}

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 import click
 import msgspec
 
+from coordinator.installation import docs_epilog
 from deploy.cli.errors import CannotRunError
 from deploy.cli.extras import require
 from deploy.cli.json_output import json_option, print_result
@@ -27,7 +28,7 @@ _ROWS: Final = 4
 _BAR_WIDTH: Final = 12
 
 
-@click.command()
+@click.command(epilog=docs_epilog("availability.md"))
 @click.argument("file", required=False, type=click.Path(path_type=Path))
 @click.option(
     "--topology",
@@ -51,8 +52,8 @@ def availability(
 ) -> None:
     """Estimate yearly downtime and lost payments for each topology.
 
-    FILE holds your failure rates, repair times and maintenance (docs/availability.md). Nothing is
-    started: failover times come from a stored review.
+    FILE holds your failure rates, repair times and maintenance. Nothing is started:
+    failover times come from a stored review.
     """
     if template:
         click.echo(DEFAULTS.read_text(encoding="utf-8"), nl=False)

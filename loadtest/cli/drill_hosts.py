@@ -9,6 +9,7 @@ from typing import Final
 
 import click
 
+from coordinator.installation import doc_path
 from deploy.cli.actions import is_interactive, operator, record_action
 from deploy.cli.json_output import json_option, print_json, print_result, progress_printer
 from deploy.cli.options import cli_errors, cluster_of, topology_option
@@ -170,7 +171,7 @@ def _describe_load(drill: Drill, rate: float | None, traffic: FileTraffic | None
 def _hosts_of(topology: Topology) -> SshCluster:
     cluster = cluster_of(topology, as_json=True)
     if not isinstance(cluster, SshCluster):
-        raise click.UsageError(f"{topology.cluster} has no [[hosts]]: see docs/install.md")
+        raise click.UsageError(f"{topology.cluster} has no [[hosts]]: see {doc_path('install.md')}")
     if not topology.etcd_endpoints:
         raise click.UsageError(f"{topology.cluster} has no etcd to hold the drill lock")
     return cluster

@@ -31,7 +31,7 @@ from deploy.cli.params import Integer
 from deploy.clusters.directory import directory
 from deploy.inputs.values import InputError
 from deploy.local import started
-from deploy.state import PROJECT, STATE
+from deploy.state import IS_CHECKOUT, PROJECT, STATE
 from deploy.topology import Topology
 from kessai_client.endpoints import Directory
 from loadtest.cli.load_options import (
@@ -220,11 +220,13 @@ def _announce(profile: Profile, plan: LoadPlan, say: Callable[[str], None]) -> N
         f"{profile.rate:,.0f}/s, from {profile.terminals:,} terminals, seed {plan.seed}"
     )
     if plan.workers and plan.workers.remote:
-        command = [each.removeprefix(f"{PROJECT}/") for each in worker_command(plan.workers)]
+        command, where = worker_command(plan.workers), "an installation at the same path"
+        if IS_CHECKOUT:
+            command, where = [each.removeprefix(f"{PROJECT}/") for each in command], "a checkout"
         tls = ", with KESSAI_TLS set to a gateway certificate" if plan.nodes.tls else ""
         say(
             f"waiting up to {WORKER_WAIT_S} s for {plan.workers.remote} remote worker(s). Start "
-            f"each in a checkout of this release{tls}:\n  {shlex.join(command)}"
+            f"each with this release, in {where}{tls}:\n  {shlex.join(command)}"
         )
 
 

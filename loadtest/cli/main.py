@@ -7,10 +7,12 @@ from typing import Final
 
 import click
 
+from coordinator.installation import doc_path
 from deploy.cli.language import language_option
 from deploy.cli.root_group import Entry, RootGroup
 from deploy.environment import drop_grpc_variables
 from deploy.signals import interrupt_on_signals
+from deploy.state import IS_CHECKOUT, STATE
 
 drop_grpc_variables()  # before a subcommand imports gRPC, which reads them
 
@@ -334,10 +336,12 @@ SECTIONS: Final = {
     ),
 }
 
-_EPILOG: Final = """\b
-In a checkout: ./kessai test (quick tests), ./kessai soak (long tests),
-./kessai check (lint and types). Conventions and exit codes: docs/cli.md.
+_EPILOG = f"""\b
+Conventions and exit codes: {doc_path("cli.md")}
+State directory: {STATE}
 """
+if IS_CHECKOUT:
+    _EPILOG += "Development: ./kessai test (quick), ./kessai soak (long), ./kessai check (lint)\n"
 
 
 @click.group(

@@ -45,7 +45,8 @@ class _Verdict(msgspec.Struct):
 def verify(folder: str, as_json: bool) -> None:
     """Recheck a drill or load test: checkers, metrics and file hashes.
 
-    EVIDENCE is a path, a name in .kessai/evidence, or `latest` (drill or `load --verify`).
+    EVIDENCE is a path, a name in the state directory's `evidence`, or `latest` (drill or
+    `load --verify`).
 
     Exit status 0: confirmed; 1: the verdict differs, or a file was changed, removed or added;
     2: the evidence cannot be read.
@@ -76,7 +77,8 @@ def verify(folder: str, as_json: bool) -> None:
 def report(folders: tuple[str, ...], out: Path, by_topology: bool, as_json: bool) -> None:
     """Write an HTML and a JSON report from the evidence of drills or of one load test.
 
-    EVIDENCE is a path, a name in .kessai/evidence, or `latest`. Runs of one drill are grouped.
+    EVIDENCE is a path, a name in the state directory's `evidence`, or `latest`. Runs of one drill
+    are grouped.
 
     Exit status 0: written; 2: the evidence cannot be read.
     """

@@ -13,6 +13,7 @@ from typing import Any, Final
 import click
 from msgspec.structs import replace
 
+from coordinator.installation import docs_epilog
 from deploy.cli import params
 from deploy.cli.errors import Interrupted
 from deploy.cli.extras import require
@@ -58,7 +59,7 @@ def parse_scenarios(text: str) -> tuple[str, ...]:
     return tuple(values.parse_choice(each.strip(), [*SCENARIOS, _ALL]) for each in names)
 
 
-@click.command(cls=DrillCommand)
+@click.command(cls=DrillCommand, epilog=docs_epilog("review.md"))
 @click.argument("topologies", nargs=-1, type=params.TEXT, metavar="[TOPOLOGY]...")
 @click.option(
     "--design",
@@ -92,7 +93,7 @@ def parse_scenarios(text: str) -> tuple[str, ...]:
     "scenarios",
     type=params.Parsed("names", parse_scenarios),
     multiple=True,
-    help="Run only these scenarios, such as leader,site-hangs (docs/review.md). Repeatable. "
+    help="Run only these scenarios, such as leader,site-hangs. Repeatable. "
     f"`{_ALL}` removes an earlier choice.",
 )
 @click.option("--repeat", type=params.Integer(1, 100), help="Total runs of each scenario.")

@@ -14,8 +14,7 @@ from coordinator.tls import CERTIFICATE, CLUSTER_CA
 
 _TIMEOUT_S: Final = 1.0
 _ADVICE: Final = (
-    "set KESSAI_TLS to the directory of a gateway certificate, "
-    "such as .kessai/clusters/renewed/certificates/gateway"
+    "set KESSAI_TLS to the directory of a gateway certificate, which `kessai up` prints"
 )
 
 

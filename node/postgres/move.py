@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 
 from coordinator.configuration import Configuration, ReplicaId
+from coordinator.installation import doc_path
 from node.ledger.audit import digest
 from node.ledger.references import failover_offset
 from node.postgres import schema, transfer
@@ -116,5 +117,5 @@ def _require_intact(snapshot: Snapshot, cluster: str) -> None:
     if problem := snapshot.audit().problem:
         raise DatabaseError(
             f"the ledger fails its audit, so no dump was written: {problem}; "
-            "see docs/operations/database.md"
+            f"see {doc_path('operations/database.md')}"
         )

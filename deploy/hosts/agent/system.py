@@ -60,7 +60,7 @@ class Manifest:
     def installed(cls, cluster: str) -> Manifest:
         """This host's manifest. Raises `AgentError` unless the host belongs to `cluster`."""
         if not (CONFIG / MANIFEST).exists():
-            raise AgentError("this host is not configured: run install.yml (docs/install.md)")
+            raise AgentError("this host is not configured: run the bundle's install.yml")
         found = cls.decode((CONFIG / MANIFEST).read_bytes())
         if found.cluster != cluster:
             raise AgentError(f"this host belongs to cluster {found.cluster}, not {cluster}")

@@ -55,7 +55,7 @@ def conflict(current: Fingerprints, offered: Fingerprints) -> str:
     return (
         f"the bundle shares no CA with the installed {' and '.join(foreign)}, so it would lock "
         "out the cluster's clients. Build it from the certificate directory of this cluster, or "
-        "replace the CA in steps (docs/operations/certificates.md)"
+        "replace the CA in steps, as the certificates runbook describes"
     )
 
 

@@ -9,6 +9,8 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Final
 
+from coordinator.installation import doc_path
+
 ALIASES: Final = {
     "loadtest.before_after": "loadtest.compare.runner",
     "loadtest.checkers.evidence": "loadtest.evidence.ledger",
@@ -49,7 +51,9 @@ class OldModuleFinder(MetaPathFinder, Loader):
 
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
         if name in REPLACED:
-            raise ImportError(f"{name} was removed: use {REPLACED[name]} (see docs/upgrading.md)")
+            raise ImportError(
+                f"{name} was removed: use {REPLACED[name]} (see {doc_path('upgrading.md')})"
+            )
         return ModuleSpec(name, self) if name in ALIASES else None
 
     def exec_module(self, module: ModuleType) -> None:

@@ -8,6 +8,7 @@ from typing import Annotated
 
 import msgspec
 
+from coordinator.installation import install_advice
 from deploy.clusters import ClusterError
 from deploy.inputs.values import InputError
 from deploy.local.processes import ProcessCluster
@@ -47,7 +48,10 @@ class Renewal(Step, frozen=True, tag="renewal"):
         try:
             from loadtest.drills.renewal.rehearsal import RenewalRehearsal
         except ModuleNotFoundError as problem:
-            raise DrillFailed(f"a renewal step needs the `merchants` extra: {problem}") from problem
+            raise DrillFailed(
+                f"a renewal step needs the `merchants` extra ({problem}): "
+                f"{install_advice('merchants')}"
+            ) from problem
         registry, windows = self.read_files()
         with ExitStack() as stack:
             rehearsal = RenewalRehearsal(context, registry, stack)

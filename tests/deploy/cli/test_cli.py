@@ -84,6 +84,12 @@ def test_status(shell: Shell) -> None:
     assert isinstance(as_json["alarms"], list)
 
 
+def test_up_prints_the_gateway_certificate(shell: Shell) -> None:
+    folder = str(document(shell.run("up", "--json"))["gateway_certificate"])
+    assert Path(folder, "certificate.pem").is_file()
+    assert folder in shell.run("up").output
+
+
 def test_up_again_and_init_again_change_nothing(shell: Shell) -> None:
     cluster = ProcessCluster(Folder(shell.root).topology(), shell.root)
     before = [cluster.pid(name) for name in cluster.running()]

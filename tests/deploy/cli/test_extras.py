@@ -11,5 +11,5 @@ def test_a_missing_extra_is_named_with_its_install_command(extra, monkeypatch):
     extras.require(extra)
     module = extras.MODULES[extra][-1]
     monkeypatch.setitem(sys.modules, module, None)
-    with pytest.raises(CannotRunError, match=rf"needs {module}: run pip install '\.\[{extra}\]'"):
+    with pytest.raises(CannotRunError, match=rf"needs {module}: run .* pip install .*{module}"):
         extras.require(extra)

@@ -153,7 +153,7 @@ def test_entity_declaration_is_refused(save):
 
 def test_missing_extra_is_named(save, monkeypatch):
     monkeypatch.setattr(csv_table, "find_spec", lambda name: None)
-    with pytest.raises(InputError, match=r"save it as CSV.*pip install '\.\[xlsx\]'"):
+    with pytest.raises(InputError, match=r"save it as CSV.*pip install .*openpyxl"):
         read(save(["a", 1]))
 
 

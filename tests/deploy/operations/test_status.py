@@ -370,6 +370,7 @@ def test_alarms_have_codes_and_a_japanese_summary(run_status):
             "subject": "b3",
             "message": "b3 is unreachable",
             "runbook": "docs/operations/node-lost.md",
+            "runbook_file": "docs/operations/node-lost.md",
         }
     ]
     assert "b3 が応答しません" in run_status([DEGRADED], "--lang", "ja").output

@@ -186,7 +186,7 @@ def test_without_psycopg_everything_loads_and_only_this_engine_is_refused(tmp_pa
     command = [sys.executable, "-c", code, file]
     done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True)
     assert done.returncode == 2, done.stderr
-    assert "kessai[postgres]" in done.stderr
+    assert "pip install 'psycopg[binary]" in done.stderr
 
 
 @pytest.mark.parametrize(

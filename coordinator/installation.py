@@ -1,0 +1,52 @@
+"""Paths and commands for messages, which differ between a checkout and an installed package.
+
+This module is in the lowest layer of the servers, because every layer has such messages.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import sys
+from pathlib import Path
+from typing import Final
+
+_ROOT: Final = Path(__file__).resolve().parents[1]
+
+PACKAGED_DOCS: Final = "kessai-docs"
+"""The name of the docs directory in the wheel and the Debian package."""
+
+DOCS: Final = _ROOT / (PACKAGED_DOCS if (_ROOT / PACKAGED_DOCS).is_dir() else "docs")
+
+
+def doc_path(page: str) -> str:
+    """The path to show for a page of the docs, such as `operations/backup.md`.
+
+    It is absolute in an installed package. In a checkout it is relative to the root, and so it is
+    in a container image, which has no docs.
+    """
+    return str(DOCS / page) if DOCS.name == PACKAGED_DOCS else f"docs/{page}"
+
+
+def docs_epilog(page: str) -> str:
+    """A last paragraph for a command's help that names a page. Click does not wrap it."""
+    return f"\b\nSee {doc_path(page)}"
+
+
+def install_advice(extra: str) -> str:
+    """How to add an optional dependency group to the running interpreter.
+
+    The command names the libraries. `kessai[extra]` could install an unrelated project of that
+    name from a package index.
+    """
+    from importlib import metadata  # slow to import, and only needed for an error
+
+    try:
+        declared = metadata.requires("kessai") or []
+    except metadata.PackageNotFoundError:
+        declared = []
+    marker = re.compile(rf"extra == ['\"]{extra}['\"]")
+    libraries = [each.partition(";")[0].strip() for each in declared if marker.search(each)]
+    if not libraries:
+        return f"install Kessai with its `{extra}` extra"
+    return f"run {shlex.join([sys.executable, '-m', 'pip', 'install', *libraries])}"
