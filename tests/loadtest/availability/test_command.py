@@ -24,7 +24,7 @@ def test_only_values_from_a_measured_table_are_labelled_as_measured(tmp_path):
     assert not found["node.per_year"]["measured"]
 
 
-def test_the_template_gives_the_default_result(tmp_path):
+def test_assumptions_template_gives_the_same_estimate_as_the_defaults(tmp_path):
     (file := tmp_path / "ours.toml").write_text(run("--template").stdout)
     assert inputs(file, "-t", "one-site-3node") == inputs("-t", "one-site-3node")
 
@@ -56,7 +56,7 @@ def test_a_review_supplies_the_topologies_and_failover_times(tmp_path):
         ("", "holds no assumptions"),
     ],
 )
-def test_a_bad_assumption_is_named(tmp_path, text, message):
+def test_error_names_the_invalid_assumption(tmp_path, text, message):
     (file := tmp_path / "ours.toml").write_text(text)
     result = run(file)
     assert result.exit_code == 2

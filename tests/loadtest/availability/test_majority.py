@@ -71,14 +71,14 @@ def test_disaster_during_a_link_failure_loses_no_payment():
     assert model.lost_payments(model.chain.solve(values)[1], values) < 1e-6
 
 
-def test_destruction_of_every_location_loses_what_the_backup_lacks(untruncated):
+def test_destruction_of_every_location_loses_payments_since_the_last_backup(untruncated):
     values = only(disaster__per_year=1, disaster__duration_s=100 * HOUR)
     model, d = Model(MajorityRules(layout()), values), share_down(1, 100 * HOUR)
     events = model.loss_events(model.chain.solve(values)[1], values)
     assert events == pytest.approx(3 * d**2, rel=0.05)
 
 
-def test_layout_borrows_the_designs_election_time_as_an_assumption():
+def test_majority_layout_assumes_the_designs_election_time():
     arguments = ("-t", "renewed-3node", "-t", "majority-2+2+1")
     design, found = json.loads(run(*arguments, "--json").stdout)["estimates"]
     assert (design["modelled_only"], found["modelled_only"]) == (False, True)

@@ -63,14 +63,14 @@ def test_two_nodes_match_the_closed_forms_for_1_of_2(per_year, repair_s):
     assert downtime_s(pair, values) / YEAR_S == pytest.approx(2 * q**2 - q**3, rel=1e-6)
 
 
-def test_the_dense_solution_equals_the_iterative_one(monkeypatch):
+def test_dense_and_iterative_markov_solvers_agree(monkeypatch):
     values = only(node__per_year=50, link__per_year=20)
     iterative = downtime_s(sized("renewed-3node", 2), values)
     monkeypatch.setattr(chain, "_MAX_ITERATIONS", 0)
     assert 0 < iterative == pytest.approx(downtime_s(sized("renewed-3node", 2), values))
 
 
-def test_a_long_rebuild_needs_no_dense_solution(monkeypatch):
+def test_iterative_solver_converges_with_a_long_rebuild_time(monkeypatch):
     values = {key: each.value for key, each in DEFAULTS.inputs().items()}
     values |= {"disaster.duration_s": YEAR_S, "node.per_year": 6}
     model = Model(QuorumLogRules(find("renewed-3node")), values)
@@ -116,7 +116,7 @@ def test_without_failures_there_is_no_downtime():
     assert downtime_s(find("renewed-3node"), only()) == 0
 
 
-def test_a_manual_failover_races_the_repair_and_loses_half_a_batch():
+def test_manual_failover_downtime_and_loss_match_the_closed_forms():
     values = only(site__per_year=0.01, site__duration_s=3 * HOUR, operator__response_s=HOUR)
     model = Model(QuorumLogRules(find("legacy-2node")), values)
     shares, counts = model.chain.solve(values)
@@ -138,7 +138,7 @@ def test_a_synchronous_standby_loses_payments_only_to_a_disaster_while_it_is_out
 
 
 @pytest.mark.parametrize("rebuild_s", [7 * 24 * HOUR, YEAR_S])
-def test_the_destruction_of_both_sites_loses_what_the_backup_lacks(rebuild_s):
+def test_destruction_of_both_sites_loses_payments_since_the_last_backup(rebuild_s):
     values = only(disaster__per_year=0.002, disaster__duration_s=rebuild_s)
     model = Model(QuorumLogRules(find("renewed-3node")), values)
     both_per_year = 2 * 0.002 * (0.002 * rebuild_s / YEAR_S)
@@ -178,7 +178,7 @@ def test_an_external_etcd_counts_as_one_member_in_each_failure_domain():
 
 
 @pytest.mark.parametrize(("limit", "value"), [("_NEGLIGIBLE", 1e-5), ("_MAX_STATES", 3)])
-def test_failures_go_on_whichever_server_leads(monkeypatch, limit, value):
+def test_server_failure_rate_is_independent_of_which_server_leads(monkeypatch, limit, value):
     monkeypatch.setattr(chain, limit, value)
     host = Host(name="h", ssh="h", programs=("a1", "e1"))
     values = only(node__per_year=2, software__per_year=1, software__duration_s=HOUR)

@@ -28,7 +28,7 @@ WITNESS, ETCD_A = Fault("etcd", "witness"), Fault("etcd", "a")
         ([Fault("switch", "a")] * 2, "bbb", "b"),
     ],
 )
-def test_who_serves_after_failures(faults, in_sync, serving_in):
+def test_patroni_model_picks_the_expected_leader_after_failures(faults, in_sync, serving_in):
     state = TWO_SITES.healthy()
     for fault in faults:
         state = TWO_SITES.react(state.with_fault(fault))
@@ -36,7 +36,7 @@ def test_who_serves_after_failures(faults, in_sync, serving_in):
     assert (state.active if state.serving else None) == serving_in
 
 
-def test_a_pair_matches_the_closed_forms():
+def test_two_node_patroni_model_matches_the_closed_forms():
     values, q = server_failures(50, 20 * HOUR)
     for copies_min, expected in ((2, 2 * q - q**2), (1, 2 * q**2 - q**3)):
         pair = sized("postgres-3node", 2, copies_min=copies_min)

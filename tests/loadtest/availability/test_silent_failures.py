@@ -59,6 +59,6 @@ def test_command_warns_without_a_silent_figure(tmp_path, measured, warns):
     assert ("counts as a crash" in run("--results", tmp_path).stdout) is warns
 
 
-def test_share_above_one_is_refused(tmp_path):
+def test_silent_failure_share_above_one_is_refused(tmp_path):
     (file := tmp_path / "ours.toml").write_text("[silent]\nshare = 50")
     assert "silent.share: expected at most 1" in run(file).stderr

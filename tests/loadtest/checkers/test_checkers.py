@@ -111,7 +111,7 @@ def convicted(given: Evidence) -> set[str]:
     return {name for name, found in judged(given).items() if found.verdict is Verdict.FAIL}
 
 
-def test_a_town_where_all_went_well_is_acquitted(town: Path) -> None:
+def test_correct_evidence_passes_all_checkers(town: Path) -> None:
     findings = judged(bundle.read(town))
     assert {name: found.problems for name, found in findings.items()} == dict.fromkeys(
         checkers(), ()
@@ -124,7 +124,7 @@ def test_a_town_where_all_went_well_is_acquitted(town: Path) -> None:
 # --- lost_approval --------------------------------------------------------------------------------
 
 
-def test_a_sale_that_one_replica_forgot_is_lost(folder: Path) -> None:
+def test_sale_missing_from_one_replica_is_a_lost_approval(folder: Path) -> None:
     given = alter(folder, "ledger-a2.ndjson", once(records(SALE), lambda line: None))
     found = judged(given)["lost_approval"]
     assert found.verdict is Verdict.FAIL
@@ -132,7 +132,7 @@ def test_a_sale_that_one_replica_forgot_is_lost(folder: Path) -> None:
     assert "on a2" in found.problems[0]
 
 
-def test_a_sale_lost_everywhere_is_lost_though_the_replicas_agree(folder: Path) -> None:
+def test_sale_missing_from_all_replicas_is_a_lost_approval_without_divergence(folder: Path) -> None:
     lost = once(records(SALE, service=1), lambda line: None)
     found = judged(everywhere(folder, lost))
     assert found["divergence"].verdict is Verdict.PASS
@@ -142,7 +142,7 @@ def test_a_sale_lost_everywhere_is_lost_though_the_replicas_agree(folder: Path) 
     assert found["double_effect"].verdict is Verdict.FAIL  # logged, and no record
 
 
-def test_what_a_promotion_with_loss_gave_up_is_lost_and_counted(folder: Path) -> None:
+def test_sale_kept_only_by_discarded_replicas_counts_as_lost(folder: Path) -> None:
     """The two that still have it were given up with it: what they hold excuses nobody."""
     one = alter(folder, "ledger-a2.ndjson", once(records(SALE), lambda line: None))
     left = tuple(replace(ledger, in_sync=ledger.name == "a2") for ledger in one.ledgers)
@@ -173,13 +173,13 @@ def test_what_a_promotion_with_loss_gave_up_is_lost_and_counted(folder: Path) ->
         (records(VOID), to(merchant="SHOP-9"), "conservation"),
     ],
 )
-def test_what_all_replicas_have_wrong_is_found(
+def test_identical_corruption_on_all_replicas_fails_the_expected_checkers(
     folder: Path, wanted: Callable[[Json], bool], change: Change, by: str
 ) -> None:
     assert convicted(everywhere(folder, once(wanted, change))) == set(by.split())
 
 
-def test_a_replica_outside_the_set_does_not_count_for_loss(folder: Path) -> None:
+def test_lost_approval_checker_ignores_out_of_sync_replicas(folder: Path) -> None:
     alter(folder, "ledger-a3.ndjson", once(records(SALE), lambda line: None))
     says(folder, "a3")
     assert "lost_approval" not in convicted(bundle.read(folder))
@@ -211,7 +211,7 @@ def test_reference_number_of_a_lost_payment_must_not_be_issued_again(folder: Pat
     assert line.reply.rrn in found.problems[0]
 
 
-def test_an_effect_that_nobody_asked_for_is_found(folder: Path) -> None:
+def test_transaction_that_no_terminal_sent_is_a_double_effect(folder: Path) -> None:
     asked: list[str] = []
 
     def forget(line: Json) -> Json | None:
@@ -233,7 +233,7 @@ def test_two_voids_of_one_sale_are_a_double_effect(folder: Path, pruned: bool) -
     assert {"double_effect", "conservation"} <= convicted(given)
 
 
-def test_a_key_logged_with_two_contents_is_found(folder: Path) -> None:
+def test_key_logged_with_two_fingerprints_is_a_double_effect(folder: Path) -> None:
     held: list[Json] = []
 
     def twice(line: Json) -> Json:
@@ -264,7 +264,7 @@ def test_a_key_logged_with_two_contents_is_found(folder: Path) -> None:
         {"replayed": False},
     ],
 )
-def test_a_repeat_answered_otherwise_is_a_wrong_replay(folder: Path, change: Json) -> None:
+def test_retry_with_a_different_response_is_a_wrong_replay(folder: Path, change: Json) -> None:
     changed: list[str] = []
 
     def lie(line: Json) -> Json:
@@ -294,7 +294,7 @@ def inquired(town: Path) -> tuple[str, Json]:
 
 
 @pytest.mark.parametrize("before", [True, False])
-def test_what_was_heard_before_the_question_and_then_not_found_is_a_stale_read(
+def test_inquiry_that_misses_an_earlier_acknowledged_payment_is_a_stale_read(
     folder: Path, before: bool
 ) -> None:
     ask_, told = inquired(folder)
@@ -311,7 +311,7 @@ def test_what_was_heard_before_the_question_and_then_not_found_is_a_stale_read(
     assert all(told["key"] in words for words in found.problems)
 
 
-def test_a_refusal_for_want_of_an_original_that_was_heard_is_a_stale_read(folder: Path) -> None:
+def test_not_found_error_for_an_acknowledged_original_is_a_stale_read(folder: Path) -> None:
     lines = [json.loads(line) for line in (folder / "history-0.ndjson").read_text().splitlines()]
     follows = {
         line["ask"]: line["request"]["original_key"]
@@ -337,7 +337,7 @@ def test_a_refusal_for_want_of_an_original_that_was_heard_is_a_stale_read(folder
 
 @pytest.mark.parametrize("kind", ["total", "closing"])
 @pytest.mark.parametrize("column", ["count", "captured_minor", "voided_minor", "refunded_minor"])
-def test_a_total_that_is_off_by_one_is_found(folder: Path, kind: str, column: str) -> None:
+def test_total_that_is_off_by_one_fails_conservation(folder: Path, kind: str, column: str) -> None:
     given = everywhere(folder, once(of_kind(kind), plus(column)))
     assert convicted(given) == {"conservation"}
     assert len(judged(given)["conservation"].problems) == 3
@@ -346,7 +346,9 @@ def test_a_total_that_is_off_by_one_is_found(folder: Path, kind: str, column: st
 @pytest.mark.parametrize(
     "change", [{"card_rate": "0.667"}, {"card_currency": "EUR "}, {"card_amount_minor": 10**9}]
 )
-def test_an_act_beyond_what_a_dcc_holder_agreed_to_is_found(tmp_path: Path, change: Json) -> None:
+def test_dcc_follow_up_outside_the_accepted_offer_fails_conservation(
+    tmp_path: Path, change: Json
+) -> None:
     folder = live(seed=8, tills=4, actions=200).write(tmp_path)  # a town with such an act
 
     def acts(line: Json) -> bool:
@@ -362,7 +364,9 @@ def test_an_act_beyond_what_a_dcc_holder_agreed_to_is_found(tmp_path: Path, chan
         (once(records(REFUND), plus("amount_minor", 10_000_000)), "refunded of"),
     ],
 )
-def test_more_than_there_was_is_found(folder: Path, change: Change, words: str) -> None:
+def test_double_coupon_redemption_or_excess_refund_fails_conservation(
+    folder: Path, change: Change, words: str
+) -> None:
     found = judged(everywhere(folder, change))["conservation"]
     assert words in " ".join(found.problems)
 
@@ -370,7 +374,7 @@ def test_more_than_there_was_is_found(folder: Path, change: Change, words: str) 
 # --- divergence -----------------------------------------------------------------------------------
 
 
-def test_another_hash_at_one_index_is_a_divergence(folder: Path) -> None:
+def test_different_hash_at_one_log_index_is_a_divergence(folder: Path) -> None:
     given = alter(folder, "ledger-a2.ndjson", once(of_kind("entry", index=40), to(hash="00" * 32)))
     assert convicted(given) == {"divergence"}
     problems = judged(given)["divergence"].problems
@@ -382,7 +386,7 @@ def test_another_hash_at_one_index_is_a_divergence(folder: Path) -> None:
     "wanted",
     [of_kind("entry", commands=[]), *map(of_kind, ("record", "balance", "total", "closing"))],
 )
-def test_a_line_that_only_one_replica_lacks_is_a_divergence(
+def test_export_row_missing_from_one_replica_is_a_divergence(
     folder: Path, wanted: Callable[[Json], bool]
 ) -> None:
     assert "divergence" in convicted(alter(folder, "ledger-a1.ndjson", once(wanted, gone)))
@@ -391,9 +395,7 @@ def test_a_line_that_only_one_replica_lacks_is_a_divergence(
 @pytest.mark.parametrize(
     "change", [('"chain_hash": "', '"chain_hash": "0'), ('"problem": ""', '"problem": "bad sum"')]
 )
-def test_audits_that_disagree_or_complain_are_a_divergence(
-    folder: Path, change: tuple[str, str]
-) -> None:
+def test_mismatched_or_failed_audit_is_a_divergence(folder: Path, change: tuple[str, str]) -> None:
     path = folder / bundle.REPLICAS
     path.write_text(path.read_text().replace(*change, 1))
     assert convicted(bundle.read(folder)) == {"divergence"}
@@ -413,7 +415,7 @@ def prune(folder: Path, node: str, upto: int) -> None:
     alter(folder, f"ledger-{node}.ndjson", dropped)
 
 
-def test_pruned_logs_are_judged_by_their_records_and_it_is_said(folder: Path) -> None:
+def test_pruned_logs_pass_with_a_note_on_the_unchecked_entries(folder: Path) -> None:
     for node, upto in zip(NODES, (300, 200, 250), strict=True):
         prune(folder, node, upto)
     findings = judged(bundle.read(folder))
@@ -422,7 +424,7 @@ def test_pruned_logs_are_judged_by_their_records_and_it_is_said(folder: Path) ->
     assert note.startswith("entries 1 to 200 are in no log: ")
 
 
-def test_a_fork_below_what_is_left_of_the_logs_shows_in_their_ends(folder: Path) -> None:
+def test_divergence_in_pruned_entries_is_detected_by_the_final_chain_hash(folder: Path) -> None:
     for node in NODES:
         prune(folder, node, 10_000_000)
     given = alter(folder, "ledger-a2.ndjson", once(of_kind("meta"), to(chain_hash="00" * 32)))
@@ -431,7 +433,7 @@ def test_a_fork_below_what_is_left_of_the_logs_shows_in_their_ends(folder: Path)
     assert [words for words in found.problems if "a1 and a2 differ at index" in words]
 
 
-def test_replicas_with_nothing_in_common_prove_nothing(folder: Path) -> None:
+def test_divergence_is_unknown_when_logs_do_not_overlap(folder: Path) -> None:
     """a3's log ends where those of the others begin, and its ledger is of another index."""
     for node in ("a1", "a2"):
         prune(folder, node, 400)
@@ -471,7 +473,7 @@ def behind(folder: Path, node: str, index: int) -> None:
     alter(folder, name, cut)
 
 
-def test_a_replica_that_is_catching_up_is_told_of_and_not_judged(folder: Path) -> None:
+def test_lagging_out_of_sync_replica_passes_with_a_note(folder: Path) -> None:
     behind(folder, "a3", 100)
     says(folder, "a3")
     findings = judged(bundle.read(folder))
@@ -479,14 +481,14 @@ def test_a_replica_that_is_catching_up_is_told_of_and_not_judged(folder: Path) -
     assert findings["divergence"].notes == ("a3 is not in sync; it is at index 100",)
 
 
-def test_one_that_is_catching_up_may_be_behind_but_not_contradict(folder: Path) -> None:
+def test_lagging_replica_with_a_conflicting_entry_is_a_divergence(folder: Path) -> None:
     behind(folder, "a3", 100)
     says(folder, "a3")
     fork = once(of_kind("entry", index=40), to(hash="00" * 32))
     assert convicted(alter(folder, "ledger-a3.ndjson", fork)) == {"divergence"}
 
 
-def test_a_disk_that_was_given_up_may_hold_what_nobody_else_does(folder: Path) -> None:
+def test_discarded_replica_is_excluded_from_the_divergence_check(folder: Path) -> None:
     def fork(line: Json) -> Json:
         return line | {"hash": "00" * 32} if line["kind"] == "entry" else line
 
@@ -497,7 +499,7 @@ def test_a_disk_that_was_given_up_may_hold_what_nobody_else_does(folder: Path) -
     assert findings["divergence"].notes == ("a3: discarded by a forced failover, not compared",)
 
 
-def test_a_replica_that_counts_and_is_not_there_makes_every_pass_unknown(folder: Path) -> None:
+def test_missing_in_sync_replica_turns_passes_into_unknown(folder: Path) -> None:
     (folder / "ledger-a3.ndjson").unlink()
     says(folder, "a3", counted=[f"{node}/disk-{node}" for node in NODES])
     findings = judged(bundle.read(folder))
@@ -510,7 +512,7 @@ def test_a_replica_that_counts_and_is_not_there_makes_every_pass_unknown(folder:
 # --- the judges themselves ------------------------------------------------------------------------
 
 
-def test_a_checker_that_crashes_or_looks_at_nothing_says_unknown_and_that_is_no_pass(
+def test_checker_that_crashes_or_examines_nothing_returns_unknown(
     town: Path,
 ) -> None:
     def crash(_: Evidence) -> CheckResult:
@@ -527,7 +529,7 @@ def test_a_checker_that_crashes_or_looks_at_nothing_says_unknown_and_that_is_no_
     assert compose([]) is Verdict.UNKNOWN
 
 
-def test_no_ledger_in_sync_is_unknown(folder: Path) -> None:
+def test_ledger_checkers_return_unknown_without_an_in_sync_ledger(folder: Path) -> None:
     for node in NODES:
         says(folder, node)
     found = judged(bundle.read(folder))
@@ -538,7 +540,7 @@ def test_no_ledger_in_sync_is_unknown(folder: Path) -> None:
 # --- the folder -----------------------------------------------------------------------------------
 
 
-def test_a_cut_or_foreign_ledger_is_not_read(folder: Path) -> None:
+def test_truncated_or_malformed_ledger_export_is_rejected(folder: Path) -> None:
     path = folder / "ledger-a1.ndjson"
     whole = path.read_text()
     path.write_text(whole.rsplit("\n", 2)[0] + "\n")
@@ -566,7 +568,7 @@ def payment(stan, service, kind, **fields):
     return Request("M42", "T7", 20261123, stan, **fields)
 
 
-def test_points_awarded_twice_for_one_receipt_are_found(tmp_path, monkeypatch):
+def test_points_awarded_twice_for_one_receipt_fail_conservation(tmp_path, monkeypatch):
     sale = payment(1, Service.DCC, Type.SALE, dcc=Dcc(667, "USD", "0.00667"))
     earns = [payment(stan, Service.POINT, Type.EARN, original_key=sale.key) for stan in (2, 3)]
     assert conservation_after(tmp_path / "correct", sale, *earns).verdict is Verdict.PASS
@@ -574,7 +576,7 @@ def test_points_awarded_twice_for_one_receipt_are_found(tmp_path, monkeypatch):
     assert "points for receipt" in conservation_after(tmp_path / "mutant", sale, *earns).problems[0]
 
 
-def test_a_close_of_another_merchants_sales_is_found(tmp_path, monkeypatch):
+def test_closing_another_merchants_sales_fails_conservation(tmp_path, monkeypatch):
     requests = payment(1, Service.CREDIT, Type.SALE), Request("M43", "T7", 20261123, 2, Call.CLOSE)
     assert conservation_after(tmp_path / "correct", *requests).verdict is Verdict.PASS
     monkeypatch.setattr("node.ledger.tables.WorkingSet.is_foreign", lambda *_: False)

@@ -81,7 +81,7 @@ def played(told: DrillReport, plan: ComparisonPlan, **ends: Any) -> tuple[Compar
 # --- the plan -------------------------------------------------------------------------------------
 
 
-def test_only_drills_that_leave_it_to_the_people_on_duty_are_compared() -> None:
+def test_only_drills_with_an_operators_step_are_comparable() -> None:
     other = msgspec.structs.replace(CRASH, steps=(Steady(1.0), Kill("leader")), name="other")
     assert comparable((CRASH, other, LOSS)) == (CRASH, LOSS)
     assert chosen((CRASH, other, LOSS), (), quick=False) == (CRASH, LOSS)
@@ -91,7 +91,7 @@ def test_only_drills_that_leave_it_to_the_people_on_duty_are_compared() -> None:
         chosen((CRASH, other, LOSS), ("other",), quick=False)
 
 
-def test_both_systems_get_the_same_seed_the_same_load_and_the_same_ground() -> None:
+def test_both_topologies_get_the_same_seeds_rate_and_cluster_kind() -> None:
     plan = ComparisonPlan((CRASH, LOSS), OLD, NEW, seed=5, repeat=2, rate=40.0)
     found = plan.runs()
     assert [(drill.name, drill.topology, seed) for drill, seed in found] == [
@@ -103,7 +103,7 @@ def test_both_systems_get_the_same_seed_the_same_load_and_the_same_ground() -> N
     assert {(drill.load.rate, drill.on) for drill, _ in found} == {(40.0, Kind.NETNS)}
 
 
-def test_the_command_plays_it_again() -> None:
+def test_reproduction_command_includes_every_plan_setting() -> None:
     plan = ComparisonPlan((CRASH, LOSS), OLD, NEW, seed=5, repeat=2, rate=40.0)
     assert plan.whole_command == (
         "kessai compare --drill crash --drill loss --before legacy-2node --after renewed-3node "
@@ -116,7 +116,7 @@ def test_the_command_plays_it_again() -> None:
 # --- what comes of it -----------------------------------------------------------------------------
 
 
-def test_the_systems_stand_beside_each_other(told: DrillReport) -> None:
+def test_comparison_summarises_results_before_and_after(told: DrillReport) -> None:
     bad = {"ruling": Ruling.FAIL, "lost": 117, "gap_ended": DowntimeEnd.OPERATORS}
     found, order = played(told, ComparisonPlan((CRASH, LOSS), OLD, NEW), loss_before=bad)
     assert len(order) == 4
@@ -140,7 +140,7 @@ def shown(found: ComparisonRun) -> str:
     return "\n".join(compare.lines(found.comparison(), datetime.date(2026, 11, 23)))
 
 
-def test_where_equipment_is_missing_nothing_is_started_and_that_is_no_failure(
+def test_drill_is_skipped_without_failure_if_the_topology_lacks_equipment(
     told: DrillReport,
 ) -> None:
     found, order = played(told, ComparisonPlan((CRASH, SECOND), OLD, NEW))
@@ -162,12 +162,14 @@ def test_where_equipment_is_missing_nothing_is_started_and_that_is_no_failure(
         ({"crash_before": DrillNotRun("etcd did not start")}, NOT_KNOWN),
     ],
 )
-def test_the_exit_status(told: DrillReport, ends: dict[str, object], status: int) -> None:
+def test_exit_status_reflects_new_system_failures_and_inconclusive_runs(
+    told: DrillReport, ends: dict[str, object], status: int
+) -> None:
     found, _ = played(told, ComparisonPlan((CRASH,), OLD, NEW), **ends)
     assert exit_status(found.comparison()) == status
 
 
-def test_the_documents_get_the_table_and_how_to_play_it_again(told: DrillReport) -> None:
+def test_markdown_has_the_results_table_and_the_reproduction_command(told: DrillReport) -> None:
     plan = ComparisonPlan((CRASH, LOSS), OLD, NEW)
     found, _ = played(told, plan, loss_before={"ruling": Ruling.FAIL, "lost": 5})
     written = compare.lines(found.comparison(), datetime.date(2026, 11, 23))
@@ -182,7 +184,7 @@ def test_the_documents_get_the_table_and_how_to_play_it_again(told: DrillReport)
     assert (filled[:4], filled[-4:]) == ("head", "tail")
 
 
-def test_what_got_worse_is_named(told: DrillReport) -> None:
+def test_comparison_lists_regressions(told: DrillReport) -> None:
     found, _ = played(
         told,
         ComparisonPlan((CRASH, LOSS), OLD, NEW),
@@ -201,7 +203,7 @@ def test_what_got_worse_is_named(told: DrillReport) -> None:
     assert "判定 合格 → 不合格、" in renewal.worse[0].ja
 
 
-def test_page_and_json_hold_both_columns(told: DrillReport, tmp_path: Path) -> None:
+def test_html_and_json_reports_contain_both_topologies(told: DrillReport, tmp_path: Path) -> None:
     found, _ = played(
         told, ComparisonPlan((CRASH, LOSS), OLD, NEW), loss_before={"ruling": Ruling.FAIL}
     )
@@ -214,7 +216,7 @@ def test_page_and_json_hold_both_columns(told: DrillReport, tmp_path: Path) -> N
     assert "Before and after the upgrade" in out.read_text(encoding="utf-8")
 
 
-def test_an_interruption_leaves_what_was_played(told: DrillReport) -> None:
+def test_interrupted_comparison_keeps_completed_runs(told: DrillReport) -> None:
     found, order = played(
         told, ComparisonPlan((CRASH, LOSS), OLD, NEW), loss_before=KeyboardInterrupt()
     )
@@ -239,13 +241,17 @@ def test_an_interruption_leaves_what_was_played(told: DrillReport) -> None:
         ),
     ],
 )
-def test_what_cannot_be_compared_is_refused_at_once(options: list[str], words: str) -> None:
+def test_compare_command_rejects_invalid_drills_and_topologies(
+    options: list[str], words: str
+) -> None:
     done = CliRunner().invoke(command, options)
     assert done.exit_code == 3
     assert words in done.output
 
 
-def test_there_is_one_comparison_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_second_concurrent_comparison_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(compare, "STATE", tmp_path)
     monkeypatch.setattr(compare, "enter", lambda *given: None)
     with (tmp_path / "compare.lock").open("w") as first:

@@ -52,7 +52,7 @@ def test_terminals_are_blamed_when_responses_are_quick():
         ({"stages": lambda at: NodeStages("a1", 1, 2, 90)}, Stage.APPLY, Cause.DATABASE_READS),
     ],
 )
-def test_each_other_stage_can_dominate(options, stage, cause):
+def test_latency_breakdown_names_the_dominant_stage(options, stage, cause):
     found = explain(**options)
     assert (found.dominant_stage, found.cause) == (stage, cause)
 
@@ -61,7 +61,7 @@ def test_terminals_are_not_blamed_when_the_node_is_saturated():
     assert explain(lambda at: changed(HEALTHY, queue_ms=70), terminals=5).cause is Cause.QUEUE
 
 
-def test_healthy_run_has_no_cause():
+def test_healthy_run_has_no_dominant_latency_cause():
     assert explain().cause is None
 
 

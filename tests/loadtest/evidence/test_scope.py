@@ -32,14 +32,14 @@ def folder(tmp_path):
     return tmp_path
 
 
-def test_only_the_run_is_kept_and_it_passes(folder):
+def test_export_filtered_to_one_run_passes_the_checkers(folder):
     assert compose(ask_all(bundle.read(folder))) is Verdict.PASS
     text = (folder / "ledger-a1.ndjson").read_text()
     assert "TTOWN" not in text
     assert "TLATER" not in text
 
 
-def test_a_lost_payment_is_found_although_the_indexes_differ(folder):
+def test_lost_payment_is_detected_in_exports_taken_at_different_indexes(folder):
     key = bundle.read(folder).ledgers[0].records[0].key
     evidence = small_town.alter(
         folder, "ledger-a1.ndjson", lambda row: None if row.get("key") == key else row

@@ -42,7 +42,7 @@ def rivals(spin: Path) -> SpinResult:
 
 
 @pytest.mark.soak
-def test_every_state_of_the_quick_instance_is_right(rivals: SpinResult) -> None:
+def test_quick_model_instance_has_no_violation_in_an_exhaustive_search(rivals: SpinResult) -> None:
     assert verdict(RIVALS, rivals) == "holds"
     assert rivals.states > 10_000
     assert rivals.complete
@@ -53,13 +53,13 @@ def test_every_state_of_the_quick_instance_is_right(rivals: SpinResult) -> None:
 @pytest.mark.parametrize(
     "bug", [each for each in MODEL_MUTANTS if each.quick], ids=lambda bug: bug.macro
 )
-def test_a_broken_rule_is_noticed(bug: ModelMutant, spin: Path) -> None:
+def test_model_checker_detects_each_quick_mutant(bug: ModelMutant, spin: Path) -> None:
     found = explore(bug.instance, spin, bug.macro)
     assert found.violated == bug.caught_by
     assert found.trail[0] == "R0 wins epoch 1 in configuration 0 and promises it"
 
 
-def test_what_the_verifier_says_is_read() -> None:
+def test_spin_output_is_parsed() -> None:
     found = parse(SAID, 1.5, ("a step",))
     assert found == SpinResult(
         states=96453,
@@ -80,7 +80,7 @@ CLEAN = SAID.replace("errors: 1", "errors: 0").replace("assertion violated", "")
 
 
 @pytest.mark.parametrize("warning", ["max search depth too small", "reached -DMEMLIM bound"])
-def test_a_search_that_ended_early_is_not_called_exhaustive(warning: str) -> None:
+def test_spin_search_that_hit_a_limit_is_reported_as_incomplete(warning: str) -> None:
     assert parse(CLEAN, 0.0).complete
     cut = parse(f"error: {warning}\n{CLEAN}", 0.0)
     assert not cut.complete
@@ -94,24 +94,24 @@ def test_a_search_that_ended_early_is_not_called_exhaustive(warning: str) -> Non
         (SAID.replace("assertion violated durability", "invalid array index"), "no assertion"),
     ],
 )
-def test_a_verifier_that_failed_has_no_result(said: str, words: str) -> None:
+def test_unparsable_spin_output_raises_spin_failed(said: str, words: str) -> None:
     with pytest.raises(SpinFailed, match=words):
         parse(said, 0.0)
 
 
-def test_what_must_happen_and_does_not_is_told() -> None:
+def test_model_check_is_vacuous_if_a_required_milestone_is_never_reached() -> None:
     wanted = Instance("small", "", {}, witnesses=("a second leader commits", "a read is answered"))
     assert verdict(wanted, parse(CLEAN, 0.0)) == "proves nothing, never seen: a read is answered"
 
 
-def test_bugs_and_witnesses_are_those_of_the_model() -> None:
+def test_mutant_macros_and_milestones_match_the_promela_source() -> None:
     text = MODEL.read_text()
     assert set(re.findall(r"\bBUG_[A-Z0-9_]+", text)) == {each.macro for each in MODEL_MUTANTS}
     wanted = {witness for instance in INSTANCES for witness in instance.witnesses}
     assert wanted <= set(re.findall(r'milestone\(\d+, "(.*)"\)', text))
 
 
-def test_the_command_ends_with_status_1_where_a_rule_does_not_hold(
+def test_model_command_exits_with_1_on_a_violation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     found = parse(SAID, 0.0, ("R0 wins epoch 1",))

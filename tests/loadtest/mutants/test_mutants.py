@@ -28,14 +28,14 @@ ALL = pytest.mark.parametrize("mutant", catalogue.MUTANTS, ids=lambda mutant: mu
 # --- what is planted ------------------------------------------------------------------------------
 
 
-def test_every_mutant_breaks_a_rule_of_the_protocol() -> None:
+def test_every_mutant_has_a_unique_name_and_cites_a_documented_rule() -> None:
     assert len({each.name for each in catalogue.MUTANTS}) == len(catalogue.MUTANTS)
     protocol = Path(__file__).parents[3] / "docs" / "protocol.md"
     rules = re.findall(r"^(?:- \*\*([A-Z]\d+)\b|(\d)\. \*\*)", protocol.read_text(), re.MULTILINE)
     assert {each.rule for each in catalogue.MUTANTS} <= {name or number for name, number in rules}
 
 
-def test_somebody_is_there_to_find_it() -> None:
+def test_every_mutant_is_covered_by_the_simulator_or_a_drill() -> None:
     known = {profile.name for profile in PROFILES}
     assert all(set(each.profiles) <= known for each in catalogue.MUTANTS)
     assert all(each.simulated or each.drill for each in catalogue.MUTANTS)
@@ -46,7 +46,7 @@ def test_somebody_is_there_to_find_it() -> None:
 
 
 @ALL
-def test_a_bug_goes_in_and_comes_out(mutant: Mutant) -> None:
+def test_mutant_patches_are_applied_and_reverted_after_an_exception(mutant: Mutant) -> None:
     def there() -> list[object]:
         return [vars(each.owner)[each.name] for each in mutant.changes]
 
@@ -81,7 +81,7 @@ _FEW = 6
         pytest.param("key-without-effect", "R1", marks=pytest.mark.soak),
     ],
 )
-def test_the_simulator_finds_it(name: str, invariant: str) -> None:
+def test_simulator_detects_mutant_within_a_few_seeds(name: str, invariant: str) -> None:
     """Those that hardly a day hides: the others are in docs/simulator.md."""
     assert seeds.seek(name, 2, _FEW).invariant == invariant
 
@@ -100,7 +100,7 @@ def finding(checker: str, *problems: str) -> Finding:
     return Finding(checker, "?", verdict, 9, problems, len(problems))
 
 
-def test_a_conviction_must_be_for_what_the_mutant_is_guilty_of() -> None:
+def test_mutant_counts_as_detected_only_by_its_expected_checker() -> None:
     both = (finding("lost_approval", "k is not there", "more"), finding("divergence", "differ"))
     row = trials.evaluate(ACCUSED, DrillVerdict(Ruling.FAIL, (), both), 21.4)
     assert row.as_expected
@@ -115,7 +115,7 @@ def test_a_conviction_must_be_for_what_the_mutant_is_guilty_of() -> None:
     assert row.words == "too slow"
 
 
-def test_the_innocent_must_be_acquitted_not_merely_unconvicted() -> None:
+def test_control_trial_is_as_expected_only_if_the_drill_passes() -> None:
     assert ACQUITTED.as_expected
     assert not replace(ACQUITTED, ruling=Ruling.INCONCLUSIVE).as_expected
     found = (finding("stale_read", "denied"),)
@@ -125,7 +125,7 @@ def test_the_innocent_must_be_acquitted_not_merely_unconvicted() -> None:
 
 
 @pytest.mark.soak
-def test_real_nodes_that_answer_before_their_quorum_are_convicted(tmp_path: Path) -> None:
+def test_drill_detects_real_nodes_that_acknowledge_before_quorum(tmp_path: Path) -> None:
     """The others are in docs/evidence.md: `kessai mutants --drills` plays them all."""
     told: list[str] = []
     mutant = catalogue.find("answers-before-quorum")
@@ -144,7 +144,7 @@ def run(*arguments: str) -> Result:
 
 
 @pytest.mark.parametrize(("row", "status"), [(FOUND, 0), (MISSED, 1)])
-def test_a_bug_that_is_not_found_is_bad(
+def test_mutants_command_exits_with_1_if_a_mutant_survives(
     monkeypatch: pytest.MonkeyPatch, row: seeds.SearchResult, status: int
 ) -> None:
     monkeypatch.setattr(seeds, "seek", lambda name, first, budget: row)
@@ -152,7 +152,7 @@ def test_a_bug_that_is_not_found_is_bad(
 
 
 @pytest.mark.parametrize(("ruling", "status"), [(Ruling.PASS, 0), (Ruling.FAIL, 1)])
-def test_healthy_nodes_must_be_acquitted(
+def test_mutants_command_exits_with_1_if_a_control_drill_fails(
     monkeypatch: pytest.MonkeyPatch, ruling: Ruling, status: int
 ) -> None:
     def hold(each: Trial, options: TrialSettings) -> trials.TrialResult:
@@ -177,7 +177,7 @@ def names(known: Iterable[Mutant]) -> set[str]:
     return {f"| `{each.name}`" for each in known}
 
 
-def test_the_documents_have_all_of_them_and_each_was_found() -> None:
+def test_docs_list_every_mutant_as_detected() -> None:
     found = documented(mutants.SIMULATOR, seeds.MARKERS.begin)
     assert {row[0] for row in found} == names(catalogue.SIMULATED)
     assert not any("SURVIVED" in row for row in found)

@@ -67,7 +67,7 @@ def test_drill_report_marks_its_fault_in_the_plot(drill_report):
     assert plot.path("1") in figure
 
 
-def test_keys_and_node_names_stay_text(drill_report):
+def test_keys_and_node_names_are_html_escaped(drill_report):
     history = timed_history(change=lambda at: {"stages": None, "endpoint": "<img src=x>"})
     html = render(drill_report, latency_breakdown=break_down(history, 1000.0))
     assert "&lt;img src=x&gt;" in html

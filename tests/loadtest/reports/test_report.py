@@ -92,7 +92,7 @@ GAP_FROM, GAP_TO = 10_000.0, 22_000.0
         (21_000.0, None, GAP_TO, DowntimeEnd.NEVER),
     ],
 )
-def test_what_ended_the_gap_is_read_from_the_events(
+def test_downtime_end_is_attributed_from_the_drill_events(
     healed_ms: float, typed_ms: float | None, stopped_ms: float, ending: DowntimeEnd
 ) -> None:
     events: list[AnyEvent] = [
@@ -110,7 +110,7 @@ def test_what_ended_the_gap_is_read_from_the_events(
     assert course.gap_ended(found, sorted(events, key=lambda event: event.at_ms)) is ending
 
 
-def test_a_reign_ends_with_its_leader_its_site_or_the_next_one() -> None:
+def test_leader_term_ends_on_step_down_site_kill_or_next_election() -> None:
     journal = [
         entry(0.0, "a1", "serving", epoch=4),
         entry(50.0, "b1", "serving", epoch=7),
@@ -125,7 +125,7 @@ def test_a_reign_ends_with_its_leader_its_site_or_the_next_one() -> None:
     )
 
 
-def test_the_mode_is_told_by_the_leaders_and_only_where_there_are_two_sites() -> None:
+def test_replication_modes_come_from_leader_logs_only_with_two_sites() -> None:
     journal = [
         entry(10.0, "b1", "alarm", mode="degraded"),
         entry(30.0, "b1", "in-sync", mode="in sync"),
@@ -144,7 +144,7 @@ def test_the_mode_is_told_by_the_leaders_and_only_where_there_are_two_sites() ->
 # --- recovery -------------------------------------------------------------------------------------
 
 
-def test_a_lost_site_is_noticed_and_switched_before_another_leads() -> None:
+def test_site_failover_phases_are_noticed_decided_won_recovered() -> None:
     journal = [
         entry(1_300.0, "cb", "unserved", patience_ms=1200),
         entry(1_310.0, "cw", "site-switch"),
@@ -162,7 +162,7 @@ def test_a_lost_site_is_noticed_and_switched_before_another_leads() -> None:
     ]
 
 
-def test_a_move_that_was_asked_for_is_not_noticed_but_decided() -> None:
+def test_planned_switchover_has_no_detection_phase() -> None:
     journal = [
         entry(5.0, "a1", "handover"),
         entry(20.0, "a1", "switch", to="b3"),
@@ -181,7 +181,7 @@ def test_a_move_that_was_asked_for_is_not_noticed_but_decided() -> None:
 # --- the whole ------------------------------------------------------------------------------------
 
 
-def test_the_report_tells_the_drill(told: DrillReport) -> None:
+def test_report_contains_the_drills_verdict_title_and_outcome(told: DrillReport) -> None:
     assert told.ruling is Ruling.PASS
     assert told.title == BilingualText("The leader is killed", "リーダーの停止")
     assert told.outcome.gap_ms == pytest.approx(1_200.0)
@@ -191,7 +191,7 @@ def test_the_report_tells_the_drill(told: DrillReport) -> None:
     assert told.manifest.command == "kessai drill run leader-crash --seed 7"
 
 
-def test_its_timeline_is_in_seconds_since_the_load_began(told: DrillReport) -> None:
+def test_report_timeline_is_in_seconds_since_load_start(told: DrillReport) -> None:
     timeline = told.timeline
     assert timeline is not None
     assert timeline.faults == (Span(KILLED_MS / 1000.0, BACK_MS / 1000.0, "kill", "a1"),)
@@ -211,7 +211,7 @@ def test_its_timeline_is_in_seconds_since_the_load_began(told: DrillReport) -> N
     }
 
 
-def test_slips_and_failures_are_told(tmp_path: Path) -> None:
+def test_report_shows_timeouts_and_altered_evidence_files(tmp_path: Path) -> None:
     folder = play(tmp_path)
     add_unheard(folder)
     seal(folder)
@@ -224,7 +224,7 @@ def test_slips_and_failures_are_told(tmp_path: Path) -> None:
     assert told.altered == ("history-0.ndjson",)
 
 
-def test_both_languages_are_complete() -> None:
+def test_every_report_text_exists_in_english_and_japanese() -> None:
     asked = (
         (name, BilingualText(*two))
         for name, each in checkers().items()
@@ -241,7 +241,7 @@ def test_both_languages_are_complete() -> None:
     )
 
 
-def test_evidence_without_figures_is_told_all_the_same(tmp_path: Path) -> None:
+def test_report_of_an_incomplete_drill_gives_the_reason_without_a_timeline(tmp_path: Path) -> None:
     folder = play(tmp_path)
     document = msgspec.json.decode((folder / "verdict.json").read_bytes())
     document |= {"ruling": "inconclusive", "rows": [], "findings": [], "figures": None}
@@ -253,7 +253,7 @@ def test_evidence_without_figures_is_told_all_the_same(tmp_path: Path) -> None:
     assert "nobody leads" in told.sentence.en
 
 
-def test_a_page_that_is_live_has_the_rows_of_the_verdict(tmp_path: Path) -> None:
+def test_live_page_shows_the_verdict_rows_of_a_finished_drill(tmp_path: Path) -> None:
     assert live.page(live.RecordingFinder(tmp_path).look()) == {"d": None}
     folder = play(tmp_path / "20261123-200000-leader-crash")
     (folder / "history-0.ndjson").rename(folder / "history-load.ndjson")
@@ -269,7 +269,7 @@ def test_a_page_that_is_live_has_the_rows_of_the_verdict(tmp_path: Path) -> None
 # --- beside each other ----------------------------------------------------------------------------
 
 
-def test_repeats_stand_together_and_topologies_beside_each_other(told: DrillReport) -> None:
+def test_comparison_groups_repeats_in_a_cell_and_topologies_in_columns(told: DrillReport) -> None:
     comparison = compare([told, told])
     (line,) = comparison.lines
     (cell,) = line.cells
@@ -280,7 +280,7 @@ def test_repeats_stand_together_and_topologies_beside_each_other(told: DrillRepo
     assert DRILL.title == line.title.en
 
 
-def test_the_calibration_ramp_is_labelled(tmp_path):
+def test_timeline_labels_the_calibration_period(tmp_path):
     timeline = build(record.read(unpack("a6be0eb", "evidence", tmp_path / "e"))).timeline
     bars = {bar.words.en: bar for lane in lanes_of(timeline) for bar in lane.bars}
     assert 0 < bars["calibration"].until_s < timeline.faults[0].from_s

@@ -80,7 +80,7 @@ def read(path: Path) -> list[ElementTree.Element]:
 
 
 @pytest.mark.parametrize("name", ["one", "two", "renewal"])
-def test_the_page_is_well_formed_and_needs_nothing_else(pages: dict[str, Path], name: str) -> None:
+def test_report_page_is_well_formed_and_self_contained(pages: dict[str, Path], name: str) -> None:
     found = read(pages[name])
     assert [each.tag for each in found].count("h1") == 1
     ids = [each.attrib["id"] for each in found if "id" in each.attrib]
@@ -92,7 +92,7 @@ def test_the_page_is_well_formed_and_needs_nothing_else(pages: dict[str, Path], 
     assert not re.search(r"https?://|@import|url\(", text)
 
 
-def test_pictures_say_what_they_are_and_each_word_stands_in_both_languages(
+def test_charts_have_titles_and_all_text_is_bilingual(
     pages: dict[str, Path],
 ) -> None:
     found = read(pages["two"])
@@ -104,14 +104,14 @@ def test_pictures_say_what_they_are_and_each_word_stands_in_both_languages(
     assert languages == ["en", "ja"] * (len(languages) // 2)
 
 
-def test_words_of_the_evidence_are_quoted_and_never_markup(pages: dict[str, Path]) -> None:
+def test_evidence_text_is_html_escaped(pages: dict[str, Path]) -> None:
     text = pages["one"].read_text(encoding="utf-8")
     assert "&lt;made up&gt; for tests &amp; nothing else" in text
     assert "<made up>" not in text
     assert "etcd &lt;did not&gt; start" in pages["renewal"].read_text(encoding="utf-8")
 
 
-def test_the_command_writes_page_and_json(tmp_path: Path) -> None:
+def test_report_command_writes_html_and_json(tmp_path: Path) -> None:
     folder = play(tmp_path / "evidence")
     out = tmp_path / "out" / "report.html"
     done = CliRunner().invoke(report, [str(folder), "--out", str(out)])
@@ -136,7 +136,7 @@ def chromium() -> Iterator[Browser]:
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 @pytest.mark.parametrize("name", ["one", "two", "renewal"])
-def test_it_opens_offline_in_both_languages(
+def test_report_page_works_offline_in_both_languages_in_a_browser(
     chromium: Browser, pages: dict[str, Path], name: str, scheme: Literal["light", "dark"]
 ) -> None:
     complaints: list[str] = []

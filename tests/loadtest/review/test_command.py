@@ -73,7 +73,7 @@ def test_the_page_is_self_contained_and_user_text_stays_text(page):
     assert "&lt;i&gt;no etcd" in html
 
 
-def test_a_yearly_figure_shows_the_part_that_no_design_avoids(page):
+def test_yearly_downtime_shows_its_unavoidable_part(page):
     assert page.read_text().count("figure includes about 3 min of") == 1  # 0.1 faults of 30 min
 
 
@@ -85,7 +85,7 @@ def test_page_starts_with_its_conditions_and_puts_the_design_first(page):
     assert re.findall(r'href="#evidence\.(.)', first_row) == ["%", "l"]
 
 
-def test_losses_are_not_added_up(page):
+def test_review_page_does_not_sum_losses_across_failures(page):
     row = re.search(r"(?s)lost in one failure.*?</tr>", page.read_text())[0]
     assert re.findall(r"<b>(\d+)</b>", row) == ["0", "117"]
 
@@ -112,7 +112,7 @@ def test_the_json_has_the_verdict_and_the_warnings(small):
     assert document["warnings"][0].startswith("Incomplete")
 
 
-def test_a_mistyped_size_can_be_taken_back(small):
+def test_mistyped_node_count_can_be_replaced_in_a_stored_review(small):
     stored(small.folder, replace(small.plan, nodes=(9,)), small.runs)
     assert review(small.folder, "--no-run", "--nodes=3").exit_code == 0
 
@@ -141,7 +141,7 @@ def published(tmp_path, monkeypatch):
     monkeypatch.setattr(command, "save_screenshot", lambda *_: None)
 
 
-def test_write_publishes_the_worst_case_and_keeps_other_measurements(tmp_path, published):
+def test_write_option_publishes_the_worst_case_and_keeps_other_measurements(tmp_path, published):
     plan = plan_of("legacy-2node", "renewed-3node", nodes=(2, 3, 5))
     runs = completed(plan)
     worst = {

@@ -56,7 +56,7 @@ def test_each_variant_changes_only_its_own_settings():
 
 
 @pytest.mark.parametrize("by_operators", [True, False])
-def test_nothing_follows_a_site_failover_on_the_same_cluster(by_operators):
+def test_site_failover_is_the_last_scenario_on_its_cluster(by_operators):
     topology = plan_of().all_topologies()["renewed-3node-one-switch"]
     operators = replace(topology.operators, network_failures=by_operators)
     topology = replace(topology, operators=operators)
@@ -65,7 +65,7 @@ def test_nothing_follows_a_site_failover_on_the_same_cluster(by_operators):
     assert SWITCH in [batch[-1] for batch in grouped]
 
 
-def test_only_what_is_missing_runs():
+def test_plan_schedules_only_the_missing_runs():
     plan = plan_of()
     runs = completed(plan)
     assert not list(plan.missing(runs))

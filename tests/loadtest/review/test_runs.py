@@ -72,7 +72,7 @@ def test_scenarios_that_finished_are_kept_when_a_later_one_did_not(evidence):
         ([ServicesProbed((), (), at_ms=9100)], DowntimeEnd.REPAIR),
     ],
 )
-def test_what_ended_the_downtime(evidence, events, ended_by):
+def test_downtime_end_is_attributed_to_cluster_repair_or_operator(evidence, events, ended_by):
     assert observe(with_events(evidence, *events), [LEADER])["leader"].ended_by is ended_by
 
 
@@ -90,7 +90,7 @@ def test_a_longer_pause_after_the_repair_does_not_hide_an_outage(evidence, event
     assert found.ended_by is not DowntimeEnd.ITSELF
 
 
-def test_nothing_is_measured_without_an_effective_fault_and_checked_ledgers(evidence):
+def test_impact_is_measured_only_with_an_effective_fault_and_checked_ledgers(evidence):
     good = with_events(evidence, PROBE)
     assert not observe(with_events(good, Observed("kill", "a1", False, at_ms=11_500)), [LEADER])
     assert not observe(with_finding(good, "lost_approval", Verdict.UNKNOWN), [LEADER])

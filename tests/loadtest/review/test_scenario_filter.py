@@ -26,7 +26,7 @@ def test_review_without_a_failure_is_inconclusive():
     assert summarise(plan, completed(plan)).ruling is Ruling.INCONCLUSIVE
 
 
-def test_stored_choice_is_reported_until_all_scenarios_are_requested(tmp_path):
+def test_stored_scenario_filter_is_reported_until_all_scenarios_are_requested(tmp_path):
     plan = plan_of("one-site-3node", attribution=False, chosen_scenarios=("leader",))
     stored(tmp_path, plan, completed(plan))
 
@@ -48,7 +48,7 @@ def test_stored_choice_is_reported_until_all_scenarios_are_requested(tmp_path):
         (["--scenario", "leader", "--write"], "needs --scenario all"),
     ],
 )
-def test_unusable_choice_is_refused_before_any_run(tmp_path, arguments, message):
+def test_unusable_scenario_filter_is_refused_before_any_run(tmp_path, arguments, message):
     result = review(tmp_path, *arguments)
     assert (result.exit_code, message in result.output) == (3, True)
     assert not list(tmp_path.iterdir())

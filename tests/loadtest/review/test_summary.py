@@ -37,7 +37,7 @@ SLOW = replace(IMPACT, downtime_ms=700)
         ([FORCED], [OUTAGE], Benefit.WORSE),
     ],
 )
-def test_what_a_change_buys(present, absent, expected):
+def test_benefit_is_classified_from_outcomes_with_and_without_a_change(present, absent, expected):
     assert benefit(Outcome.of(present), Outcome.of(absent)) is expected
 
 
@@ -46,7 +46,7 @@ def test_repeated_runs_show_their_range_and_an_outage_shows_no_duration():
     assert describe(OUTAGE).en == "until repair, 0 lost"
 
 
-def test_no_data_and_failed_runs_prove_nothing():
+def test_review_is_inconclusive_with_no_data_or_only_failed_runs():
     plan = plan_of()
     for runs in ([], [replace(run, observations={}, problem="no etcd") for run in completed(plan)]):
         review = summarise(plan, runs)
@@ -57,7 +57,7 @@ def test_no_data_and_failed_runs_prove_nothing():
 
 
 @pytest.mark.parametrize(("name", "ruling"), [("legacy-2node", "fail"), ("renewed-3node", "pass")])
-def test_the_design_must_tolerate_every_failure(name, ruling):
+def test_review_passes_only_if_the_design_tolerates_every_failure(name, ruling):
     assert summarise(plan_of(name), completed(plan_of(name))).ruling == ruling
 
 
@@ -83,7 +83,7 @@ def reviewed(name, repeat=1, crashes_only=False, **first_run):
     return summarise(plan, runs)
 
 
-def test_a_failure_that_was_not_measured_still_counts():
+def test_unmeasured_failure_still_counts_as_applicable():
     plan = plan_of("renewed-3node")
     design = summarise(plan, completed(plan)[:1]).systems[plan.design]
     assert "6 of 14" in headline(design).en

@@ -32,12 +32,12 @@ from node.storage.faults import DiskFault
         "etcd-away",
     ],
 )
-def test_a_drill_passes(name: str, tmp_path: Path) -> None:
+def test_catalogue_drill_passes_in_the_simulator(name: str, tmp_path: Path) -> None:
     verdict, log = play_drill(find(name), seed=1, keep=tmp_path)
     assert verdict.ruling is Ruling.PASS, "\n".join(map(sentence, log.events))
 
 
-def test_what_a_simulated_cluster_cannot_do_it_refuses() -> None:
+def test_simulated_cluster_rejects_invalid_and_unsupported_operations() -> None:
     with SimulatedCluster(topology("renewed-3node"), 1, terminals=1, rate=1.0) as cluster:
         cluster.start()
         with pytest.raises(ClusterError, match="a9"):

@@ -129,7 +129,7 @@ def host(scene: Scene) -> Computer:
         (replace(HONEST, late=1.0), EventKind.LATE),
     ],
 )
-def test_a_write_whose_sender_gave_it_up_takes_effect(
+def test_etcd_write_takes_effect_after_the_client_times_out(
     scene: Scene, host: Computer, profile: EtcdProfile, kind: EventKind
 ) -> None:
     scene.etcd.profile = profile
@@ -140,7 +140,9 @@ def test_a_write_whose_sender_gave_it_up_takes_effect(
     assert scene.told == [(kind, host.name)]
 
 
-def test_an_etcd_that_refuses_connections_is_known_at_once(scene: Scene, host: Computer) -> None:
+def test_etcd_client_reports_unavailable_quickly_when_it_cannot_connect(
+    scene: Scene, host: Computer
+) -> None:
     scene.etcd.away(refusing=True)
     with pytest.raises(Unavailable):
         scene.do(host, host.registry.put("k", b"2"), within_ms=50)
@@ -153,7 +155,7 @@ def test_an_etcd_that_refuses_connections_is_known_at_once(scene: Scene, host: C
     assert scene.values() == [b"3"]
 
 
-def test_nothing_takes_effect_while_etcd_says_nothing(scene: Scene) -> None:
+def test_etcd_applies_no_write_during_a_silent_outage(scene: Scene) -> None:
     hosts = [scene.host(f"a{number}") for number in range(20)]
     scene.etcd.away(refusing=False)
     for number, host in enumerate(hosts):
@@ -173,7 +175,7 @@ def test_nothing_takes_effect_while_etcd_says_nothing(scene: Scene) -> None:
 # --- leases ---------------------------------------------------------------------------------------
 
 
-def test_a_lease_that_nobody_renews_takes_its_keys_with_it_in_its_own_time(
+def test_unrenewed_lease_expires_after_its_ttl_and_deletes_its_keys(
     scene: Scene, host: Computer
 ) -> None:
     lease, ttl_s = scene.do(host, host.registry.grant(3))
@@ -185,7 +187,7 @@ def test_a_lease_that_nobody_renews_takes_its_keys_with_it_in_its_own_time(
     assert scene.told == [(EventKind.LEASE_EXPIRED, host.name)]
 
 
-def test_leases_have_their_full_time_again_when_etcd_is_back(scene: Scene, host: Computer) -> None:
+def test_lease_ttl_is_reset_after_an_etcd_outage(scene: Scene, host: Computer) -> None:
     lease, ttl_s = scene.do(host, host.registry.grant(3))
     scene.run(ttl_s * 1000 - 200)
     scene.etcd.away()
@@ -198,7 +200,7 @@ def test_leases_have_their_full_time_again_when_etcd_is_back(scene: Scene, host:
 # --- watches --------------------------------------------------------------------------------------
 
 
-def test_a_watcher_hears_everything_in_order_over_a_network_that_loses_and_overtakes(
+def test_watcher_receives_all_changes_in_order_despite_loss_and_reordering(
     scene: Scene, host: Computer
 ) -> None:
     scene.network.profile = LinkProfile(late=0.3, late_ms=120.0, loss=0.1)
@@ -319,7 +321,9 @@ async def history(start: int, registry: KeyValueStore, _: Sequence[int]) -> tupl
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(4))
-async def test_it_answers_as_a_real_one(tmp_path: Path, seed: int) -> None:
+async def test_simulated_etcd_matches_real_etcd_on_random_requests(
+    tmp_path: Path, seed: int
+) -> None:
     draw = random.Random(seed)
     with EtcdCluster(tmp_path, size=1) as etcd:
         real = RealRegistry(etcd.endpoints, 5_000)

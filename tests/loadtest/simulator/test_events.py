@@ -105,5 +105,7 @@ def with_move(move: ProtocolPoint) -> ReplicaSummary:
         (SimEvent(1.0, EventKind.INSTALLED, "a1"), ProtocolPoint.SNAPSHOT_INSTALLED),
     ],
 )
-def test_a_moment_is_recognised(told: Step | SimEvent, point: ProtocolPoint) -> None:
+def test_each_protocol_point_is_detected_from_a_single_step_or_event(
+    told: Step | SimEvent, point: ProtocolPoint
+) -> None:
     assert points_reached(told) == (point,)

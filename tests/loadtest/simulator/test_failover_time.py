@@ -35,7 +35,7 @@ def test_S5_site_failover_overlaps_detection_and_eviction(cluster, fault, within
     assert cluster.world.etcd.configuration.active_site == "b"
 
 
-def test_site_failover_follows_etcds_own_election_closely(cluster):
+def test_site_failover_completes_soon_after_etcd_elects_a_leader(cluster):
     cluster.kill((*SITE_A, "e1"))
     assert 700 < longest_gap_ms(cluster, 1.5) < 1_050
 

@@ -58,7 +58,7 @@ def batch(world: World) -> tuple[Entry, Batch]:
     return entry, decode_batch(entry.payload)
 
 
-def test_a_quiet_day_is_acquitted(world: World) -> None:
+def test_fault_free_run_passes_all_checkers(world: World) -> None:
     assert final_checks.why_not_converged(world) == ""
     assert set(verdicts(world).values()) == {Verdict.PASS}
     found = final_checks.evidence(world)
@@ -68,7 +68,7 @@ def test_a_quiet_day_is_acquitted(world: World) -> None:
     assert sum(line.result in SETTLED for line in found.history.heard) > 80
 
 
-def test_an_answer_that_no_ledger_holds_is_a_lost_approval(world: World) -> None:
+def test_response_missing_from_every_ledger_is_a_lost_approval(world: World) -> None:
     reply = told(world).reply
     assert reply is not None
     forged = msgspec.structs.replace(reply, index=reply.index + 1, settled_at_ms=1)
@@ -76,7 +76,7 @@ def test_an_answer_that_no_ledger_holds_is_a_lost_approval(world: World) -> None
     assert convicted(world) == {"lost_approval", "wrong_replay"}
 
 
-def test_a_row_that_one_replica_lacks_convicts_it(world: World) -> None:
+def test_record_missing_from_one_replica_fails_checkers_and_audit(world: World) -> None:
     key = told(world).key
     life = world.nodes["a2"].running
     assert life is not None
@@ -92,7 +92,7 @@ def test_a_row_that_one_replica_lacks_convicts_it(world: World) -> None:
     )
 
 
-def test_a_replica_that_counts_and_does_not_run_leaves_the_judges_unsure(world: World) -> None:
+def test_verdicts_are_unknown_when_an_in_sync_replica_is_down(world: World) -> None:
     world.nodes["a2"].crash()
     assert final_checks.why_not_converged(world) == "a2 does not run"
     assert set(verdicts(world).values()) == {Verdict.UNKNOWN}
@@ -102,7 +102,9 @@ def test_a_replica_that_counts_and_does_not_run_leaves_the_judges_unsure(world: 
 # --- promotions with loss -------------------------------------------------------------------------
 
 
-def test_what_was_given_up_is_left_out_and_nothing_else(world: World) -> None:
+def test_only_responses_discarded_by_a_forced_failover_are_excluded_from_checks(
+    world: World,
+) -> None:
     """An entry that another site had at the same index, with the commands of one that is kept."""
     entry, held = batch(world)
     stamp_ms = held.stamp_ms + 7
@@ -131,7 +133,7 @@ def test_what_was_given_up_is_left_out_and_nothing_else(world: World) -> None:
     assert convicted(world) == {"lost_approval", "wrong_replay"}
 
 
-def test_who_was_given_up_is_not_compared(world: World) -> None:
+def test_replica_discarded_by_a_forced_failover_is_not_compared(world: World) -> None:
     configuration = world.etcd.configuration
     assert configuration is not None
     (a3,) = (each for each in configuration.members if each.node == "a3")

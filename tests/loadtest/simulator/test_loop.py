@@ -25,7 +25,7 @@ class Harness:
         self.timeline.at(ms, lambda: self.see(what))
 
 
-def test_what_is_due_first_happens_first_and_ties_go_by_order() -> None:
+def test_timeline_runs_events_in_time_order_with_fifo_ties() -> None:
     sim = Harness()
     sim.at(20, "late")
     sim.at(10, "one")
@@ -40,7 +40,7 @@ def test_what_is_due_first_happens_first_and_ties_go_by_order() -> None:
     assert (sim.timeline.now, len(sim.seen)) == (17, 3)
 
 
-def test_the_trace_tells_two_days_apart_by_time_and_by_what_was_noted() -> None:
+def test_trace_hash_depends_on_event_times_and_notes() -> None:
     traces = set()
     for at, note in ((5.0, ""), (6.0, ""), (5.0, "noted")):
         timeline = Timeline()
@@ -50,7 +50,7 @@ def test_the_trace_tells_two_days_apart_by_time_and_by_what_was_noted() -> None:
     assert len(traces) == 3
 
 
-def test_a_process_that_was_killed_runs_nothing_any_more() -> None:
+def test_killed_process_runs_no_more_callbacks() -> None:
     sim = Harness()
 
     async def work() -> None:
@@ -69,7 +69,7 @@ def test_a_process_that_was_killed_runs_nothing_any_more() -> None:
     assert sim.loop.is_closed()
 
 
-def test_a_paused_process_finds_everything_it_missed_in_order() -> None:
+def test_paused_process_runs_missed_callbacks_in_order_on_resume() -> None:
     sim = Harness()
     sim.loop.call_later(1, sim.see, "timer")
     sim.timeline.run(500)
@@ -84,7 +84,7 @@ def test_a_paused_process_finds_everything_it_missed_in_order() -> None:
     assert sim.loop.time() - before == pytest.approx(2.5)
 
 
-def test_a_clock_that_runs_fast_makes_timers_early() -> None:
+def test_timers_fire_early_when_the_clock_runs_fast() -> None:
     sim = Harness(rate=2.0)
     began = sim.loop.time()
     sim.loop.call_later(1.0, sim.see, "timer")

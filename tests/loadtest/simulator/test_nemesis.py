@@ -45,7 +45,7 @@ FELT = {
 """What is told of the node whom it befalls, in this order among other things."""
 
 
-def test_a_trouble_comes_at_its_time_and_is_over_after_it() -> None:
+def test_each_node_fault_starts_on_schedule_and_emits_its_events() -> None:
     magnitude = {
         FaultKind.CLOCK_DRIFT: 0.1,
         FaultKind.DISK_SLOW: 20.0,
@@ -70,7 +70,7 @@ def test_a_trouble_comes_at_its_time_and_is_over_after_it() -> None:
     day.close()
 
 
-def test_what_befalls_etcd_and_links_ends_when_nobody_wants_it_any_more() -> None:
+def test_overlapping_etcd_and_link_faults_last_until_the_last_one_ends() -> None:
     day = Day(
         Fault(At(2_010), FaultKind.ETCD_AWAY, Target.ETCD, 100),
         Fault(At(2_050), FaultKind.ETCD_AWAY, Target.ETCD, 200),
@@ -95,7 +95,7 @@ def test_what_befalls_etcd_and_links_ends_when_nobody_wants_it_any_more() -> Non
     day.close()
 
 
-def test_on_its_cue_and_no_more_once_it_is_calm() -> None:
+def test_faults_fire_on_their_trigger_and_stop_after_healing() -> None:
     triggering = Fault(
         Trigger(ProtocolPoint.WOKEN, 2, 5.0, 2_100.0), FaultKind.PAUSE, Target.CUED, 10
     )
@@ -137,7 +137,9 @@ def test_on_its_cue_and_no_more_once_it_is_calm() -> None:
         (Target.TERMINAL, 0, "t0000"),
     ],
 )
-def test_who_has_a_part(quiet: Day, part: Target, pick: int, names: str) -> None:
+def test_fault_targets_resolve_to_host_names(
+    quiet: Day, part: Target, pick: int, names: str
+) -> None:
     assert resolve_target(quiet, part, pick, triggering="a2") == tuple(names.split())
 
 
@@ -161,14 +163,16 @@ def configuration(**sets: str) -> Configuration:
         ({"a": "a1 a2"}, "a1 b1 b2 b3", ""),
     ],
 )
-def test_how_many_disks_may_be_lost(sets: dict[str, Any], there: str, why: str) -> None:
+def test_cluster_is_unavailable_without_a_takeover_quorum_or_enough_copies(
+    sets: dict[str, Any], there: str, why: str
+) -> None:
     left = {ReplicaId(name, "disk1") for name in there.split()}
     other_disks = {ReplicaId(name, "disk2") for name in ("a1", "a2", "a3")}  # are no members
     found = why_unavailable(configuration(**sets), left | other_disks)
     assert (why in found) if why else found == ""
 
 
-def test_a_disk_is_never_lost_that_the_cluster_cannot_do_without() -> None:
+def test_disk_loss_is_skipped_if_the_cluster_could_not_recover() -> None:
     day = Day(
         Fault(At(2_010), FaultKind.LIE, Target.FOLLOWER, 1_000),
         Fault(At(2_020), FaultKind.LOSE_DISK, Target.LEADER, 10),
@@ -187,7 +191,7 @@ def test_a_disk_is_never_lost_that_the_cluster_cannot_do_without() -> None:
 # --- links ----------------------------------------------------------------------------------------
 
 
-def test_which_links_are_cut(quiet: Day) -> None:
+def test_each_network_fault_cuts_the_expected_links(quiet: Day) -> None:
     def cut(what: FaultKind, *names: str) -> set[tuple[str, str]]:
         return FaultInjector(quiet).links(what, names or ("a1",))
 

@@ -56,28 +56,28 @@ class Town:
 MANY = [f"{number:02}" for number in range(99)]
 
 
-def test_messages_may_overtake_each_other() -> None:
+def test_network_can_reorder_messages() -> None:
     town = Town(LinkProfile(late=0.3))
     town.send(*MANY)
     assert town.after(1_000.0) != MANY
     assert sorted(town.heard) == MANY
 
 
-def test_some_are_lost_and_that_is_told() -> None:
+def test_lossy_link_drops_messages_and_reports_each_loss() -> None:
     town = Town(LinkProfile(loss=0.5))
     town.send(*MANY)
     assert 20 < len(town.after(1_000.0)) < 80
     assert town.told == [EventKind.LOST] * (99 - len(town.heard))
 
 
-def test_some_come_twice_but_never_on_a_connection_of_their_own() -> None:
+def test_network_duplicates_messages_but_not_stream_data() -> None:
     town = Town(LinkProfile(repeat=1.0))
     town.send("message")
     town.send("call", stream=True)
     assert sorted(town.after(1_000.0)) == ["call", "message", "message"]
 
 
-def test_a_link_is_cut_in_one_direction_and_some_of_it_comes_when_it_is_mended() -> None:
+def test_one_way_cut_delivers_some_buffered_messages_when_restored() -> None:
     town = Town()
     town.send("under way")
     town.network.cut_links(THERE, "test")
@@ -90,7 +90,7 @@ def test_a_link_is_cut_in_one_direction_and_some_of_it_comes_when_it_is_mended()
     assert not {"under way", "call"} & set(town.heard)
 
 
-def test_a_host_without_a_process_refuses_and_one_behind_a_cut_says_nothing() -> None:
+def test_stopped_host_refuses_connections_unless_the_return_link_is_cut() -> None:
     town = Town()
     town.other.loop = None
     town.send("a")

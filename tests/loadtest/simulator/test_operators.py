@@ -59,7 +59,7 @@ def day() -> Iterator[Ruled]:
     made.close()
 
 
-def test_a_switch_goes_through_the_leader_or_past_one_that_is_gone(day: Ruled) -> None:
+def test_operator_switchover_succeeds_with_or_without_a_live_leader(day: Ruled) -> None:
     day.operator.switch("b")
     day.go(2_000)
     assert day.configuration.active_site == "b"
@@ -73,7 +73,7 @@ def test_a_switch_goes_through_the_leader_or_past_one_that_is_gone(day: Ruled) -
     assert day.leader() in A
 
 
-def test_a_promotion_fences_and_lists_what_it_gives_up(day: Ruled) -> None:
+def test_forced_promotion_discards_the_old_site_and_lists_lost_payments(day: Ruled) -> None:
     day.operator.promote("b")
     day.go(2_000)
     assert "nothing would be lost" in day.said(EventKind.REFUSED)[0]
@@ -92,7 +92,7 @@ def test_a_promotion_fences_and_lists_what_it_gives_up(day: Ruled) -> None:
     assert "site b is already active" in day.said(EventKind.REFUSED)[1]
 
 
-def test_X4_an_epoch_that_no_promotion_has_taken_fences_nobody(day: Ruled) -> None:
+def test_X4_fence_is_refused_for_an_epoch_that_no_promotion_reserved(day: Ruled) -> None:
     """Whoever vowed to obey nobody below 2^63 could never follow a leader again."""
     for epoch in (2**63, day.etcd.epoch + 1):
         answers = day.fence(epoch).values()
@@ -108,7 +108,7 @@ def test_X4_an_epoch_that_no_promotion_has_taken_fences_nobody(day: Ruled) -> No
     assert asked[0].result() == ProbeResult(Reach.SERVES)
 
 
-def test_X4_nobody_is_fenced_while_etcd_cannot_be_asked(day: Ruled) -> None:
+def test_X4_fence_is_refused_while_etcd_is_unavailable(day: Ruled) -> None:
     day.etcd.away()
     answers = day.fence(2**63)
     assert all("cannot verify epoch" in str(each) for each in answers.values())

@@ -18,7 +18,7 @@ def day():
         yield made
 
 
-def test_follower_applies_what_is_committed_within_three_heartbeats(day):
+def test_follower_applies_committed_entries_within_three_heartbeats(day):
     state = day.nodes["a2"].running.replica.state
     for _ in range(20):
         committed = state.commit
@@ -43,7 +43,7 @@ def test_pruning_is_delayed_by_the_retention_time():
         assert node.running.store._unneeded >= released
 
 
-def test_N3_padding_travels_in_one_append(day, monkeypatch):
+def test_N3_padding_entries_are_replicated_in_one_append(day, monkeypatch):
     sizes, send = [], Progress._send
 
     def record(peer, round_, previous, entries, *rest):

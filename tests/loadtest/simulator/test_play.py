@@ -43,7 +43,7 @@ SITES = {"a": ("a1", "a2", "a3"), "b": ("b1", "b2", "b3")}
         for seed in range(len(PROFILES))
     ],
 )
-def test_a_day_of_each_season_comes_right_again(seed: int) -> None:
+def test_simulation_of_each_fault_profile_recovers_without_violation(seed: int) -> None:
     outcome = run_plan(generate_plan(seed))
     assert outcome.violation is None
     assert not outcome.excused
@@ -52,7 +52,7 @@ def test_a_day_of_each_season_comes_right_again(seed: int) -> None:
     assert outcome.counts["ok"] > 0
 
 
-def test_a_cluster_that_never_comes_right_again_is_not_alive(
+def test_cluster_that_never_recovers_violates_liveness(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def only_calls_it_calm(world: World) -> None:
@@ -68,7 +68,7 @@ def test_a_cluster_that_never_comes_right_again_is_not_alive(
     assert "no payment was settled" in outcome.violation.words
 
 
-def test_what_the_judges_find_ends_the_day_as_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_checker_is_reported_as_the_runs_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     found = Finding("lost_approval", "?", Verdict.FAIL, 9, ("k1 is not there",))
     monkeypatch.setattr(run, "ask_all", lambda evidence: (found,))
     violation = run_plan(generate_plan(0)).violation
@@ -99,7 +99,7 @@ def lived(opening: Scenario, inject: Fault) -> RunResult:
     return outcome
 
 
-def test_W2_a_winner_is_overtaken_by_a_switch_between_its_win_and_its_fences() -> None:
+def test_W2_invariants_hold_when_a_site_switch_overtakes_an_election_winner() -> None:
     jump = Fault(
         Trigger(ProtocolPoint.OVERTAKEN), FaultKind.CLOCK_JUMP, Target.CUED, 400, magnitude=2_000
     )
@@ -118,13 +118,15 @@ def test_W2_a_winner_is_overtaken_by_a_switch_between_its_win_and_its_fences() -
         (scenarios.switch, Trigger(ProtocolPoint.SWITCH_SENT)),
     ],
 )
-def test_an_answer_of_etcd_is_lost_in_the_middle_of(opening: Scenario, trigger: Trigger) -> None:
+def test_invariants_hold_when_an_etcd_response_is_lost_mid_operation(
+    opening: Scenario, trigger: Trigger
+) -> None:
     unheard = Fault(trigger, FaultKind.UNHEARD, Target.ETCD, 800)
     assert lived(opening, unheard).counts["etcd answer lost"]
 
 
 @pytest.mark.soak
-def test_X4_nobody_hears_that_a_promotion_was_made() -> None:
+def test_X4_invariants_hold_when_etcds_response_to_a_promotion_is_lost() -> None:
     """All have vowed, what etcd holds was read once more, and then the promotion is sent."""
     unheard = Fault(
         Trigger(ProtocolPoint.FENCED, nth=6, after_ms=24), FaultKind.UNHEARD, Target.ETCD, 800
@@ -144,7 +146,7 @@ def test_X4_nobody_hears_that_a_promotion_was_made() -> None:
         FaultKind.LEASE_ENDS,
     ],
 )
-def test_a_snapshot_is_struck_while_it_is_being_installed(what: FaultKind) -> None:
+def test_invariants_hold_when_a_fault_hits_during_snapshot_installation(what: FaultKind) -> None:
     inject = Fault(Trigger(ProtocolPoint.SNAPSHOT_INSTALLING), what, Target.CUED, 400)
     lived(scenarios.empty_rejoin, inject)
 
@@ -177,7 +179,7 @@ def emit(told: list[Observation], *kinds: EventKind) -> list[SimEvent]:
 
 
 @pytest.mark.parametrize("seed", [3, 5])
-def test_T2_nobody_is_replaced_because_all_had_no_processor(seed: int) -> None:
+def test_T2_leader_is_not_replaced_when_all_processes_are_cpu_starved(seed: int) -> None:
     told = busy_day(seed)
     assert len(emit(told, EventKind.PAUSE)) > 9 * 10  # nine processes
     assert len(serving(told)) == 1
@@ -186,7 +188,7 @@ def test_T2_nobody_is_replaced_because_all_had_no_processor(seed: int) -> None:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", [3, 5])
-def test_a_leader_that_is_killed_meanwhile_is_replaced_in_the_usual_time(seed: int) -> None:
+def test_killed_leader_is_replaced_promptly_under_cpu_starvation(seed: int) -> None:
     told = busy_day(seed, Fault(At(8_000), FaultKind.CRASH, Target.LEADER, 10_000))
     (killed,) = emit(told, EventKind.CRASH)
     _, heir = serving(told).values()
@@ -203,7 +205,7 @@ def test_a_leader_that_is_killed_meanwhile_is_replaced_in_the_usual_time(seed: i
 # --- a day that went wrong once: a seed means another day when the weather changes ----------------
 
 
-def test_nobody_is_led_by_the_ghost_of_a_process() -> None:
+def test_dead_incarnation_does_not_keep_leading_after_a_restart() -> None:
     """The simulator: a refused connection was told to the driver of a life that had ended, which
     went on beside the next one, and led."""
     setup = Setup(
@@ -237,7 +239,7 @@ def test_nobody_is_led_by_the_ghost_of_a_process() -> None:
 # --- a thousand days ------------------------------------------------------------------------------
 
 
-def test_every_day_can_be_lived_and_a_thousand_have_everything() -> None:
+def test_generated_plans_are_valid_and_cover_every_fault_target_and_trigger() -> None:
     days = [generate_plan(seed) for seed in range(1_000)]
     assert days[7] == generate_plan(7)
     sizes = set()

@@ -29,7 +29,7 @@ def made_up(seed: int) -> RunResult:
     return RunResult(generate_plan(seed), violation, counts=Counter(ok=seed))
 
 
-def test_after_its_minutes_no_day_is_begun(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_simulation_starts_after_the_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = itertools.count(0.0, 10.0)
     monkeypatch.setattr(run, "run_seed", made_up)
     monkeypatch.setattr("time.monotonic", lambda: next(clock))
@@ -37,12 +37,12 @@ def test_after_its_minutes_no_day_is_begun(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.soak
-def test_several_processes_play_the_same_days() -> None:
+def test_parallel_and_serial_runs_produce_the_same_traces() -> None:
     one, two = (list(run.run_many(range(9), jobs=jobs)) for jobs in (1, 2))
     assert [day.trace for day in one] == [day.trace for day in two]
 
 
-def test_a_fault_of_the_simulator_is_told_and_not_raised(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulator_exception_is_reported_as_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
         raise KeyError("a4")
 
@@ -53,7 +53,7 @@ def test_a_fault_of_the_simulator_is_told_and_not_raised(monkeypatch: pytest.Mon
     assert "KeyError: 'a4'" in violation.words
 
 
-def test_what_is_made_smaller_breaks_the_same_invariant(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_minimised_plan_violates_the_same_invariant(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without any trouble it goes wrong otherwise: that is not what was looked for."""
 
     def play(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
@@ -73,7 +73,7 @@ def sim(*arguments: str) -> Result:
     return CliRunner().invoke(simulate.sim, arguments)
 
 
-def test_days_are_summed_and_a_violation_comes_with_the_way_to_see_it_again(
+def test_sim_command_prints_totals_and_how_to_reproduce_a_violation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(run, "run_seed", made_up)
@@ -89,7 +89,9 @@ def test_days_are_summed_and_a_violation_comes_with_the_way_to_see_it_again(
     assert "1 of 12 runs violated" in bad.output
 
 
-def test_one_day_is_told_and_made_small(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sim_command_reports_a_single_seeds_violation_and_exit_status(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def play(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
         return RunResult(plan, BAD)
 
@@ -123,7 +125,7 @@ def _has(plan: Plan, what: FaultKind, point: ProtocolPoint | None = None) -> boo
     )
 
 
-def test_only_what_is_needed_stays() -> None:
+def test_shrinking_keeps_only_the_faults_needed_to_fail() -> None:
     def fails(plan: Plan) -> bool:
         return _has(plan, FaultKind.CRASH, ProtocolPoint.WON) and _has(plan, FaultKind.ETCD_AWAY)
 
@@ -136,7 +138,7 @@ def test_only_what_is_needed_stays() -> None:
     assert small.setup.terminals == 1
 
 
-def test_what_it_needs_of_the_cluster_stays() -> None:
+def test_shrinking_keeps_the_cluster_settings_needed_to_fail() -> None:
     def fails(plan: Plan) -> bool:
         return len(plan.setup.sites.get("b", ())) >= 1 and plan.setup.profile.loss > 0
 
@@ -148,7 +150,7 @@ def test_what_it_needs_of_the_cluster_stays() -> None:
     assert small.setup.profile.loss == 0.1
 
 
-def test_it_never_asks_more_often_than_it_may() -> None:
+def test_shrinking_stays_within_its_run_budget() -> None:
     asked = []
 
     def fails(plan: Plan) -> bool:
@@ -160,7 +162,7 @@ def test_it_never_asks_more_often_than_it_may() -> None:
     assert small in asked
 
 
-def test_a_cluster_never_gets_too_small_to_settle_anything() -> None:
+def test_shrinking_keeps_enough_nodes_for_copies_min() -> None:
     day = _plan()
     cautious = replace(day, setup=replace(day.setup, copies_min=2))
     small = shrink.shrink(cautious, lambda plan: True, 2_000)
@@ -170,7 +172,7 @@ def test_a_cluster_never_gets_too_small_to_settle_anything() -> None:
 # --- the log of a day -----------------------------------------------------------------------------
 
 
-def test_an_election_and_a_failover_are_told_from_beginning_to_end() -> None:
+def test_run_log_shows_election_and_failover_steps_in_order() -> None:
     lines: list[str] = []
     etcd = EtcdProfile(answer_lost=0.0, late=0.0)
     world = World(

@@ -148,7 +148,7 @@ def test_H3_equally_slow_nodes_keep_their_leader(kind, magnitude):
 
 @soak
 @pytest.mark.parametrize("loss", [0.03, 0.08])
-def test_H3_equal_loss_causes_no_handover_by_chance(loss):
+def test_H3_equal_packet_loss_on_all_nodes_causes_no_handover(loss):
     with running(rate=1) as run:
         run.inject(FaultKind.LOSSY, run.world.nodes, loss)
         run.cluster.sleep(200)

@@ -98,7 +98,7 @@ def brought(donor: Bench, taker: Bench) -> tuple[Install, Path]:
 # -- the same as the real one --------------------------------------------------------------------
 
 
-def test_the_same_entries_make_the_same_ledger_as_in_the_real_store(tmp_path: Path) -> None:
+def test_simulated_and_real_store_build_the_same_ledger(tmp_path: Path) -> None:
     entries = live(seed=5, actions=120).entries
     real, ear, _ = parts.opened(tmp_path)
     bench = Bench()
@@ -120,7 +120,7 @@ def test_the_same_entries_make_the_same_ledger_as_in_the_real_store(tmp_path: Pa
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_the_same_requests_leave_the_same_disk_as_in_the_real_store(
+def test_simulated_and_real_store_recover_the_same_state_after_random_writes(
     tmp_path: Path, seed: int
 ) -> None:
     draw = random.Random(seed)
@@ -161,7 +161,7 @@ def test_the_same_requests_leave_the_same_disk_as_in_the_real_store(
 # -- in the middle of a round ----------------------------------------------------------------------
 
 
-def test_a_picture_in_the_middle_of_a_round_has_what_is_written_in_the_place_of_others() -> None:
+def test_store_contents_include_replacement_entries_that_are_not_yet_synced() -> None:
     bench = Bench()
     entries = log(5)
     bench.settle(entries[:3])
@@ -180,7 +180,7 @@ def test_a_picture_in_the_middle_of_a_round_has_what_is_written_in_the_place_of_
 # -- crashes ---------------------------------------------------------------------------------------
 
 
-def test_a_crash_leaves_a_prefix_with_all_that_was_vouched_for() -> None:
+def test_crash_leaves_a_log_prefix_with_every_acknowledged_write() -> None:
     entries = log(30, commands=1)
     found: set[EventKind] = set()
     for at_ms, seed in ((0.5 * half, seed) for half in range(1, 60) for seed in range(6)):
@@ -210,7 +210,7 @@ def test_a_crash_leaves_a_prefix_with_all_that_was_vouched_for() -> None:
     assert found == {EventKind.TORN, EventKind.VANISHED}
 
 
-def test_a_crash_while_a_snapshot_is_installed_leaves_the_old_replica_or_the_new_one() -> None:
+def test_snapshot_installation_is_atomic_across_a_crash() -> None:
     outcomes = set()
     for at_ms, seed in ((at, seed) for at in (0.05, 1.0, 3.0, 5.0, 7.0, 9.0) for seed in range(6)):
         donor, taker = Bench(), Bench(seed, name="a2")
@@ -240,7 +240,7 @@ def test_a_crash_while_a_snapshot_is_installed_leaves_the_old_replica_or_the_new
     assert outcomes == {True, False}
 
 
-def test_what_was_fetched_outlives_a_crash_while_it_is_of_use() -> None:
+def test_downloaded_snapshot_survives_a_crash_and_is_dropped_if_invalid() -> None:
     donor, taker = Bench(), Bench(2, name="a2")
     donor.settle(log(12))
     taker.run(1_000.0)  # its disk belongs to the cluster by now
@@ -256,7 +256,7 @@ def test_what_was_fetched_outlives_a_crash_while_it_is_of_use() -> None:
 
 
 @pytest.mark.parametrize("repaired", [False, True])
-def test_a_disk_that_lied_is_found_out_at_the_start(repaired: bool) -> None:
+def test_writes_lost_to_an_ignored_fsync_are_detected_at_startup(repaired: bool) -> None:
     bench = Bench()
     entries = log(6)
     bench.settle(entries[:3])
@@ -277,7 +277,7 @@ def test_a_disk_that_lied_is_found_out_at_the_start(repaired: bool) -> None:
 # -- troubles --------------------------------------------------------------------------------------
 
 
-def test_a_disk_error_stops_the_store_for_good() -> None:
+def test_disk_error_stops_the_store_permanently() -> None:
     bench = Bench()
     entries = log(3)
     bench.settle(entries[:2])
@@ -297,7 +297,7 @@ def test_a_disk_error_stops_the_store_for_good() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_store_that_failed_does_nothing_more_when_it_is_closed(seed: int) -> None:
+def test_closing_a_failed_store_leaves_the_disk_recoverable(seed: int) -> None:
     """What it did not write it must not vouch for either: a good disk would be refused."""
     bench = Bench(seed)
     bench.settle(log(2))
@@ -309,7 +309,7 @@ def test_a_store_that_failed_does_nothing_more_when_it_is_closed(seed: int) -> N
     bench.restart()
 
 
-def test_a_full_disk_is_told_from_a_bad_one() -> None:
+def test_full_disk_is_reported_as_full_and_usable_once_freed() -> None:
     bench = Bench()
     bench.disk.fill(True)
     bench.store.write(Write(1, 1, 1, None, tuple(log(1))))
@@ -322,7 +322,7 @@ def test_a_full_disk_is_told_from_a_bad_one() -> None:
     assert bench.restart().entries == ()
 
 
-def test_a_disk_that_hangs_says_nothing_until_it_goes_on() -> None:
+def test_hung_disk_acknowledges_no_write_until_it_resumes() -> None:
     bench = Bench()
     bench.disk.hang(True)
     bench.store.write(Write(1, 1, 1))

@@ -110,7 +110,7 @@ class Town:
 # --- the front ------------------------------------------------------------------------------------
 
 
-def test_a_call_whose_time_is_over_is_dropped_and_answered_to_nobody() -> None:
+def test_rpc_past_its_deadline_is_cancelled_without_a_response() -> None:
     town = Town()
     engine = town.nodes["a1"].engine
     engine.hold = True
@@ -123,7 +123,7 @@ def test_a_call_whose_time_is_over_is_dropped_and_answered_to_nobody() -> None:
     assert town.answers == []
 
 
-def test_the_connections_of_a_killed_process_break() -> None:
+def test_open_rpc_gets_a_connection_reset_when_the_server_is_killed() -> None:
     town = Town()
     node = town.nodes["a1"]
     node.engine.hold = True
@@ -138,7 +138,7 @@ def test_the_connections_of_a_killed_process_break() -> None:
     assert (status.message, status.details) == ("connection reset by peer", b"")
 
 
-def test_an_error_without_a_name_is_a_defect(caplog: pytest.LogCaptureFixture) -> None:
+def test_unexpected_api_exception_fails_the_simulation(caplog: pytest.LogCaptureFixture) -> None:
     def fail(command: object) -> None:
         raise ZeroDivisionError
 
@@ -153,7 +153,7 @@ def test_an_error_without_a_name_is_a_defect(caplog: pytest.LogCaptureFixture) -
 # --- the terminal ---------------------------------------------------------------------------------
 
 
-def test_after_a_slip_the_clerk_goes_on_and_the_terminal_asks_on_or_reverses() -> None:
+def test_terminal_serves_new_customers_and_resolves_timed_out_payments_later() -> None:
     town = Town(rate=1.0)
     town.cut_off()
     town.terminal.start()
@@ -176,7 +176,7 @@ def test_after_a_slip_the_clerk_goes_on_and_the_terminal_asks_on_or_reverses() -
     assert sum(line.slots for line in history.unsent) > 10
 
 
-def test_a_terminal_that_is_switched_off_gives_up_and_asks_again_when_it_is_back() -> None:
+def test_terminal_retries_abandoned_request_with_the_same_key_after_power_loss() -> None:
     town = Town(rate=4.0)
     town.cut_off()
     town.terminal.start()
@@ -222,7 +222,9 @@ def cash_sale() -> Request:
 
 
 @pytest.mark.parametrize("settled", [True, False], ids=["settled before", "arrives after"])
-def test_a_sale_that_was_paid_otherwise_charges_nothing(world: World, settled: bool) -> None:
+def test_timed_out_sale_is_reversed_when_the_customer_pays_cash(
+    world: World, settled: bool
+) -> None:
     """The terminal hears nothing for 12 s, prints its slip, and loses its power meanwhile."""
     (terminal,), network = world.terminals, world.network
     sale = cash_sale()
