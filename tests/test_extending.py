@@ -122,20 +122,20 @@ def project(
         made.run("kessai.py", "down", "--topology", "small.toml")
 
 
-def test_locust_runs_by_itself_against_a_cluster(project: Project) -> None:
+def test_documented_plain_locust_command_runs_against_a_cluster(project: Project) -> None:
     names = {row["name"] for row in project.locust("loadtest/load/locustfile.py")}
     assert len({name.split()[0] for name in names}) > 2, "every service takes part"
 
 
 @pytest.mark.parametrize("page", versions("A load scenario", "python"))
-def test_a_scenario_is_a_short_file(project: Project, page: str) -> None:
+def test_documented_load_scenario_runs_from_its_own_file(project: Project, page: str) -> None:
     (project.root / "credit.py").write_text(printed(page, "A load scenario", "python"))
     names = {row["name"] for row in project.locust("credit.py")}
     assert "CREDIT SALE" in names
     assert names <= {"CREDIT SALE", "CREDIT REFUND"}
 
 
-def test_a_new_service_is_paid_with(project: Project) -> None:
+def test_documented_new_service_accepts_payments(project: Project) -> None:
     pay = "kessai.py pay --topology small.toml --service qr-code --amount 900"
     slip = project.run(*pay.split()).stdout
     assert "APPROVED" in slip
@@ -143,7 +143,7 @@ def test_a_new_service_is_paid_with(project: Project) -> None:
 
 
 @pytest.mark.parametrize("page", versions("A drill", "toml"))
-def test_a_new_drill_runs_with_a_new_checker(project: Project, page: str) -> None:
+def test_documented_new_drill_runs_with_the_new_checker(project: Project, page: str) -> None:
     (project.root / "mine.toml").write_text(printed(page, "A drill", "toml"))
     for each in PAGES:
         checker = project.root / "loadtest" / "checkers" / f"reference_numbers_{each}.py"
@@ -157,7 +157,7 @@ def test_a_new_drill_runs_with_a_new_checker(project: Project, page: str) -> Non
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_a_new_fault_is_injected_and_healed(project: Project, page: str) -> None:
+def test_documented_new_fault_is_injected_and_healed(project: Project, page: str) -> None:
     fault = project.root / "loadtest" / "drills" / "faults" / "flapping.py"
     fault.write_text(printed(page, "A fault", "python"))
     (project.root / "flapping.toml").write_text(printed(page, "A fault", "toml"))

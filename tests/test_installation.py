@@ -43,14 +43,14 @@ def project_table(directory):
     return tomllib.loads((directory / "pyproject.toml").read_text())["project"]
 
 
-def test_both_modules_export_every_public_name():
+def test_kessai_and_kessai_client_export_every_public_name():
     assert kessai_client.__all__ == api.__all__
     for name in api.__all__:
         assert getattr(kessai_client, name) is getattr(kessai, name) is getattr(api, name)
     assert not hasattr(kessai_client, "Missing")
 
 
-def test_ledger_names_are_the_shared_objects():
+def test_ledger_reexports_the_same_objects_as_the_shared_package():
     for name in ("CardWrite", "Dcc", "Service", "ServiceTotal", "State", "Type"):
         assert getattr(commands, name) is getattr(values, name)
     assert (kessai.Service, kessai.State) == (commands.Service, commands.State)
@@ -79,7 +79,7 @@ def test_client_and_command_ignore_an_applications_packages(tmp_path):
     assert subprocess.check_output(command, cwd=tmp_path, text=True).startswith("Usage: kessai")
 
 
-def test_warning_needs_both_distributions(tmp_path):
+def test_conflict_warning_appears_only_if_both_distributions_are_installed(tmp_path):
     (tmp_path / "kessai_client").mkdir()
     (tmp_path / "kessai-0.2.0.dist-info").mkdir()
     with warnings.catch_warnings(action="error"):
@@ -175,7 +175,7 @@ def test_mypy_sees_the_types_of_the_kessai_module(borrowing, wheel, tmp_path):
 
 
 @pytest.mark.soak
-def test_installing_both_is_reported_and_repairable(borrowing, wheel, client_wheel):
+def test_installing_both_distributions_is_reported_and_repairable(borrowing, wheel, client_wheel):
     pay = ("-c", "from kessai import Client")
     borrowing.install("--no-deps", "--ignore-installed", wheel, client_wheel)
     both = borrowing.run(*pay)

@@ -30,7 +30,7 @@ def clusters(tmp_path, monkeypatch):
     monkeypatch.setattr("deploy.local.started.is_down", lambda *arguments: False)
 
 
-def test_version_is_the_projects():
+def test_version_option_prints_the_project_version():
     project = tomllib.loads((PROJECT / "pyproject.toml").read_text("utf-8"))["project"]
     assert kessai("--version").output == f"kessai {project['version']}\n"
 
@@ -51,7 +51,7 @@ def test_switch_back_targets_the_topologys_active_site(monkeypatch):
     assert switch.call_args.args[1] == "a"
 
 
-def test_a_script_confirms_data_loss_with_the_right_site_only(etcd):
+def test_confirming_data_loss_from_a_script_requires_the_right_site_name(etcd):
     promote = ("switch", "--to", "b", "--allow-data-loss")
     with two_sites(etcd, node, standby=()) as two:
         assert run(two, "switch", "--to", "b", "--confirm", "b").exit_code == 2
@@ -134,7 +134,7 @@ def test_drill_new_writes_a_valid_drill_and_overwrites_nothing(tmp_path):
         ),
     ],
 )
-def test_planted_forwards_to_mutants(old, new, monkeypatch):
+def test_deprecated_planted_option_forwards_to_the_mutants_command(old, new, monkeypatch):
     monkeypatch.setattr(mutants, "callback", Mock())
     kessai(*old.split())
     kessai("mutants", *new.split())

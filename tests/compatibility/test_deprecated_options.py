@@ -22,7 +22,7 @@ def command(rate, watch):
     ("arguments", "values"),
     [("", (5, False)), ("--rate 7 --watch", (7, True)), ("--peak 7 --continuous", (7, True))],
 )
-def test_an_alias_fills_the_parameter_of_its_replacement(arguments, values):
+def test_deprecated_option_alias_sets_the_parameter_of_its_replacement(arguments, values):
     assert CliRunner().invoke(command, arguments).output == f"{values}\n"
 
 

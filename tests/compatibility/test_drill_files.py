@@ -49,7 +49,7 @@ def test_all_built_in_drills_load(release, count, tmp_path):
         ({"do": "lossy", "target": "between-sites", "share": 0.3}, Lossy("between-sites", 0.3)),
     ],
 )
-def test_steps_and_the_default_rate_keep_their_meaning(written, step):
+def test_old_drill_steps_and_default_rate_keep_their_meaning(written, step):
     drill = old_drill(written)
     assert (drill.steps, drill.load.rate) == ((step,), 300)
 
@@ -84,7 +84,7 @@ def test_an_old_drill_passes_on_the_simulator(name, tmp_path):
 
 
 @pytest.mark.parametrize("size", [{"in_sync": 2}, {"standby_in_sync": 1}])
-def test_await_times_out_on_another_in_sync_set_size(size, tmp_path):
+def test_await_step_times_out_if_the_in_sync_set_has_a_different_size(size, tmp_path):
     drill = old_drill({"do": "await", "within_s": 1, **size}, topology="one-site-3node")
     verdict, _ = play_drill(drill, seed=1, keep=tmp_path)
     assert verdict.ruling is not Ruling.PASS

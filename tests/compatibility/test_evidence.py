@@ -25,7 +25,7 @@ def without_additions(actual, expected):
 
 
 @pytest.mark.parametrize(("release", "name"), ARCHIVES)
-def test_verify_and_report_give_the_released_answers(release, name, tmp_path):
+def test_verify_and_report_give_the_same_results_as_each_release(release, name, tmp_path):
     folder = unpack(release, name, tmp_path / name)
     expected = json.loads((FOLDER / release / f"{name}.json").read_bytes())
     kessai("report", folder, "--by-topology", "--out", tmp_path / "report.html")

@@ -53,7 +53,7 @@ def current_output(folder):
     }
 
 
-def test_no_key_is_lost(shop, tmp_path):  # noqa: F811
+def test_json_output_keeps_every_released_key(shop, tmp_path):  # noqa: F811
     output = {"pay": shop.run("pay", "--json").stdout, **current_output(tmp_path)}
     current = {
         path for name, text in output.items() for path in key_paths(json.loads(text), f"{name} ")

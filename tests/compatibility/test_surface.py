@@ -57,7 +57,7 @@ def breaks(released, current):
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_the_public_interface_is_kept(release, current):
+def test_public_interface_of_each_release_is_still_supported(release, current):
     broken = breaks(lines(release, "surface.txt") - lines(release, "removed.txt"), current)
     assert not broken, "\n".join(sorted(broken))
 

@@ -95,7 +95,7 @@ async def test_declines_and_errors_alone_give_no_measurement(case, code):
             await measure(Server(address, {}), case, 0.1)
 
 
-def test_sales_rotate_over_terminals_that_sort_between_the_preloaded_ones():
+def test_benchmark_sales_use_terminal_ids_interleaved_with_the_preloaded_ones():
     sales = [settle_command(each) for each in islice(requests(4), 8)]
     assert len({each.key for each in sales}) == 8
     assert [each.terminal for each in sales[:4]] == [each.terminal for each in sales[4:]]
@@ -103,7 +103,7 @@ def test_sales_rotate_over_terminals_that_sort_between_the_preloaded_ones():
         assert ledger.sale(number).key < sale.key < ledger.sale(number + 1).key
 
 
-async def test_streams_work_against_the_api_server():
+async def test_benchmark_streams_work_against_the_api_server():
     async with front(FakeEngine()) as channel:
         sample = await run_streams(channel, 5, 0.3, streams=2)
     assert sample.latencies_ms
@@ -181,7 +181,7 @@ async def test_retries_keep_their_key_and_leave_an_unavailable_node():
         ("........", None),
     ],
 )
-def test_recovery_needs_two_seconds_of_timely_approvals(windows, expected):
+def test_overload_recovery_needs_two_seconds_of_timely_approvals(windows, expected):
     kinds = {"+": [Arrival(0, 1, 0.1)], "s": [Arrival(0, 1, 0.9)], "x": [Arrival(0, 1)], ".": []}
     assert recovery_time([kinds[each] for each in windows]) == expected
 
@@ -247,7 +247,7 @@ def comparison(in_flight, rates):
     return Comparison(Case(Mode.UNARY, in_flight), rounds)
 
 
-def test_ratios_are_taken_round_by_round():
+def test_benchmark_ratios_are_computed_per_round():
     results = Results([comparison(64, {"echo": (100, 200, 400), "3": (75, 100, 80)})])
     (ratio,) = as_json(results)["comparisons"][0]["ratios"]
     assert (ratio["of"], ratio["to"]) == ("3", "echo")
@@ -287,7 +287,7 @@ def test_unusable_options_are_refused_before_anything_starts(arguments, message)
 
 
 @pytest.mark.soak
-def test_a_real_cluster_is_measured_beside_the_echo(
+def test_bench_measures_a_real_cluster_and_the_no_op_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(loadtest.bench.clusters, "STATE", tmp_path)
@@ -313,7 +313,7 @@ def test_a_real_cluster_is_measured_beside_the_echo(
 
 
 @pytest.mark.soak
-def test_a_cluster_and_its_baseline_are_overloaded(tmp_path, monkeypatch):
+def test_bench_runs_the_overload_experiment_on_a_cluster_and_its_baseline(tmp_path, monkeypatch):
     monkeypatch.setattr(loadtest.bench.clusters, "STATE", tmp_path)
     options = "-t one-site-3node --mode overload --rounds 1 --seconds 1 --overload-seconds 5"
     options += " --warm-up 0 --node-cpu 0.2 --connections 8 --json"
@@ -331,7 +331,7 @@ def test_a_cluster_and_its_baseline_are_overloaded(tmp_path, monkeypatch):
 # --- a ledger made for measuring ------------------------------------------------------------------
 
 
-def test_it_is_what_settling_makes_and_the_disks_stay_who_they_are(tmp_path: Path) -> None:
+def test_preloaded_ledger_equals_a_settled_one_and_keeps_each_disk_id(tmp_path: Path) -> None:
     """Row for row: the digest is over all of them."""
     folders = [tmp_path / name for name in ("a1", "a2")]
     own = []

@@ -18,14 +18,14 @@ def run(tmp_path, monkeypatch):
     assert list((tmp_path / "runs").iterdir()) == []
 
 
-def test_every_size_is_measured_in_every_round(run):
+def test_audit_benchmark_measures_every_ledger_size_in_every_round(run):
     result = run("--records 10 --records 50 --changes 30 --rounds 2 --full --json")
     ledgers = json.loads(result.stdout)["ledgers"]
     assert [(each["records"], len(each["routine_s"])) for each in ledgers] == [(10, 2), (50, 2)]
     assert all(each["full_s"] > 0 for each in ledgers)
 
 
-def test_an_audit_that_finds_a_problem_gives_no_figure(run, monkeypatch):
+def test_audit_benchmark_gives_no_timing_if_the_audit_finds_a_problem(run, monkeypatch):
     monkeypatch.setattr("node.storage.routine_audit.summarise", lambda problems: "7 is not 8")
     result = run("--records 10")
     assert (result.exit_code, result.stdout) == (1, "")
@@ -36,7 +36,7 @@ def test_ledgers_that_do_not_fit_on_the_disk_are_refused(run):
     assert "GB free" in run(f"--records {10**14}").stderr
 
 
-def test_the_traffic_updates_old_records(tmp_path):
+def test_audit_benchmark_traffic_updates_old_ledger_records(tmp_path):
     replica = _Replica(tmp_path / "a1", 20)
     replica.settle(40)
     totals = json.loads(replica._store.audit(0).result().totals_json)

@@ -16,7 +16,7 @@ from loadtest.bench.rounds import Benchmark, Case, Mode, Schedule
 from loadtest.stress.closed_loop import BenchError, requests
 
 
-def test_each_sale_is_put_under_its_own_key_only_if_that_is_absent():
+def test_each_sale_is_an_etcd_put_if_absent_under_its_own_key():
     sales = requests(2)
     sale = next(sales)
     first, *others = (
@@ -31,7 +31,7 @@ def test_each_sale_is_put_under_its_own_key_only_if_that_is_absent():
 
 
 @pytest.mark.parametrize("succeeded", [True, False])
-def test_only_a_successful_transaction_is_an_approval(succeeded):
+def test_only_a_successful_etcd_transaction_counts_as_an_approval(succeeded):
     reply = etcd_peer.decode_result(rpc.TxnResponse(succeeded=succeeded).SerializeToString())
     assert (reply.outcome == pb.OUTCOME_APPROVED) is succeeded
 
@@ -58,7 +58,7 @@ def test_real_etcd_stores_new_sales_and_rejects_a_repeated_one(tmp_path, monkeyp
 
 
 @pytest.mark.soak
-def test_round_trip_delays_etcd_the_cluster_and_its_baseline():
+def test_round_trip_option_delays_etcd_the_cluster_and_its_baseline():
     options = "-t renewed-3node --etcd --rtt-ms 100 --mode rate --rate 10 --rounds 1 --seconds 1"
     command = [sys.executable, PROJECT / "kessai.py", "bench", *options.split(), "--warm-up", "0"]
     output = subprocess.run(

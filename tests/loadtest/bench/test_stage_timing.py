@@ -12,7 +12,7 @@ from tests.node.api.front import sale
 from tests.node.api.test_timing import timed_host
 
 
-async def test_only_the_first_target_is_untimed_and_only_the_last_requests_stages():
+async def test_stage_timing_targets_are_off_on_and_on_with_stages_requested():
     host, enabled, reported = timed_host(), [], []
 
     def target_of(name, variant):

@@ -52,14 +52,14 @@ def kessai(*arguments: str) -> Result:
 # --- a drill of one's own -------------------------------------------------------------------------
 
 
-def test_all_that_a_drill_can_say_is_explained() -> None:
+def test_drill_steps_command_describes_every_step_and_fault() -> None:
     told = kessai("steps").output
     for do in (*STEPS, *FAULTS):
         assert re.search(rf"^  {do}\b.*\n      \S", told, re.MULTILINE), do
     assert "  kill: target, also = []\n" in told
 
 
-def test_a_drill_is_shown_as_it_is_written(tmp_path: Path) -> None:
+def test_drill_show_prints_a_file_that_loads_as_the_same_drill(tmp_path: Path) -> None:
     path = tmp_path / "copy.toml"
     path.write_text(kessai("show", "leader-crash").output)
     (original,) = (each for each in catalogue() if each.name == "leader-crash")
@@ -103,7 +103,9 @@ def pretended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pretended:
     return play
 
 
-def test_a_verdict_for_people_has_notes_and_no_line_a_second(pretended: Pretended) -> None:
+def test_text_output_has_events_and_verdict_but_no_per_second_progress(
+    pretended: Pretended,
+) -> None:
     done = kessai("run", "leader-crash")
     assert done.exit_code == 0
     assert "-- kill a1 (leader)" in done.output
@@ -112,7 +114,7 @@ def test_a_verdict_for_people_has_notes_and_no_line_a_second(pretended: Pretende
     assert "59/s" not in done.output
 
 
-def test_a_verdict_for_programs_is_one_document_and_nothing_else(pretended: Pretended) -> None:
+def test_json_output_is_a_single_document_with_events_on_stderr(pretended: Pretended) -> None:
     done = kessai("run", "leader-crash", "--json")
     assert done.exit_code == 0
     document = json.loads(done.stdout)
@@ -127,7 +129,7 @@ def test_a_verdict_for_programs_is_one_document_and_nothing_else(pretended: Pret
     assert "-- kill a1 (leader)" in done.stderr
 
 
-def test_repeated_drills_have_seeds_of_their_own_and_the_worst_counts(
+def test_repeated_drills_use_consecutive_seeds_and_report_the_worst_verdict(
     pretended: Pretended,
 ) -> None:
     pretended.rulings = [Ruling.PASS, Ruling.FAIL, Ruling.INCONCLUSIVE]
@@ -148,7 +150,7 @@ def test_repeated_drills_have_seeds_of_their_own_and_the_worst_counts(
         (KeyboardInterrupt(), 130, "interrupted; healed and stopped"),
     ],
 )
-def test_what_was_not_played_is_no_verdict(
+def test_drill_that_did_not_run_exits_with_an_error_instead_of_a_verdict(
     pretended: Pretended, problem: BaseException, status: int, words: str
 ) -> None:
     def trouble() -> None:
@@ -173,7 +175,7 @@ def test_what_was_not_played_is_no_verdict(
         (("burst-at-failover", TABLE), "controls the load"),
     ],
 )
-def test_a_wrong_command_line_is_not_taken_for_a_verdict(
+def test_drill_usage_error_exits_3_to_differ_from_a_verdict(
     arguments: tuple[str, ...], words: str
 ) -> None:
     done = kessai("run", *arguments)
@@ -182,7 +184,7 @@ def test_a_wrong_command_line_is_not_taken_for_a_verdict(
 
 
 @pytest.mark.parametrize("terminal", [True, False])
-def test_only_a_terminal_has_a_line_that_is_redrawn(terminal: bool) -> None:
+def test_live_status_line_is_shown_only_on_a_tty(terminal: bool) -> None:
     written = io.StringIO()
     console = Console(file=written, force_terminal=terminal, width=120, color_system=None)
     with progress_display(console) as teller:
@@ -207,7 +209,9 @@ def test_capacity_measures_a_system_that_cannot_reach_the_peak(pretended, tmp_pa
 
 
 @pytest.mark.parametrize(("topology", "states"), [("one-site-3node", 2), ("renewed-3node", 3)])
-def test_capacity_loses_a_site_only_if_there_are_two(pretended, tmp_path, topology, states):
+def test_capacity_command_tests_site_loss_only_with_two_sites(
+    pretended, tmp_path, topology, states
+):
     CliRunner().invoke(main, ["capacity", "--topology", topology, "--out", f"{tmp_path}/c.html"])
     assert sum(isinstance(each, MeasureCapacity) for each in pretended.steps) == states
     assert (Kill("active-site") in pretended.steps) == (states == 3)
@@ -223,7 +227,7 @@ def test_users_text_is_printed_as_written(pretended, tmp_path):
         assert text in output
 
 
-def test_users_text_is_not_markdown(capsys):
+def test_users_text_is_escaped_in_markdown_output(capsys):
     title = r"*a* <b> [c](d) `e` f|g &amp; \_ :smile:"
     show_markdown(markdown(["drill"], [[escape_markdown(title)]]))
     assert title in capsys.readouterr().out
@@ -249,7 +253,7 @@ def test_an_unusable_report_path_is_rejected_before_anything_runs(arguments, out
         (None, 3, "error"),
     ],
 )
-def test_several_drills_give_the_worst_status_and_junit(
+def test_drill_batch_exits_with_the_worst_status_and_writes_junit(
     pretended, tmp_path, monkeypatch, ruling, status, tag
 ):
     pretended.rulings, pretended.row = [Ruling.PASS, ruling], "<a> & \x1b"
@@ -290,7 +294,7 @@ def child(monkeypatch):
     return passing
 
 
-def test_all_skips_the_drills_that_topology_or_traffic_rule_out(child):
+def test_run_all_skips_drills_that_the_topology_or_traffic_cannot_support(child):
     done = kessai("run", "--all", "--topology", "one-site-3node", TABLE)
     assert done.exit_code == 0
     assert "leader-crash" in [call.args[0][-1] for call in child.mock_calls]
@@ -316,7 +320,9 @@ def test_a_batch_passes_its_traffic_to_each_drill(pretended, child, options, pea
 @pytest.mark.parametrize(
     ("options", "peak", "mixed"), [((TABLE,), 120, False), ((REPLAY, "--speed=10"), 5, True)]
 )
-def test_capacity_takes_its_peak_from_a_file(pretended, tmp_path, options, peak, mixed):
+def test_capacity_command_takes_its_peak_rate_from_a_traffic_file(
+    pretended, tmp_path, options, peak, mixed
+):
     CliRunner().invoke(main, ["capacity", *options, "--out", str(tmp_path / "c.html")])
     assert (pretended.load.rate, bool(pretended.load.mix)) == (peak, mixed)
 

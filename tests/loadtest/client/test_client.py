@@ -70,7 +70,7 @@ def settle(
     return call.last, lines
 
 
-def test_an_approval_is_recorded_after_its_intent(centre: FakeCentre) -> None:
+def test_history_records_the_intent_before_the_approval(centre: FakeCentre) -> None:
     heard, lines = settle(centre, sale())
     assert heard.result is Result.OK
     assert [type(line) for line in lines] == [Intent, ResultRecord]
@@ -79,13 +79,13 @@ def test_an_approval_is_recorded_after_its_intent(centre: FakeCentre) -> None:
     assert (heard.attempts, heard.endpoint) == (1, centre.endpoints[0])
 
 
-def test_the_hint_of_a_follower_is_followed(centre: FakeCentre) -> None:
+def test_terminal_follows_a_followers_leader_hint(centre: FakeCentre) -> None:
     heard, _ = settle(centre, sale(), first=2)
     assert heard.result is Result.OK
     assert (heard.attempts, heard.endpoint) == (2, centre.endpoints[0])
 
 
-def test_a_lost_answer_is_asked_for_again_under_the_same_key(centre: FakeCentre) -> None:
+def test_request_is_retried_with_the_same_key_after_a_lost_response(centre: FakeCentre) -> None:
     centre.drop_answers = 2
     heard, lines = settle(centre, sale())
     assert heard.result is Result.OK
@@ -96,7 +96,7 @@ def test_a_lost_answer_is_asked_for_again_under_the_same_key(centre: FakeCentre)
     assert len(lines) == 2
 
 
-def test_C4_a_leader_that_is_not_reached_answers_by_way_of_another_node(
+def test_C4_unreachable_leader_responds_through_a_relaying_node(
     centre: FakeCentre,
 ) -> None:
     centre.silent, centre.relays = {0}, True
@@ -111,7 +111,9 @@ def test_a_key_reused_with_other_content_is_refused(centre: FakeCentre) -> None:
     assert (heard.result, heard.code) == (Result.REFUSED, "ALREADY_EXISTS")
 
 
-def test_an_outage_past_the_deadline_is_slipped_then_resolved(centre: FakeCentre) -> None:
+def test_outage_past_the_deadline_records_an_unknown_result_and_then_resolves_it(
+    centre: FakeCentre,
+) -> None:
     centre.leader = None
     began = time.monotonic()
 
@@ -126,7 +128,7 @@ def test_an_outage_past_the_deadline_is_slipped_then_resolved(centre: FakeCentre
     assert heard[1].resolved == "same key: settled now"
 
 
-def test_closes_interims_and_inquiries_are_carried(centre: FakeCentre) -> None:
+def test_terminal_sends_close_interim_total_and_inquiry_requests(centre: FakeCentre) -> None:
     settle(centre, sale())
     at = ("SHOP-1", "T1", 20261123)
     close, _ = settle(centre, Request(*at, stan=2, call=Call.CLOSE))
@@ -139,7 +141,7 @@ def test_closes_interims_and_inquiries_are_carried(centre: FakeCentre) -> None:
     assert inquiry.reply.key == sale().key
 
 
-def test_an_inquiry_names_its_merchant():
+def test_encoded_inquiry_includes_the_merchant_id():
     inquiry = Request("M43", "T7", 0, call=Call.INQUIRE, target="T7.20261123.000001.0200")
     assert encode(inquiry).merchant_id == "M43"
 
@@ -179,7 +181,7 @@ def not_settled(**fields):
         (errors.of_refusal(Refusal(RefusalKind.ORIGINAL_NOT_FOUND, "", "no such")), Refused()),
     ],
 )
-def test_what_the_node_writes_into_a_status_the_terminal_reads_out(
+def test_terminal_decodes_the_error_details_of_a_nodes_grpc_status(
     rejection: errors.Rejection, given: Event
 ) -> None:
     word = decode_status(rejection.code, rejection.message, errors.status_details(rejection))
@@ -188,7 +190,7 @@ def test_what_the_node_writes_into_a_status_the_terminal_reads_out(
     assert (word.result is Result.REFUSED) == (given == Refused())
 
 
-def test_a_status_that_nobody_wrote_is_no_answer_and_a_time_out_is_silence() -> None:
+def test_grpc_status_without_details_decodes_as_a_disconnect_or_a_timeout() -> None:
     reset = decode_status(grpc.StatusCode.UNAVAILABLE, "connection reset by peer", b"")
     late = decode_status(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer in time", b"\xff")
     assert (reset.event, late.event) == (
@@ -197,7 +199,7 @@ def test_a_status_that_nobody_wrote_is_no_answer_and_a_time_out_is_silence() -> 
     )
 
 
-def test_history_lines_survive_the_way_to_disk_and_a_torn_end(tmp_path: Path) -> None:
+def test_history_file_round_trips_and_tolerates_a_torn_last_line(tmp_path: Path) -> None:
     path = tmp_path / "h.ndjson"
     intent = Intent("T1/0", sale().key, 1.5, 2.5, sale())
     with history_file.Recorder(path) as recorder:
@@ -215,7 +217,7 @@ def test_history_lines_survive_the_way_to_disk_and_a_torn_end(tmp_path: Path) ->
 # --- what terminals know of the nodes' addresses --------------------------------------------------
 
 
-def test_paths_stand_under_the_main_address_and_have_its_port() -> None:
+def test_directory_lists_alternate_paths_by_main_address_with_the_same_port() -> None:
     assert directory(small.two_sites()).paths == {}
     topology = Layout(small.two_sites()).topology
     nodes = directory(topology)

@@ -44,7 +44,7 @@ def topology(etcd):
     )
 
 
-def test_the_lock_names_its_owner_and_a_stopped_drill_cannot_release_the_next(topology):
+def test_drill_lock_names_its_owner_and_cannot_be_released_by_a_stopped_drill(topology):
     first, second = DrillLock(topology), DrillLock(topology)
     first.acquire("first", 600)
     with pytest.raises(ClusterError, match=": first, locked until"):
@@ -78,7 +78,7 @@ def guarded(lock_lost=False):
 
 
 @pytest.mark.parametrize(("waiting", "refused"), [(5, 0), (0, 5)])
-def test_an_outage_aborts_but_idle_time_does_not(waiting, refused):
+def test_guard_aborts_drill_on_an_outage_but_not_on_idle_time(waiting, refused):
     _, _, guard = guarded()
     guard.observe(Progress(9, 0, 0, 0, 0, 0, 0))
     guard.observe(Progress(11, 0, 0, 0, 0, 0, waiting, refused))
@@ -88,7 +88,7 @@ def test_an_outage_aborts_but_idle_time_does_not(waiting, refused):
         guard.check()
 
 
-def test_a_fault_that_the_host_repaired_first_aborts():
+def test_guard_aborts_drill_if_the_host_repaired_a_fault_first():
     cluster, log, guard = guarded()
     log.add(Healed(0, "a1"))
     cluster.sleep(60)
@@ -98,14 +98,14 @@ def test_a_fault_that_the_host_repaired_first_aborts():
     guard.check()
 
 
-def test_a_lost_lock_cancels_a_wait_but_not_the_healing():
+def test_losing_the_drill_lock_cancels_a_wait_but_faults_are_still_healed():
     cluster, _, guard = guarded(lock_lost=True)
     with pytest.raises(DrillFailed, match="drill stop"), guard.armed():
         Cluster.sleep(cluster, 10 * LIMIT_S)
     Cluster.sleep(cluster, 0)
 
 
-def test_no_failover_that_loses_data_is_forced(tmp_path):
+def test_drill_on_hosts_never_forces_a_failover_that_loses_data(tmp_path):
     cluster, log = FakeCluster(None, topology=LEGACY), EventLog()
     People(cluster, ClusterObserver(cluster, log), log, tmp_path, allow_data_loss=False).act(
         2, NODES
@@ -117,7 +117,7 @@ def test_no_failover_that_loses_data_is_forced(tmp_path):
 @pytest.mark.parametrize(
     "name", ["disk-lost", "cutover", "overload", "long-absence", "switch-down"]
 )
-def test_a_drill_that_the_hosts_cannot_undo_is_refused(name):
+def test_drill_is_refused_if_the_hosts_cannot_undo_its_faults(name):
     with pytest.raises(NotAble, match="cannot run with --on ssh"):
         require_supported(drill.find(name), RENEWED)
 
@@ -132,13 +132,13 @@ def test_a_drill_that_the_hosts_cannot_undo_is_refused(name):
         ("--mix absent.toml", "absent.toml: cannot be read"),
     ],
 )
-def test_a_mistaken_command_runs_nothing(options, message):
+def test_invalid_command_line_runs_no_drill_on_hosts(options, message):
     done = CliRunner().invoke(run, ["leader-crash", *options.split()])
     assert done.exit_code == 3
     assert message in done.output
 
 
-def test_the_probes_of_two_runs_share_no_key_or_card():
+def test_service_probes_of_two_runs_share_no_key_or_card():
     probes = [each for tag in ("ABCDEFGH", "BCDEFGHI") for each in one_of_each(1, 20261123, tag)]
     assert len({each.key for each in probes}) == len({each.card_token for each in probes}) == 14
 
@@ -150,7 +150,7 @@ def test_logs_are_corrected_by_their_hosts_clock_offsets(played, tmp_path):
     assert record.read(folder).journal[0].at_ms == pytest.approx(entry.at_ms - 5000)
 
 
-def test_the_mix_of_a_drill_file_is_kept_in_its_evidence(tmp_path):
+def test_traffic_mix_of_a_drill_file_is_kept_in_its_evidence(tmp_path):
     shutil.copy(EXAMPLES / "mix.toml", tmp_path)
     (tmp_path / "own.toml").write_text('title = "t"\nmethod = ["heal"]\nload.mix = "mix.toml"')
     record.begin(tmp_path, drill.load(tmp_path / "own.toml"), RENEWED)

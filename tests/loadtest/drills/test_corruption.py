@@ -43,7 +43,7 @@ def flips(play):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_flip_changes_exactly_one_bit_chosen_by_the_seed(tmp_path, seed):
+def test_bit_flip_changes_exactly_one_bit_chosen_by_the_seed(tmp_path, seed):
     contents = set()
     for name in ("one", "other"):
         flip_random_bit(data_directory(tmp_path / name), random.Random(seed))
@@ -52,7 +52,7 @@ def test_flip_changes_exactly_one_bit_chosen_by_the_seed(tmp_path, seed):
     assert (int.from_bytes(content) ^ int.from_bytes(CONTENT)).bit_count() == 1
 
 
-def test_flip_is_tracked_until_its_file_is_archived(tmp_path):
+def test_flipped_bit_is_tracked_until_its_database_file_is_archived(tmp_path):
     flip = flip_random_bit(data_directory(tmp_path), random.Random(1))
     assert flip.state() is Corruption.PRESENT
     (tmp_path / "disk/settlement.db").write_bytes(CONTENT)
@@ -63,25 +63,25 @@ def test_flip_is_tracked_until_its_file_is_archived(tmp_path):
     assert flip.state() is Corruption.ARCHIVED
 
 
-def test_flip_fails_without_data(tmp_path):
+def test_bit_flip_fails_if_the_node_has_no_data(tmp_path):
     for folder in (tmp_path / "missing", data_directory(tmp_path / "empty", b"")):
         with pytest.raises(ClusterError, match=r"settlement\.db"):
             flip_random_bit(folder, random.Random(1))
 
 
 @pytest.mark.parametrize("name", ["leader-bit-rot", "follower-bit-rot"])
-def test_drill_fails_if_the_damage_is_not_detected(name):
+def test_drill_fails_if_disk_corruption_is_not_detected(name):
     _, verdict = run(drill.find(name).steps, [Corruption.PRESENT])
     assert verdict.ruling is Ruling.FAIL
     assert "no alarm" in verdict.course.broken
 
 
-def test_drill_is_inconclusive_if_every_bit_is_overwritten():
+def test_drill_is_inconclusive_if_every_flipped_bit_is_overwritten():
     _, verdict = run([CorruptDisk("leader")], [Corruption.OVERWRITTEN])
     assert verdict.ruling is Ruling.INCONCLUSIVE
 
 
-def test_overwritten_bit_is_replaced_and_recorded():
+def test_overwritten_bit_flip_is_repeated_and_recorded():
     states = [Corruption.OVERWRITTEN, Corruption.PRESENT]
     play, verdict = run([CorruptDisk("leader", seed=7)], states)
     assert verdict.ruling is Ruling.PASS

@@ -35,7 +35,7 @@ from loadtest.drills.targets import RoleSnapshot
 from loadtest.drills.targets import find as find_parts
 
 
-def test_a_network_has_all_that_the_catalogue_breaks_in_one() -> None:
+def test_network_faults_of_built_in_drills_target_existing_links_and_switches() -> None:
     """Each fault finds the equipment that its target is."""
     broken = 0
     for drill in catalogue():
@@ -50,7 +50,7 @@ def test_a_network_has_all_that_the_catalogue_breaks_in_one() -> None:
     assert broken > 20
 
 
-def test_the_drills_of_the_catalogue_can_be_played_and_have_the_documented_limits() -> None:
+def test_built_in_drills_are_runnable_and_have_the_documented_thresholds() -> None:
     drills = {drill.name: drill for drill in catalogue()}
     for drill in drills.values():
         assert isinstance(drill.steps[0], Steady), drill.name
@@ -126,7 +126,7 @@ def kill(target: str) -> str:
         (also('{ do = "await", active = "c" }'), "unknown site 'c'.* a, b"),
     ],
 )
-def test_a_drill_that_cannot_be_played_is_refused_with_its_file(
+def test_invalid_drill_is_rejected_with_its_file_name_and_the_cause(
     mine: Path, text: str, words: str
 ) -> None:
     mine.write_text(text)
@@ -135,7 +135,7 @@ def test_a_drill_that_cannot_be_played_is_refused_with_its_file(
     assert str(mine) in str(refusal.value)
 
 
-def test_around_a_method_the_usual_steps_are_played(mine: Path) -> None:
+def test_short_form_drill_is_wrapped_in_the_standard_steps(mine: Path) -> None:
     """One language is enough for the title."""
     mine.write_text('title = "t"\nmethod = [{ do = "cut", target = "between-sites" }]\n')
     drill = load(mine)
@@ -146,7 +146,7 @@ def test_around_a_method_the_usual_steps_are_played(mine: Path) -> None:
     assert (drill.title, drill.title_ja) == ("t", "t")
 
 
-def test_a_users_own_file_is_found_and_an_unknown_name_lists_what_there_is(mine: Path) -> None:
+def test_find_loads_a_drill_by_path_and_suggests_drills_for_an_unknown_name(mine: Path) -> None:
     with pytest.raises(DrillError, match="cannot be read"):
         find(str(mine))
     mine.write_text(kill("b1"))
@@ -162,7 +162,7 @@ def test_a_users_own_file_is_found_and_an_unknown_name_lists_what_there_is(mine:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "cp932", "utf-16"])
-def test_encodings_units_and_full_width_characters_are_read(mine, encoding):
+def test_drill_file_accepts_other_encodings_units_and_full_width_characters(mine, encoding):
     mine.write_text(
         'title\u3000= "訓練"\nsteps = [{ do = "Steady", for_s = "2m" }]\nload.rate = ４０\n'
         'thresholds.p99_ms = "1.5s"\noverrides.timings.lease_ms = "6s"\n',
@@ -173,7 +173,7 @@ def test_encodings_units_and_full_width_characters_are_read(mine, encoding):
     assert (drill.thresholds.p99_ms, drill.overrides.timings) == (1500, {"lease_ms": 6000})
 
 
-def test_a_topology_is_also_looked_for_beside_the_drill(mine):
+def test_topology_file_is_found_in_the_drill_files_directory(mine):
     mine.with_name("ours.toml").write_bytes((TOPOLOGIES / "one-site-3node.toml").read_bytes())
     mine.write_text(GOOD + 'topology = "ours.toml"')
     assert find_topology(load(mine).topology).cluster == "one-site"
@@ -191,12 +191,12 @@ TABLES = st.dictionaries(WORDS, VALUES, max_size=1)
 
 @settings(derandomize=True, max_examples=150)
 @given(TABLES, WORDS, TABLES)
-def test_any_table_gives_a_drill_or_a_value_error(top, do, keys):
+def test_arbitrary_toml_table_parses_as_a_drill_or_raises_value_error(top, do, keys):
     with suppress(ValueError):
         assert from_plain({"title": "t", "steps": [{"do": do, **keys}], **top}).steps
 
 
-def test_the_reference_page_has_every_key_and_a_valid_example(mine):
+def test_drill_file_reference_documents_every_key_and_has_a_valid_example(mine):
     page = (PROJECT / "docs" / "drill-files.md").read_text("utf-8")
     assert KEYS - {"name"} <= set(re.findall(r"`(\w+)[`.]", page))
     mine.write_text(re.findall(r"```toml\n(.*?)```", page, re.DOTALL)[0], "utf-8")

@@ -82,7 +82,9 @@ def played(tmp_path_factory: pytest.TempPathFactory) -> tuple[DrillResult, list[
     return play(folder, topology(), told.append, *steps, **limits), told
 
 
-def test_the_drill_passes_and_says_what_it_did(played: tuple[DrillResult, list[str]]) -> None:
+def test_leader_kill_drill_passes_and_reports_its_progress(
+    played: tuple[DrillResult, list[str]],
+) -> None:
     result, told = played
     assert result.verdict.ruling is Ruling.PASS, (result.verdict, told)
     figures = result.verdict.figures
@@ -95,7 +97,7 @@ def test_the_drill_passes_and_says_what_it_did(played: tuple[DrillResult, list[s
         assert any(words in each for each in told), words
 
 
-def test_the_report_knows_from_events_and_journals_how_the_lead_changed(
+def test_report_derives_the_leader_change_from_events_and_node_logs(
     played: tuple[DrillResult, list[str]],
 ) -> None:
     report = build(record.read(played[0].folder))
@@ -111,13 +113,15 @@ def test_the_report_knows_from_events_and_journals_how_the_lead_changed(
     }
 
 
-def test_the_evidence_can_be_judged_again(played: tuple[DrillResult, list[str]]) -> None:
+def test_evidence_of_a_real_drill_passes_verification(
+    played: tuple[DrillResult, list[str]],
+) -> None:
     verified = verify(played[0].folder)
     assert verified.holds, verified
     assert verified.now is Ruling.PASS
 
 
-def test_an_interruption_heals_and_leaves_nothing_running(tmp_path: Path) -> None:
+def test_interrupted_drill_leaves_no_process_running(tmp_path: Path) -> None:
     made_of = topology()
 
     def say(words: str) -> None:
@@ -145,7 +149,7 @@ def generators() -> list[str]:
 @pytest.mark.parametrize(
     ("drill", "on", "rate"), [("switch-lossy", "netns", 60), ("clock-wrong", "processes", 20)]
 )
-def test_a_drill_of_the_catalogue_passes(drill: str, on: str, rate: int) -> None:
+def test_built_in_drill_passes_on_a_real_cluster(drill: str, on: str, rate: int) -> None:
     """Those with docker are in tests/deploy/local/test_containers.py."""
     asked = ["drill", "run", drill, "--on", on, "--rate", str(rate)]
     done = subprocess.run([sys.executable, "kessai.py", *asked], cwd=PROJECT, check=False)

@@ -35,14 +35,16 @@ def survey(folder: Path, nodes: Directory, within_s: float = 20.0) -> ServicesPr
     return probe_services(SEVEN, folder / HISTORY, partial(send_batch, nodes), within_s)
 
 
-def test_the_seven_services_are_asked_under_keys_of_their_own() -> None:
+def test_service_probes_cover_every_service_with_unique_keys_and_cards() -> None:
     both = (*SEVEN, *one_of_each(2, 20261123))
     assert {request.service for request in SEVEN} == set(Service) - {Service.ALL}
     assert len({request.key for request in both}) == 14
     assert len({request.card_token for request in both}) == 14
 
 
-def test_all_seven_are_asked_for_and_put_on_record(centre: FakeCentre, tmp_path: Path) -> None:
+def test_all_seven_service_probes_are_sent_and_recorded_in_the_history(
+    centre: FakeCentre, tmp_path: Path
+) -> None:
     found = survey(tmp_path, Directory(centre.endpoints))
     assert {key for _, key in centre.asked} == {each.key for each in SEVEN}
     assert " ".join(found.offered) == "CREDIT UNIONPAY J_DEBIT E_MONEY POINT COUPON DCC"
@@ -53,19 +55,19 @@ def test_all_seven_are_asked_for_and_put_on_record(centre: FakeCentre, tmp_path:
     assert history.unresolved() == ()
 
 
-def test_what_is_sold_is_taken_back(centre: FakeCentre, tmp_path: Path) -> None:
+def test_sell_and_reverse_reverses_every_test_payment(centre: FakeCentre, tmp_path: Path) -> None:
     ask = partial(send_batch, Directory(centre.endpoints))
     assert sell_and_reverse(2, 20261123, tmp_path, ask) == []
     assert sum(key.endswith(".0400") for key in centre.ledger) == 7
 
 
-def test_a_node_is_asked_over_its_other_path(tmp_path: Path) -> None:
+def test_service_probes_use_an_alternate_path_if_the_main_address_is_down(tmp_path: Path) -> None:
     with FakeCentre(doors=1) as centre:
         nodes = Directory((NOBODY,), paths={NOBODY: centre.endpoints})
         assert len(survey(tmp_path, nodes).offered) == 7
 
 
-def test_where_terminals_meet_nobody_nothing_is_offered(tmp_path: Path) -> None:
+def test_no_service_is_available_if_no_node_is_reachable(tmp_path: Path) -> None:
     found = survey(tmp_path, Directory((NOBODY,)), within_s=0.5)
     assert found.offered == ()
     assert len(found.refused) == 7
@@ -73,7 +75,7 @@ def test_where_terminals_meet_nobody_nothing_is_offered(tmp_path: Path) -> None:
     assert min_services_available(tmp_path) == 0
 
 
-def test_where_nobody_asked_there_is_no_survey_and_else_what_was_written_down_counts(
+def test_service_probes_fail_if_unsent_and_count_only_recorded_approvals(
     tmp_path: Path,
 ) -> None:
     with pytest.raises(DrillFailed, match="probes were not sent"):

@@ -94,7 +94,7 @@ def test_a_second_drill_is_refused_and_the_first_can_be_stopped(lab):
         assert process.wait(LIMIT_S) == 2
 
 
-def test_an_outage_aborts_the_drill_and_is_repaired(lab):
+def test_outage_aborts_the_drill_and_its_faults_are_repaired(lab):
     both_sites = '{ do = "kill", target = "active-site", also = ["standby-site"] }'
     with holding(lab, both_sites, "--abort-after=8") as process:
         assert process.wait(3 * LIMIT_S) == 1
@@ -102,7 +102,7 @@ def test_an_outage_aborts_the_drill_and_is_repaired(lab):
     assert lab.json("drill", "stop") == {"stopped": None, "repaired": {}}
 
 
-def test_nothing_starts_without_confirmation_and_every_hosts_consent(lab):
+def test_drill_does_not_start_without_confirmation_and_every_hosts_consent(lab):
     before = set(lab.state.glob("evidence/*"))
     assert "kill leader (now " in lab.kessai(*RUN, "leader-crash", "--dry-run").stdout
     assert "--confirm staging" in lab.kessai(*RUN, "leader-crash", check=False).stderr

@@ -37,7 +37,7 @@ def run(*steps, **cluster_methods):
         'do = "switch", target = "b1"',
     ],
 )
-def test_an_unsupported_target_is_rejected_on_loading(fault, tmp_path):
+def test_unsupported_fault_target_is_rejected_when_the_drill_is_loaded(fault, tmp_path):
     file = tmp_path / "own.toml"
     file.write_text(f'title = "Own"\nmethod = [{{ {fault} }}]\n')
     with pytest.raises(DrillError, match="not supported by this fault; expected a"):
@@ -65,7 +65,7 @@ def test_every_shipped_fault_declares_its_targets_and_can_be_observed():
         (network.SwitchDown("switch-1"), "impairment_hit"),
     ],
 )
-def test_a_fault_without_an_observed_effect_cannot_pass(fault, probe, ending):
+def test_drill_cannot_pass_if_a_fault_has_no_observed_effect(fault, probe, ending):
     assert run(fault, *ending, **{probe: lambda *_: True}).ruling is Ruling.PASS
     verdict = run(fault, *ending, **{probe: lambda *_: False})
     assert verdict.ruling is Ruling.INCONCLUSIVE
@@ -73,7 +73,7 @@ def test_a_fault_without_an_observed_effect_cannot_pass(fault, probe, ending):
 
 
 @pytest.mark.parametrize("fault", [Kill("active-site"), Stop("follower")])
-def test_a_process_that_survives_is_inconclusive_even_if_no_failover_follows(fault):
+def test_drill_is_inconclusive_if_the_target_process_survives_the_fault(fault):
     assert run(fault, Await(active="b"), running=lambda: ("a2",)).ruling is Ruling.INCONCLUSIVE
 
 
@@ -82,7 +82,7 @@ def test_stopping_a_process_that_is_already_down_is_inconclusive():
     assert run(Stop("a2"), running=lambda: ("a1",)).ruling is Ruling.INCONCLUSIVE
 
 
-def test_a_probe_that_fails_confirms_nothing():
+def test_fault_is_not_confirmed_if_its_probe_raises():
     def broken(name):
         raise ClusterError("no access")
 
@@ -104,11 +104,11 @@ def test_a_failover_that_never_happens_fails_the_drill(wait):
     assert run(Kill("active-site"), wait).ruling is Ruling.FAIL
 
 
-def test_a_timeout_before_any_fault_is_inconclusive():
+def test_timeout_before_any_fault_makes_the_drill_inconclusive():
     assert run(Await(active="b"), Kill("leader")).ruling is Ruling.INCONCLUSIVE
 
 
-def test_a_planned_move_must_move_the_leader():
+def test_handover_or_switchover_cannot_pass_unless_the_leader_moves():
     def ignore(*_):
         return MoveReply(started=True)
 

@@ -40,7 +40,7 @@ from tests.loadtest.load.test_load_results import queued
         (5, 5000, Result.DECLINED, StepCheckFailed, "50 requests were not approved"),
     ],
 )
-def test_a_drill_cannot_pass_without_the_files_traffic(rate, fault_ms, result, error, message):
+def test_drill_cannot_pass_if_the_traffic_file_was_not_sent(rate, fault_ms, result, error, message):
     check_traffic(gathered(queued(10 * [5], 10)), [5000], Thresholds(), replay=True)
     lines = queued(10 * [rate], 10)
     lines = [replace(e, result=result) if isinstance(e, ResultRecord) else e for e in lines]
@@ -49,7 +49,7 @@ def test_a_drill_cannot_pass_without_the_files_traffic(rate, fault_ms, result, e
     assert raised.type is error
 
 
-def test_a_backlog_of_the_file_is_no_steady_state():
+def test_steady_state_is_not_reached_while_file_traffic_has_a_backlog():
     control = Machine(2000, fitted=True).control
     control.added_lagged()
     with pytest.raises(WaitTimeout):
@@ -58,7 +58,7 @@ def test_a_backlog_of_the_file_is_no_steady_state():
 
 
 @pytest.mark.soak
-def test_a_leader_is_killed_during_a_replay(tmp_path, monkeypatch):
+def test_drill_kills_the_leader_during_a_replay(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     (tmp_path / "in.csv").write_text("time,amount\n" + "".join(f"{n},5\n" for n in range(120)))
     traffic = FileTraffic(TimedFile.of_replay(tmp_path / "in.csv", speed=4), fault_at_s=3)

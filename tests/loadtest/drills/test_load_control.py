@@ -52,7 +52,7 @@ class Machine(FakeCluster):
         (1000, 4.0, 152, "152 requests/s, reduced from 300 (capacity 606)"),  # for its burst
     ],
 )
-def test_a_machine_plays_what_it_serves_in_good_time_with_something_to_spare(
+def test_rate_is_fitted_to_the_machines_capacity_with_headroom(
     most: float, greatest: float, played: float, words: str
 ) -> None:
     machine = Machine(most, greatest=greatest)
@@ -63,18 +63,18 @@ def test_a_machine_plays_what_it_serves_in_good_time_with_something_to_spare(
     assert max(machine.due) <= max(3.0, greatest) * 300
 
 
-def test_where_the_rate_is_known_to_suit_it_is_played_at_once() -> None:
+def test_already_fitted_rate_is_used_without_a_ramp() -> None:
     machine = Machine(310, fitted=True)
     machine.control.fit()
     assert set(machine.due) == {300}
 
 
-def test_a_machine_that_serves_hardly_anything_plays_no_drill() -> None:
+def test_drill_fails_to_start_if_capacity_is_below_the_minimum_rate() -> None:
     with pytest.raises(DrillFailed, match=f"a drill needs {DEFAULT_MIN_RATE:.0f}"):
         Machine(15).control.fit()
 
 
-def test_a_system_carries_what_it_serves_in_time_at_the_most() -> None:
+def test_capacity_is_the_highest_rate_served_within_the_latency_limit() -> None:
     machine = Machine(500)
     assert machine.control.most() == pytest.approx(300 * 1.1**5)
     assert machine.due[-1] == 300
@@ -96,7 +96,7 @@ def test_the_demo_runs_on_a_very_slow_machine():
 
 
 @pytest.mark.parametrize("rate", [1, 9, 10, 20])
-def test_a_low_rate_is_run_as_written(rate):
+def test_low_rate_is_not_reduced(rate):
     machine = Machine(24, rate)
     machine.control.fit()
     assert set(machine.due) == {rate}
@@ -112,7 +112,7 @@ def test_an_explicit_rate_is_reached_or_the_drill_stops(fitted):
 
 
 @pytest.mark.parametrize("rate", [1, 300])
-def test_refusals_are_neither_capacity_nor_a_steady_state(rate):
+def test_refused_requests_count_towards_neither_capacity_nor_a_steady_state(rate):
     with pytest.raises(DrillFailed):
         Machine(2000, rate, refusing=1.0).control.await_steady(5)
     assert Machine(2000, refusing=0.5).control.most() == 0
@@ -149,7 +149,7 @@ def measure_constant_latency_cluster(peak, terminals, latency_s):
     [(terminals_for_capacity(500), Ruling.PASS), (200, Ruling.INCONCLUSIVE)],
 )
 @pytest.mark.parametrize("latency_s", [0.25, 0.35])
-def test_capacity_is_a_lower_bound_if_terminals_end_the_ramp(terminals, ruling, latency_s):
+def test_capacity_is_a_lower_bound_if_the_ramp_runs_out_of_terminals(terminals, ruling, latency_s):
     measured = measure_constant_latency_cluster(500, terminals, latency_s)
     verdict = judge(drill.Thresholds(), figures(), summarise_events([measured]), PASSED)
     assert verdict.ruling is ruling

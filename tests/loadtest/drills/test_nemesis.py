@@ -22,7 +22,7 @@ ONE = RoleSnapshot(topology("one-site-3node"), leader="a2", active="a")
 OLD = RoleSnapshot(topology("legacy-2node"), leader="a1", active="a")
 
 
-def test_parts_are_given_to_names() -> None:
+def test_fault_targets_resolve_to_process_names() -> None:
     expected = {
         "leader": "a2",
         "follower": "a1",
@@ -46,14 +46,14 @@ def test_parts_are_given_to_names() -> None:
     assert {part: " ".join(find([part], TWO)) for part in expected} == expected
 
 
-def test_after_a_switch_the_parts_have_changed_sides() -> None:
+def test_fault_targets_follow_the_active_site_after_a_switchover() -> None:
     switched = replace(TWO, leader="b1", active="b")
     parts = ["active-site", "standby-node", "follower", "terminals-link", "standby-switch-1"]
     names = ("site:b", "a1", "b2", "terminals-link:b", "switch:a/1")
     assert tuple(find([part], switched)[0] for part in parts) == names
 
 
-def test_several_at_one_moment_are_different_ones() -> None:
+def test_simultaneous_fault_targets_resolve_to_distinct_processes() -> None:
     assert find(["follower", "follower"], TWO) == ("a1", "a3")
     assert find(["leader", "follower", "standby-site"], TWO) == ("a2", "a1", "site:b")
     with pytest.raises(NoTarget, match="no follower is left"):
@@ -62,7 +62,7 @@ def test_several_at_one_moment_are_different_ones() -> None:
     assert find(["standby-site", "etcd-member"], TWO) == ("site:b", "e3")
 
 
-def test_one_that_stands_and_was_left_alone_is_preferred() -> None:
+def test_fault_target_prefers_a_running_process_that_was_not_targeted_before() -> None:
     one_down = replace(ONE, down=frozenset({"a1"}), touched=frozenset({"a1"}))
     assert find(["follower"], one_down) == ("a3",)
     assert find(["follower"], replace(ONE, touched=frozenset({"a1"}))) == ("a3",)
@@ -83,7 +83,7 @@ def test_one_that_stands_and_was_left_alone_is_preferred() -> None:
         ("coordinator", ONE, "the cluster has no coordinator"),
     ],
 )
-def test_what_a_topology_does_not_have_is_missing_also_when_all_is_well(
+def test_fault_target_absent_from_the_topology_is_rejected_with_the_reason(
     part: str, moment: RoleSnapshot, words: str
 ) -> None:
     with pytest.raises(NoTarget, match=words):
@@ -146,7 +146,7 @@ def stage() -> Stage:
         (planned.Switch("standby-site"), ["switch a1 b"], []),
     ],
 )
-def test_a_fault_and_its_healing(
+def test_fault_is_injected_and_healed_with_the_expected_cluster_operations(
     stage: Stage, fault: Fault, done: list[str], healed: list[str]
 ) -> None:
     stage.cluster.up += ("cw",)
@@ -169,7 +169,9 @@ BOTH_WAYS = {Cut("site:a", "site:b"), Cut("site:b", "site:a")}
         (network.LossySwitch("switch-1", 0.3), {SwitchLoss("switch:a/1", 0.3)}),
     ],
 )
-def test_a_fault_of_the_network(stage: Stage, fault: Fault, wrong: set[Impairment]) -> None:
+def test_network_fault_applies_its_impairments_until_it_is_healed(
+    stage: Stage, fault: Fault, wrong: set[Impairment]
+) -> None:
     stage.inject(fault)
     assert stage.cluster.wrong == wrong
     assert {each.needs for each in stage.cluster.wrong} == fault.needs
@@ -177,7 +179,7 @@ def test_a_fault_of_the_network(stage: Stage, fault: Fault, wrong: set[Impairmen
     assert stage.cluster.wrong == set()
 
 
-def test_faults_that_overlap_end_each_for_itself(stage: Stage) -> None:
+def test_overlapping_network_faults_are_healed_independently(stage: Stage) -> None:
     stage.inject(network.Isolate("active-site"), network.Cut("between-sites"))
     both = stage.cluster.wrong
     assert len(both) == 6  # there and back: the other site, the witness, the terminals
@@ -188,7 +190,7 @@ def test_faults_that_overlap_end_each_for_itself(stage: Stage) -> None:
     assert stage.cluster.wrong == BOTH_WAYS
 
 
-def test_what_is_done_together_is_healed_together_and_the_last_first(stage: Stage) -> None:
+def test_faults_are_healed_in_reverse_order_with_all_their_targets(stage: Stage) -> None:
     wanted = Kill("leader", also=("e3", "follower", "standby-site"))
     assert stage.inject(wanted, Pause("all-etcd")) == ["kill a1 e3 a2 site:b", "pause e1 e2 e3"]
     assert stage.notes[0] == "-- kill a1, e3, a2, site:b (leader, e3, follower, standby-site)"
@@ -197,7 +199,7 @@ def test_what_is_done_together_is_healed_together_and_the_last_first(stage: Stag
     assert stage.notes[-4:] == [f"-- {name} is healed" for name in ("a1", "e3", "a2", "site:b")]
 
 
-def test_some_of_those_that_were_hit_are_healed_before_the_others(stage: Stage) -> None:
+def test_targets_of_one_fault_can_be_healed_separately(stage: Stage) -> None:
     stage.inject(Kill("active-site", also=("standby-site", "site:witness")))
     stage.cluster.looks = [None]  # the site that was active last is known all the same
     assert stage.heal("site:witness") == ["start site:witness"]
@@ -205,21 +207,21 @@ def test_some_of_those_that_were_hit_are_healed_before_the_others(stage: Stage) 
     assert stage.heal(everything=True) == ["start site:a"]
 
 
-def test_the_next_victim_is_another_one_and_none_of_a_site_that_is_down(stage: Stage) -> None:
+def test_next_fault_avoids_earlier_targets_and_sites_that_are_down(stage: Stage) -> None:
     assert stage.inject(Kill("standby-node")) == ["kill b1"]
     stage.heal()
     assert stage.inject(Kill("standby-node")) == ["kill b2"]
     assert stage.inject(Kill("active-site"), Pause("etcd-member")) == ["kill site:a", "pause e2"]
 
 
-def test_where_the_absent_node_stood_and_where_its_log_ended_are_remembered(stage: Stage) -> None:
+def test_nemesis_records_a_killed_nodes_last_index_and_log_file_offset(stage: Stage) -> None:
     stage.inject(Kill("standby-node"))
     assert stage.nemesis.absent_index == 70
     stage.heal()
     assert stage.nemesis.returned == ("b1", 7)
 
 
-def test_everything_is_healed_at_the_end_also_after_one_healing_failed(stage: Stage) -> None:
+def test_cleanup_heals_the_remaining_faults_if_one_cannot_be_healed(stage: Stage) -> None:
     stage.inject(network.Isolate("active-site"), machine.SlowDisk("standby-node", 5), Pause("e1"))
     stage.cluster.broken["set-disk b1"] = ClusterError("b1 is not there")
     assert stage.heal_whatever_happened() == ["resume e1"]
@@ -227,7 +229,7 @@ def test_everything_is_healed_at_the_end_also_after_one_healing_failed(stage: St
     assert "-- could not heal b1: b1 is not there" in stage.notes
 
 
-def test_what_was_interrupted_is_healed_at_the_next_call(stage: Stage) -> None:
+def test_interrupted_injection_or_healing_is_undone_by_the_next_cleanup(stage: Stage) -> None:
     stage.inject(Kill("standby-node"))
     stage.cluster.broken = {"set-clock a1 9": KeyboardInterrupt(), "start b1": KeyboardInterrupt()}
     with pytest.raises(KeyboardInterrupt):
@@ -238,7 +240,7 @@ def test_what_was_interrupted_is_healed_at_the_next_call(stage: Stage) -> None:
     assert stage.heal_whatever_happened() == ["set-clock a1 0", "start b1"]
 
 
-def test_equipment_that_is_not_there_is_told_apart_from_nobody_at_this_moment(
+def test_nonexistent_target_and_unknown_leader_raise_different_errors(
     stage: Stage,
 ) -> None:
     for fault in (network.SwitchDown("switch-3"), network.PortDown("leader", 3), Kill("a9")):

@@ -81,42 +81,42 @@ def settled(*counts: int) -> list[NodeStatus]:
         (find("one-site-3node"), NODES, RecoveryPath.ONE_SITE),
     ],
 )
-def test_what_can_be_waited_for(
+def test_recovery_path_depends_on_the_topology_and_the_faults(
     topology: Topology, done: Sequence[Fault], way: RecoveryPath
 ) -> None:
     assert recovery_path(topology, done) is way
 
 
-def test_where_settling_goes_on_nobody_does_anything() -> None:
+def test_operator_does_nothing_while_payments_settle() -> None:
     assert act(*settled(10, 20, 30)) == ([], [])
 
 
 @pytest.mark.parametrize("counts", [(10,), (10, 20, 20), (20, 10, 30, 30)])
-def test_what_was_left_over_is_not_settling(counts: tuple[int, ...]) -> None:
+def test_operator_fails_over_if_the_settled_count_stops_rising(counts: tuple[int, ...]) -> None:
     assert TAKEOVER in act(*settled(*counts))[1]
 
 
-def test_a_person_lets_the_standby_take_over_with_one_command() -> None:
+def test_operator_fails_over_to_the_standby_with_one_command() -> None:
     assert act(None)[1][1:] == [TAKEOVER, f"{NOTE_PREFIX}: done"]
     refused = act(None, problem="etcd does not answer")[1]  # typed all the same
     problem = f"{NOTE_PREFIX}: the standby cannot take over: etcd does not answer"
     assert refused[1:] == [TAKEOVER, problem]
 
 
-def test_for_equipment_of_the_network_people_wait_for_the_repair() -> None:
+def test_operator_waits_for_the_repair_of_failed_network_equipment() -> None:
     assert act(None, done=NETWORK) == (
         [],
         [f"{NOTE_PREFIX}: payments have stopped; {RecoveryPath.REPAIR}"],
     )
 
 
-def test_what_comes_back_before_the_decision_needs_no_person() -> None:
+def test_operator_does_not_fail_over_if_payments_resume_before_the_decision() -> None:
     notes = act(*[None] * 9, *settled(1, 2, 3, 4), decide_s=60.0)[1]
     assert TAKEOVER not in notes
     assert notes[-1] == f"{NOTE_PREFIX}: payments resumed before the manual failover"
 
 
-def test_a_node_that_was_given_up_gets_a_new_disk() -> None:
+def test_operator_replaces_the_disk_of_a_discarded_node() -> None:
     looks = [leader(settled=n, given_up=("a1/da1",), in_sync=()) for n in (1, 2, 3)]
     done, notes = act(*looks)
     assert done == ["stop a1", "replace-disk a1", "start a1"]
@@ -127,7 +127,9 @@ def test_a_node_that_was_given_up_gets_a_new_disk() -> None:
 @pytest.mark.parametrize(
     ("running", "vouched"), [((), True), (("e1",), True), (("a2",), False), (("b1",), True)]
 )
-def test_a_person_vouches_for_what_can_be_seen(running: tuple[str, ...], vouched: bool) -> None:
+def test_operator_confirms_a_site_is_off_only_if_its_nodes_have_stopped(
+    running: tuple[str, ...], vouched: bool
+) -> None:
     cluster = FakeCluster(topology=LEGACY)
     cluster.up = running
     people = ScriptedOperator(

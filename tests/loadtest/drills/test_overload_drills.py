@@ -45,7 +45,7 @@ COPED = OverloadResult(
         ("retry-storm-at-failover", {"leader_changes": 1, "goodput": 100}, Ruling.FAIL),
     ],
 )
-def test_the_verdict_follows_from_the_recorded_result(drill, changes, ruling):
+def test_overload_drill_verdict_follows_from_the_recorded_overload_result(drill, changes, ruling):
     thresholds = msgspec.structs.replace(find(drill).thresholds, new_leader=None, services=None)
     line = msgspec.json.encode(Overloaded(replace(COPED, **changes)))
     course = summarise_events([msgspec.json.decode(line, type=AnyEvent)])
@@ -60,7 +60,7 @@ def test_an_overload_threshold_fails_without_an_overload(name):
     )
 
 
-def test_the_leader_cannot_be_killed_after_the_overload():
+def test_leader_kill_scheduled_after_the_overload_ends_is_rejected():
     step = {"do": "overload", "for_s": "5s", "kill_leader_after_s": "6s"}
     with pytest.raises(ValueError, match="above kill_leader_after_s"):
         from_plain({"title": "late", "method": [step]})

@@ -42,7 +42,7 @@ def exported(source, *audits):
     return Evidence(None, (Ledger(meta, (), (), (), (), ()),), audits)
 
 
-def test_a_users_database_is_judged_by_its_audit_and_the_finding_says_so():
+def test_users_database_is_checked_by_its_audit_and_the_finding_notes_this():
     audit = Audit("a1", 5, "", "", "{}", records=3, problem="")
     result = divergence.check(exported("database", audit))
     assert not result.problems

@@ -113,7 +113,7 @@ def play() -> Play:
     return Play()
 
 
-def test_steps_are_played_in_order_and_everything_is_healed_at_the_end(play: Play) -> None:
+def test_steps_run_in_order_and_all_faults_are_healed_at_the_end(play: Play) -> None:
     steps = (Steady(1), Rate(3.0), Kill("leader"), Operators(), Services(), RollOver(), Heal())
     course = play.play(*steps, AwaitInSync(), Kill("follower"))
     assert play.cluster.done == [
@@ -135,7 +135,7 @@ def test_steps_are_played_in_order_and_everything_is_healed_at_the_end(play: Pla
     )
 
 
-def test_each_step_is_told(play: Play) -> None:
+def test_each_drill_step_is_reported_with_its_position(play: Play) -> None:
     play.play(Steady(4, within_s=20), Kill("leader"), Hold(7))
     assert play.told == [
         CurrentStep("steady for_s 4, within_s 20", 1, 3),
@@ -154,7 +154,7 @@ def test_each_step_is_told(play: Play) -> None:
         (NoTarget("site a has no switch-2"), "site a has no switch-2", ""),
     ],
 )
-def test_what_cannot_be_played_ends_the_drill_and_is_healed(
+def test_failing_step_ends_the_drill_and_its_faults_are_healed(
     play: Play, problem: Exception, unplayed: str, broken: str
 ) -> None:
     play.cluster.broken["hold"] = problem
@@ -166,7 +166,7 @@ def test_what_cannot_be_played_ends_the_drill_and_is_healed(
 @pytest.mark.parametrize(
     ("what", "problem"), [("check", GeneratorFailed("ended early")), ("hold", KeyboardInterrupt())]
 )
-def test_the_end_of_the_load_and_an_interruption_are_passed_on_after_healing(
+def test_generator_failure_or_ctrl_c_is_reraised_after_faults_are_healed(
     play: Play, what: str, problem: BaseException
 ) -> None:
     play.play(Steady(0.0))
@@ -177,7 +177,7 @@ def test_the_end_of_the_load_and_an_interruption_are_passed_on_after_healing(
     assert play.cluster.done[-2:] == ["kill a1", "start a1"]
 
 
-def test_a_step_that_hangs_is_given_up_in_time_and_no_alarm_is_left(
+def test_hanging_step_times_out_and_the_sigalrm_handler_is_restored(
     play: Play, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = signal.getsignal(signal.SIGALRM)
@@ -191,7 +191,7 @@ def test_a_step_that_hangs_is_given_up_in_time_and_no_alarm_is_left(
     assert signal.getsignal(signal.SIGALRM) == before
 
 
-def test_services_that_are_required_must_all_be_offered(play: Play) -> None:
+def test_required_services_step_fails_if_any_service_is_refused(play: Play) -> None:
     play.surveyed = ServicesProbed(ALL[1:], ("CREDIT sale: refused (why)",))
     assert not play.play(Services(required=False)).broken
     course = play.play(Services(), Hold(1))
@@ -199,7 +199,7 @@ def test_services_that_are_required_must_all_be_offered(play: Play) -> None:
     assert "hold" not in play.cluster.done
 
 
-def test_a_busy_machine_is_given_back(play: Play) -> None:
+def test_cpu_starvation_step_resumes_all_processes_even_if_interrupted(play: Play) -> None:
     StarveCpu(for_s=0.01)(play.stage)
     assert play.cluster.taken() == ["pause a1 a2", "resume a1 a2"]
     play.cluster.broken["pause a1 a2"] = KeyboardInterrupt()
@@ -238,14 +238,14 @@ def changed_standby(**keys: Any) -> Topology:
         (replace(BATCHED, active_site="b"), {"batch_every_ms": 5000}, "b1, b2 in sync"),
     ],
 )
-def test_the_whole_is_what_the_topology_keeps_in_sync(
+def test_replication_gaps_lists_replicas_that_the_topology_needs_in_sync(
     status: NodeStatus, standby: dict[str, Any], missing: str
 ) -> None:
     found = replication_gaps(status, changed_standby(**standby))
     assert re.fullmatch(f"{missing}.*" if missing else "", found)
 
 
-def test_whoever_is_down_must_not_count_any_more() -> None:
+def test_replication_gaps_requires_a_down_node_to_leave_the_in_sync_set() -> None:
     assert replication_gaps(WHOLE, two_sites(), {"b2"}) == "b2 taken out of the in-sync sets"
 
 
@@ -264,7 +264,9 @@ WITHOUT_B2 = leader(peer("a2"), peer("b1"))
         (Await(), None, "for a leader; last seen: no leader"),
     ],
 )
-def test_what_is_awaited_is_all_of_it(step: Step, seen: NodeStatus | None, missing: str) -> None:
+def test_await_steps_time_out_naming_the_unmet_condition(
+    step: Step, seen: NodeStatus | None, missing: str
+) -> None:
     play = Play(seen)
     if not missing:
         step(play.stage)
@@ -273,7 +275,7 @@ def test_what_is_awaited_is_all_of_it(step: Step, seen: NodeStatus | None, missi
         step(play.stage)
 
 
-def test_a_whole_that_does_not_come_is_only_told_where_it_is_not_required() -> None:
+def test_optional_in_sync_wait_logs_its_timeout_and_continues() -> None:
     play = Play(WITHOUT_B2)
     AwaitInSync(required=False)(play.stage)
     assert play.said[-1].startswith("continuing after a timeout: ")
@@ -293,7 +295,7 @@ def test_a_whole_that_does_not_come_is_only_told_where_it_is_not_required() -> N
         ([{"a1": 7, "a2": 6}, {"a2": 6}], DrillFailed, "a1 did not respond"),
     ],
 )
-def test_a_site_settles_nothing_by_the_word_of_each_of_its_nodes(
+def test_no_commits_step_requires_an_unchanged_commit_index_from_every_node(
     monkeypatch: pytest.MonkeyPatch,
     looks: list[dict[str, int]],
     problem: type[DrillFailed] | None,
@@ -318,7 +320,7 @@ def test_a_site_settles_nothing_by_the_word_of_each_of_its_nodes(
     assert play.said == []
 
 
-def test_who_counts_and_did_not_before_is_put_on_record() -> None:
+def test_observer_logs_each_replica_that_joins_the_in_sync_set() -> None:
     later = leader(peer("a2"), peer("b1", lag=3), peer("b2", lag=90))
     play = Play(leader(peer("a2")), later)
     for _ in range(3):

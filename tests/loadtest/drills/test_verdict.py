@@ -60,7 +60,7 @@ def figures() -> Figures:
     return measure(history_of(*(heard_at(number, 1_010 + number * 100) for number in range(10))))
 
 
-def test_waits_count_from_the_intended_start_and_idle_time_is_no_downtime() -> None:
+def test_latency_is_measured_from_the_scheduled_start_and_idle_time_is_not_downtime() -> None:
     found = measure(history_of(*(heard_at(number, 1_010 + number * 100) for number in range(5))))
     assert (found.slots, found.answered, found.approved) == (5, 5, 5)
     assert found.p50_ms == found.longest_wait_ms == 10
@@ -68,7 +68,7 @@ def test_waits_count_from_the_intended_start_and_idle_time_is_no_downtime() -> N
     assert (found.longest_gap_ms, found.longest_gap_at_ms) == (10, 1_400)
 
 
-def test_an_answer_after_the_deadline_is_a_failed_request_that_was_resolved() -> None:
+def test_response_after_the_deadline_counts_as_failed_but_resolved() -> None:
     found = measure(
         history_of(
             heard_at(0, 1_500, Result.UNKNOWN),
@@ -81,14 +81,14 @@ def test_an_answer_after_the_deadline_is_a_failed_request_that_was_resolved() ->
     assert found.longest_wait_ms == 900
 
 
-def test_a_later_word_counts_wherever_it_was_read() -> None:
+def test_latest_result_of_a_call_is_final_regardless_of_line_order() -> None:
     late, unheard = heard_at(0, 1_900, resolved="heard later"), heard_at(0, 1_500, Result.UNKNOWN)
     told = gathered([late, unheard])
     assert told.final()["T/0"] == late
     assert gathered([unheard, late]).heard == told.heard
 
 
-def test_what_was_never_heard_or_sent_is_unserved() -> None:
+def test_unanswered_and_unsent_requests_count_as_unserved() -> None:
     told = measure(history_of(heard_at(0, 1_010), unsent=4, asks=2))
     assert (told.slots, told.answered) == (6, 1)
     assert (told.failed, told.unknown_at_end, told.unserved) == (1, 1, 5)
@@ -101,7 +101,7 @@ def test_what_was_never_heard_or_sent_is_unserved() -> None:
     ]
 
 
-def test_the_longest_wait_is_of_the_steady_state_and_the_time_of_the_fault() -> None:
+def test_longest_wait_is_limited_to_the_steady_state_or_the_fault_interval() -> None:
     slow = heard_at(0, 1_400), heard_at(9, 1_990)
     quick = [heard_at(number, 1_010 + number * 100) for number in range(1, 9)]
     told = history_of(*slow, *quick, asks=10)
@@ -111,7 +111,7 @@ def test_the_longest_wait_is_of_the_steady_state_and_the_time_of_the_fault() -> 
     assert measure(told, disturbed=(5_000.0, 6_000.0)).longest_wait_ms == 0
 
 
-def test_the_generators_own_stalls_are_told() -> None:
+def test_load_generator_stalls_are_reported_without_a_threshold() -> None:
     told = replace(history_of(heard_at(0, 1_010)), stalls=(Stall(1_100.0, 700.0), Stall(1.0, 9e9)))
     found = measure(told, steady_ms=1_000.0)
     assert found.generator_stall_ms == 700
@@ -163,7 +163,9 @@ def bad_rows(verdict: DrillVerdict) -> list[str]:
         (Thresholds(), {"services": 1, "operator_steps": 3}, ""),  # told, not judged
     ],
 )
-def test_each_limit_fails_its_own_row(limits: Thresholds, course: dict[str, Any], row: str) -> None:
+def test_missed_threshold_fails_only_its_own_verdict_row(
+    limits: Thresholds, course: dict[str, Any], row: str
+) -> None:
     verdict = ruling(limits, **course)
     assert verdict.ruling is (Ruling.FAIL if row else Ruling.PASS)
     assert bad_rows(verdict) == ([row] if row else [])
@@ -181,19 +183,19 @@ def test_each_limit_fails_its_own_row(limits: Thresholds, course: dict[str, Any]
         (PASSED, {"broken": "no alarm says 'degraded'"}, Ruling.FAIL),
     ],
 )
-def test_only_what_was_proved_and_played_out_is_a_pass(
+def test_drill_does_not_pass_unless_it_completed_and_all_checkers_passed(
     findings: tuple[Finding, ...], course: dict[str, Any], expected: Ruling
 ) -> None:
     assert ruling(GENEROUS, findings=findings, **course).ruling is expected
     assert judge(GENEROUS, None, COURSE, PASSED).ruling is Ruling.INCONCLUSIVE
 
 
-def test_approvals_lost_are_counted_once_for_all_replicas() -> None:
+def test_approval_lost_on_several_replicas_is_counted_once() -> None:
     (row,) = (row for row in ruling(GENEROUS, findings=LOST).rows if row.good is False)
     assert (row.what, row.value) == ("approvals lost", "1")
 
 
-def test_one_failure_weighs_more_than_what_could_not_be_judged() -> None:
+def test_worst_ruling_ranks_fail_above_inconclusive_above_pass() -> None:
     assert worst([Ruling.PASS, Ruling.INCONCLUSIVE]) is Ruling.INCONCLUSIVE
     assert worst([Ruling.INCONCLUSIVE, Ruling.FAIL, Ruling.PASS]) is Ruling.FAIL
     assert worst([Ruling.PASS]) is Ruling.PASS
@@ -218,7 +220,7 @@ NEVER = float("inf")
         ([FAULT, *HEALED, steady(3_000)], None, 2_000, (800, 3_000)),
     ],
 )
-def test_the_time_of_a_fault_ends_with_the_last_steady_state(
+def test_fault_interval_ends_at_the_last_steady_state(
     events: list[AnyEvent],
     steady_ms: float | None,
     healed_ms: float | None,
@@ -233,7 +235,7 @@ def test_the_time_of_a_fault_ends_with_the_last_steady_state(
 
 
 @pytest.mark.parametrize(("rate", "ruling"), [(150.0, Ruling.PASS), (149.0, Ruling.FAIL)])
-def test_a_system_that_does_not_carry_the_planned_peak_fails(rate: float, ruling: Ruling) -> None:
+def test_drill_fails_if_capacity_is_below_the_planned_peak(rate: float, ruling: Ruling) -> None:
     course = summarise_events([CapacityMeasured("a site is away", "", rate, 150.0)])
     found = judge(Thresholds(), figures(), course, PASSED)
     (row,) = [row for row in found.rows if row.what == "carries, a site is away"]
@@ -255,7 +257,7 @@ def test_a_system_that_does_not_carry_the_planned_peak_fails(rate: float, ruling
         (Thresholds(longest_wait_ms=9e9), "longest wait while disturbed"),
     ],
 )
-def test_no_data_and_errors_only_meet_no_threshold(result, thresholds, row):
+def test_thresholds_fail_on_no_data_and_on_errors_only(result, thresholds, row):
     heard = [heard_at(number, 1_010 + number * 100, result) for number in range(10) if result]
     verdict = ruling(thresholds, told=measure(history_of(*heard)))
     assert verdict.ruling is Ruling.FAIL
@@ -288,7 +290,7 @@ def test_refusals_fail_a_drill_unless_it_expects_them(thresholds, code, passes):
     assert bad_rows(verdict) == ([] if passes else ["refused"])
 
 
-def test_a_new_epoch_without_a_leader_is_not_a_new_leader():
+def test_new_leader_threshold_fails_if_the_new_epoch_has_no_leader():
     assert bad_rows(ruling(GENEROUS, leader_after="nobody")) == ["leader and epoch"]
 
 

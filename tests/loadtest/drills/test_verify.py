@@ -54,7 +54,7 @@ def what_differs(verified: VerificationResult) -> set[str]:
     return {each.what for each in verified.differences}
 
 
-def test_what_was_sealed_comes_out_again(played: Path) -> None:
+def test_verify_reproduces_the_verdict_of_untouched_evidence(played: Path) -> None:
     verified = verify(played)
     assert verified.holds
     assert verified.sealed is verified.now is Ruling.PASS
@@ -63,7 +63,7 @@ def test_what_was_sealed_comes_out_again(played: Path) -> None:
     assert not verified.notes
 
 
-def test_files_that_were_changed_or_added_or_are_missing_are_found(folder: Path) -> None:
+def test_verify_detects_changed_added_and_missing_files(folder: Path) -> None:
     for name in ("history-0.ndjson", "ledger-a2.ndjson"):
         with (folder / name).open("ab") as file:
             file.write(b"\n")
@@ -79,7 +79,7 @@ def test_files_that_were_changed_or_added_or_are_missing_are_found(folder: Path)
     assert not verified.holds
 
 
-def test_a_sale_taken_out_of_every_ledger_is_found_even_if_sealed_again(folder: Path) -> None:
+def test_verify_detects_a_sale_removed_from_every_ledger_even_if_resealed(folder: Path) -> None:
     sale = re.compile(r'^.*"kind":"record".*"outcome":1[,}].*\n', re.MULTILINE)
     for path in folder.glob("ledger-*.ndjson"):
         path.write_text(sale.sub("", path.read_text(), count=1))
@@ -92,13 +92,13 @@ def test_a_sale_taken_out_of_every_ledger_is_found_even_if_sealed_again(folder: 
 
 
 @pytest.mark.parametrize("figure", ["longest_gap_ms", "longest_wait_ms"])
-def test_a_figure_made_better_in_the_verdict_is_found(folder: Path, figure: str) -> None:
+def test_verify_detects_a_forged_metric_in_the_verdict(folder: Path, figure: str) -> None:
     verified = forge(folder, {f"figures.{figure}": 7.0})
     assert figure in what_differs(verified)
     assert not verified.holds
 
 
-def test_operator_steps_are_counted_again_from_the_record(folder: Path) -> None:
+def test_verify_recounts_operator_commands_from_the_event_log(folder: Path) -> None:
     add_events(
         folder, OperatorCommand("kessai site switch --to b --allow-data-loss", at_ms=9_000.0)
     )
@@ -109,7 +109,7 @@ def test_operator_steps_are_counted_again_from_the_record(folder: Path) -> None:
     assert (difference.sealed, difference.now) == ("0", "1")
 
 
-def test_offered_services_are_counted_again_from_the_histories(folder: Path) -> None:
+def test_verify_recounts_available_services_from_the_histories(folder: Path) -> None:
     path = folder / "history-services-1.ndjson"
     with Recorder(path) as recorder:
         for number, result in enumerate((Result.OK, Result.OK, Result.UNKNOWN)):
@@ -127,7 +127,7 @@ def test_offered_services_are_counted_again_from_the_histories(folder: Path) -> 
     assert not forge(folder, {"course.services": 7, "rows": [*rows, claimed]}).holds
 
 
-def test_a_failure_told_as_a_pass_is_found(folder: Path) -> None:
+def test_verify_detects_a_failure_edited_into_a_pass(folder: Path) -> None:
     strict = msgspec.structs.replace(
         DRILL, thresholds=msgspec.structs.replace(DRILL.thresholds, longest_gap_ms=500.0)
     )
@@ -147,7 +147,7 @@ def test_a_failure_told_as_a_pass_is_found(folder: Path) -> None:
         (Admitted("a3/d", 70), Ruling.FAIL),  # counted before it had caught up
     ],
 )
-def test_what_the_events_say_counts_though_the_verdict_is_silent(
+def test_verify_takes_account_of_events_that_the_sealed_verdict_omits(
     folder: Path, event: AnyEvent, now: Ruling
 ) -> None:
     add_events(folder, msgspec.structs.replace(event, at_ms=9_000.0))
@@ -155,7 +155,7 @@ def test_what_the_events_say_counts_though_the_verdict_is_silent(
     assert verify(folder).now is now
 
 
-def test_a_drill_without_ledgers_is_inconclusive_and_a_broken_verdict_none(folder: Path) -> None:
+def test_verify_is_inconclusive_without_ledgers_and_rejects_a_corrupt_verdict(folder: Path) -> None:
     (folder / "replicas.json").unlink()
     assert verify(folder).now is Ruling.INCONCLUSIVE
     (folder / "verdict.json").write_text("{")
@@ -163,7 +163,7 @@ def test_a_drill_without_ledgers_is_inconclusive_and_a_broken_verdict_none(folde
     assert not verify(folder).holds
 
 
-def test_exit_status_and_words(folder: Path) -> None:
+def test_verify_command_exits_0_if_confirmed_1_if_altered_and_2_if_unreadable(folder: Path) -> None:
     runner = CliRunner()
     good = runner.invoke(command, [str(folder)])
     assert good.exit_code == 0
@@ -179,7 +179,7 @@ def test_exit_status_and_words(folder: Path) -> None:
     assert "cannot be read" in none.output
 
 
-def test_latest_is_the_newest_of_the_evidence_at_home(
+def test_verify_latest_selects_the_newest_evidence_in_the_state_directory(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("loadtest.cli.report.STATE", tmp_path)

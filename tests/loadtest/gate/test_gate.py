@@ -69,7 +69,7 @@ def test_a_ramp_reports_the_highest_rate_within_the_limits(run):
     assert run(RAMP, limits={"min_rate": 31}).ruling is Ruling.INCONCLUSIVE
 
 
-def test_a_step_that_builds_a_backlog_is_not_sustained():
+def test_ramp_step_that_builds_a_backlog_is_not_counted_as_sustained():
     history = gathered(queued(3 * [10] + 3 * [20] + 3 * [30], capacity=18))
     steps = list(ramp.measure_steps(history, measure(history), RAMP, LoadThresholds()))
     assert ramp.sustained_rate(steps) == 10
@@ -84,7 +84,7 @@ def test_a_ramp_stops_on_lasting_saturation_but_not_on_a_spike():
 
 @pytest.mark.parametrize("result", [None, Result.REFUSED, Result.UNKNOWN, Result.DECLINED])
 @pytest.mark.parametrize("profile", [STEADY, RAMP])
-def test_a_run_without_approvals_fails_and_is_no_baseline(run, tmp_path, profile, result):
+def test_run_without_approvals_fails_and_is_refused_as_a_baseline(run, tmp_path, profile, result):
     assert run(profile, result, limits={"max_error_percent": 100}).ruling is Ruling.FAIL
     with pytest.raises(InputError, match="served no load"):
         read_baseline(tmp_path, WORKLOAD)
@@ -124,7 +124,7 @@ def test_more_declines_than_the_baseline_are_a_regression(run, tmp_path):
     assert [c.name for c in checks if c.ruling is Ruling.FAIL] == ["declined against the baseline"]
 
 
-def test_a_replay_must_match_its_file_to_the_yen(run):
+def test_replay_fails_unless_approved_totals_match_its_file_exactly(run):
     assert run(totals={"CREDIT SALE": (270, 27_000)}).ruling is Ruling.PASS
     assert run(totals={"CREDIT SALE": (270, 27_001)}).ruling is Ruling.FAIL
 
@@ -143,7 +143,7 @@ def test_an_edited_verdict_is_detected_even_with_a_new_manifest(run, tmp_path):
 
 
 @pytest.mark.parametrize("number", [2, 3])
-def test_stored_evidence_of_each_format_is_confirmed(tmp_path, number):
+def test_stored_load_test_evidence_of_each_format_passes_verification(tmp_path, number):
     with tarfile.open(Path(__file__).with_name(f"load-evidence-{number}.tar.xz")) as archive:
         for member in archive:
             (tmp_path / member.name).write_bytes(archive.extractfile(member).read())

@@ -66,7 +66,7 @@ def read(plan: LoadPlan) -> History:
     return history_file.read([Path(plan.history)])
 
 
-def test_an_outage_is_measured_from_the_intended_start_and_nothing_is_lost_sight_of(
+def test_generator_measures_an_outage_and_accounts_for_every_request(
     centre: FakeCentre, plan: LoadPlan, tmp_path: Path
 ) -> None:
     listener = Listener()
@@ -96,7 +96,7 @@ def test_an_outage_is_measured_from_the_intended_start_and_nothing_is_lost_sight
     assert [mark.name for mark in told.marks] == ["load began", "arrivals stopped", "drained"]
 
 
-def test_a_generator_that_cannot_start_says_why(plan: LoadPlan, tmp_path: Path) -> None:
+def test_generator_that_cannot_start_reports_the_cause(plan: LoadPlan, tmp_path: Path) -> None:
     Path(plan.history).mkdir()
     with (
         pytest.raises(GeneratorFailed, match="Is a directory"),
@@ -120,7 +120,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
-def test_it_ends_when_its_starter_is_killed(plan: LoadPlan, tmp_path: Path) -> None:
+def test_generator_exits_when_its_parent_process_is_killed(plan: LoadPlan, tmp_path: Path) -> None:
     """Its standard input closes with us, so it leaves nothing running behind."""
     file, mine = tmp_path / "plan.json", str(tmp_path / "load-plan.json")
     file.write_bytes(msgspec.json.encode(msgspec.structs.replace(plan, drain_s=1.0)))
@@ -138,7 +138,7 @@ def test_it_ends_when_its_starter_is_killed(plan: LoadPlan, tmp_path: Path) -> N
 # --- what it is told while it runs ----------------------------------------------------------------
 
 
-def test_a_running_load_goes_faster_rolls_over_and_asks_beside_it(
+def test_running_generator_accepts_rate_change_roll_over_and_extra_requests(
     plan: LoadPlan, tmp_path: Path
 ) -> None:
     listener = Listener()
@@ -189,7 +189,7 @@ def check_rolled_over(load: LoadPlan, told: History) -> None:
 # --- the terminals of one process, without Locust -------------------------------------------------
 
 
-def test_a_closed_history_is_whole_and_stays_as_it_is(plan: LoadPlan) -> None:
+def test_history_is_complete_and_unchanged_after_the_terminal_pool_closes(plan: LoadPlan) -> None:
     history = Path(plan.history)
     mine = TerminalPool(plan, Recorder(history), ChannelPool(), lambda request, heard: None)
     mine.begin()
@@ -205,7 +205,7 @@ def test_a_closed_history_is_whole_and_stays_as_it_is(plan: LoadPlan) -> None:
     assert [stall.for_ms >= 50 for stall in told.stalls] == [True]
 
 
-def test_the_start_is_recorded_with_the_precision_of_requests(
+def test_load_start_time_is_recorded_with_the_same_precision_as_requests(
     plan: LoadPlan, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the figures omit a replay's first row, which is due at that very moment."""
@@ -217,7 +217,7 @@ def test_the_start_is_recorded_with_the_precision_of_requests(
     assert read(plan).marks[0] == Mark("load began", 1000.996)
 
 
-def test_a_line_for_a_closed_history_is_refused(tmp_path: Path) -> None:
+def test_writing_to_a_closed_history_file_raises(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path / "history.ndjson")
     recorder.close()
     with (
@@ -244,7 +244,7 @@ def typed(shop: Shop, *arguments: str) -> list[str]:
 
 
 @pytest.mark.soak
-def test_figures_are_shown_and_locusts_files_written(shop: Shop) -> None:
+def test_load_command_prints_metrics_and_writes_locusts_html_and_csv(shop: Shop) -> None:
     html, csv = shop.home / "report.html", shop.home / "figures"
     files = ("--html", str(html), "--csv", str(csv))
     done = shop.run("load", *SMALL, *files, "--max-p99-ms", "60000")
@@ -258,7 +258,7 @@ def test_figures_are_shown_and_locusts_files_written(shop: Shop) -> None:
 
 
 @pytest.mark.soak
-def test_unsent_slots_fail_a_run_that_locust_thinks_well_of(shop: Shop) -> None:
+def test_load_command_fails_if_scheduled_requests_were_never_sent(shop: Shop) -> None:
     shop.centre.leader = None
     done = shop.run("load", *SMALL, "--profile", "burst", "--max-unknown", "999999")
     assert done.exit_code == 1
@@ -267,14 +267,16 @@ def test_unsent_slots_fail_a_run_that_locust_thinks_well_of(shop: Shop) -> None:
 
 
 @pytest.mark.soak
-def test_locust_shares_the_terminals_between_processes_by_itself(centre: FakeCentre) -> None:
+def test_plain_locust_gives_unique_terminal_ids_across_processes(centre: FakeCentre) -> None:
     command = [sys.executable, "-m", "locust", "-f", "loadtest/load/locustfile.py", "--headless"]
     command += ["--host", ",".join(centre.endpoints), "--users", "20", "--spawn-rate", "20"]
     subprocess.run([*command, "--processes", "2", "--run-time", "3s", "--pace", "0.2"], check=True)
     assert len({key.partition(".")[0] for key in centre.ledger}) == 20
 
 
-def test_what_cannot_run_is_exit_status_2(shop: Shop, tmp_path: Path) -> None:
+def test_load_command_exits_2_if_the_web_port_is_taken_or_no_node_is_reachable(
+    shop: Shop, tmp_path: Path
+) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -288,7 +290,7 @@ def test_what_cannot_run_is_exit_status_2(shop: Shop, tmp_path: Path) -> None:
     assert "no node of fake is reachable" in nobody.output
 
 
-def test_ctrl_c_drains_and_is_exit_status_130(shop: Shop) -> None:
+def test_interrupted_load_command_drains_requests_and_exits_130(shop: Shop) -> None:
     command = typed(shop, *FEW, "--duration", "600")
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as running:
         assert running.stdout is not None
@@ -301,7 +303,7 @@ def test_ctrl_c_drains_and_is_exit_status_130(shop: Shop) -> None:
     assert told.marks[-1].name == "drained"
 
 
-def test_the_web_page_is_one_process_so_that_nothing_outlives_it(shop: Shop) -> None:
+def test_web_ui_stops_serving_when_the_load_command_is_terminated(shop: Shop) -> None:
     port = free_port()
     command = typed(shop, "--web", "--web-port", str(port))
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as page:

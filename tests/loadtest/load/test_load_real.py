@@ -175,14 +175,14 @@ def test_a_distributed_run_that_ends_early_leaves_no_process(shop, victim, code)
         assert not psutil.wait_procs(children, timeout=LIMIT_S)[1]
 
 
-def test_a_ramp_stops_at_saturation(shop):
+def test_rate_ramp_stops_when_the_cluster_saturates(shop):
     ramp = ("--profile=ramp", "--peak=40", "--duration=300", "--pattern=constant")
     done = shop.run("load", *LIGHT, *ramp, "--max-p99-ms=0", "--json")
     assert done.exit_code == 1
     assert 0 < len(json.loads(done.stdout)["steps"]) < 100
 
 
-def test_a_rate_far_too_high_still_gets_a_verdict(shop):
+def test_load_test_gives_a_verdict_at_a_rate_far_above_capacity(shop):
     done = shop.run("load", "--rate=1000000", "--duration=8", "--terminals=2", "--json")
     assert done.exit_code in (1, 2)
     assert json.loads(done.stdout)["outcomes"]["never sent"] > 7_900_000

@@ -113,7 +113,7 @@ def queued(rates, capacity):
 @pytest.mark.parametrize(
     ("peak_s", "capacity", "reached"), [(6, 10, False), (60, 16, False), (60, 20, True)]
 )
-def test_the_peak_of_a_file_must_be_served_at_its_rate(name, peak_s, capacity, reached):
+def test_peak_of_a_traffic_file_must_be_served_at_its_rate(name, peak_s, capacity, reached):
     rates = 10 * [1] + peak_s * [20] + 90 * [1]
     shape = tuple(each / 20 for each in rates) if name == "table" else (1.0,)
     history, profile = (
@@ -123,7 +123,7 @@ def test_the_peak_of_a_file_must_be_served_at_its_rate(name, peak_s, capacity, r
     assert (served_share(history, measure(history), profile) >= 0.9) is reached
 
 
-def test_a_table_row_too_short_for_a_request_is_not_a_missed_peak():
+def test_rate_table_row_too_short_for_a_request_is_not_a_missed_peak():
     profile = Profile("table", "", 2, 10, 1, (0.5, 1, 0.5), (0, 0.51, 0.52))
     busy, idle = (gathered(queued(10 * [rate], 100)) for rate in (1, 0))
     assert [served_share(each, measure(each), profile) for each in (busy, idle)] == [1, 0]
@@ -140,7 +140,7 @@ def test_a_timeout_is_one_error_however_it_is_resolved(result):
     assert "1 timed out" in _summary(figures)
 
 
-def test_declines_can_be_limited():
+def test_load_test_applies_a_threshold_to_declined_payments():
     results = 9 * OK + [Result.DECLINED]
     assert ruling(results, max_declined_percent=10) is Ruling.PASS
     assert ruling(results, max_declined_percent=9) is Ruling.FAIL
@@ -169,7 +169,7 @@ def test_an_option_that_cannot_take_effect_is_refused(shop, arguments, message):
     assert message in done.output
 
 
-def test_certificate_mistakes_are_named(centre, tmp_path):
+def test_preflight_check_names_the_cause_of_a_certificate_problem(centre, tmp_path):
     for name in ("own", "other"):
         certificates.create(tmp_path / name, find("one-site-3node"))
     (node,) = tmp_path.glob("own/**/a1/certificate.pem")
@@ -266,7 +266,7 @@ def test_a_latency_threshold_does_not_hide_failures(centre, tmp_path, workers, a
 
 
 @pytest.mark.soak
-def test_locust_fails_over_from_its_only_host(centre, tmp_path):
+def test_locust_fails_over_to_discovered_nodes_when_given_one_host(centre, tmp_path):
     centre.lists_nodes = True
     with locust(centre, tmp_path, 0):
         until(lambda: len(centre.ledger) > 8)
@@ -326,7 +326,7 @@ def test_requests_cut_off_by_the_stop_timeout_are_failures(centre, tmp_path):
 
 
 @pytest.mark.soak
-def test_a_lost_worker_fails_the_run(centre, tmp_path):
+def test_lost_locust_worker_fails_the_run(centre, tmp_path):
     with locust(centre, tmp_path, 2, "--stop-timeout", "1") as process:
         until(lambda: len(centre.ledger) > 20)
         psutil.Process(process.pid).children()[0].kill()

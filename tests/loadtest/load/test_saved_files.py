@@ -71,7 +71,7 @@ def amount_of(summary):
         ),
     ],
 )
-def test_replay_reads_each_transaction_and_no_total(write, text, rows, amount, totals):
+def test_replay_reads_every_transaction_and_skips_total_rows(write, text, rows, amount, totals):
     summary = replay(write(text))
     assert (summary.rows, summary.requests, amount_of(summary)) == (rows, rows, amount)
     assert getattr(summary.skipped.get("total"), "count", 0) == totals
@@ -100,7 +100,7 @@ def test_replay_reads_each_transaction_and_no_total(write, text, rows, amount, t
         ("date,elapsed / 2026/12/25 9:00,0.2 / 2026/12/25 9:01,0.1", "2026-12-25 09:00:00", 60),
     ],
 )
-def test_replay_reads_each_spelling_of_a_time(write, text, start, span_s):
+def test_replay_reads_every_supported_time_format(write, text, start, span_s):
     header, *rows = text.split(" / ")
     summary = replay(write(" / ".join([f"{header},amount", *(f"{each},1" for each in rows)])))
     assert (summary.start, summary.span_s, summary.warnings) == (start, span_s, [])
@@ -143,7 +143,7 @@ def test_replay_reads_each_spelling_of_a_time(write, text, start, span_s):
         ),
     ],
 )
-def test_replay_is_refused_with_the_cause(write, text, message):
+def test_invalid_replay_file_is_refused_with_the_cause(write, text, message):
     with pytest.raises(InputError, match=message):
         replay(write(text))
 
@@ -223,7 +223,7 @@ def test_rate_table_refuses_bare_numbers_under_a_heading_that_also_means_hours(w
         load_rate_table(write("時間,TPS / 0,5 / 6,20 / 12,30 / 18,10"))
 
 
-def test_mix_refuses_a_dotted_thousand_only_for_a_whole_number(write):
+def test_mix_refuses_a_dot_as_thousands_separator_only_in_integer_fields(write):
     text = "[[payment]] / service = '交通系IC' / weight = 1.000 / amount = "
     assert read_mix(write(f"{text}1200.0", "mix.toml")).payments[0].amount == 1200
     with pytest.raises(InputError, match=r"3\.000 may be 3 or 3000"):
@@ -268,7 +268,7 @@ def test_generated_export_has_the_same_summary_however_it_is_saved(tmp_path):
         assert (summary.rows, amount_of(summary), summary.warnings) == (6, sum(amounts), [])
 
 
-def test_validate_reports_what_it_understood(write):
+def test_validate_prints_a_summary_of_the_traffic_file(write):
     path = write("売上 / 時刻,金額,店舗 / 9:00:00,70,A / 9:00:00,20,A / 9:01:00,5,A / 合計,95,")
     [result] = json.loads(kessai("validate", path, "--json").stdout)
     assert result["warnings"] == ["ignored columns: '店舗'"]
@@ -292,7 +292,7 @@ def test_validate_reports_what_it_understood(write):
 
 
 @pytest.mark.parametrize("option", ["--replay", "--rate-table"])
-def test_load_reports_what_it_understood(shop, write, option):
+def test_load_command_prints_a_summary_of_the_traffic_file(shop, write, option):
     path = write("seconds,amount,rate / 0,70,5 / 0.5,20,5 / Total,90,10")
     done = shop.run("load", option, str(path), "--json")
     assert "2 rows read, 1 skipped (total: line 4)" in done.stderr
@@ -313,7 +313,7 @@ def test_load_reports_what_it_understood(shop, write, option):
     ],
     ids=["headings", "wide", "inline-table", "no-services"],
 )
-def test_validate_names_the_cause(write, text, name, message):
+def test_validate_names_the_cause_of_an_invalid_file(write, text, name, message):
     done = kessai("validate", write(text, name))
     assert done.exit_code == 1
     assert message in done.stdout

@@ -21,7 +21,7 @@ def asked(mine: TrafficGenerator, actions: int = 400) -> list[Request]:
     return [mine.next().request for _ in range(actions)]
 
 
-def test_one_seed_gives_one_day_and_another_gives_another() -> None:
+def test_generated_traffic_is_determined_by_seed_terminal_and_tag() -> None:
     assert asked(till()) == asked(till())
     assert asked(till()) != asked(till(seed=2))
     assert asked(till()) != asked(till(1))
@@ -29,7 +29,7 @@ def test_one_seed_gives_one_day_and_another_gives_another() -> None:
     assert of_run_a.isdisjoint(of_run_b)
 
 
-def test_all_services_and_all_acts_occur() -> None:
+def test_generated_traffic_covers_every_service_and_transaction_type() -> None:
     requests = [request for number in range(8) for request in asked(till(number, seed=3))]
     assert {request.service for request in requests} == set(Service)
     assert {request.type for request in requests} == set(Type)
@@ -37,7 +37,7 @@ def test_all_services_and_all_acts_occur() -> None:
     assert any(request.expected for request in requests)
 
 
-def test_repeats_ask_an_earlier_key_with_the_same_content() -> None:
+def test_repeated_requests_reuse_an_earlier_key_with_the_same_content() -> None:
     mine = till()
     seen: dict[str, Request] = {}
     repeats = 0
@@ -52,7 +52,7 @@ def test_repeats_ask_an_earlier_key_with_the_same_content() -> None:
     assert repeats > 3
 
 
-def test_the_plan_is_right_by_the_ledgers_rules() -> None:
+def test_ledger_refuses_none_of_the_generated_traffic() -> None:
     """Nothing is refused, and only what was meant to be declined is declined."""
     town = live(seed=11, tills=6, actions=400)
     assert town.refused == []
@@ -72,7 +72,7 @@ def test_the_plan_is_right_by_the_ledgers_rules() -> None:
 # --- the end of the business date -----------------------------------------------------------------
 
 
-def test_a_terminal_closes_all_services_and_begins_the_next_date() -> None:
+def test_roll_over_closes_all_services_and_starts_the_next_business_date() -> None:
     mine = till()
     before = [mine.next() for _ in range(40)]
     mine.roll_over()
@@ -89,7 +89,7 @@ def test_a_terminal_closes_all_services_and_begins_the_next_date() -> None:
     assert len(set(keys)) == len(keys)
 
 
-def test_yesterdays_sales_are_given_back_today() -> None:
+def test_generated_refunds_voids_and_captures_refer_to_the_previous_business_date() -> None:
     given = []
     for mine in map(till, range(12)):
         asked(mine, 60)

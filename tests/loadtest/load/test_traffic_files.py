@@ -81,7 +81,7 @@ def ledger_totals(ledger):
     return [sum(getattr(each, name) for each in own) for name in names]
 
 
-def test_an_excel_export_settles_exactly_its_totals(write, tmp_path):
+def test_replayed_excel_export_settles_exactly_its_totals(write, tmp_path):
     text = (
         "売上明細\n\n取引日;時刻;端末ID;サービス;取引区分;金額(円);取引ID;元取引ID\n"
         "2017/5/30;0:01;新宿;クレジット;返品;▲80;4;1\n"
@@ -94,7 +94,7 @@ def test_an_excel_export_settles_exactly_its_totals(write, tmp_path):
     assert ledger_totals(bundle.read(town.write(tmp_path)).ledgers[0]) == [1620, 80, 900]
 
 
-def test_the_ledger_approves_every_row_that_the_compiler_accepts(write, tmp_path):
+def test_ledger_approves_every_row_that_the_replay_compiler_accepts(write, tmp_path):
     draw, text, ids = random.Random(1), HEADER, {}
     for number, (service, kind) in enumerate(draw.choices(sorted(PAIRS), k=150)):
         earlier = ids.setdefault(service, [""])
@@ -119,7 +119,9 @@ def test_the_ledger_approves_every_row_that_the_compiler_accepts(write, tmp_path
         ("0ms 0ms 2000ms", [0, 0, 200]),
     ],
 )
-def test_rows_are_sorted_spread_and_sped_up(write, tmp_path, times, expected_ms):
+def test_replay_rows_are_sorted_spread_evenly_and_scaled_by_speed(
+    write, tmp_path, times, expected_ms
+):
     path = write("time,amount\n" + "".join(f"{each},1\n" for each in times.split()))
     compile_replay(path, tmp_path / "script", speed=10, terminals=1)
     assert [step.at_ms for step in Script(tmp_path / "script").steps(0)] == expected_ms
@@ -142,7 +144,7 @@ def test_rows_are_sorted_spread_and_sped_up(write, tmp_path, times, expected_ms)
         ("090000,credit,sale,5", "time: expected a time such as"),
     ],
 )
-def test_a_bad_row_is_named_before_any_load(shop, write, row, message):
+def test_invalid_replay_row_is_reported_before_any_load_starts(shop, write, row, message):
     done = shop.run("load", "--replay", str(write(f"{HEADER}0,credit,sale,100,A\n{row}")))
     assert done.exit_code == 2
     assert f"in.csv: line 3: {message}" in done.output
@@ -191,7 +193,7 @@ def generated(path, count):
     return [terminal.next().request for _ in range(count)]
 
 
-def test_a_mix_sets_shares_and_amounts():
+def test_traffic_mix_determines_transaction_shares_and_amounts():
     requests = generated(EXAMPLES / "mix.toml", 3000)
     counts = Counter(map(label, requests))
     assert counts["CREDIT SALE"] == pytest.approx(1200, rel=0.1)
@@ -200,7 +202,7 @@ def test_a_mix_sets_shares_and_amounts():
     assert amounts[len(amounts) // 2] == pytest.approx(1200, rel=0.1)
 
 
-def test_every_type_can_be_mixed(write):
+def test_traffic_mix_supports_every_transaction_type(write):
     pairs = {(s, t) for s, t in PAIRS if t != Type.REVERSAL or (s, Type.AUTHORISE) in PAIRS}
     text = "".join(
         f"[[payment]]\nservice='{Service(s).name}'\ntype='{Type(t).name}'\nweight=1\n"
@@ -211,7 +213,7 @@ def test_every_type_can_be_mixed(write):
     assert {(each.service, each.type) for each in requests} == pairs
 
 
-def test_a_mix_is_derived_from_transactions(write):
+def test_traffic_mix_is_derived_from_a_transaction_file(write):
     (share,) = read_mix(write("time,amount\n0,100\n1,400")).payments
     assert (share.weight, share.amount, share.max_amount) == (2, 200, 400)
 
@@ -225,12 +227,12 @@ def test_a_mix_is_derived_from_transactions(write):
         ("weight=1, amount='¥1,080', max_amount=5", "at least the amount, 1,080"),
     ],
 )
-def test_a_bad_mix_is_refused(write, keys, message):
+def test_invalid_traffic_mix_is_refused(write, keys, message):
     with pytest.raises(InputError, match=message):
         read_mix(write(f"payment = {{ service='credit', {keys} }}", "mix.toml"))
 
 
-def test_a_rate_table_has_uneven_steps_and_pauses(write):
+def test_rate_table_supports_uneven_steps_and_pauses(write):
     profile = read_rate_table(write("時刻,TPS\n23:00,10\n23:10,0\n23:30,5\n24:00,0"))
     assert (profile.duration_s, profile.requests) == (3600, pytest.approx(15_000))
     clock = ScheduleClock()
@@ -241,7 +243,7 @@ def test_a_rate_table_has_uneven_steps_and_pauses(write):
 
 
 @pytest.mark.parametrize(("peak", "rate", "terminals"), [(40, 4000, 1000), (8000, 40, 100)])
-def test_a_scaled_rate_table_has_the_terminals_for_its_new_peak(write, peak, rate, terminals):
+def test_scaled_rate_table_gets_enough_terminals_for_its_new_peak(write, peak, rate, terminals):
     path = write(f"time,rate\n0,{peak}\n9,0")
     assert TimedFile.of_rate_table(path, 1, rate).profile.terminals == terminals
     options = TrafficOptions("steady", rate, None, None, None, "poisson", 1, None, path, None, 1)
@@ -288,7 +290,7 @@ def test_a_million_rows_take_at_most_1_2_times_the_memory_of_100_000(tmp_path):
 @pytest.mark.parametrize(
     ("name", "kind"), [("mix.toml", "mix"), ("rates.csv", "rate-table"), ("sales.csv", "replay")]
 )
-def test_validate_accepts_the_examples_and_survives_damage(write, name, kind):
+def test_validate_accepts_the_example_files_and_never_crashes_on_damaged_ones(write, name, kind):
     def run(text):
         return CliRunner().invoke(validate, [str(write(text, name))], catch_exceptions=False)
 

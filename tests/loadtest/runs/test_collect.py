@@ -12,7 +12,9 @@ from tests.loadtest.drills.test_verdict import PASSED, figures
 
 
 @pytest.mark.parametrize(("failures", "ruling"), [(1, Ruling.PASS), (9, Ruling.INCONCLUSIVE)])
-def test_a_missing_audit_is_retried_and_then_inconclusive(failures, ruling, monkeypatch):
+def test_missing_replica_audit_is_retried_and_then_makes_the_drill_inconclusive(
+    failures, ruling, monkeypatch
+):
     silent = iter([{"a2": "timeout"}] * failures + [{}])
     monkeypatch.setattr(collect, "audit_cluster", lambda _: ClusterAudit(1, (), (), next(silent)))
     log = EventLog()
