@@ -11,7 +11,7 @@ from coordinator.settings import path_addresses
 @seed(1)
 @settings(deadline=None)
 @given(st.ip_addresses().map(str), st.integers(0, 65535))
-def test_split_inverts_join(host, port):
+def test_split_address_inverts_join_address(host, port):
     assert split_address(join_address(host, port)) == (host, port)
 
 

@@ -1,4 +1,4 @@
-"""E1: the first configuration, made once, when all nodes are there and empty."""
+"""Bootstrap (E1) creates the initial configuration once all nodes are registered and empty."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ async def made(world: World, plan: BootstrapPlan = PLAN) -> Configuration:
     return await initialise(world.registry, world.cluster, plan, 0)
 
 
-async def test_E6_a_new_cluster_begins_with_the_newest_log_format_that_all_read(
+async def test_E6_new_cluster_uses_the_newest_log_format_that_all_nodes_support(
     world: World,
 ) -> None:
-    """E1: and with every node of each site, with its disk."""
+    """E1: its in-sync sets contain every node of each site."""
     await publish_both(world, b1_reads=2)
     done = await made(world, TWO)
     assert await existing(world.registry, world.cluster) == done
@@ -43,7 +43,7 @@ async def test_E6_a_new_cluster_begins_with_the_newest_log_format_that_all_read(
     assert plan(done, "west").active_site == "west"
 
 
-async def test_e1_it_waits_for_the_nodes(world: World) -> None:
+async def test_E1_bootstrap_waits_for_all_nodes_to_register(world: World) -> None:
     await publish(world, "a")
     making = asyncio.ensure_future(initialise(world.registry, world.cluster, PLAN, 10_000))
     await asyncio.sleep(0.3)
@@ -52,7 +52,7 @@ async def test_e1_it_waits_for_the_nodes(world: World) -> None:
     assert (await making).cluster_id == "id-1"
 
 
-async def test_e1_nodes_that_hold_a_log_are_named(world: World) -> None:
+async def test_E1_bootstrap_refuses_and_names_nodes_with_log_entries(world: World) -> None:
     await publish(world, "a")
     await publish(world, "b", last_index=12)
     with pytest.raises(InitialiseError, match=r"b \(last index 12\)"):
@@ -60,8 +60,8 @@ async def test_e1_nodes_that_hold_a_log_are_named(world: World) -> None:
     assert await existing(world.registry, world.cluster) is None
 
 
-async def test_e1_two_at_once_make_one(world: World) -> None:
-    """And it stays, whatever is asked for later."""
+async def test_E1_concurrent_bootstraps_create_one_configuration(world: World) -> None:
+    """A later bootstrap returns it unchanged."""
     await publish(world, "a")
     await publish(world, "b")
     plans = [BootstrapPlan(PLAN.sites, SITE, 2, f"id-{number}") for number in range(4)]
@@ -86,7 +86,7 @@ async def publish_both(
             await publish(world, node, site=says if node == astray else site, log_format=log_format)
 
 
-async def test_e1_a_node_started_in_the_wrong_site_is_named_and_nothing_is_made(
+async def test_E1_bootstrap_refuses_and_names_a_node_in_the_wrong_site(
     world: World,
 ) -> None:
     await publish_both(world, astray="b1", says="east")
@@ -97,7 +97,7 @@ async def test_e1_a_node_started_in_the_wrong_site_is_named_and_nothing_is_made(
     assert await made(world, TWO)
 
 
-async def test_e1_a_site_that_is_fed_in_batches_begins_uncounted_and_is_waited_for(
+async def test_E1_bootstrap_waits_for_an_async_standby_but_leaves_its_in_sync_set_empty(
     world: World,
 ) -> None:
     legacy = BootstrapPlan(TWO.sites, "east", 1, "id-1", in_batches=frozenset({"west"}))
@@ -113,7 +113,7 @@ async def test_e1_a_site_that_is_fed_in_batches_begins_uncounted_and_is_waited_f
 @pytest.mark.parametrize(
     ("cluster_id", "last_index"), [("restored", 70), ("another", 70), ("restored", 71)]
 )
-async def test_e1_only_identical_unused_restored_disks_are_accepted(
+async def test_E1_only_identical_unused_restored_disks_are_accepted(
     world: World, cluster_id: str, last_index: int
 ) -> None:
     for node, origin, last in (("a", "restored", 70), ("b", cluster_id, last_index)):
@@ -143,7 +143,7 @@ async def test_E1_restored_nodes_are_accepted_if_the_cluster_has_had_a_ledger(wo
 
 
 @pytest.mark.parametrize("content", [b"", b"\n", b"\xff", b"\0\0"])
-def test_damaged_cluster_id_file_still_counts_as_a_record(tmp_path, content) -> None:
+def test_damaged_cluster_id_file_reads_as_unknown_rather_than_absent(tmp_path, content) -> None:
     file = ClusterIdFile(tmp_path / "identity" / "cluster-id")
     assert file.read() == ""
     file.write("id-1")

@@ -1,4 +1,4 @@
-"""A clock that stands still with its process, and waiting for an event."""
+"""The pause-aware clock and `wait_for_event`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from coordinator.clocks import AwakeClock, wait_for_event
 
 
-def test_it_goes_with_the_time_and_stands_still_where_nobody_looked() -> None:
+def test_awake_clock_excludes_process_pauses() -> None:
     looks_s = [100.0, 100.03, 100.05, 100.15, 102.15, 102.15, 162.2, 162.22]
     looks = iter(looks_s)
     clock = AwakeClock(lambda: next(looks), 50)
@@ -18,7 +18,7 @@ def test_it_goes_with_the_time_and_stands_still_where_nobody_looked() -> None:
     assert [round(ms) for ms in passed] == [20, 100, 100, 0, 100, 20]
 
 
-async def test_an_event_comes_or_not() -> None:
+async def test_wait_for_event_returns_false_on_timeout_and_true_once_set() -> None:
     event = asyncio.Event()
     assert not await wait_for_event(event, 0.001)
     event.set()
@@ -26,7 +26,9 @@ async def test_an_event_comes_or_not() -> None:
 
 
 @pytest.mark.parametrize("turns", range(3))
-async def test_who_is_cancelled_as_the_event_comes_ends(turns: int) -> None:
+async def test_wait_for_event_honours_a_cancellation_that_coincides_with_the_event(
+    turns: int,
+) -> None:
     event = asyncio.Event()
     waiting = asyncio.ensure_future(wait_for_event(event, 60.0))
     for _ in range(3):

@@ -28,11 +28,11 @@ def configured(a: int, b: int, copies_min: int = 1) -> Configuration:
     return Configuration("cluster", "a", {"a": frozenset(A[:a]), "b": frozenset(B[:b])}, copies_min)
 
 
-def test_majority_of_nothing_asks_for_nothing() -> None:
+def test_majority_size_for_sets_of_zero_to_five_members() -> None:
     assert [majority(size) for size in range(6)] == [0, 1, 2, 2, 3, 3]
 
 
-def test_takeover_quorum_of_nothing_cannot_be_had() -> None:
+def test_empty_in_sync_set_has_no_takeover_quorum() -> None:
     assert [takeover_size(size) for size in range(6)] == [None, 1, 1, 2, 2, 3]
     assert not is_takeover_quorum(configured(3, 0), "b", A + B)
     assert not is_takeover_quorum(configured(3, 0), "elsewhere", A + B)
@@ -40,7 +40,7 @@ def test_takeover_quorum_of_nothing_cannot_be_had() -> None:
 
 @pytest.mark.parametrize("a", range(1, 6))
 @pytest.mark.parametrize("b", range(6))
-def test_every_takeover_quorum_meets_every_write_quorum(a: int, b: int) -> None:
+def test_every_takeover_quorum_intersects_every_write_quorum(a: int, b: int) -> None:
     configuration = configured(a, b)
     everybody = A[:a] + B[:b]
     writes = [
@@ -58,7 +58,7 @@ def test_every_takeover_quorum_meets_every_write_quorum(a: int, b: int) -> None:
                     assert all(write & set(some) for write in writes if len(write) == smallest)
 
 
-def test_replicas_outside_the_sets_count_for_nothing() -> None:
+def test_non_members_do_not_count_towards_any_quorum() -> None:
     configuration = configured(3, 0)
     strangers = (*A[3:], *B, ReplicaId("a2", "another"), ReplicaId("a3", "another"))
     assert not is_write_quorum(configuration, (A[0], *strangers))
@@ -96,7 +96,7 @@ def test_quorum_index_agrees_with_is_write_quorum(
     assert not is_write_quorum(configuration, [r for r, at in durable.items() if at > index])
 
 
-def test_a_replica_is_written_node_slash_disk() -> None:
+def test_replica_id_is_formatted_and_parsed_as_node_slash_disk() -> None:
     assert str(A[0]) == "a1/da1"
     assert ReplicaId.parse("a1/da1") == A[0]
     for wrong in ("", "a1", "a1/", "/da1"):
@@ -113,7 +113,7 @@ def test_a_replica_is_written_node_slash_disk() -> None:
         ("cluster", "elsewhere", 1, "empty"),
     ],
 )
-def test_a_configuration_that_breaks_its_own_rules_is_refused(
+def test_inconsistent_configuration_is_rejected(
     cluster: str, active: str, copies_min: int, problem: str
 ) -> None:
     sets = {"a": frozenset(A[:3]), "b": frozenset[ReplicaId]()}
@@ -121,7 +121,7 @@ def test_a_configuration_that_breaks_its_own_rules_is_refused(
         Configuration(cluster, active, sets, copies_min)
 
 
-def test_the_record_survives_etcd() -> None:
+def test_configuration_survives_a_json_round_trip() -> None:
     configuration = configured(3, 2, 2)
     assert Configuration.from_json(configuration.to_json()) == configuration
     assert configuration.to_json() == Configuration.from_json(configuration.to_json()).to_json()
@@ -139,6 +139,6 @@ def test_the_record_survives_etcd() -> None:
         b'{"cluster_id": "c", "active_site": "a", "in_sync": {"a": ["a/b"]}}',
     ],
 )
-def test_what_is_no_configuration_is_refused(data: bytes) -> None:
+def test_invalid_configuration_json_is_rejected(data: bytes) -> None:
     with pytest.raises(ConfigurationError):
         Configuration.from_json(data)

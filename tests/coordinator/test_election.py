@@ -1,4 +1,4 @@
-"""E2 to E5, S4, T3: conversations with one life of one node about leader key and configuration."""
+"""The election state machine of one node: leader key and configuration changes (E2 to E5)."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ def winner(epoch: int = 10) -> Life:
 # --- E2 -------------------------------------------------------------------------------------
 
 
-def test_e2_one_transaction_compares_leader_and_configuration_and_is_bound_to_the_lease() -> None:
+def test_E2_campaign_transaction_compares_leader_and_configuration_and_uses_the_lease() -> None:
     life = Life(lease=42)
     out = life.hears(Campaign("t1", 8, 5))
     request = put(suspected=8, revision=5, lease=42)
@@ -143,21 +143,23 @@ def test_e2_one_transaction_compares_leader_and_configuration_and_is_bound_to_th
         (seen(9, revision_of_configuration=9), "the configuration is at 9"),
     ],
 )
-def test_e2_another_leader_or_configuration_loses_the_campaign(found: EtcdState, why: str) -> None:
+def test_E2_campaign_is_lost_if_the_leader_or_configuration_has_changed(
+    found: EtcdState, why: str
+) -> None:
     out = campaigning().hears(Answered(put(), False, found))
     assert [type(event) for event in out.events[:-1]] == [LeaderSeen, ConfigurationSeen]
     assert out.events[-1] == CampaignLost("t1", why)
     assert out.requests == []
 
 
-def test_e2_a_suspected_key_that_has_gone_meanwhile_is_taken_as_absent() -> None:
+def test_E2_campaign_retries_against_an_absent_key_if_the_suspected_key_was_deleted() -> None:
     life = Life()
     life.hears(Campaign("t1", 8, 5))
     out = life.hears(Answered(put(suspected=8), False, seen(9)))
     assert only(out.requests) == put(suspected=0)
 
 
-def test_e2_an_own_key_is_never_put_again_only_replaced_by_another_attempts() -> None:
+def test_E2_own_leader_key_is_rewritten_only_by_a_new_campaign() -> None:
     life = winner(10)
     assert life.hears(LeaseGranted(78)).requests == []
     out = life.hears(Campaign("t2", 10, 5))
@@ -167,8 +169,8 @@ def test_e2_an_own_key_is_never_put_again_only_replaced_by_another_attempts() ->
     assert only(out.requests) == Confirm("life1.t2", 12)
 
 
-def test_e2_without_a_lease_the_campaign_waits_for_one() -> None:
-    """One that was lost is not used again."""
+def test_E2_campaign_waits_for_a_lease() -> None:
+    """An expired lease is not reused."""
     life = Life(lease=0)
     assert life.hears(ASKED).requests == []
     assert only(life.hears(LeaseGranted(77)).requests) == put(lease=77)
@@ -182,7 +184,7 @@ def test_e2_without_a_lease_the_campaign_waits_for_one() -> None:
 # --- T3 -------------------------------------------------------------------------------------
 
 
-def test_t3_the_configuration_is_read_after_winning_and_won_carries_it() -> None:
+def test_T3_win_is_reported_only_after_rereading_the_configuration() -> None:
     life = campaigning()
     out = life.hears(Answered(put(), True, seen(10, mine(10))))
     assert only(out.requests) == Confirm("life1.t1", 10)
@@ -192,7 +194,7 @@ def test_t3_the_configuration_is_read_after_winning_and_won_carries_it() -> None
 
 
 @pytest.mark.parametrize("member", [OTHER, ReplicaId("a", "another-disk")])
-def test_t3_a_winner_that_is_no_member_deletes_its_key(member: ReplicaId) -> None:
+def test_T3_winner_deletes_its_leader_key_if_it_is_not_a_member(member: ReplicaId) -> None:
     life = campaigning()
     value = configuration(member)
     life.hears(Answered(put(), True, seen(10, mine(10), value=value)))
@@ -204,7 +206,7 @@ def test_t3_a_winner_that_is_no_member_deletes_its_key(member: ReplicaId) -> Non
 # --- E3 -------------------------------------------------------------------------------------
 
 
-def test_t3_a_read_that_fails_is_repeated_and_at_last_given_up() -> None:
+def test_T3_failed_confirmation_read_is_retried_until_the_winner_resigns() -> None:
     life = campaigning()
     life.hears(Answered(put(), True, seen(10, mine(10))))
     confirm = Confirm("life1.t1", 10)
@@ -219,8 +221,8 @@ def test_t3_a_read_that_fails_is_repeated_and_at_last_given_up() -> None:
     assert life.hears(Answered(confirm, True, seen(10, mine(10)))).events == []
 
 
-def test_e3_read_back_by_nonce_finds_the_win() -> None:
-    """Before anything is sent again; a read back that fails is repeated."""
+def test_E3_read_back_after_an_unknown_outcome_recognises_the_win_by_its_nonce() -> None:
+    """The read precedes any resend, and is retried if it fails."""
     life = campaigning()
     assert only(life.hears(Unknown(put(), "no answer")).requests) == ReadBack(put())
     life.hears(NotDone(ReadBack(put()), "away"))
@@ -231,7 +233,7 @@ def test_e3_read_back_by_nonce_finds_the_win() -> None:
     assert only(out.requests) == Confirm("life1.t1", 10)
 
 
-def test_e3_read_back_of_the_old_state_sends_the_same_guarded_transaction_again() -> None:
+def test_E3_campaign_is_resent_if_the_read_back_shows_the_old_state() -> None:
     life = Life()
     life.hears(Campaign("t1", 8, 5))
     life.hears(Unknown(put(suspected=8), "no answer"))
@@ -266,10 +268,10 @@ UNKNOWN = Unknown(put(), "no answer")
     ],
 )
 @pytest.mark.parametrize("confirmed", [True, False])
-def test_e3_a_late_win_is_reported_as_won_in_the_same_life(
+def test_E3_win_after_a_campaign_timeout_is_confirmed_and_reported(
     before: list[Input], late: Input, confirmed: bool
 ) -> None:
-    """Where it cannot be confirmed the key is given back, and it is not lost twice."""
+    """If the confirmation fails, the node resigns without a second CampaignLost."""
     life = given_up(*before)
     confirm = Confirm("life1.t1", 20)
     assert only(life.hears(late).requests) == confirm
@@ -287,7 +289,9 @@ def test_e3_a_late_win_is_reported_as_won_in_the_same_life(
     [record(ME, "life0.t9", 8), record(ReplicaId("a", "old-disk"), "life0.t9", 8)],
     ids=["former life", "former disk"],
 )
-def test_e3_a_former_lifes_key_is_deleted_guarded_by_its_revision(former: LeaderRecord) -> None:
+def test_E3_leader_key_of_a_previous_incarnation_is_deleted_with_a_revision_guard(
+    former: LeaderRecord,
+) -> None:
     life = Life()
     out = life.hears(seen(9, former))
     assert only(out.requests) == Resign(8)
@@ -302,7 +306,7 @@ def test_e3_a_former_lifes_key_is_deleted_guarded_by_its_revision(former: Leader
 # --- Resigning, and what is seen --------------------------------------------------------------
 
 
-def test_resigning_is_tried_until_etcd_has_answered() -> None:
+def test_resignation_is_retried_until_etcd_confirms_it() -> None:
     life = winner(10)
     assert only(life.hears(Resign(10)).requests) == Resign(10)
     life.hears(Unknown(Resign(10), "no answer"))
@@ -314,7 +318,7 @@ def test_resigning_is_tried_until_etcd_has_answered() -> None:
     assert life.election.wake_ms is None
 
 
-def test_the_first_look_is_reported_even_when_nobody_leads_or_it_cannot_be_read() -> None:
+def test_initial_leader_state_is_reported_even_if_the_key_is_absent_or_invalid() -> None:
     out = Life().hears(seen(3))
     assert out.events == [LeaderSeen(0, "", "", 3), ConfigurationSeen(configuration(), 5)]
     assert Life().hears(LeaderChanged(9, 9, None)).events == [LeaderSeen(9, "", "", 9)]
@@ -334,15 +338,14 @@ def asked(change: ChangeConfiguration = CHANGE) -> Life:
     return life
 
 
-def test_e5_the_leaders_switch_compares_epoch_and_configuration_and_deletes_its_key() -> None:
+def test_E5_switchover_transaction_compares_epoch_and_revision_and_deletes_the_leader_key() -> None:
     keys = Keys("c1")
     guards, made, _ = transaction(keys, ChangeConfiguration(3, 10, 5, NEW, switches=True))
     assert guards == (Unchanged(keys.leader, 10), Unchanged(keys.configuration, 5))
     assert made[:2] == (Put(keys.configuration, NEW.to_json()), Delete(keys.leader))
 
 
-def test_e4_success_passes_at_the_transactions_revision() -> None:
-    """And is said once."""
+def test_E4_successful_configuration_change_is_reported_once_with_its_revision() -> None:
     life = asked()
     after = seen(12, mine(10), revision_of_configuration=12, value=NEW)
     out = life.hears(Answered(CHANGE, True, after))
@@ -355,22 +358,22 @@ def test_e4_success_passes_at_the_transactions_revision() -> None:
     [(None, NEW), (record(OTHER, epoch=11), NEW), (mine(10), configuration(OTHER))],
     ids=["gone", "another's", "another configuration"],
 )
-def test_e4_another_epoch_or_configuration_fails(
+def test_E4_configuration_change_fails_if_the_epoch_or_configuration_differs(
     leader: LeaderRecord | None, value: Configuration
 ) -> None:
-    """The epoch even where the configuration is ours."""
+    """A different epoch fails the change even if etcd holds the target configuration."""
     after = seen(12, leader, revision_of_configuration=11, value=value)
     assert asked().hears(Answered(CHANGE, False, after)).events[-1] == GuardFailed(3)
 
 
-def test_s4_an_unknown_outcome_is_read_back_and_may_be_found_passed() -> None:
+def test_S4_read_back_confirms_a_configuration_change_with_unknown_outcome() -> None:
     life = asked()
     assert only(life.hears(Unknown(CHANGE, "no answer")).requests) == ReadBack(CHANGE)
     after = seen(14, mine(10), revision_of_configuration=12, value=NEW)
     assert life.hears(Answered(ReadBack(CHANGE), True, after)).events[-1] == GuardPassed(3, 12)
 
 
-def test_s4_a_read_of_the_old_value_proves_nothing() -> None:
+def test_S4_configuration_change_stays_unknown_if_the_read_back_shows_the_old_value() -> None:
     life = asked()
     life.hears(Unknown(CHANGE, "no answer"))
     out = life.hears(Answered(ReadBack(CHANGE), True, seen(14, mine(10), value=OLD)))
@@ -379,7 +382,7 @@ def test_s4_a_read_of_the_old_value_proves_nothing() -> None:
     assert life.hears(Ticked()).events == [GuardUnknown(3)]
 
 
-def test_s4_a_watch_that_shows_the_change_while_the_key_is_ours_tells_that_it_was_made() -> None:
+def test_S4_watch_event_confirms_a_configuration_change_while_the_leader_key_is_held() -> None:
     life = asked()
     life.hears(LeaderChanged(10, 10, mine(10)))
     out = life.hears(ConfigurationSeen(NEW, 12))
@@ -388,7 +391,7 @@ def test_s4_a_watch_that_shows_the_change_while_the_key_is_ours_tells_that_it_wa
 
 
 @pytest.mark.parametrize("later", [(0, None), (11, record(OTHER, epoch=11))], ids=["gone", "other"])
-def test_s4_the_same_change_seen_after_the_key_was_ours_is_not_taken_for_our_own(
+def test_S4_watch_event_does_not_confirm_a_change_after_the_leader_key_is_lost(
     later: tuple[int, LeaderRecord | None],
 ) -> None:
     life = asked()
@@ -405,7 +408,9 @@ def test_s4_the_same_change_seen_after_the_key_was_ours_is_not_taken_for_our_own
         [NotDone(CHANGE, "away")],  # never sent: unknown too, and not at once
     ],
 )
-def test_s4_the_same_change_sent_again_finds_its_first_copy(answers: list[Input]) -> None:
+def test_S4_resent_configuration_change_passes_if_the_first_attempt_committed(
+    answers: list[Input],
+) -> None:
     life = asked()
     assert [life.hears(answer).events for answer in answers] == [[] for _ in answers]
     assert life.election.wake_ms == life.now_ms + RETRY_MS

@@ -1,4 +1,4 @@
-"""Finding the etcd member that answers: who is looked at, when, and who is then in use."""
+"""Health checks and failover between etcd members (`MemberSelector`)."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ async def finder(cluster: Cluster) -> AsyncIterator[MemberSelector[str]]:
     await finder.close()
 
 
-async def test_the_member_in_use_is_enough_where_it_answers_and_is_looked_at_once(
+async def test_healthy_current_etcd_member_is_checked_only_once(
     cluster: Cluster, finder: MemberSelector[str]
 ) -> None:
     cluster.answer("a", "b", "c")
@@ -73,7 +73,7 @@ async def test_the_member_in_use_is_enough_where_it_answers_and_is_looked_at_onc
     assert cluster.looks == {"a": 1}
 
 
-async def test_an_answered_request_is_as_good_as_a_look(
+async def test_successful_etcd_request_replaces_a_health_check(
     cluster: Cluster, finder: MemberSelector[str]
 ) -> None:
     finder.heard("a")
@@ -83,7 +83,7 @@ async def test_an_answered_request_is_as_good_as_a_look(
     assert not cluster.looks
 
 
-async def test_where_it_is_silent_the_first_of_the_others_that_answers_is_used(
+async def test_selector_fails_over_if_the_current_etcd_member_is_unresponsive(
     cluster: Cluster, finder: MemberSelector[str]
 ) -> None:
     left = finder.left
@@ -95,7 +95,9 @@ async def test_where_it_is_silent_the_first_of_the_others_that_answers_is_used(
     assert cluster.looks == {"a": 1, "b": 1, "c": 1}
 
 
-async def test_where_it_refuses_the_others_are_looked_at_without_waiting(cluster: Cluster) -> None:
+async def test_selector_fails_over_without_delay_if_the_current_etcd_member_refuses(
+    cluster: Cluster,
+) -> None:
     cluster.refuse("a")
     cluster.answer("b")
     finder = MemberSelector(("a", "b"), cluster.look, 2 * PATIENCE_S)
@@ -103,7 +105,7 @@ async def test_where_it_refuses_the_others_are_looked_at_without_waiting(cluster
         assert await finder.serving() == "b"
 
 
-async def test_one_that_is_merely_slow_stays_in_use(
+async def test_slow_etcd_member_stays_in_use_if_it_responds_first(
     cluster: Cluster, finder: MemberSelector[str]
 ) -> None:
     waiting = asyncio.ensure_future(finder.serving())
@@ -114,7 +116,7 @@ async def test_one_that_is_merely_slow_stays_in_use(
     assert not left.done()
 
 
-async def test_one_in_doubt_that_alone_answers_stays_in_use(
+async def test_suspected_etcd_member_stays_in_use_if_no_other_responds(
     cluster: Cluster, finder: MemberSelector[str]
 ) -> None:
     cluster.answer("a")
@@ -126,7 +128,7 @@ async def test_one_in_doubt_that_alone_answers_stays_in_use(
     assert not left.done()
 
 
-async def test_where_nobody_serves_each_says_why(
+async def test_error_lists_each_etcd_members_reason_if_all_are_unavailable(
     cluster: Cluster, finder: MemberSelector[str]
 ) -> None:
     cluster.refuse("a", "b", "c")
@@ -135,7 +137,7 @@ async def test_where_nobody_serves_each_says_why(
     assert finder.in_use == "a"
 
 
-async def test_all_who_ask_meanwhile_share_one_search(
+async def test_concurrent_callers_share_one_search_for_a_healthy_etcd_member(
     cluster: Cluster, finder: MemberSelector[str]
 ) -> None:
     asking = [asyncio.ensure_future(finder.serving()) for _ in range(5)]
@@ -147,7 +149,7 @@ async def test_all_who_ask_meanwhile_share_one_search(
     assert cluster.looks == {"a": 1, "b": 1, "c": 1}
 
 
-async def test_while_all_is_well_nobody_is_looked_at(
+async def test_background_health_checks_run_only_while_enabled(
     cluster: Cluster, finder: MemberSelector[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(etcd_endpoints, "CHECK_INTERVAL_S", 0.0)
@@ -168,7 +170,7 @@ async def test_while_all_is_well_nobody_is_looked_at(
     tending.cancel()
 
 
-async def test_tending_turns_away_before_anybody_asks(
+async def test_background_health_checks_fail_over_before_the_next_request(
     cluster: Cluster, finder: MemberSelector[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(etcd_endpoints, "CHECK_INTERVAL_S", 0.0)
@@ -186,7 +188,7 @@ async def test_tending_turns_away_before_anybody_asks(
     tending.cancel()
 
 
-async def test_a_defect_in_a_look_is_not_taken_for_silence(
+async def test_unexpected_exception_in_a_health_check_propagates(
     cluster: Cluster, finder: MemberSelector[str]
 ) -> None:
     cluster.defect = ZeroDivisionError()
@@ -194,7 +196,7 @@ async def test_a_defect_in_a_look_is_not_taken_for_silence(
         await finder.serving()
 
 
-async def test_closing_ends_the_search_and_all_who_wait_for_it(
+async def test_closing_the_selector_cancels_the_search_and_its_waiters(
     cluster: Cluster, finder: MemberSelector[str]
 ) -> None:
     waiting = asyncio.ensure_future(finder.serving())

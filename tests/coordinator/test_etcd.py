@@ -1,4 +1,4 @@
-"""The registry, its watch and its lease against a real etcd whose members die, sleep and return."""
+"""The etcd client, watch and lease against a real etcd with killed and paused members."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class Follower:
 # --- Requests ---------------------------------------------------------------------------------
 
 
-async def test_a_transaction_takes_the_branch_its_guards_say(world: World) -> None:
+async def test_transaction_runs_the_branch_selected_by_its_guards(world: World) -> None:
     key = world.keys.events + "x"
     first = await world.registry.transact((Unchanged(key, 0),), (Put(key, b"1"), Get(key)))
     assert first.succeeded
@@ -73,21 +73,21 @@ async def test_a_transaction_takes_the_branch_its_guards_say(world: World) -> No
     assert again.found[key].value == b"1"
 
 
-async def test_a_put_under_a_lease_that_is_gone_is_definitely_refused(world: World) -> None:
+async def test_put_with_a_revoked_lease_raises_lease_gone(world: World) -> None:
     lease, _ = await world.registry.grant(5)
     await world.registry.revoke(lease)
     with pytest.raises(LeaseGone):
         await world.registry.put(world.keys.events + "x", b"1", lease)
 
 
-async def test_what_nobody_was_asked_is_definitely_not_done() -> None:
+async def test_put_raises_unavailable_if_no_etcd_member_is_reachable() -> None:
     registry = EtcdClient(free_addresses(3), DEADLINE_MS)
     with pytest.raises(Unavailable):
         await registry.put("/kessai/nobody/x", b"1")
     await registry.close()
 
 
-async def test_a_paused_member_leaves_the_outcome_unknown_and_is_not_asked_again(
+async def test_put_to_a_paused_member_has_unknown_outcome_and_the_client_fails_over(
     world: World, etcd: EtcdCluster
 ) -> None:
     asleep = etcd.a_follower()
@@ -102,7 +102,7 @@ async def test_a_paused_member_leaves_the_outcome_unknown_and_is_not_asked_again
     await registry.close()
 
 
-async def test_a_read_goes_round_a_paused_member(world: World, etcd: EtcdCluster) -> None:
+async def test_read_fails_over_from_a_paused_etcd_member(world: World, etcd: EtcdCluster) -> None:
     asleep = etcd.a_follower()
     registry = EtcdClient(etcd.from_member(asleep), DEADLINE_MS)
     await registry.put(world.keys.events + "x", b"1")
@@ -112,7 +112,7 @@ async def test_a_read_goes_round_a_paused_member(world: World, etcd: EtcdCluster
     await registry.close()
 
 
-async def test_a_lost_answer_leaves_the_outcome_unknown_though_it_was_done(
+async def test_committed_write_has_unknown_outcome_if_its_response_is_lost(
     world: World, etcd: EtcdCluster
 ) -> None:
     key = world.keys.events + "x"
@@ -127,7 +127,7 @@ async def test_a_lost_answer_leaves_the_outcome_unknown_though_it_was_done(
         await registry.close()
 
 
-async def test_without_a_majority_a_write_is_refused_or_unknown_in_bounded_time(
+async def test_write_fails_in_bounded_time_if_etcd_has_no_quorum(
     world: World, etcd: EtcdCluster
 ) -> None:
     await world.registry.put(world.keys.events + "x", b"1")
@@ -170,7 +170,7 @@ async def a_member_that_says(version: str) -> AsyncIterator[str]:
 
 
 @pytest.mark.parametrize("version", ["3.4.23", "3.5.1", "3.5.15", "3.5.16-rc.0", "unknown"])
-async def test_an_old_etcd_is_refused_by_endpoint_and_version(version: str) -> None:
+async def test_unsupported_etcd_version_is_refused_with_endpoint_and_version(version: str) -> None:
     async with a_member_that_says(version) as endpoint:
         registry = EtcdClient([endpoint], DEADLINE_MS)
         with pytest.raises(UnsupportedVersion, match=rf"{endpoint}.*{re.escape(version)}"):
@@ -179,14 +179,14 @@ async def test_an_old_etcd_is_refused_by_endpoint_and_version(version: str) -> N
 
 
 @pytest.mark.parametrize("version", ["3.5.16", "3.5.30", "3.6.0", "4.0.0"])
-async def test_a_newer_etcd_is_accepted(version: str) -> None:
+async def test_supported_etcd_version_is_accepted(version: str) -> None:
     async with a_member_that_says(version) as endpoint:
         registry = EtcdClient([endpoint], DEADLINE_MS)
         await registry.check_versions()
         await registry.close()
 
 
-async def test_an_old_member_that_was_away_at_first_is_left_out(etcd: EtcdCluster) -> None:
+async def test_unsupported_etcd_member_is_skipped_on_first_use(etcd: EtcdCluster) -> None:
     async with a_member_that_says("3.4.23") as endpoint:
         registry = EtcdClient([endpoint, etcd.endpoints[0]], DEADLINE_MS)
         await registry.list("/kessai/none/")
@@ -213,7 +213,7 @@ async def tended(registry: EtcdClient) -> AsyncIterator[EtcdClient]:
         await registry.close()
 
 
-async def test_a_member_that_lost_its_leader_is_left_before_anything_is_asked_of_it(
+async def test_client_proactively_leaves_an_etcd_member_that_lost_its_leader(
     etcd: EtcdCluster, tmp_path: Path
 ) -> None:
     # Half of another etcd stands for a member on the wrong side of a cut: it is up and takes
@@ -229,7 +229,9 @@ async def test_a_member_that_lost_its_leader_is_left_before_anything_is_asked_of
             assert registry.endpoint in etcd.endpoints
 
 
-async def test_a_watch_moves_with_the_member_in_use(world: World, etcd: EtcdCluster) -> None:
+async def test_watch_stream_ends_when_the_client_fails_over_to_another_member(
+    world: World, etcd: EtcdCluster
+) -> None:
     asleep = etcd.a_follower()
     async with tended(EtcdClient(etcd.from_member(asleep), PATIENT_MS)) as registry:
         await registry.list(world.keys.events)
@@ -242,7 +244,7 @@ async def test_a_watch_moves_with_the_member_in_use(world: World, etcd: EtcdClus
         assert registry.endpoint != etcd.endpoints[asleep]
 
 
-async def test_a_leader_whose_member_falls_silent_makes_its_change_at_another(
+async def test_configuration_change_succeeds_after_failover_from_a_paused_etcd_member(
     world: World, etcd: EtcdCluster
 ) -> None:
     _, revision = await world.configure("a", "b")
@@ -262,7 +264,7 @@ async def test_a_leader_whose_member_falls_silent_makes_its_change_at_another(
 # --- The watch --------------------------------------------------------------------------------
 
 
-async def test_no_event_is_lost_or_doubled_while_members_die_and_sleep(
+async def test_watch_delivers_each_event_once_while_etcd_members_are_killed_and_paused(
     world: World, etcd: EtcdCluster
 ) -> None:
     registries = [EtcdClient(etcd.from_member(n), DEADLINE_MS) for n in range(3)]
@@ -301,7 +303,7 @@ async def test_no_event_is_lost_or_doubled_while_members_die_and_sleep(
         await registry.close()
 
 
-async def test_an_idle_watch_gets_progress_and_no_old_event(world, monkeypatch):
+async def test_idle_watch_gets_progress_notifications_but_no_earlier_events(world, monkeypatch):
     requests, send = [], WatchStream.open
 
     async def spy(stream, create, within_s):
@@ -325,7 +327,7 @@ async def test_a_listing_may_exceed_four_mebibytes(etcd):
         assert len((await registry.list("/large/")).pairs) == 5
 
 
-async def test_a_full_etcd_is_reported_once_and_its_member_kept(etcd):
+async def test_full_etcd_is_reported_once_and_causes_no_member_failover(etcd):
     reports = []
     async with tended(EtcdClient(etcd.endpoints, PATIENT_MS)) as registry:
         registry.on_full = reports.append
@@ -338,7 +340,9 @@ async def test_a_full_etcd_is_reported_once_and_its_member_kept(etcd):
     assert "database space exceeded" in report
 
 
-async def test_compacted_history_is_listed_again(world: World, etcd: EtcdCluster) -> None:
+async def test_watcher_lists_the_keys_again_after_compaction(
+    world: World, etcd: EtcdCluster
+) -> None:
     async with Relay(etcd.endpoints[0]) as relay:
         registry = EtcdClient([relay.endpoint], DEADLINE_MS)
         follower = Follower(registry, world.keys.events)
@@ -378,7 +382,9 @@ class Holder:
 
 
 @pytest.mark.parametrize("fault", ["kill", "pause"])
-async def test_a_lease_outlives_the_member_it_was_renewed_at(etcd: EtcdCluster, fault: str) -> None:
+async def test_lease_survives_the_failure_of_the_etcd_member_that_renewed_it(
+    etcd: EtcdCluster, fault: str
+) -> None:
     first = etcd.a_follower()
     registry = EtcdClient(etcd.from_member(first), DEADLINE_MS)
     holder = Holder(registry, 2)
@@ -391,7 +397,7 @@ async def test_a_lease_outlives_the_member_it_was_renewed_at(etcd: EtcdCluster, 
     await registry.close()
 
 
-async def test_a_lease_denied_elsewhere_is_replaced_without_waiting(world: World) -> None:
+async def test_lease_reported_as_expired_is_replaced_immediately(world: World) -> None:
     holder = Holder(world.registry, 600)  # a renewal would be 200 s away
     await holder.until_granted(1)
     holder.keeper.deny(holder.keeper.lease)

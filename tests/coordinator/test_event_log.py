@@ -1,4 +1,4 @@
-"""The operators' records: in order, bounded, never in the way of whoever has something to say."""
+"""The event log in etcd: ordered, bounded in size, and never blocking its writers."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def recording(
     running.cancel()
 
 
-async def test_what_is_said_is_recorded_with_time_place_and_reason(world: World) -> None:
+async def test_event_is_recorded_with_time_source_site_and_reason(world: World) -> None:
     async with recording(world, lambda: 1_700_000_000_000) as recorder:
         recorder.say("leader-lost", "it was silent", epoch=7, index=12)
         recorder.say("leader-won", "it was asked to")
@@ -45,7 +45,7 @@ async def test_what_is_said_is_recorded_with_time_place_and_reason(world: World)
     ]
 
 
-async def test_a_clock_set_back_does_not_turn_the_order_round(world: World) -> None:
+async def test_events_keep_their_order_if_the_clock_is_set_back(world: World) -> None:
     clock = iter([5000, 4000, 6000])
     async with recording(world, lambda: next(clock)) as recorder:
         for why in ("first", "second", "third"):
@@ -58,7 +58,7 @@ async def test_a_clock_set_back_does_not_turn_the_order_round(world: World) -> N
     ]
 
 
-async def test_while_etcd_is_away_nothing_blocks_and_what_does_not_fit_is_counted(
+async def test_events_are_queued_during_an_etcd_outage_and_overflow_is_counted(
     world: World,
 ) -> None:
     registry = EtcdClient(free_addresses(1), 100)
@@ -103,13 +103,13 @@ async def test_the_events_in_etcd_stay_bounded(world: World) -> None:
     assert kept <= EVENTS_KEPT + event_log._PRUNE_EVERY
 
 
-async def test_what_is_no_event_is_left_out(world: World) -> None:
+async def test_invalid_event_record_is_skipped(world: World) -> None:
     await world.registry.put(world.keys.events + "00000000000001.n.1", b"{")
     await record(world.registry, world.cluster, an_event(2))
     assert await events(world.registry, world.cluster) == [an_event(2)]
 
 
-async def test_one_event_whose_outcome_is_unknown_is_written_once_more(
+async def test_event_write_with_unknown_outcome_is_retried_without_a_duplicate(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[str] = []

@@ -1,4 +1,4 @@
-"""A process's log whose disk has no room, and then has some again."""
+"""The structured process log never blocks or raises, and reports dropped lines."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Disk(io.RawIOBase):
 
 
 @pytest.mark.parametrize("room", [0, 30])
-def test_what_found_no_room_is_counted_and_said_once_there_is_some(room: int) -> None:
+def test_log_lines_dropped_on_a_full_disk_are_counted_after_recovery(room: int) -> None:
     disk = Disk()
     journal = Journal("node", "a1", disk)
     journal.say("started", "disk d1")
@@ -56,7 +56,7 @@ def test_what_found_no_room_is_counted_and_said_once_there_is_some(room: int) ->
     ]
 
 
-def test_an_event_that_cannot_be_encoded_ends_nobody() -> None:
+def test_unencodable_log_line_is_dropped_and_a_long_one_truncated() -> None:
     disk = Disk()
     journal = Journal("coordinator", "ca", disk)
     journal.say("broken", os.fsdecode(b"\xff.json: no such file"))
@@ -65,15 +65,15 @@ def test_an_event_that_cannot_be_encoded_ends_nobody() -> None:
     assert DETAIL_CHARACTERS == 2000
 
 
-def test_facts_stand_beside_the_sentence_for_programs() -> None:
+def test_log_line_includes_machine_readable_facts() -> None:
     disk = Disk()
     Journal("node", "a1", disk).say("serving", "epoch 7 from index 12", {"epoch": 7})
     (line,) = disk.content.splitlines()
     assert json.loads(line)["facts"] == {"epoch": 7}
 
 
-def test_who_reads_nothing_holds_up_nobody() -> None:
-    """A log collector that hangs once stopped all nodes, as soon as their pipes were full."""
+def test_logging_does_not_block_if_the_stderr_pipe_is_full() -> None:
+    """A hung log collector must not stop the nodes."""
     program = """
 from coordinator.journal import Journal
 journal = Journal("node", "a1")
@@ -89,7 +89,7 @@ for number in range(10_000):
         assert process.stderr.readline().endswith(b'"number 0"}\n')
 
 
-def test_a_line_has_its_time_with_a_zone():
+def test_log_line_has_a_timestamp_with_a_time_zone():
     disk = Disk()
     Journal("node", "a1", disk).say("started", "")
     line = json.loads(disk.content)

@@ -34,7 +34,7 @@ def numbers(*files):
     return [int(json.loads(line)["detail"]) for f in files for line in f.read_text().splitlines()]
 
 
-def test_the_newest_lines_are_kept_in_a_bounded_number_of_files(tmp_path):
+def test_rotation_keeps_the_newest_log_lines_in_a_bounded_number_of_files(tmp_path):
     write(tmp_path / "a1.log")
     files = sorted(tmp_path.iterdir(), reverse=True)
     assert len(files) == 1 + BACKUPS

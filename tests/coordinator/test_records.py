@@ -17,27 +17,27 @@ from coordinator.records import (
 
 
 @pytest.mark.parametrize("name", ["", "a/b"])
-def test_names_that_would_leave_their_place_are_refused(name: str) -> None:
+def test_etcd_key_names_must_be_non_empty_and_contain_no_slash(name: str) -> None:
     for make in (Keys, Keys("tokyo").node, Keys("tokyo").report):
         with pytest.raises(RecordError):
             make(name)
 
 
-def test_the_leader_record_is_canonical_and_without_its_epoch() -> None:
+def test_leader_record_json_is_canonical_and_omits_the_epoch() -> None:
     record = LeaderRecord("a", "d", "east", "h:1", "life.1", epoch=99)
     data = record.to_json()
     assert data == b'{"disk":"d","endpoint":"h:1","node":"a","nonce":"life.1","site":"east"}'
     assert LeaderRecord.from_json(data) == LeaderRecord("a", "d", "east", "h:1", "life.1")
 
 
-def test_a_newer_nodes_extra_field_is_ignored() -> None:
+def test_unknown_field_in_a_node_record_is_ignored() -> None:
     record = NodeRecord("a", "d", "east", "h:1", "h:2", 12, "ok")
     data = record.to_json().replace(b"{", b'{"colour":"blue",')
     assert NodeRecord.from_json(data) == record
 
 
 @pytest.mark.parametrize("data", [b"", b"[]", b"{}", b'{"node":1}', b"\xff"])
-def test_anything_else_is_no_record(data: bytes) -> None:
+def test_invalid_json_decodes_to_no_leader_or_node_record(data: bytes) -> None:
     assert LeaderRecord.from_json(data) is None
     assert NodeRecord.from_json(data) is None
 
@@ -45,14 +45,14 @@ def test_anything_else_is_no_record(data: bytes) -> None:
 @pytest.mark.parametrize(
     ("at_ms", "source", "serial"), [(-1, "a", "1"), (1, "", "1"), (1, "a/b", "1"), (1, "a", "")]
 )
-def test_an_event_without_time_source_or_serial_has_no_key(
+def test_event_key_requires_a_valid_time_source_and_serial(
     at_ms: int, source: str, serial: str
 ) -> None:
     with pytest.raises(RecordError):
         Keys("tokyo").event(at_ms, source, serial)
 
 
-def test_event_and_report_survive_the_way_there_and_back() -> None:
+def test_event_and_report_records_survive_a_json_round_trip() -> None:
     event = EventRecord(1, "a1", "a", "kind", 7, 12, "because")
     assert EventRecord.from_json(event.to_json()) == event
     report = ReportRecord(

@@ -1,4 +1,4 @@
-"""Sessions of several nodes on a real etcd: who leads, what is changed, what faults do to that."""
+"""Node sessions on a real etcd: elections, configuration changes and etcd faults."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ async def alone(
 # --- Campaigns --------------------------------------------------------------------------------
 
 
-async def test_the_winner_holds_the_key_and_everybody_sees_it(world: World) -> None:
+async def test_election_winner_holds_the_leader_key_and_other_sessions_see_it(world: World) -> None:
     configuration, revision = await world.configure("a", "b")
     a, b = await world.replica("a"), await world.replica("b")
     await a.hears(ConfigurationSeen)
@@ -86,7 +86,7 @@ async def test_the_winner_holds_the_key_and_everybody_sees_it(world: World) -> N
     assert record.endpoint == "a:7101"
 
 
-async def test_a_stopping_session_takes_its_key_and_record_along(world: World) -> None:
+async def test_stopping_a_session_deletes_its_leader_key_and_node_record(world: World) -> None:
     a, _ = await leader(world)
     await a_lease(world, a)
     b = await world.replica("b")
@@ -99,7 +99,7 @@ async def test_a_stopping_session_takes_its_key_and_record_along(world: World) -
 # --- Faults of etcd in a campaign -------------------------------------------------------------
 
 
-async def test_a_transaction_that_arrives_late_is_a_late_win(
+async def test_delayed_campaign_transaction_is_reported_as_a_win_after_the_timeout(
     world: World, etcd: EtcdCluster
 ) -> None:
     _, revision = await world.configure("a")
@@ -157,7 +157,7 @@ async def test_the_leader_changes_the_configuration_and_others_see_it(world: Wor
     await soon(lambda: ConfigurationSeen(smaller, passed.revision) in b.told)
 
 
-async def test_a_change_without_etcd_is_unknown_and_passes_when_sent_again(
+async def test_configuration_change_is_unknown_without_etcd_quorum_and_passes_on_retry(
     world: World, etcd: EtcdCluster
 ) -> None:
     a, won = await leader(world, deadline_ms=300)
@@ -179,7 +179,7 @@ async def test_a_change_without_etcd_is_unknown_and_passes_when_sent_again(
 # --- Records, versions, ends ------------------------------------------------------------------
 
 
-async def test_what_a_node_publishes_is_seen_by_the_others(world: World) -> None:
+async def test_published_node_record_is_visible_to_other_sessions(world: World) -> None:
     a, b = await world.replica("a"), await world.replica("b")
     a.session.publish(7, "ok")
 
@@ -191,7 +191,7 @@ async def test_what_a_node_publishes_is_seen_by_the_others(world: World) -> None
     assert record == NodeRecord("a", "disk-a", SITE, "a:7101", "a:7201", 7, "ok")
 
 
-async def test_what_a_stopping_node_has_just_said_is_on_record(world: World) -> None:
+async def test_stopping_a_session_flushes_its_queued_events(world: World) -> None:
     a = await world.replica("a")
     a.session.record("handover", "b leads", 7, 42)
     a.session.record("halted", "the disk is full", 7, 42)
@@ -203,7 +203,9 @@ async def test_what_a_stopping_node_has_just_said_is_on_record(world: World) -> 
     ]
 
 
-async def test_X4_only_a_promotion_holds_an_epoch_to_fence_at(world: World) -> None:
+async def test_X4_promotion_epoch_is_nonzero_only_while_a_forced_failover_holds_the_key(
+    world: World,
+) -> None:
     a, _ = await leader(world)
     assert await a.session.promotion_epoch() == 0
     epoch = await take_key(world.registry, world.cluster, "b", by="desk", stamp=stamp())
@@ -212,7 +214,7 @@ async def test_X4_only_a_promotion_holds_an_epoch_to_fence_at(world: World) -> N
     assert await a.session.promotion_epoch() == 0
 
 
-async def test_an_old_etcd_stops_the_start() -> None:
+async def test_session_refuses_to_start_on_an_unsupported_etcd_version() -> None:
     async with (
         a_member_that_says("3.4.23") as endpoint,
         alone([endpoint], "x", lambda event: None) as session,
@@ -221,7 +223,9 @@ async def test_an_old_etcd_stops_the_start() -> None:
             await session.start()
 
 
-async def test_an_owner_that_fails_ends_the_session_and_is_heard(world: World) -> None:
+async def test_exception_in_the_event_callback_ends_the_session_and_is_reraised(
+    world: World,
+) -> None:
     class OwnerFailedError(Exception):
         pass
 
@@ -236,7 +240,7 @@ async def test_an_owner_that_fails_ends_the_session_and_is_heard(world: World) -
         await session.stop()
 
 
-async def test_stopping_without_etcd_ends_in_bounded_time() -> None:
+async def test_session_stops_in_bounded_time_without_etcd() -> None:
     async with alone(free_addresses(2), "x", lambda event: None) as session:
         await session.start()
         async with asyncio.timeout(PATIENCE_S):

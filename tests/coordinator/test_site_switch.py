@@ -1,4 +1,4 @@
-"""E5 and X4: which switches are refused and why, and the one transaction that makes them."""
+"""Planning and committing a site switchover (E5) or a forced failover (X4)."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def stored(world: World) -> tuple[Configuration, int, bool]:
 # --- What may be switched ---------------------------------------------------------------------
 
 
-def test_e5_a_switch_changes_nothing_but_the_active_site() -> None:
+def test_E5_a_switch_changes_nothing_but_the_active_site() -> None:
     planned = plan(BOTH, "b")
     assert planned == replace(BOTH, active_site="b")
     assert plan(planned, "a") == BOTH
@@ -78,14 +78,16 @@ def test_e5_a_switch_changes_nothing_but_the_active_site() -> None:
         ),
     ],
 )
-def test_e5_a_refusal_says_why(configuration: Configuration, to: str, words: str) -> None:
+def test_E5_refused_switchover_states_the_reason(
+    configuration: Configuration, to: str, words: str
+) -> None:
     with pytest.raises(SwitchRefused) as refused:
         plan(configuration, to)
     assert words in refused.value.reason
 
 
-def test_x4_a_promotion_gives_up_every_disk_of_the_old_site() -> None:
-    """Also one that did not count there. What was given up before stays so."""
+def test_X4_forced_failover_discards_every_replica_of_the_old_site() -> None:
+    """This includes non-members. Replicas that were discarded earlier stay discarded."""
     degraded = replace(BOTH.with_set("b", ()), given_up=replicas("old"))
     planned = plan_with_loss(degraded, "b", replicas("b1"), replicas("evicted", "b1"))
     assert planned.active_site == "b"
@@ -112,7 +114,7 @@ def test_x4_a_promotion_gives_up_every_disk_of_the_old_site() -> None:
         ),
     ],
 )
-def test_x4_a_refusal_says_why(
+def test_X4_refused_forced_failover_states_the_reason(
     configuration: Configuration, to: str, survivors: frozenset[ReplicaId], words: str
 ) -> None:
     with pytest.raises(SwitchRefused) as refused:
@@ -128,7 +130,9 @@ async def switched(world: World, registry: EtcdClient | None = None, **more: Any
     return await switch(registry or world.registry, world.cluster, "b", **said)
 
 
-async def test_e5_one_transaction_switches_and_deletes_the_leader_and_says_so(world: World) -> None:
+async def test_E5_switchover_changes_the_site_deletes_the_leader_key_and_records_an_event(
+    world: World,
+) -> None:
     await put(world, BOTH)
     done = await switched(world, why="a is on fire")
     assert done.configuration == plan(BOTH, "b")
@@ -138,7 +142,7 @@ async def test_e5_one_transaction_switches_and_deletes_the_leader_and_says_so(wo
     assert event.why == "site b is active instead of a: a is on fire"
 
 
-async def test_e5_twice_at_once_exactly_one_wins_and_the_others_are_told(world: World) -> None:
+async def test_E5_exactly_one_of_several_concurrent_switchovers_succeeds(world: World) -> None:
     await put(world, BOTH)
     outcomes = await asyncio.gather(
         *(switched(world, by=f"by{number}") for number in range(4)), return_exceptions=True
@@ -151,7 +155,9 @@ async def test_e5_twice_at_once_exactly_one_wins_and_the_others_are_told(world: 
     assert len(await events(world.registry, world.cluster)) == 1
 
 
-async def test_e5_a_decision_on_an_older_configuration_is_not_carried_out(world: World) -> None:
+async def test_E5_switchover_based_on_a_stale_configuration_revision_is_refused(
+    world: World,
+) -> None:
     older = await put(world, BOTH)
     newer = await put(world, BOTH.with_set("a", replicas("a1", "a2")))
     with pytest.raises(SwitchRefused, match=f"at revision {newer}, not {older}; check the status"):
@@ -199,7 +205,7 @@ class Interfering(EtcdClient):
         (plan(BOTH, "b"), "a concurrent switchover made site b active"),
     ],
 )
-async def test_e5_what_gets_in_between_fails_the_guard(
+async def test_E5_concurrent_configuration_change_makes_the_switchover_fail(
     world: World, meanwhile: Configuration, why: str
 ) -> None:
     await put(world, BOTH)
@@ -213,7 +219,7 @@ async def test_e5_what_gets_in_between_fails_the_guard(
     assert await events(world.registry, world.cluster) == []
 
 
-async def test_e5_without_a_configuration_there_is_nothing_to_switch(world: World) -> None:
+async def test_E5_switchover_is_refused_without_a_valid_configuration(world: World) -> None:
     with pytest.raises(SwitchRefused, match="never initialised"):
         await switched(world)
     await world.registry.transact((), (Put(world.keys.configuration, b"{"),))
@@ -221,7 +227,9 @@ async def test_e5_without_a_configuration_there_is_nothing_to_switch(world: Worl
         await switched(world)
 
 
-async def test_e5_a_switch_whose_answer_is_lost_is_found_by_its_own_event(world: World) -> None:
+async def test_E5_switchover_with_a_lost_response_is_confirmed_by_its_event_key(
+    world: World,
+) -> None:
     revision = await put(world, BOTH)
     async with Relay(world.etcd.endpoints[0]) as relay:
         registry = EtcdClient([relay.endpoint, world.etcd.endpoints[1]], 300)
@@ -263,7 +271,9 @@ async def promote(
     )
 
 
-async def test_e5_where_nobody_knows_it_says_so(world: World) -> None:
+async def test_E5_site_change_reports_an_unknown_outcome_if_all_responses_are_lost(
+    world: World,
+) -> None:
     await put(world, BOTH)
     async with Relay(world.etcd.endpoints[0]) as relay:
         registry = EtcdClient([relay.endpoint], 200)
@@ -283,7 +293,9 @@ async def promoting(world: World) -> tuple[int, Configuration, int]:
     return revision, plan_with_loss(degraded, "b", replicas("b1", "b2")), epoch
 
 
-async def test_x4_one_transaction_promotes_with_loss(world: World) -> None:
+async def test_X4_forced_failover_stores_the_configuration_and_records_an_event(
+    world: World,
+) -> None:
     revision, planned, epoch = await promoting(world)
     done = await promote(world, revision, planned, epoch, why="a burnt down")
     assert await stored(world) == (planned, done.revision, False)
@@ -291,7 +303,9 @@ async def test_x4_one_transaction_promotes_with_loss(world: World) -> None:
     assert (event.kind, event.source, event.why) == ("promotion-with-loss", "taro", "a burnt down")
 
 
-async def test_x4_a_change_in_between_refuses_the_promotion(world: World) -> None:
+async def test_X4_forced_failover_is_refused_after_a_concurrent_membership_change(
+    world: World,
+) -> None:
     asked = await promoting(world)
     await put(world, BOTH)
     with pytest.raises(SwitchRefused, match="concurrent membership change"):
@@ -299,8 +313,8 @@ async def test_x4_a_change_in_between_refuses_the_promotion(world: World) -> Non
     assert (await stored(world))[0] == BOTH
 
 
-async def test_x4_a_leader_elected_in_between_refuses_the_promotion(world: World) -> None:
-    """Also one whose key is gone again: what it settled would be in no list."""
+async def test_X4_forced_failover_is_refused_after_a_concurrent_election(world: World) -> None:
+    """Even if that leader's key is gone again, its commits would be in no loss report."""
     revision, planned, epoch = await promoting(world)
     later = await take_key(world.registry, world.cluster, "a", by="a1", stamp=stamp())
     await return_key(world.registry, world.cluster, epoch)  # is another's: it stays

@@ -1,4 +1,4 @@
-"""Certificates: who is let in where, and what happens when they are renewed."""
+"""Mutual TLS: accepted peers, certificate renewal and revocation."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def answering(node: Credentials) -> AsyncIterator[tuple[int, int]]:
         await server.stop(None)
 
 
-async def test_renewed_certificates_are_taken_up_by_a_running_server(folder: Path) -> None:
+async def test_running_grpc_server_reloads_renewed_certificates(folder: Path) -> None:
     async with answering(Credentials(folder / "a1")) as (terminals, peers):
         till = certificates.issue(folder, "one-site", Role.TERMINAL, "M42/T7")
         assert await _call(terminals, Credentials(till)) == b"terminal/M42/T7"
@@ -88,10 +88,10 @@ async def test_renewed_certificates_are_taken_up_by_a_running_server(folder: Pat
 
 
 @pytest.mark.parametrize("spoil", [Path.unlink, lambda path: path.write_bytes(b"")])
-async def test_whose_files_cannot_be_read_goes_on_with_what_it_has(
+async def test_previous_credentials_stay_in_use_while_certificate_files_are_unreadable(
     folder: Path, spoil: Callable[[Path], object]
 ) -> None:
-    """A node that met them so, when it had to look for another member of etcd, ended."""
+    """Otherwise a node would crash when it reconnects to etcd during a renewal."""
     node = Credentials(folder / "a2")
     async with answering(Credentials(folder / "a1")) as (_, peers):
         assert await _call(peers, node) == b"node/a2"
@@ -105,7 +105,7 @@ async def test_whose_files_cannot_be_read_goes_on_with_what_it_has(
         assert node.to_connect() is not before
 
 
-async def test_so_are_they_by_sockets(folder: Path) -> None:
+async def test_running_socket_server_reloads_renewed_certificates(folder: Path) -> None:
     def greet(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"welcome")
         writer.close()
@@ -135,7 +135,7 @@ async def test_so_are_they_by_sockets(folder: Path) -> None:
         assert await let_in("a2")
 
 
-def test_a_shops_certificate_is_no_operators_whatever_it_says(folder: Path) -> None:
+def test_operator_certificate_issued_by_the_merchant_ca_is_rejected(folder: Path) -> None:
     own = certificates.issue(folder, "one-site", Role.GATEWAY, "till")
     (folder / "cluster-ca.pem").write_bytes((folder / "shops-ca.pem").read_bytes())
     (folder / "cluster-ca.key").write_bytes((folder / "shops-ca.key").read_bytes())
@@ -145,8 +145,8 @@ def test_a_shops_certificate_is_no_operators_whatever_it_says(folder: Path) -> N
     assert Credentials(own).identity.role is Role.GATEWAY
 
 
-def test_nobody_comes_again_on_a_ticket_once_its_authority_is_gone(folder: Path) -> None:
-    """A session that is resumed shows no certificate, and nobody asks who issued it."""
+def test_tls_session_cannot_be_resumed_after_its_ca_is_replaced(folder: Path) -> None:
+    """A resumed session presents no certificate, so its issuer would not be checked."""
     listening = Credentials(folder / "a1").to_listen()
     caller = Credentials(folder / "a2").to_connect()
     server = socket.create_server(("127.0.0.1", 0))
@@ -179,7 +179,7 @@ def test_nobody_comes_again_on_a_ticket_once_its_authority_is_gone(folder: Path)
     assert said == b""
 
 
-def test_what_an_authority_has_issued_goes_with_it_also_on_open_connections(folder: Path) -> None:
+def test_cached_peer_certificate_is_rejected_once_its_ca_is_replaced(folder: Path) -> None:
     node = Credentials(folder / "a1")
     operator = (folder / "operator" / "certificate.pem").read_text()
     assert str(node.identify(operator)) == "operator/all"
@@ -193,7 +193,7 @@ def test_what_an_authority_has_issued_goes_with_it_also_on_open_connections(fold
         all(node.identify(operator) for _ in itertools.count())
 
 
-def test_another_clusters_and_a_revoked_certificate_count_nowhere(folder: Path) -> None:
+def test_revoked_certificates_and_those_of_another_cluster_are_rejected(folder: Path) -> None:
     node = Credentials(folder / "a1")
     other = certificates.issue(folder, "other", Role.OPERATOR, "all")
     with pytest.raises(CertificateError, match="belongs to cluster 'other'"):
@@ -220,7 +220,7 @@ def said(value: str | None) -> tuple[Changed, ...]:
     return (Changed(f"revoked/{TILL}", None if value is None else value.encode(), 7),)
 
 
-def test_it_is_kept_on_disk_and_outlives_an_etcd_that_has_lost_it(tmp_path: Path) -> None:
+def test_revocation_is_saved_to_disk_and_survives_its_loss_from_etcd(tmp_path: Path) -> None:
     path = tmp_path / "revoked.json"
     assert revoked(path, said(THEN.isoformat())) == {TILL: THEN}
     assert revoked(path) == {TILL: THEN}
@@ -231,17 +231,17 @@ def test_it_is_kept_on_disk_and_outlives_an_etcd_that_has_lost_it(tmp_path: Path
     ("written", "until"),
     [("2026-12-23T10:00", THEN), ("today", datetime.max.replace(tzinfo=UTC))],
 )
-def test_a_time_written_by_hand_lets_nobody_in(
+def test_revocation_time_defaults_to_utc_and_an_invalid_one_revokes_indefinitely(
     tmp_path: Path, written: str, until: datetime
 ) -> None:
     assert revoked(tmp_path / "revoked.json", said(written)) == {TILL: until}
 
 
-def test_a_disk_that_takes_nothing_does_not_keep_it_from_counting(tmp_path: Path) -> None:
+def test_revocation_applies_even_if_it_cannot_be_saved(tmp_path: Path) -> None:
     assert revoked(tmp_path / "gone" / "revoked.json", said(THEN.isoformat())) == {TILL: THEN}
 
 
-def test_a_file_that_cannot_be_read_is_not_taken_for_nobody(tmp_path: Path) -> None:
+def test_corrupt_revocation_file_raises_an_error(tmp_path: Path) -> None:
     (tmp_path / "revoked.json").write_text("{")
     with pytest.raises(CertificateError, match="delete it"):
         revoked(tmp_path / "revoked.json")
@@ -257,7 +257,7 @@ def test_the_latest_valid_revocation_survives_any_order_and_restarts(tmp_path, o
     assert revoked(path, said("2026-01-01")) == {TILL: THEN}
 
 
-def test_a_replacement_is_valid_immediately_after_a_revocation(folder):
+def test_reissued_certificate_is_valid_immediately_after_a_revocation(folder):
     node, path = Credentials(folder / "a1"), folder / "gateway/certificate.pem"
     stolen = path.read_bytes()
     node.revoke({"gateway/all": datetime.now(UTC)})
@@ -268,7 +268,7 @@ def test_a_replacement_is_valid_immediately_after_a_revocation(folder):
 
 
 @pytest.mark.parametrize("stated", ["2999-01-01T00:00:00Z", "2999-01-01", "branch 7"])
-def test_an_implausible_time_of_issue_is_ignored(stated):
+def test_implausible_issue_time_in_a_certificate_is_ignored(stated):
     names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(f"spiffe://c/{TILL}")])
     certificate = pki.minimal_pair(f"2.5.4.46={stated}", names).certificate
     assert read_identity(certificate).since == certificate.not_valid_before_utc
@@ -290,7 +290,7 @@ def released(tmp_path):
     return tmp_path / "old"
 
 
-def test_released_certificates_work_under_the_defaults_of_python_3_13(released, monkeypatch):
+def test_certificates_of_earlier_releases_work_with_python_3_13_defaults(released, monkeypatch):
     default = ssl.create_default_context
 
     def strict_default(*arguments, **options):
@@ -306,7 +306,9 @@ def test_released_certificates_work_under_the_defaults_of_python_3_13(released, 
         pki.handshake(a2, a1, strict=True)
 
 
-async def test_an_upgraded_ca_is_strict_and_interoperates_with_released_files(released, tmp_path):
+async def test_upgraded_ca_passes_strict_verification_and_works_with_older_certificates(
+    released, tmp_path
+):
     upgraded = shutil.copytree(released, tmp_path / "new")
     certificates.create(upgraded, find("one-site-3node"))
     for client, server in itertools.product((released, upgraded), repeat=2):
@@ -316,7 +318,7 @@ async def test_an_upgraded_ca_is_strict_and_interoperates_with_released_files(re
             assert await _call(terminals, Credentials(client / "gateway")) == b"gateway/all"
 
 
-def test_a_released_revocation_file_still_applies(released):
+def test_revocation_file_of_an_earlier_release_still_applies(released):
     node, path = Credentials(released / "a1"), released / "revoked.json"
     path.write_text(f'{{"gateway/all":"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"}}')
     Revocations("revoked/", path, node.revoke)

@@ -1,4 +1,4 @@
-"""What is done about the active site, case by case: who sees what, and what follows from it."""
+"""The failover policy's decision for each combination of coordinator reports."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def judged(
 # --- Two of three places ----------------------------------------------------------------------
 
 
-def test_two_places_that_agree_switch_the_site() -> None:
+def test_failover_is_decided_when_two_coordinators_agree() -> None:
     decision = judged(lost("b", 1400), lost("witness", 1300))
     assert decision.to == "b"
     assert decision.why == (
@@ -148,7 +148,9 @@ TWO_SILENT = {"a1": Reach.SILENT, "a2": Reach.SILENT}
         ("b", both(A_SILENT, 20_000, failover_ms=FAILOVER_COOLDOWN_MS)),
     ],
 )
-def test_what_is_done(to: str, seen: list[Any]) -> None:
+def test_failover_needs_a_majority_of_fresh_reports_past_the_outage_timeout(
+    to: str, seen: list[Any]
+) -> None:
     decision = judged(*seen)
     assert (decision.to, decision.event) == (to, "")
 
@@ -188,7 +190,7 @@ def with_silences(reaches, silences_ms, *, reason=NO_RESPONSE, **more):
         ("", with_silences(A_HUNG, [STARTUP_GRACE_MS] * 3, awaited=True)),
     ],
 )
-def test_standby_silence_counts_only_if_no_active_node_responds(to, seen):
+def test_missed_heartbeats_trigger_failover_only_if_no_active_site_node_responds(to, seen):
     assert judged(*seen).to == to
 
 
@@ -197,7 +199,7 @@ def test_leader_without_followers_is_not_taken_for_a_hung_site():
     assert judged(*with_silences(A_HUNG, [HUNG_MS] * 3), configuration=alone).to == ""
 
 
-def test_after_a_switch_it_does_not_go_back_to_a_site_that_is_not_in_sync() -> None:
+def test_failover_back_to_an_out_of_sync_site_is_blocked() -> None:
     switched = replace(BOTH, active_site="b").with_set("a", ())
     seen = [
         report(place, A_SILENT | B_SILENT | {"a1": Reach.ANSWERS}, unserved_ms=60_000, active="b")
@@ -208,7 +210,7 @@ def test_after_a_switch_it_does_not_go_back_to_a_site_that_is_not_in_sync() -> N
     assert "site a is not in sync" in decision.why
 
 
-def test_a_cluster_of_one_site_has_nowhere_to_go() -> None:
+def test_single_site_cluster_never_fails_over() -> None:
     one = Configuration("id", "a", {"a": BOTH.active_set}, 1)
     assert judged(lost("b"), lost("witness"), configuration=one) == Decision(
         "site a is the only one"
@@ -223,7 +225,7 @@ def test_observe_only_records_the_switch_without_making_or_proposing_it():
     assert decision.why.startswith("would have failed over to site b: site a is unavailable")
 
 
-def test_where_it_may_not_switch_it_says_what_to_do() -> None:
+def test_manual_mode_proposes_the_switch_command_instead_of_failing_over() -> None:
     decision = judged(lost("b"), lost("witness"), switching=replace(SWITCHING, mode=Mode.MANUAL))
     assert (decision.to, decision.event) == ("", "switch-proposed")
     assert decision.why.startswith("site a is unavailable")
@@ -231,7 +233,7 @@ def test_where_it_may_not_switch_it_says_what_to_do() -> None:
 
 
 @pytest.mark.parametrize("mode", list(Mode))
-def test_in_no_mode_is_a_standby_proposed_that_is_not_in_sync(mode: Mode) -> None:
+def test_failover_to_an_out_of_sync_standby_is_blocked_in_every_mode(mode: Mode) -> None:
     degraded, switching = BOTH.with_set("b", ()), replace(SWITCHING, mode=mode)
     decision = judged(lost("b"), lost("witness"), configuration=degraded, switching=switching)
     assert (decision.to, decision.event) == ("", "switch-blocked")

@@ -1,4 +1,4 @@
-"""Coordinators: what they report and decide in a simulated day, and one as a process."""
+"""Coordinators' reports and decisions in the simulator, and the coordinator process."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def day() -> Iterator[Automatic]:
     made.close()
 
 
-def test_the_loss_of_a_site_and_of_its_place_switches_exactly_once(day: Automatic) -> None:
+def test_losing_a_site_and_its_coordinator_causes_exactly_one_failover(day: Automatic) -> None:
     day.watches["a"].crash()
     day.lose(A)
     day.go(10_000)
@@ -91,7 +91,7 @@ def test_paused_coordinators_propose_a_failover_and_make_it_when_resumed(day):
     assert day.events("failover")[0].why.startswith("a1 to b")
 
 
-def test_a_report_says_what_a_place_sees(day: Automatic) -> None:
+def test_coordinator_report_lists_the_probe_result_of_each_node(day: Automatic) -> None:
     day.lose(["b3"])
     day.go(5_000)
     (report,) = (each for each in day.records(ReportRecord, KEYS.reports) if each.place == "w")
@@ -104,7 +104,7 @@ def test_a_report_says_what_a_place_sees(day: Automatic) -> None:
     assert seen["b3"] == ("silent", "no connection")
 
 
-def test_etcd_away_is_lived_through_and_written_down_once_it_is_back(day: Automatic) -> None:
+def test_coordinators_record_an_etcd_outage_and_can_fail_over_afterwards(day: Automatic) -> None:
     day.etcd.away()
     day.go(5_000)
     day.etcd.back()
@@ -118,7 +118,7 @@ def test_etcd_away_is_lived_through_and_written_down_once_it_is_back(day: Automa
     assert day.configuration.active_site == "b"
 
 
-def test_a_coordinator_without_processor_does_not_take_that_for_silence_of_a_site(
+def test_coordinator_does_not_count_its_own_pauses_as_site_downtime(
     day: Automatic,
 ) -> None:
     watch = day.watches["w"]
@@ -141,7 +141,9 @@ def test_a_coordinator_without_processor_does_not_take_that_for_silence_of_a_sit
 # --- As a process -----------------------------------------------------------------------------
 
 
-async def test_its_beginning_and_its_end_are_on_record(world: World, tmp_path: Path) -> None:
+async def test_coordinator_process_logs_and_records_its_start_and_stop(
+    world: World, tmp_path: Path
+) -> None:
     nobody = MonitoredNode("a1", "a", f"127.0.0.1:{free_port()}")
     settings = CoordinatorSettings(world.cluster, "ca", "a", tuple(world.etcd.endpoints), (nobody,))
     path = tmp_path / "ca.json"
@@ -177,7 +179,7 @@ async def test_its_beginning_and_its_end_are_on_record(world: World, tmp_path: P
         ('{"cluster":"c","name":"ca","place":"a","etcd":["e"],"nodes":[]}', "`nodes` must list"),
     ],
 )
-def test_settings_that_cannot_be_used_are_refused(
+def test_coordinator_refuses_to_start_with_invalid_settings(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],

@@ -1,4 +1,4 @@
-"""What a probe makes of each way in which a node can meet a terminal."""
+"""Classification of a node's responses to health probes, and hedging over network paths."""
 
 from __future__ import annotations
 
@@ -61,7 +61,9 @@ async def serves(probe: Probe) -> bool | None:
     return (await probe.ask()).reach is Reach.SERVES or None
 
 
-async def test_a_leader_that_does_not_know_the_key_serves(node: str, engine: FakeEngine) -> None:
+async def test_probe_distinguishes_a_serving_leader_from_a_follower(
+    node: str, engine: FakeEngine
+) -> None:
     assert await answer_of(node) == ProbeResult(Reach.SERVES)
     assert engine.reads == [PROBE_KEY]
     engine.read_error = NotLeader()
@@ -79,21 +81,23 @@ async def test_a_leader_that_does_not_know_the_key_serves(node: str, engine: Fak
         (NoQuorum("alone"), ProbeResult(Reach.STALLS, "NO_QUORUM")),
     ],
 )
-def test_a_refusal_by_the_node_is_an_answer(error: EngineError, answer: ProbeResult) -> None:
+def test_probe_classifies_each_engine_error_by_its_reason(
+    error: EngineError, answer: ProbeResult
+) -> None:
     rejection = errors.of_engine(error)
     assert classify_failure(rejection.code, errors.status_details(rejection)) == answer
     assert classify_failure(grpc.StatusCode.INTERNAL, b"") == ProbeResult(Reach.ANSWERS, "INTERNAL")
     assert classify_failure(grpc.StatusCode.UNAVAILABLE, b"") == UNREACHABLE
 
 
-async def test_a_leader_that_cannot_prove_its_lead_in_time_stalls(
+async def test_probe_reports_a_stall_if_the_leadership_check_times_out(
     node: str, engine: FakeEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(engine, "inquire", lambda key: asyncio.Event().wait())
     assert await answer_of(node) == ProbeResult(Reach.STALLS, "leadership check timed out")
 
 
-async def test_a_host_from_which_nothing_comes_back_is_silent() -> None:
+async def test_probe_reports_a_host_as_silent_if_connecting_times_out() -> None:
     with socket.socket() as full:  # who is not let in hears nothing
         full.bind(("127.0.0.1", 0))
         full.listen(0)
@@ -102,7 +106,7 @@ async def test_a_host_from_which_nothing_comes_back_is_silent() -> None:
             assert await answer_of(endpoint) == ProbeResult(Reach.SILENT, "timed out")
 
 
-async def test_one_probe_sees_a_node_go_and_come_back(engine: FakeEngine) -> None:
+async def test_probe_tracks_a_node_across_restarts(engine: FakeEngine) -> None:
     address = f"127.0.0.1:{free_port()}"
     probe = Probe([GrpcProbeChannel(address)], DEADLINE_MS, ignore)
     assert await probe.ask() == UNREACHABLE
@@ -113,8 +117,8 @@ async def test_one_probe_sees_a_node_go_and_come_back(engine: FakeEngine) -> Non
     await probe.close()
 
 
-async def test_a_connection_that_swallows_everything_is_left_for_a_new_one(node: str) -> None:
-    """Whoever takes connections and says nothing may only be busy."""
+async def test_probe_reconnects_after_repeated_timeouts(node: str) -> None:
+    """A node that accepts connections without responding is reported as stalled."""
     async with Relay(node) as relay:
         line = GrpcProbeChannel(relay.endpoint)
         probe = Probe([line], 100, ignore)
@@ -211,7 +215,7 @@ async def ways() -> AsyncIterator[Ways]:
 
 @pytest.mark.parametrize("answer", [SERVES, ELSEWHERE, STALLS])
 @pytest.mark.parametrize("dead", ["first", "second"])
-async def test_a_path_without_answer_holds_up_nothing(
+async def test_unresponsive_network_path_does_not_delay_the_probe(
     ways: Ways, dead: str, answer: ProbeResult
 ) -> None:
     working = ways.second if dead == "first" else ways.first
@@ -222,7 +226,7 @@ async def test_a_path_without_answer_holds_up_nothing(
     assert len(getattr(ways, dead).asked) == (dead == "first")
 
 
-async def test_the_other_path_is_not_asked_while_one_brings_answers(ways: Ways) -> None:
+async def test_second_network_path_is_not_probed_while_the_first_responds(ways: Ways) -> None:
     assert [await ways.ask() for _ in range(3)] == [SERVES] * 3
     assert (len(ways.first.asked), len(ways.second.asked)) == (3, 0)
 
@@ -230,7 +234,7 @@ async def test_the_other_path_is_not_asked_while_one_brings_answers(ways: Ways) 
 @pytest.mark.parametrize(
     ("first", "speaks"), [(UNREACHABLE, "second"), (None, "first")], ids=["refused", "late"]
 )
-async def test_a_path_that_is_still_silent_may_answer(
+async def test_hedged_probe_waits_for_a_response_on_either_path(
     ways: Ways, first: ProbeResult | None, speaks: str
 ) -> None:
     ways.first.answer, ways.second.answer = first, None
@@ -240,27 +244,29 @@ async def test_a_path_that_is_still_silent_may_answer(
     assert await asking == SERVES
 
 
-async def test_a_node_is_silent_when_no_path_brings_an_answer(ways: Ways) -> None:
+async def test_node_is_reported_silent_if_no_network_path_responds(ways: Ways) -> None:
     ways.first.answer, ways.second.answer = UNREACHABLE, None
     assert await ways.ask(SHORT_MS) == NO_ANSWER
     ways.second.answer = UNREACHABLE
     assert await ways.ask() == UNREACHABLE
 
 
-async def test_a_node_stalls_when_it_is_there_over_one_path_and_proves_nothing(ways: Ways) -> None:
+async def test_node_is_reported_stalled_if_it_accepts_connections_but_never_responds(
+    ways: Ways,
+) -> None:
     ways.first.answer = ways.second.answer = None
     ways.second.there = True
     assert await ways.ask(SHORT_MS) == ProbeResult(Reach.STALLS, "leadership check timed out")
 
 
-async def test_a_path_that_was_left_is_asked_again_when_the_other_one_fails(ways: Ways) -> None:
+async def test_probe_returns_to_the_first_path_when_the_second_fails(ways: Ways) -> None:
     ways.first.answer = None
     assert await ways.ask(SHORT_MS) == SERVES
     ways.first.answer, ways.second.answer = ELSEWHERE, None
     assert await ways.ask() == ELSEWHERE
 
 
-async def test_a_dead_path_is_made_anew_though_the_other_one_answers(ways: Ways) -> None:
+async def test_dead_path_is_reconnected_even_while_another_responds(ways: Ways) -> None:
     ways.first.answer = None
 
     async def renewed() -> bool | None:
@@ -271,7 +277,7 @@ async def test_a_dead_path_is_made_anew_though_the_other_one_answers(ways: Ways)
     assert ways.second.renewed == 0
 
 
-async def test_an_answer_that_is_late_is_heard_over_any_path(ways: Ways) -> None:
+async def test_late_probe_response_is_reported_through_the_callback(ways: Ways) -> None:
     ways.first.answer, ways.second.answer = UNREACHABLE, None
     assert await ways.ask(SHORT_MS) == NO_ANSWER
     ways.second.speak(SERVES)
@@ -279,7 +285,7 @@ async def test_an_answer_that_is_late_is_heard_over_any_path(ways: Ways) -> None
     assert ways.late == [SERVES]
 
 
-async def test_a_late_answer_is_not_heard_after_a_newer_one_over_the_other_path(ways: Ways) -> None:
+async def test_late_probe_response_is_ignored_after_a_newer_response(ways: Ways) -> None:
     ways.first.answer = ways.second.answer = None
     assert await ways.ask(SHORT_MS) == NO_ANSWER
     ways.second.answer = ELSEWHERE
@@ -289,7 +295,7 @@ async def test_a_late_answer_is_not_heard_after_a_newer_one_over_the_other_path(
     assert ways.late == []
 
 
-async def test_a_node_whose_answers_take_long_is_not_hurried(ways: Ways) -> None:
+async def test_hedging_delay_adapts_to_the_nodes_recent_latency(ways: Ways) -> None:
     ways.first.answer = ways.second.answer = None
     asked = asyncio.ensure_future(ways.ask())
     await soon(lambda: ways.second.asked)  # the first one is late
@@ -303,7 +309,7 @@ async def test_a_node_whose_answers_take_long_is_not_hurried(ways: Ways) -> None
     assert ways.probe.late_s == LATE_S
 
 
-async def test_late_response_of_a_follower_stretches_its_deadline_only_a_little(ways):
+async def test_late_follower_response_has_a_capped_effect_on_the_probe_deadline(ways):
     ways.first.answer, ways.second.answer = UNREACHABLE, None
     assert await ways.ask(SHORT_MS) == NO_ANSWER
     ways.second.speak(ELSEWHERE)

@@ -1,4 +1,4 @@
-"""What one place remembers: who answers, for how long nobody served, how old a report is."""
+"""A coordinator's tracking of site downtime and of the age of other coordinators' reports."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ A1_SILENT = ("a1", SILENT, 1250.0, 1750.0)
         ([("a1", STALLS, 1000.0, 1500.0)], 1500.0, 500),
     ],
 )
-def test_for_how_long_nobody_in_the_active_site_has_served(
+def test_downtime_runs_from_the_first_failed_probe_until_an_active_site_node_serves(
     seen: list[tuple[str, ProbeResult, float, float]], now_ms: float, unserved_ms: int
 ) -> None:
     place = sight()
@@ -51,7 +51,7 @@ def test_for_how_long_nobody_in_the_active_site_has_served(
     assert (view.revision, view.active_site) == (10, "a")
 
 
-def test_another_active_site_begins_with_a_clean_slate() -> None:
+def test_downtime_resets_when_the_active_site_changes() -> None:
     seen = sight()
     seen.saw("a1", SILENT, 1250.0, 1750.0)
     seen.configured(11, "b", 2000.0)
@@ -62,7 +62,7 @@ def test_another_active_site_begins_with_a_clean_slate() -> None:
     assert (view.unserved_ms, view.awaited) == (0, False)
 
 
-def test_a_set_change_does_not_begin_anew() -> None:
+def test_membership_change_does_not_reset_downtime() -> None:
     seen = sight()
     seen.saw("a1", SILENT, 1250.0, 1750.0)
     seen.configured(11, "a", 1750.0)
@@ -70,7 +70,7 @@ def test_a_set_change_does_not_begin_anew() -> None:
     assert (view.revision, view.unserved_ms, view.awaited) == (11, 500, False)
 
 
-def test_the_picture_names_every_node_with_its_reach_and_since_when() -> None:
+def test_health_view_lists_every_node_with_its_probe_result_and_duration() -> None:
     seen = sight()
     seen.saw("a1", SILENT, 1250.0, 1750.0)
     seen.saw("a2", ELSEWHERE, 1700.0, 1800.0)
@@ -81,7 +81,7 @@ def test_the_picture_names_every_node_with_its_reach_and_since_when() -> None:
     assert nodes["a2"].for_ms > 750
 
 
-def test_a_late_answer_shows_that_it_serves_though_slowly() -> None:
+def test_late_probe_success_resets_downtime() -> None:
     seen = sight()
     # Each probe is called silent after 500 ms, and answered after 900.
     for begun_ms in range(1000, 6000, 500):
@@ -93,7 +93,7 @@ def test_a_late_answer_shows_that_it_serves_though_slowly() -> None:
         assert seen.view(begun_ms + 1000.0).unserved_ms == 100
 
 
-def test_a_site_that_is_left_after_it_served_nobody_has_failed_over() -> None:
+def test_site_change_after_an_outage_counts_as_a_failover() -> None:
     seen = sight()
     assert seen.view(1000.0).failover_ms == -1
     seen.saw("a1", SILENT, 1250.0, 1750.0)
@@ -105,7 +105,7 @@ def test_a_site_that_is_left_after_it_served_nobody_has_failed_over() -> None:
     assert seen.view(3200.0).failover_ms == 750
 
 
-def test_a_planned_switch_is_no_failover() -> None:
+def test_planned_switchover_does_not_count_as_a_failover() -> None:
     seen = sight()
     seen.saw("a1", ELSEWHERE, 1250.0, 1260.0)
     seen.configured(11, "b", 1800.0)
@@ -135,24 +135,23 @@ def pair(revision: int, place: str = "b") -> KeyValue:
         [(5, 0.0, None), (6, 300.0, 0.0), (6, 5000.0, 4700.0)],
     ],
 )
-def test_a_report_is_as_old_as_its_last_change(
+def test_report_age_is_the_local_time_since_its_last_observed_change(
     looks: list[tuple[int, float, float | None]],
 ) -> None:
-    """Without comparing clocks."""
     book = ReportTracker(FRESH_MS)
     for revision, at_ms, age_ms in looks:
         heard = book.look([pair(revision)] if revision else [], at_ms)
         assert heard == ((AgedReport(B, age_ms),) if revision else ())
 
 
-def test_each_place_has_an_age_of_its_own_and_what_cannot_be_read_is_left_out() -> None:
+def test_report_ages_are_tracked_per_coordinator_and_invalid_reports_skipped() -> None:
     book = ReportTracker(FRESH_MS)
     book.look([pair(5), pair(6, "witness"), KeyValue("reports/x", b"{", 7)], 0.0)
     heard = book.look([pair(5), pair(8, "witness"), KeyValue("reports/x", b"{", 9)], 300.0)
     assert [(each.report.place, each.age_ms) for each in heard] == [("b", None), ("witness", 0.0)]
 
 
-def test_reported_silence_is_forgotten_once_the_site_serves():
+def test_reported_leader_silence_is_cleared_once_the_site_serves():
     health = SiteHealth({"a1": "a", "b1": "b"}, AGREE_MS, 0.0)
     health.configured(1, "a", 0.0)
     health.saw("b1", ProbeResult(Reach.ANSWERS, "NOT_LEADER", 900), 0.0, 1.0)

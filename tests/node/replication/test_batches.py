@@ -1,4 +1,4 @@
-"""A standby fed in batches (X6): never counted, sent entries once in a while, and no trouble."""
+"""Asynchronous standbys (X6) receive entries in periodic batches and never join a quorum."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def entries_for(output: Output, node: str) -> list[int]:
     return [entry.index for message in sent(output, Append, node) for entry in message.entries]
 
 
-def test_X6_entries_leave_for_it_once_in_a_batch_and_all_that_is_committed_with_them() -> None:
+def test_X6_async_standby_receives_all_committed_entries_once_per_interval() -> None:
     solo, work = standby()
     sent_at: list[float] = []
     indexes: list[int] = []
@@ -82,7 +82,7 @@ def test_X6_entries_leave_for_it_once_in_a_batch_and_all_that_is_committed_with_
     assert len(indexes) > 2 * 20 - 2  # twenty proposals between two batches
 
 
-def test_X6_what_is_not_committed_is_no_part_of_a_batch() -> None:
+def test_X6_async_standby_is_not_sent_uncommitted_entries() -> None:
     solo, _ = standby()
     solo.feed(Proposed(1, b"x"))
     solo.persist()
@@ -93,14 +93,14 @@ def test_X6_what_is_not_committed_is_no_part_of_a_batch() -> None:
     assert solo.state.commit == 1
 
 
-def test_X6_it_is_never_admitted() -> None:
+def test_X6_async_standby_is_never_admitted_to_the_in_sync_set() -> None:
     world = legacy()
     world.run(5_000)
     assert world.leading("a1").peers["b1"].match == world.witness.last_committed
     assert world.registry.configuration.in_sync["b"] == frozenset()
 
 
-def test_X6_nobody_waits_for_it_and_the_log_is_not_kept_for_it() -> None:
+def test_X6_async_standby_delays_neither_commits_nor_pruning() -> None:
     solo, work = standby()
     leader = solo.leader
     for _ in range(3):
@@ -117,7 +117,7 @@ def test_X6_nobody_waits_for_it_and_the_log_is_not_kept_for_it() -> None:
     assert leader.missing_quorum(solo.now) == ""
 
 
-def test_X6_its_nodes_suspect_nobody_and_never_campaign() -> None:
+def test_X6_async_standby_never_campaigns_when_the_active_site_is_down() -> None:
     world = legacy()
     for name in LEGACY["a"]:
         world.crash(name, refuse=True)
@@ -127,7 +127,7 @@ def test_X6_its_nodes_suspect_nobody_and_never_campaign() -> None:
     assert not [r for r in world.requests if isinstance(r.ask, Campaign)]
 
 
-def test_X6_a_planned_switch_to_it_is_refused_in_words() -> None:
+def test_X6_switchover_to_async_standby_is_refused_with_a_reason() -> None:
     world = legacy()
     world.step("a1", SwitchAsked("b"))
     assert events(world.nodes["a1"], "switch") == [
@@ -136,8 +136,8 @@ def test_X6_a_planned_switch_to_it_is_refused_in_words() -> None:
     ]
 
 
-def test_X6_after_the_switch_back_it_counts_until_it_is_taken_out_and_nobody_waits() -> None:
-    """b takes over without p2, which came after the last batch; a returns with new disks."""
+def test_X6_standby_returns_to_async_replication_after_failback() -> None:
+    """Site b takes over without p2, which followed the last batch; site a gets new disks."""
     world = legacy()
     world.propose("a1")
     wait_for_a_batch(world)
@@ -166,7 +166,7 @@ def test_X6_after_the_switch_back_it_counts_until_it_is_taken_out_and_nobody_wai
     assert (world.witness.last_committed, b1.match) == (before + 1, before)
 
 
-def test_X6_who_counts_is_fed_in_real_time_since_commits_wait_for_it() -> None:
+def test_X6_async_standby_replicates_synchronously_while_it_is_still_a_member() -> None:
     solo = Solo(
         peers={"a2": "a", "b1": "b"},
         configuration=Configuration(

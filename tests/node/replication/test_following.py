@@ -1,4 +1,4 @@
-"""Following: what an Append may do to the log (M1, M2), when a leader is thought gone (T1, T2)."""
+"""The follower role: handling of Append (M1, M2) and detection of leader failure (T1, T2)."""
 
 from __future__ import annotations
 
@@ -50,8 +50,7 @@ from tests.node.replication.world import Packet, World, events
 TIMINGS = Timings()
 
 
-def test_M1_an_ack_names_what_was_matched_and_only_that_is_committed() -> None:
-    """Not the last index, whatever the leader has committed."""
+def test_M1_follower_acknowledges_and_commits_only_up_to_the_matched_index() -> None:
     old = chain(3, 3, 3, 3)
     solo = Solo(old, promised=3)
     out = solo.hear(A2, append(5, after=old[1], commit=4))
@@ -59,7 +58,7 @@ def test_M1_an_ack_names_what_was_matched_and_only_that_is_committed() -> None:
     assert sent(solo.persist()) == [Ack(5, 1, 2)]
 
 
-def test_M2_an_agreeing_suffix_beyond_the_append_is_kept() -> None:
+def test_M2_follower_keeps_matching_entries_beyond_the_end_of_an_append() -> None:
     entries = chain(3, 3, 3)
     solo = Solo(entries, promised=3)
     out = solo.hear(A2, append(3, entries[:1]))
@@ -79,10 +78,10 @@ THREE = chain(3, 3, 3)
         (append(3, (THREE[0], chain(3, 3, mark="x")[1])), "do not form a chain"),
     ],
 )
-def test_M2_what_no_leader_can_send_is_refused_and_changes_nothing(
+def test_M2_follower_rejects_invalid_append_without_changing_its_log(
     message: Append, why: str
 ) -> None:
-    """Above all it never replaces what is committed, here two entries."""
+    """In particular, the two committed entries are never replaced."""
     solo = Solo(THREE, promised=3, applied=2)
     out = solo.hear(A2, message)
     (event,) = out.events
@@ -93,8 +92,8 @@ def test_M2_what_no_leader_can_send_is_refused_and_changes_nothing(
     assert solo.state.log.last.hash == THREE[-1].hash
 
 
-def test_M2_a_leader_that_was_refused_is_silent_to_us_for_a_while() -> None:
-    """Not for good: one wrong bit on the way is enough."""
+def test_M2_follower_temporarily_ignores_a_leader_that_sent_an_invalid_append() -> None:
+    """The limit matters because one corrupted bit in transit can cause this."""
     entries = chain(3, 3)
     solo = Solo(promised=3)
     solo.follow(3)
@@ -108,7 +107,7 @@ def test_M2_a_leader_that_was_refused_is_silent_to_us_for_a_while() -> None:
     assert not solo.follower.suspects(solo.now)
 
 
-def test_T8_a_leader_that_was_refused_is_told_of_a_higher_epoch() -> None:
+def test_T8_distrusted_leader_is_still_notified_of_a_higher_epoch() -> None:
     solo = Solo(promised=3)
     solo.follow(3)
     solo.hear(A1, append(3, chain(3, 3)[1:]))
@@ -116,7 +115,7 @@ def test_T8_a_leader_that_was_refused_is_told_of_a_higher_epoch() -> None:
     assert sent(solo.hear(A1, append(3))) == [Refuse(3, 5, REVISION)]
 
 
-def test_M2_whose_own_log_is_no_chain_halts() -> None:
+def test_M2_follower_halts_if_its_own_hash_chain_is_broken() -> None:
     solo = Solo(chain(3, 3), promised=3, applied=2)
     flipped = with_fields(solo.state.log.at(2), payload=b"flipped")
     solo.state.log.truncate_after(1)
@@ -125,18 +124,18 @@ def test_M2_whose_own_log_is_no_chain_halts() -> None:
     assert solo.replica.role.role == "halted"
 
 
-def test_M2_who_does_not_count_and_disagrees_halts() -> None:
-    """It may have been away when a promotion gave up what it holds (X4)."""
+def test_M2_non_member_halts_on_conflicting_committed_entry() -> None:
+    """A forced failover may have discarded its entries while it was offline (X4)."""
     without = Configuration("cluster", "a", {"a": frozenset({A2, A3})}, 2)
     solo = Solo(chain(3, 3), promised=3, applied=2, configuration=without)
     solo.hear(A2, append(5, after=chain(4, 4)[1]))
     assert solo.replica.role.role == "halted"
 
 
-def test_M2_a_leader_whose_entries_are_no_chain_is_replaced(
+def test_M2_leader_that_sends_corrupt_entries_is_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its memory is bad: a bit flips in all that it sends. Nobody else stops for it."""
+    """Simulates faulty memory on the leader. The followers keep running."""
     world = World({"a": ["a1", "a2", "a3"]})
     world.elect("a1")
     deliver = world.deliver
@@ -167,7 +166,7 @@ def test_M2_a_leader_whose_entries_are_no_chain_is_replaced(
         (chain(3, 3, 3, 3), 2, chain(4, 4, 4, 4), 2),  # never below the commit index
     ],
 )
-def test_M2_a_mismatch_hints_where_both_logs_may_agree(
+def test_M2_mismatch_reply_hints_at_the_last_index_where_logs_may_agree(
     own: tuple[Entry, ...], commit: int, theirs: tuple[Entry, ...], hint: int
 ) -> None:
     solo = Solo(own, promised=4, applied=commit)
@@ -176,7 +175,7 @@ def test_M2_a_mismatch_hints_where_both_logs_may_agree(
     assert solo.state.log.last.hash == own[-1].hash
 
 
-def test_append_below_what_memory_holds_meets_at_the_own_commit_index() -> None:
+def test_append_before_the_in_memory_log_gets_the_commit_index_as_hint() -> None:
     entries = chain(*[3] * 6)
     solo = Solo(entries[3:], base=entries[2], applied=5, promised=3)
     assert sent(solo.hear(A2, append(3, entries[1:], after=entries[0]))) == [Mismatch(3, 1, 5)]
@@ -210,7 +209,7 @@ LIMIT = TIMINGS.suspicion_ms * 1.5 + 20
 """The patience of a replica whose random number is 0.5."""
 
 
-def test_T1_a_takeover_quorum_that_suspects_may_campaign() -> None:
+def test_T1_follower_campaigns_when_a_takeover_quorum_suspects_the_leader() -> None:
     solo = following()
     silence(solo, LIMIT)
     out = solo.hear(A3, Suspicion(7, True))
@@ -220,7 +219,7 @@ def test_T1_a_takeover_quorum_that_suspects_may_campaign() -> None:
     assert out.events[0].detail == f"a2 silent {LIMIT // 10 * 10:.0f} ms, agreed by 2"
 
 
-def test_T1_a_vote_before_the_own_suspicion_is_good_for_one_suspicion_time() -> None:
+def test_T1_early_vote_expires_after_one_suspicion_timeout() -> None:
     solo = following()
     assert not solo.hear(A3, Suspicion(7, True)).ask_registry
     assert not silence(solo, LIMIT)
@@ -234,7 +233,9 @@ def test_T1_a_vote_before_the_own_suspicion_is_good_for_one_suspicion_time() -> 
         (ReplicaId("a3", "another"), Suspicion(7, True)),
     ],
 )
-def test_T1_votes_that_do_not_count(sender: ReplicaId, vote: Suspicion) -> None:
+def test_T1_negative_stale_and_non_member_votes_do_not_start_a_campaign(
+    sender: ReplicaId, vote: Suspicion
+) -> None:
     solo = following()
     silence(solo, LIMIT)
     assert not solo.hear(sender, vote).ask_registry
@@ -258,7 +259,7 @@ def test_T1_only_a_member_of_the_active_site_campaigns_when_the_key_is_absent(
     assert [campaign.suspected for campaign in silence(solo, 2000)] == [0]
 
 
-def test_T2_suspicion_counts_from_first_learning_of_the_epoch() -> None:
+def test_T2_suspicion_timeout_restarts_when_a_new_epoch_is_first_seen() -> None:
     solo = following()
     silence(solo, 500)
     solo.feed(LeaderSeen(9, "a3", "da3", 9))
@@ -291,16 +292,16 @@ def test_T2_timeout_grows_with_the_leaders_recent_lateness(gaps_ms, timeout_ms):
     assert solo.follower.suspects(solo.now)
 
 
-def test_T2_a_late_word_of_a_key_that_is_known_to_be_gone_does_not_bring_it_back() -> None:
-    """After a restart: etcd says that nobody leads, then an Append of before comes in."""
+def test_T2_late_append_does_not_hide_that_the_leader_key_was_deleted() -> None:
+    """After a restart, etcd reports no leader and then an older Append arrives."""
     solo = Solo(promised=9)
     solo.feed(LeaderSeen(0, "", "", 16))
     solo.hear(A2, append(15))
     assert solo.next_campaign().suspected == 0
 
 
-def test_T2_an_append_of_an_older_epoch_is_no_sign_of_life_of_the_newer_holder() -> None:
-    """a3 wins and dies before its Fence arrives; a2 goes on a while: a3 must still be suspected."""
+def test_T2_append_from_an_older_epoch_is_not_a_heartbeat_of_the_new_leader() -> None:
+    """a3 wins and crashes before fencing, while a2 keeps sending. a3 must be suspected."""
     solo = following()
     solo.feed(LeaderSeen(9, "a3", "da3", 9))
     for _ in range(10):
@@ -313,7 +314,7 @@ def test_T2_an_append_of_an_older_epoch_is_no_sign_of_life_of_the_newer_holder()
     assert campaign.suspected == 9
 
 
-def test_T2_a_refused_connection_counts_at_once_and_until_the_leader_speaks() -> None:
+def test_T2_refused_connection_makes_the_leader_suspect_until_its_next_message() -> None:
     solo = following()
     solo.feed(PeerRefused("a3"))
     assert not solo.follower.suspects(solo.now)
@@ -329,10 +330,10 @@ PAIR = Configuration("cluster", "a", {"a": frozenset({A1, A2})}, 1)
 
 
 @pytest.mark.parametrize("refused", [False, True])
-def test_T2_where_one_may_take_over_alone_it_waits_for_the_leader_to_evict_first(
+def test_T2_sole_follower_waits_out_the_eviction_timeout_before_campaigning(
     refused: bool,
 ) -> None:
-    """Unless nobody listens there any more."""
+    """It does not wait if the leader refuses connections."""
     solo = following(configuration=PAIR)
     if refused:
         solo.feed(PeerRefused("a2"))
@@ -342,7 +343,7 @@ def test_T2_where_one_may_take_over_alone_it_waits_for_the_leader_to_evict_first
     assert [campaign.suspected for campaign in silence(solo, 50)] == [7]
 
 
-def test_T2_a_loser_waits_longer_each_time() -> None:
+def test_T2_backoff_grows_after_each_lost_campaign() -> None:
     solo = Solo()
     solo.feed(LeaderSeen(0, "", "", 8))
     gaps = []
@@ -355,7 +356,7 @@ def test_T2_a_loser_waits_longer_each_time() -> None:
     assert gaps[3] >= 3 * gaps[1]
 
 
-def test_T2_answers_to_suspect_say_what_it_thinks() -> None:
+def test_T2_follower_votes_to_suspect_only_its_current_leader_after_the_timeout() -> None:
     solo = following()
     assert sent(solo.hear(A3, Suspect(7))) == [Suspicion(7, False)]
     silence(solo, TIMINGS.suspicion_ms + 20)
@@ -363,8 +364,8 @@ def test_T2_answers_to_suspect_say_what_it_thinks() -> None:
     assert sent(solo.hear(A3, Suspect(6))) == [Suspicion(6, False)]
 
 
-def test_T2_an_epoch_is_learnt_of_from_a_peer_that_asks() -> None:
-    """It suspects from then on. What etcd says later takes nothing back, and names the leader."""
+def test_T2_follower_learns_a_new_epoch_from_a_peers_vote_request() -> None:
+    """Older etcd events do not undo this, and the matching one supplies the leader's name."""
     solo = following()
     silence(solo, TIMINGS.suspicion_ms * 2)
     assert sent(solo.hear(A3, Suspect(9))) == [Suspicion(9, False)]
@@ -379,7 +380,7 @@ def test_T2_an_epoch_is_learnt_of_from_a_peer_that_asks() -> None:
 
 
 def test_T2_a_voter_that_is_cut_off_from_etcd_does_not_block_a_takeover() -> None:
-    """a1 has won and reaches nobody; a2 and a3 are enough to replace it."""
+    """a1 wins the key but is isolated; a2 and a3 are enough to replace it."""
     world = World({"a": ["a1", "a2", "a3"]})
     world.elect("a2")
     world.isolate("a1")
@@ -401,7 +402,7 @@ def test_H1_a_handover_makes_the_target_campaign_at_once() -> None:
     assert campaign.suspected == 7
 
 
-def test_H1_a_handover_of_another_epoch_or_to_who_left_the_set_is_ignored() -> None:
+def test_H1_handover_is_ignored_for_another_epoch_or_by_a_non_member() -> None:
     solo = following()
     assert not solo.hear(A2, Handover(6)).ask_registry
     solo.hear(A3, Fence(8, REVISION))
@@ -410,7 +411,7 @@ def test_H1_a_handover_of_another_epoch_or_to_who_left_the_set_is_ignored() -> N
     assert not left.hear(A2, Handover(7)).ask_registry
 
 
-def test_T9_a_follower_answers_not_proposed_and_names_the_leader() -> None:
+def test_T9_follower_rejects_proposals_and_reads_with_the_leaders_name() -> None:
     solo = following()
     assert solo.feed(Proposed(1, b"x")).answer == [NotProposed(1, "a2")]
     assert solo.feed(Inquired(2)).answer == [ReadRefused(2, "a2")]

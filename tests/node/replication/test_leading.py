@@ -1,4 +1,4 @@
-"""Leading: what commits (D4, T7), what ends it (T8, T9, T10), and what a planned end is (H1)."""
+"""The leader role: committing (D4, T7), stepping down (T8 to T10) and handover (H1)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ THREE = {"a": ["a1", "a2", "a3"]}
 
 
 def test_D4_the_leader_counts_itself_only_after_its_own_fsync() -> None:
-    """The others may commit without it."""
+    """The followers can form a quorum without it."""
     solo = serving(b"x")
     solo.acked(A2)
     assert solo.state.commit == 1
@@ -38,7 +38,7 @@ def test_D4_the_leader_counts_itself_only_after_its_own_fsync() -> None:
     assert solo.state.durable_index == 2
 
 
-def test_T7_an_entry_of_an_older_epoch_commits_only_through_one_of_the_own() -> None:
+def test_T7_older_epoch_entry_commits_only_with_an_entry_of_the_current_epoch() -> None:
     old = chain(3, 3)
     solo = Solo(old, promised=3)
     solo.win(10)
@@ -51,7 +51,7 @@ def test_T7_an_entry_of_an_older_epoch_commits_only_through_one_of_the_own() -> 
     assert [entry.index for entry in out.apply] == [1, 2, 3]
 
 
-def test_T7_a_proposal_is_told_its_place_and_needs_a_write_quorum() -> None:
+def test_T7_proposal_gets_a_log_index_but_does_not_commit_without_a_quorum() -> None:
     solo = serving()
     assert solo.feed(Proposed(7, b"x")).answer == [Placed(7, 2, 10)]
     assert solo.feed(Proposed(8, b"y")).answer == [Placed(8, 3, 10)]
@@ -69,8 +69,10 @@ def test_T7_a_proposal_is_told_its_place_and_needs_a_write_quorum() -> None:
         (LeaderSeen(12, "a2", "da2", 12), "a2"),
     ],
 )
-def test_T8_what_shows_a_higher_epoch_ends_the_leadership_for_good(end: Input, leader: str) -> None:
-    """T9: what was placed is abandoned, once, and reads that wait are refused."""
+def test_T8_leader_steps_down_permanently_on_evidence_of_a_higher_epoch(
+    end: Input, leader: str
+) -> None:
+    """T9: pending proposals are abandoned once, and pending reads are refused."""
     solo = serving(b"x")
     solo.persist()
     solo.feed(Inquired(5))
@@ -85,7 +87,7 @@ def test_T8_what_shows_a_higher_epoch_ends_the_leadership_for_good(end: Input, l
     assert solo.replica.role.role == "follower"
 
 
-def test_T8_what_shows_no_higher_epoch_does_not_end_it() -> None:
+def test_T8_leader_keeps_serving_after_stale_refusals_and_etcd_events() -> None:
     solo = serving()
     solo.hear(A2, Refuse(8, 10, REVISION))
     solo.feed(LeaderSeen(0, "", "", 9))
@@ -106,8 +108,7 @@ def drained(*payloads: bytes) -> Solo:
     return solo
 
 
-def test_H1_it_stops_proposing_and_waits_until_the_target_has_everything() -> None:
-    """And until all of it is committed."""
+def test_H1_handover_blocks_proposals_until_all_entries_are_committed_and_on_the_target() -> None:
     solo = drained(b"x")
     assert not sent(solo.feed(HandoverAsked("a2")), Handover)
     assert not solo.replica.accepting
@@ -123,7 +124,7 @@ def test_H1_it_stops_proposing_and_waits_until_the_target_has_everything() -> No
 
 
 @pytest.mark.parametrize("payloads", [(), (b"x",)], ids=["called", "draining"])
-def test_H1_nothing_within_the_time_and_it_resumes(payloads: tuple[bytes, ...]) -> None:
+def test_H1_leader_resumes_proposals_when_a_handover_times_out(payloads: tuple[bytes, ...]) -> None:
     solo = drained(*payloads)
     assert bool(sent(solo.feed(HandoverAsked("a2")), Handover)) is not bool(payloads)
     solo.tick(190)
@@ -132,7 +133,7 @@ def test_H1_nothing_within_the_time_and_it_resumes(payloads: tuple[bytes, ...]) 
     assert solo.feed(Proposed(9, b"x")).answer == [Placed(9, 2 + len(payloads), 10)]
 
 
-def test_H1_the_target_is_in_sync_and_in_this_site() -> None:
+def test_H1_handover_to_an_unknown_node_or_the_other_site_is_refused() -> None:
     solo = Solo.of_two_sites()
     solo.serve(10)
     for target in ("a9", "b1"):
@@ -140,7 +141,7 @@ def test_H1_the_target_is_in_sync_and_in_this_site() -> None:
         assert solo.replica.accepting
 
 
-def test_W1_a_leader_goes_on_while_etcd_is_away() -> None:
+def test_W1_leader_keeps_committing_during_an_etcd_outage() -> None:
     world = World(THREE)
     world.elect("a1")
     world.etcd_away = True
@@ -150,7 +151,7 @@ def test_W1_a_leader_goes_on_while_etcd_is_away() -> None:
     assert payloads([world.witness.committed[2]]) == [b"p1"]
 
 
-def test_W1_a_leader_whose_lease_ran_out_campaigns_again() -> None:
+def test_W1_new_epoch_is_elected_after_the_leaders_lease_expires() -> None:
     world = World(THREE)
     world.elect("a1")
     first = world.leading("a1").epoch
@@ -182,8 +183,8 @@ def pass_time(solo: Solo, ms: float, *answering: str) -> list[object]:
     return asked
 
 
-def test_T10_a_leader_whose_disk_hangs_gives_the_key_back_once() -> None:
-    """The others commit without it (D4), but receipts come from the thread that writes."""
+def test_T10_leader_resigns_once_when_its_disk_hangs() -> None:
+    """The followers commit without it (D4), but receipts need its storage thread."""
     solo = serving(b"x")
     assert pass_time(solo, EVICTION_MS - 100, "a2", "a3") == []
     assert solo.state.commit == 2
@@ -192,8 +193,8 @@ def test_T10_a_leader_whose_disk_hangs_gives_the_key_back_once() -> None:
     assert "the disk of a1 hangs" in solo.leader.missing_quorum(solo.now)
 
 
-def test_T10_it_leads_on_until_etcd_says_that_the_key_is_gone() -> None:
-    """While etcd is away nobody could take over; perhaps the disk comes back first (W1)."""
+def test_T10_resigning_leader_serves_until_etcd_confirms_the_key_deletion() -> None:
+    """No peer can take over during an etcd outage, and the disk may recover first (W1)."""
     solo = serving(b"x")
     assert pass_time(solo, 2 * EVICTION_MS, "a2", "a3") == [Resign(10)]
     solo.persist()
@@ -204,15 +205,15 @@ def test_T10_it_leads_on_until_etcd_says_that_the_key_is_gone() -> None:
     assert solo.replica.role.role == "follower"
 
 
-def test_T10_it_keeps_the_key_where_nobody_else_could_lead() -> None:
-    """Else a leader that is alone would give it back and take it again for ever."""
+def test_T10_leader_with_hung_disk_does_not_resign_without_responsive_peers() -> None:
+    """Otherwise an isolated leader would resign and be re-elected forever."""
     solo = serving(b"x")
     assert pass_time(solo, 3 * EVICTION_MS) == []
     assert "hangs" in solo.leader.missing_quorum(solo.now)
 
 
-def test_T10_it_does_not_leave_the_key_to_a_disk_that_was_rolled_back() -> None:
-    """Of two, that one could lead alone, without what it has lost."""
+def test_T10_leader_with_hung_disk_does_not_resign_to_a_rolled_back_peer() -> None:
+    """In a two-node set, that peer could take over alone and lose acknowledged entries."""
     world = World({"a": ["a1", "a2"]})
     world.elect("a1")
     image = copy.deepcopy(world.nodes["a2"].disk)
@@ -229,7 +230,7 @@ def test_T10_it_does_not_leave_the_key_to_a_disk_that_was_rolled_back() -> None:
     assert world.leading("a1")
 
 
-def test_T10_a_disk_that_is_slow_but_works_does_not_hang() -> None:
+def test_T10_leader_does_not_resign_while_its_slow_disk_makes_progress() -> None:
     solo = serving(b"x")
     for _ in range(5):
         solo.feed(Proposed(1, b"x"))
@@ -238,7 +239,7 @@ def test_T10_a_disk_that_is_slow_but_works_does_not_hang() -> None:
         solo.feed(Persisted(solo.last_write - 1))  # there is always something that waits
 
 
-def test_T10_whose_disk_hangs_does_not_campaign_until_it_answers() -> None:
+def test_T10_follower_does_not_campaign_while_its_disk_hangs() -> None:
     solo = Solo()
     solo.follow(5)
     solo.state.write()
@@ -250,8 +251,8 @@ def test_T10_whose_disk_hangs_does_not_campaign_until_it_answers() -> None:
     assert solo.next_campaign()
 
 
-def test_T10_where_a_winners_disk_hangs_another_one_leads() -> None:
-    """Its Fences, repeated, would keep everybody from suspecting it (T2)."""
+def test_T10_another_node_takes_over_if_the_election_winners_disk_hangs() -> None:
+    """The winner's repeated Fence messages would otherwise prevent suspicion (T2)."""
     world = World(THREE)
     for name in world.nodes:
         world.watch(name)

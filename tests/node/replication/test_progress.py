@@ -1,4 +1,4 @@
-"""Feeding a peer: what its answers prove (M1, M3), and what gives a rolled-back disk away (D5)."""
+"""Replication to one peer: acknowledgements, flow control (M1, M3) and disk rollback (D5)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.node.replication.solo import A2, A3, Solo, chain, sent, serving
 from tests.node.replication.world import World, events
 
 
-def test_M1_an_ack_of_another_epoch_or_disk_counts_for_nothing() -> None:
+def test_M1_ack_from_another_epoch_or_disk_does_not_advance_the_commit_index() -> None:
     solo = Solo()
     leader = solo.lead(10)
     solo.persist()
@@ -38,7 +38,7 @@ def test_M1_an_ack_of_another_epoch_or_disk_counts_for_nothing() -> None:
     assert solo.state.commit == 1
 
 
-def test_M1_another_disk_starts_with_nothing_matched() -> None:
+def test_M1_match_index_resets_when_a_peer_has_a_new_disk() -> None:
     solo = serving()
     assert solo.leader.peers["a2"].match == 1
     solo.hear(ReplicaId("a2", "another"), Ack(10, solo.leader.round, 0))
@@ -46,8 +46,7 @@ def test_M1_another_disk_starts_with_nothing_matched() -> None:
     assert solo.leader.peers["a2"].round_acked == solo.leader.round
 
 
-def test_D5_a_disk_below_what_it_acknowledged_is_not_counted() -> None:
-    """Neither for a commit nor for a read."""
+def test_D5_rolled_back_peer_is_excluded_from_commit_and_read_quorums() -> None:
     solo = serving()
     a2 = solo.leader.peers["a2"]
     for _ in range(4):
@@ -86,9 +85,11 @@ def test_D5_a_conflict_below_the_match_is_not_a_rolled_back_disk() -> None:
 
 
 @pytest.mark.parametrize("keep", [100, 2])
-def test_D5_a_rolled_back_disk_that_is_far_behind_is_told(keep: int) -> None:
-    """An old image of a machine is put back, and what it acknowledged since has left the leader's
-    memory; with `keep` 2 its log, too: a snapshot would make it count again."""
+def test_D5_rollback_is_detected_on_a_peer_that_is_far_behind(keep: int) -> None:
+    """a3 is restored from an old disk image, and must not be readmitted by snapshot.
+
+    Its acknowledged entries have left the leader's memory and, with `keep` 2, its log too.
+    """
     timings = Timings(eviction_ms=400, entries_in_memory=4, log_keep_entries=keep)
     world = World({"a": ["a1", "a2", "a3"]}, copies_min=1, timings=timings)
     world.elect("a1")
@@ -110,8 +111,8 @@ def test_D5_a_rolled_back_disk_that_is_far_behind_is_told(keep: int) -> None:
 
 
 @pytest.mark.parametrize("keep", [100, 2])
-def test_D5_a_new_leader_finds_what_was_rolled_back_before_it_led(keep: int) -> None:
-    """a3 has never answered a2, but counts: it had what every member had."""
+def test_D5_new_leader_detects_a_rollback_that_preceded_its_election(keep: int) -> None:
+    """a3 never replied to a2, but as a member it must have every entry up to the floor."""
     timings = Timings(entries_in_memory=4, log_keep_entries=keep)
     world = World({"a": ["a1", "a2", "a3"]}, timings=timings)
     world.elect("a1")
@@ -130,7 +131,7 @@ def test_D5_a_new_leader_finds_what_was_rolled_back_before_it_led(keep: int) -> 
     assert not events(world.nodes["a3"], "snapshot")
 
 
-def test_M3_appends_under_way_are_bounded() -> None:
+def test_M3_in_flight_appends_per_peer_are_limited() -> None:
     solo = serving(timings=Timings(appends_under_way=3))
     outs = [solo.feed(Proposed(ticket, b"x")) for ticket in range(6)]
     assert [len(sent(out, Append, "a2")) for out in outs] == [1, 1, 1, 0, 0, 0]
@@ -138,7 +139,7 @@ def test_M3_appends_under_way_are_bounded() -> None:
     assert [entry.index for entry in fed.entries] == [5, 6, 7]
 
 
-def test_M3_the_next_append_leaves_before_the_fsync_of_the_one_before() -> None:
+def test_M3_leader_sends_the_next_append_before_the_previous_fsync_completes() -> None:
     solo = serving()
     first, second = solo.feed(Proposed(1, b"x")), solo.feed(Proposed(2, b"y"))
     assert sent(first, Append, "a2")
@@ -146,7 +147,7 @@ def test_M3_the_next_append_leaves_before_the_fsync_of_the_one_before() -> None:
     assert solo.state.writes_persisted < solo.last_write
 
 
-def test_M3_a_lost_append_is_sent_again_after_a_silence() -> None:
+def test_M3_lost_append_is_retransmitted_after_a_timeout() -> None:
     solo = serving(b"x")
     solo.tick(10)
     solo.tick(solo.state.timings.retransmit_ms)
@@ -158,8 +159,8 @@ def test_M3_a_lost_append_is_sent_again_after_a_silence() -> None:
 
 
 @pytest.mark.parametrize(("hint", "read"), [(0, 3), (2, 3), (1, 1)])
-def test_M3_a_peer_far_behind_is_fed_from_disk(hint: int, read: int) -> None:
-    """Also where entries are so large that one at a time is read."""
+def test_M3_lagging_peer_catches_up_from_the_leaders_on_disk_log(hint: int, read: int) -> None:
+    """Includes entries so large that each read returns only one."""
     old = chain(*[3] * 6)
     solo = Solo(old[4:], base=old[3], applied=4, promised=3)
     solo.lead(10)
@@ -185,11 +186,10 @@ def test_M3_a_peer_far_behind_is_fed_from_disk(hint: int, read: int) -> None:
     st.integers(0, 6),
     st.integers(1, 12),
 )
-def test_M3_whatever_the_disk_shows_a_leader_sends_its_own_log(
+def test_M3_leader_never_sends_stale_disk_entries_while_a_truncation_is_pending(
     steps: list[str], hint: int, read: int
 ) -> None:
-    """It begins with a cut on its way to the disk. a2 takes part in all it settles, a3 lags; reads
-    end at any time, and show what the disk had when they began."""
+    """a2 acknowledges everything and a3 lags. Disk reads complete late, with old contents."""
     common = chain(*[1] * 6)
     old = common + chain(*[3] * 4, after=common[-1], mark="old")
     solo = Solo(old[6:], promised=5, applied=6, base=old[5], timings=Timings(entries_in_memory=1))
@@ -234,7 +234,7 @@ def test_M3_whatever_the_disk_shows_a_leader_sends_its_own_log(
             see(solo.feed(found.pop(0)))
 
 
-def test_M3_a_peer_that_answers_slowly_is_given_time_before_it_is_sent_all_again() -> None:
+def test_M3_retransmission_timeout_grows_for_a_slow_peer() -> None:
     solo = serving()
     a2, timings = solo.leader.peers["a2"], solo.state.timings
     solo.feed(Proposed(1, b"x"))

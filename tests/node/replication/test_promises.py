@@ -1,4 +1,4 @@
-"""Vows: what a promise obeys; nothing that vouches leaves before its fsync (D2, D3, W2)."""
+"""Promises and acknowledgements are sent only after their writes are durable (D2, D3, W2)."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_D2_an_ack_of_an_empty_or_repeated_append_waits_for_every_write_before_i
     assert sent(solo.hear(A2, again)) == [Ack(7, 2, 2)]
 
 
-def test_D2_a_late_completion_of_a_truncated_write_vouches_for_nothing() -> None:
+def test_D2_late_fsync_of_truncated_entries_releases_no_ack() -> None:
     solo = Solo(promised=3)
     old = chain(3, 3, 3)
     solo.hear(A2, append(3, old))
@@ -65,8 +65,8 @@ def test_D2_a_late_completion_of_a_truncated_write_vouches_for_nothing() -> None
     assert solo.state.durable_index == 3
 
 
-def test_D2_a_leaders_own_truncated_write_does_not_count_when_it_completes_late() -> None:
-    """T5 replaces entries whose write is still under way: their fsync says nothing of the new."""
+def test_D2_leaders_late_fsync_of_truncated_entries_does_not_advance_durable_index() -> None:
+    """The takeover (T5) replaces entries whose write is still in flight."""
     old = chain(3)
     solo = Solo(old, promised=3)
     solo.hear(A2, append(3, chain(3, 3, after=old[0]), after=old[0]))
@@ -82,8 +82,8 @@ def test_D2_a_leaders_own_truncated_write_does_not_count_when_it_completes_late(
     assert solo.state.durable_index == 1
 
 
-def test_D3_a_promise_reports_every_write_issued_before_it_and_waits_for_them() -> None:
-    """The Ack of them goes to nobody any more."""
+def test_D3_promise_covers_all_earlier_writes_and_waits_for_their_fsync() -> None:
+    """The pending Ack to the fenced leader is dropped."""
     solo = Solo(promised=3)
     solo.hear(A2, append(3, chain(3, 3, 3), commit=2))
     entries_write = solo.last_write
@@ -92,7 +92,7 @@ def test_D3_a_promise_reports_every_write_issued_before_it_and_waits_for_them() 
     assert sent(solo.persist()) == [Promise(7, 3, 3, 2)]
 
 
-def test_D3_messages_are_judged_against_the_promise_in_memory() -> None:
+def test_D3_lower_epochs_are_refused_before_the_promise_is_durable() -> None:
     solo = Solo(promised=3)
     solo.hear(A3, Fence(7, REVISION))
     for message in (append(3, chain(3)), Fence(6, REVISION)):
@@ -101,7 +101,7 @@ def test_D3_messages_are_judged_against_the_promise_in_memory() -> None:
 
 
 @pytest.mark.parametrize(("own", "answer"), [(1, Ack(7, 1, 1)), (0, Mismatch(7, 1, 0))])
-def test_D3_the_answer_to_an_append_that_makes_a_promise_waits_for_its_write(
+def test_D3_reply_to_an_append_of_a_new_epoch_waits_for_the_promise_fsync(
     own: int, answer: Ack | Mismatch
 ) -> None:
     entries = chain(3)
@@ -112,15 +112,14 @@ def test_D3_the_answer_to_an_append_that_makes_a_promise_waits_for_its_write(
     assert sent(solo.persist()) == [answer]
 
 
-def test_fence_of_the_promised_epoch_is_promised_again() -> None:
+def test_repeated_fence_of_the_promised_epoch_gets_the_promise_again() -> None:
     solo = Solo(promised=3)
     solo.hear(A2, Fence(7, REVISION))
     solo.persist()
     assert sent(solo.hear(A2, Fence(7, REVISION))) == [Promise(7, 0, 0, 0)]
 
 
-def test_fetch_is_answered_only_for_the_promised_epoch() -> None:
-    """Also where it is after an entry that is not here."""
+def test_fetch_returns_entries_only_for_the_promised_epoch_and_a_matching_prefix() -> None:
     entries, others = chain(3, 3), chain(3, mark="x")
     solo = Solo(entries, promised=7)
     for fetch, answer in (
@@ -131,7 +130,7 @@ def test_fetch_is_answered_only_for_the_promised_epoch() -> None:
         assert sent(solo.hear(A2, fetch)) == [answer]
 
 
-def test_fetch_from_below_memory_is_read_from_disk() -> None:
+def test_fetch_of_entries_no_longer_in_memory_is_read_from_disk() -> None:
     entries = chain(*[3] * 6)
     solo = Solo(entries[4:], base=entries[3], applied=4, promised=7)
     out = solo.hear(A2, Fetch(7, 1, 3, entries[0].hash))
@@ -151,8 +150,8 @@ def test_W2_a_fence_below_the_highest_configuration_revision_seen_is_refused() -
     assert solo.hear(A2, Fence(7, REVISION + 1)).persist
 
 
-def test_W2_the_revision_seen_survives_a_restart() -> None:
-    """Nor is an older configuration news then."""
+def test_W2_highest_configuration_revision_survives_a_restart() -> None:
+    """An older configuration is still ignored after the restart."""
     solo = Solo(promised=3)
     out = solo.feed(ConfigurationSeen(CONFIGURATION, 9))
     assert [write.configuration_revision for write in out.persist] == [9]
@@ -162,7 +161,7 @@ def test_W2_the_revision_seen_survives_a_restart() -> None:
     assert (again.state.configuration, again.state.revision) == (CONFIGURATION, 9)
 
 
-def test_E1_a_replica_of_no_cluster_promises_nothing() -> None:
+def test_E1_replica_without_a_cluster_id_makes_no_promises() -> None:
     solo = Solo(configuration=None, revision=0)
     for message in (Fence(7, REVISION), append(7, chain(7)), Fetch(7, 0, 0, bytes(32))):
         out = solo.hear(A2, message)
@@ -174,8 +173,8 @@ def test_E1_a_replica_of_no_cluster_promises_nothing() -> None:
     assert sent(solo.persist(), Promise)
 
 
-def test_a_failed_disk_silences_the_replica_for_good() -> None:
-    """It refuses work, and gives a key back that it wins late."""
+def test_storage_failure_halts_the_replica_permanently() -> None:
+    """It rejects requests, and resigns after a late election win."""
     solo = Solo(promised=3)
     solo.hear(A2, append(3, chain(3)))
     solo.feed(StorageFailed("no space"))
@@ -193,7 +192,7 @@ def test_a_failed_disk_silences_the_replica_for_good() -> None:
     assert solo.feed(Won("late", 9, CONFIGURATION, REVISION)).ask_registry == [Resign(9)]
 
 
-def test_T9_a_leader_whose_disk_fails_gives_the_key_back_and_abandons() -> None:
+def test_T9_leader_resigns_and_abandons_proposals_on_storage_failure() -> None:
     solo = serving()
     solo.feed(Inquired(5))
     out = solo.feed(StorageFailed("no space"))
@@ -202,7 +201,7 @@ def test_T9_a_leader_whose_disk_fails_gives_the_key_back_and_abandons() -> None:
     assert out.answer == [ReadRefused(5, "")]
 
 
-def test_D1_a_promise_and_the_entries_are_one_write() -> None:
+def test_D1_new_promise_and_appended_entries_are_persisted_in_one_write() -> None:
     solo = Solo(promised=3)
     out = solo.hear(A2, append(7, chain(7, 7), commit=2))
     assert len(out.persist) == 1

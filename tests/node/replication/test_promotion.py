@@ -1,4 +1,4 @@
-"""Promotion with loss (X4): the fence, what is given up, and what comes back of it."""
+"""Forced failover with data loss (X4): fencing, discarded replicas and their replacement."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def fenced(output: Output) -> list[Fenced]:
 # -- the fence -----------------------------------------------------------------------------------
 
 
-def test_X4_a_fence_is_durable_before_it_is_answered() -> None:
+def test_X4_fence_request_is_answered_only_after_the_promise_is_durable() -> None:
     solo = Solo(chain(5), promised=5)
     out = solo.feed(FenceAsked(1, 9))
     assert not out.answer
@@ -36,15 +36,15 @@ def test_X4_a_fence_is_durable_before_it_is_answered() -> None:
     assert fenced(solo.persist()) == [Fenced(1, Promise(9, 5, 1, 0, 0))]
 
 
-def test_X4_a_fence_at_or_below_the_promise_is_refused() -> None:
-    """Nor does it end a leadership."""
+def test_X4_fence_at_or_below_the_promised_epoch_is_refused() -> None:
+    """The leader keeps serving."""
     solo = serving()
     for epoch in (8, 10):
         assert fenced(solo.feed(FenceAsked(1, epoch))) == [Fenced(1, Refuse(epoch, 10, REVISION))]
     assert solo.replica.serving
 
 
-def test_X4_a_fenced_replica_helps_its_leader_to_nothing_any_more() -> None:
+def test_X4_fenced_replica_refuses_messages_from_lower_epochs() -> None:
     solo = Solo(promised=5)
     solo.feed(FenceAsked(1, 9))
     out = solo.hear(A2, append(5, chain(5)))
@@ -53,7 +53,7 @@ def test_X4_a_fenced_replica_helps_its_leader_to_nothing_any_more() -> None:
     assert isinstance(sent(solo.hear(A2, Fence(8, 5)))[0], Refuse)
 
 
-def test_X4_a_fenced_leader_is_none_any_more_and_commits_nothing() -> None:
+def test_X4_fenced_leader_steps_down_and_commits_nothing() -> None:
     solo = serving(b"x")
     assert solo.feed(FenceAsked(1, 12)).abandon
     assert solo.replica.role.role == "follower"
@@ -63,8 +63,8 @@ def test_X4_a_fenced_leader_is_none_any_more_and_commits_nothing() -> None:
     assert isinstance(solo.feed(Proposed(2, b"y")).answer[0], NotProposed)
 
 
-def test_X4_a_key_below_the_promise_is_suspected_too() -> None:
-    """After a restart a fenced replica knows the promise, and the key of before the fence."""
+def test_X4_follower_monitors_a_leader_key_older_than_its_promised_epoch() -> None:
+    """After a restart, a fenced replica sees the leader key from before the fence."""
     solo = Solo(promised=20)
     solo.feed(LeaderSeen(10, "a2", "da2", 10))
     assert solo.follower.leader_epoch == 10
@@ -73,8 +73,8 @@ def test_X4_a_key_below_the_promise_is_suspected_too() -> None:
 # -- what is given up ----------------------------------------------------------------------------
 
 
-def test_X4_a_disk_that_was_given_up_halts() -> None:
-    """A leader gives the key back and abandons what it has placed."""
+def test_X4_replica_halts_when_a_forced_failover_discards_it() -> None:
+    """A leader also resigns and abandons its pending proposals."""
     lost = Configuration("cluster", "b", {"a": frozenset(), "b": frozenset({B1})}, 1)
     solo = serving(b"x")
     out = solo.feed(ConfigurationSeen(replace(lost, given_up=frozenset({A1})), 11))
@@ -85,7 +85,7 @@ def test_X4_a_disk_that_was_given_up_halts() -> None:
     assert not solo.hear(A2, Fence(12, 11)).persist
 
 
-def test_X4_the_promise_and_the_log_of_a_given_up_disk_are_never_chosen() -> None:
+def test_X4_takeover_ignores_the_promise_and_log_of_a_discarded_replica() -> None:
     solo = Solo.of_two_sites(chain(3), promised=3, configuration=PROMOTED)
     solo.win(10)
     solo.hear(B1, Promise(10, 9, 50, 50))
@@ -93,7 +93,7 @@ def test_X4_the_promise_and_the_log_of_a_given_up_disk_are_never_chosen() -> Non
     assert solo.leader.start_index == 2
 
 
-def test_X4_a_given_up_disk_is_never_admitted() -> None:
+def test_X4_discarded_replica_is_never_readmitted() -> None:
     assert admitting(PROMOTED, "b", B1) is None
     assert admitting(PROMOTED, "b", ReplicaId("b1", "another")) is not None
     solo = Solo.of_two_sites(configuration=PROMOTED)
@@ -104,8 +104,8 @@ def test_X4_a_given_up_disk_is_never_admitted() -> None:
     assert leader.change is None
 
 
-def test_X4_a_given_up_disk_is_sent_nothing_that_would_change_its_log() -> None:
-    """It may not know yet; its files are for the books. Its node's next disk is fed."""
+def test_X4_leader_sends_no_entries_to_a_discarded_replica() -> None:
+    """Its log is needed for reconciliation. A new disk on the same node does get entries."""
     solo = Solo.of_two_sites(chain(3), promised=3, configuration=PROMOTED)
     leader = solo.serve(10, acks=False)
     solo.feed(Proposed(1, b"x"))
@@ -116,8 +116,7 @@ def test_X4_a_given_up_disk_is_sent_nothing_that_would_change_its_log() -> None:
     assert any(a.entries for a in sent(out, Append, "b1"))
 
 
-def test_X4_a_given_up_disk_whose_log_ends_beyond_the_leaders_does_no_harm() -> None:
-    """Neither while it is knocked at, nor when its node comes back with another disk."""
+def test_X4_discarded_replicas_longer_log_does_not_disrupt_replication_to_its_new_disk() -> None:
     solo = Solo.of_two_sites(chain(3), promised=3, configuration=PROMOTED)
     leader = solo.serve(10, acks=False)
     solo.tick(60)
@@ -163,8 +162,8 @@ def promoted(world: World) -> Promotion:
     return promotion
 
 
-def test_X4_only_what_the_survivors_lacked_goes_and_the_rest_goes_on() -> None:
-    """The old site comes back as new replicas."""
+def test_X4_forced_failover_loses_only_entries_that_the_survivors_lack() -> None:
+    """The nodes of the old site rejoin with new disks."""
     world = degraded()
     promotion = world.begin_promotion("b")
     assert not world.promote(promotion)  # nobody has vowed yet
@@ -188,8 +187,8 @@ def test_X4_only_what_the_survivors_lacked_goes_and_the_rest_goes_on() -> None:
     assert disks == {"da1'", "da2'", "da3'"}
 
 
-def test_X4_a_given_up_disk_that_hears_of_the_new_leader_first_is_no_breach() -> None:
-    """a is cut off from etcd, and the link comes back."""
+def test_X4_discarded_replica_keeps_its_log_and_halts_only_once_it_reaches_etcd() -> None:
+    """The link between the sites recovers while site a is still cut off from etcd."""
     world = degraded()
     world.etcd_cut |= set(RENEWED["a"])
     promoted(world)
@@ -205,9 +204,8 @@ def test_X4_a_given_up_disk_that_hears_of_the_new_leader_first_is_no_breach() ->
         assert "discarded" in events(world.nodes[name], "halted")[0]
 
 
-def test_X4_who_lacks_what_another_knows_to_be_committed_is_no_survivor() -> None:
-    """b1 has heard of p2: it alone begins, which is fewer copies than wanted, and takes the others
-    back as they catch up."""
+def test_X4_forced_failover_excludes_standbys_that_lack_known_committed_entries() -> None:
+    """Only b1 has p2, so it starts alone and admits the others as they catch up."""
     world = degraded()
     world.cut.clear()
     world.cut |= {(a, b) for a in RENEWED["a"] for b in ("b2", "b3")}
@@ -221,8 +219,8 @@ def test_X4_who_lacks_what_another_knows_to_be_committed_is_no_survivor() -> Non
     assert b"p2" in payloads(world.witness.committed.values())
 
 
-def test_X4_without_the_fence_the_checker_finds_acknowledged_entries_lost() -> None:
-    """a is alive and out of etcd's sight: it settles on, and nobody has listed that."""
+def test_X4_checker_detects_lost_entries_if_forced_failover_skips_fencing() -> None:
+    """Site a is cut off from etcd but keeps committing entries that are in no loss report."""
     world = degraded()
     world.etcd_cut |= set(RENEWED["a"])
     promotion = world.begin_promotion("b", RENEWED["b"])
@@ -233,8 +231,8 @@ def test_X4_without_the_fence_the_checker_finds_acknowledged_entries_lost() -> N
         world.promote(promotion, fenced=False)
 
 
-def test_X4_a_snapshot_that_is_on_its_way_during_a_promotion_is_not_installed_after_it() -> None:
-    """All of b fetches from a when b is promoted; the files come whole when b has settled more."""
+def test_X4_snapshot_from_the_old_leader_is_not_installed_after_a_forced_failover() -> None:
+    """The downloads from site a finish after site b has committed new entries."""
     world = World(RENEWED, timings=Timings(log_keep_entries=2, entries_in_memory=4))
     world.elect("a1")
     cut_off(world)
@@ -262,8 +260,8 @@ def test_X4_a_snapshot_that_is_on_its_way_during_a_promotion_is_not_installed_af
         assert world.nodes[other].disk.entries == world.nodes[name].disk.entries
 
 
-def test_X4_without_the_guard_on_the_leader_key_the_checker_finds_entries_lost() -> None:
-    """a is fenced, nothing follows for a while, it elects again, and settles one more."""
+def test_X4_checker_detects_lost_entries_if_forced_failover_skips_the_leader_key_guard() -> None:
+    """Site a is fenced, but elects a new leader and commits before the failover completes."""
     world = degraded()
     promotion = world.begin_promotion("b")
     world.settle()

@@ -1,4 +1,4 @@
-"""Reads that must be current (R1): proof of leadership after the question, and the ledger at it."""
+"""Linearizable reads (R1): the leader confirms its leadership, then waits for the ledger."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.node.replication.solo import A2, A3, Solo, sent, serving, until
 from tests.node.replication.world import World
 
 
-def test_R1_an_ack_under_way_from_before_the_question_does_not_count() -> None:
+def test_R1_ack_of_a_round_sent_before_the_read_does_not_confirm_it() -> None:
     solo = serving()
     solo.tick(50)
     before = solo.leader.round
@@ -21,8 +21,8 @@ def test_R1_an_ack_under_way_from_before_the_question_does_not_count() -> None:
     assert solo.acked(A2, index=1).answer == [ReadReady(1)]
 
 
-def test_R1_a_question_starts_a_round_of_its_own_and_shares_the_next_one() -> None:
-    """An Ack of another epoch proves nothing, nor does a Promise."""
+def test_R1_read_starts_a_heartbeat_round_and_later_reads_share_the_next() -> None:
+    """Neither an Ack of another epoch nor a Promise confirms a read."""
     solo = serving()
     before = solo.leader.round
     assert len(sent(solo.feed(Inquired(1), ms=20), Append)) == 2
@@ -37,7 +37,7 @@ def test_R1_a_question_starts_a_round_of_its_own_and_shares_the_next_one() -> No
     assert solo.acked(A2).answer == [ReadReady(2), ReadReady(3)]
 
 
-def test_R1_a_leader_without_peers_answers_by_itself() -> None:
+def test_R1_single_node_leader_confirms_reads_alone() -> None:
     world = World({"a": ["a1"]}, copies_min=1)
     world.elect("a1")
     reads = [world.inquire("a1") for _ in range(2)]  # the second one waits for the next round
@@ -47,8 +47,8 @@ def test_R1_a_leader_without_peers_answers_by_itself() -> None:
     ]
 
 
-def test_R1_both_quorums_must_answer_while_a_set_changes() -> None:
-    """From {a1 a2 a3} to {a1 a2}, judged when answering: a3's answer is not enough any more."""
+def test_R1_read_needs_both_quorums_during_a_membership_change() -> None:
+    """While {a1 a2 a3} changes to {a1 a2}, the Ack of a3 is no longer enough."""
     solo = serving()
     for _ in until(lambda: solo.leader.change is not None):
         solo.acked(A2, index=1)
@@ -58,7 +58,7 @@ def test_R1_both_quorums_must_answer_while_a_set_changes() -> None:
     assert solo.acked(A2, index=1).answer == [ReadReady(1)]
 
 
-def test_R1_a_change_that_begins_while_a_read_waits_is_counted_too() -> None:
+def test_R1_pending_read_needs_the_new_quorum_when_a_membership_change_starts() -> None:
     solo = serving()
     solo.tick(1450)
     solo.acked(A2, index=1)
@@ -69,7 +69,7 @@ def test_R1_a_change_that_begins_while_a_read_waits_is_counted_too() -> None:
     assert solo.acked(A2, index=1).answer == [ReadReady(1)]
 
 
-def test_R1_the_ledger_must_stand_at_the_commit_index_of_that_moment() -> None:
+def test_R1_read_waits_until_the_commit_index_at_its_arrival_is_applied() -> None:
     solo = serving()
     solo.feed(Proposed(1, b"x"))
     solo.persist()
@@ -80,7 +80,7 @@ def test_R1_the_ledger_must_stand_at_the_commit_index_of_that_moment() -> None:
     assert solo.feed(Applied(2)).answer == [ReadReady(1)]
 
 
-def test_R1_epoch_start_must_be_committed() -> None:
+def test_R1_reads_are_refused_until_epoch_start_is_committed_and_applied() -> None:
     solo = Solo()
     leader = solo.lead(10)
     assert solo.feed(Inquired(1)).answer == [ReadRefused(1, "")]
@@ -92,8 +92,8 @@ def test_R1_epoch_start_must_be_committed() -> None:
     assert solo.hear(A2, Ack(10, leader.round, 1)).answer == [ReadReady(3)]
 
 
-def test_R1_a_fenced_leader_answers_no_read() -> None:
-    """a1 sleeps, a2 takes over and commits more; a1 wakes with a question: it must not answer."""
+def test_R1_deposed_leader_refuses_reads_after_a_pause() -> None:
+    """While a1 is paused, another node takes over and commits an entry."""
     world = World({"a": ["a1", "a2", "a3"]})
     world.elect("a1")
     world.pause("a1")

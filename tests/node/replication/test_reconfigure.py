@@ -1,4 +1,4 @@
-"""Changing the in-sync sets: joint, covered, guarded, certain (S1 to S6, E4), and two sites."""
+"""Membership changes (S1 to S6, E4): joint quorums, guarded transactions, and two sites."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def until_a_change(
     return requests
 
 
-def test_S6_evict_only_after_silence_longer_than_the_eviction_time() -> None:
+def test_S6_member_is_evicted_only_after_the_eviction_timeout() -> None:
     solo = serving()
     begun = solo.now
     (change,) = until_a_change(solo, A2)
@@ -72,7 +72,7 @@ def test_S6_evict_only_after_silence_longer_than_the_eviction_time() -> None:
     assert change.configuration == PAIR
 
 
-def test_E4_the_transaction_names_the_epoch_and_the_configuration_it_replaces() -> None:
+def test_E4_membership_change_is_guarded_by_epoch_and_configuration_revision() -> None:
     (change,) = until_a_change(leading_without_a3(), A2)
     assert (change.epoch, change.revision) == (10, REVISION)
 
@@ -87,9 +87,10 @@ def leading_a_pair() -> Solo:
 
 @pytest.mark.parametrize("etcd", ["silent", "unknown", "passed"])
 @pytest.mark.parametrize("admit", [False, True])
-def test_S1_an_index_needs_both_write_quorums_while_a_set_changes(admit: bool, etcd: str) -> None:
-    """Between {a1 a2} and {a1 a2 a3}: two of two, and two of three, from the beginning on. Once a3
-    is out, it does not help to commit any more."""
+def test_S1_commit_needs_both_write_quorums_during_a_membership_change(
+    admit: bool, etcd: str
+) -> None:
+    """Between {a1 a2} and {a1 a2 a3}, a commit needs two of two and also two of three."""
     if admit:
         solo = leading_a_pair()
         solo.acked(A2, A3)
@@ -125,14 +126,14 @@ def covering_for_a2() -> Solo:
     return solo
 
 
-def test_S2_the_transaction_waits_until_the_new_quorum_has_all_that_is_committed() -> None:
+def test_S2_membership_change_waits_until_the_new_quorum_has_all_committed_entries() -> None:
     solo = covering_for_a2()
     assert not asked(solo.acked(A2, index=2))
     assert asked(solo.acked(A2))
 
 
-def test_S2_the_own_disk_must_have_it_too() -> None:
-    """a2 and a3 have committed what the leader has not synced; then a3 falls silent."""
+def test_S2_membership_change_waits_for_the_leaders_own_fsync() -> None:
+    """a2 and a3 commit an entry that the leader has not synced, and then a3 fails."""
     solo = serving(b"x")
     solo.acked(A2, A3)
     assert solo.state.commit == 2
@@ -140,8 +141,8 @@ def test_S2_the_own_disk_must_have_it_too() -> None:
     assert asked(solo.persist())
 
 
-def test_S2_epoch_start_must_be_durable_on_the_new_quorum() -> None:
-    """Nothing is committed yet in this epoch: EpochStart carries what the older epochs left."""
+def test_S2_membership_change_waits_until_epoch_start_is_durable_on_the_new_quorum() -> None:
+    """Nothing is committed in this epoch yet, so EpochStart covers the older entries."""
     solo = Solo()
     solo.lead(10)
     solo.persist()
@@ -149,7 +150,7 @@ def test_S2_epoch_start_must_be_durable_on_the_new_quorum() -> None:
     assert asked(solo.acked(A2))
 
 
-def test_S4_a_failed_guard_ends_the_leadership_and_gives_the_key_back() -> None:
+def test_S4_leader_resigns_when_etcd_rejects_its_membership_change() -> None:
     solo = leading_without_a3()
     (change,) = until_a_change(solo, A2)
     out = solo.feed(GuardFailed(change.change))
@@ -158,8 +159,8 @@ def test_S4_a_failed_guard_ends_the_leadership_and_gives_the_key_back() -> None:
     assert out.ask_registry == [Resign(10)]
 
 
-def test_S4_unknown_stays_joint_and_sends_the_same_again_until_it_is_certain() -> None:
-    """A read of the old value proves nothing, nor is it given up when the member returns."""
+def test_S4_membership_change_with_unknown_outcome_is_resent_unchanged() -> None:
+    """Neither a read of the old value nor the member's return cancels the change."""
     solo = leading_without_a3()
     (change,) = until_a_change(solo, A2)
     solo.feed(GuardUnknown(change.change))
@@ -175,7 +176,7 @@ def test_S4_unknown_stays_joint_and_sends_the_same_again_until_it_is_certain() -
     assert all(str(request) == str(change) for request in requests)
 
 
-def test_S4_a_change_that_was_never_sent_may_be_given_up() -> None:
+def test_S4_unsent_membership_change_is_abandoned_after_a_timeout() -> None:
     solo = covering_for_a2()
     for _ in range(40):
         solo.acked(A2, index=1)
@@ -185,7 +186,7 @@ def test_S4_a_change_that_was_never_sent_may_be_given_up() -> None:
     assert "abandoned" in [o for o in solo.outputs if o.events][-1].events[-1].detail
 
 
-def test_S4_seeing_what_the_change_would_make_proves_nothing() -> None:
+def test_S4_leader_adopts_a_change_only_on_its_transactions_result_not_a_watch_event() -> None:
     # A leader after this one may have made the very same change, without what was placed here.
     solo = leading_without_a3()
     (change,) = until_a_change(solo, A2)
@@ -198,8 +199,8 @@ def test_S4_seeing_what_the_change_would_make_proves_nothing() -> None:
 
 
 @pytest.mark.parametrize("sent", [False, True])
-def test_S4_what_somebody_else_has_made_ends_the_leadership(sent: bool) -> None:
-    """What was never sent is such a thing, too."""
+def test_S4_leader_steps_down_when_another_process_changes_the_configuration(sent: bool) -> None:
+    """This includes a configuration equal to the target of an unsent change."""
     solo = leading_without_a3() if sent else covering_for_a2()
     if sent:
         until_a_change(solo, A2)
@@ -209,7 +210,7 @@ def test_S4_what_somebody_else_has_made_ends_the_leadership(sent: bool) -> None:
 
 
 @pytest.mark.parametrize("late", [lambda number: GuardPassed(number, 9), GuardFailed])
-def test_S4_an_answer_to_a_change_of_a_former_leadership_is_not_taken_for_the_present_one(
+def test_S4_late_etcd_response_from_an_earlier_epoch_does_not_end_the_current_change(
     late: Callable[[int], GuardPassed | GuardFailed],
 ) -> None:
     solo = leading_without_a3()
@@ -227,7 +228,7 @@ def test_S4_an_answer_to_a_change_of_a_former_leadership_is_not_taken_for_the_pr
     assert solo.leader.configuration == CONFIGURATION
 
 
-def test_S6_two_silent_of_three_are_not_evicted_with_copies_min_2() -> None:
+def test_S6_eviction_that_would_violate_copies_min_is_not_made() -> None:
     world = World(THREE, copies_min=2)
     world.elect("a1")
     world.crash("a2")
@@ -241,9 +242,7 @@ def test_S6_two_silent_of_three_are_not_evicted_with_copies_min_2() -> None:
     world.run_until(lambda: world.witness.last_committed == 2)
 
 
-def test_S6_an_admission_needs_an_acknowledgement_of_this_epoch() -> None:
-    """What a replica had in an older epoch does not count for the present one, and all that is
-    known to be committed is of older epochs: it must have EpochStart."""
+def test_S6_admission_needs_an_ack_of_epoch_start_in_the_current_epoch() -> None:
     solo = leading_a_pair()
     for _ in range(20):
         solo.tick(50)
@@ -255,7 +254,7 @@ def test_S6_an_admission_needs_an_acknowledgement_of_this_epoch() -> None:
     assert change.configuration == CONFIGURATION
 
 
-def test_S6_a_lost_disk_is_replaced_one_replica_for_another() -> None:
+def test_S6_lost_disk_is_evicted_and_its_replacement_admitted() -> None:
     world = World(THREE)
     world.elect("a1")
     world.propose("a1")
@@ -273,7 +272,7 @@ def test_S6_a_lost_disk_is_replaced_one_replica_for_another() -> None:
     ]
 
 
-def test_S6_who_is_evicted_and_who_admitted() -> None:
+def test_S6_eviction_respects_copies_min_and_admission_replaces_the_nodes_old_disk() -> None:
     """Copies are counted over both sites."""
     assert evicting(CONFIGURATION, set()) is None
     assert evicting(CONFIGURATION, {A2, A3}) is None
@@ -287,8 +286,8 @@ def test_S6_who_is_evicted_and_who_admitted() -> None:
     assert admitting(CONFIGURATION, "a", new) == CONFIGURATION.with_set("a", {A1, new, A3})
 
 
-def test_S6_another_disk_waits_until_the_former_one_may_be_given_up() -> None:
-    """Until then nobody is admitted: the former disk has a vote, and no node has two."""
+def test_S6_new_disk_is_not_admitted_before_the_nodes_old_disk_times_out() -> None:
+    """The old disk still has a vote, and no node may have two."""
     solo = serving()
     solo.acked(A2)
     for _ in range(solo.state.timings.eviction_ms // 50 - 1):
@@ -298,8 +297,8 @@ def test_S6_another_disk_waits_until_the_former_one_may_be_given_up() -> None:
     assert evict.configuration == PAIR
 
 
-def test_S6_who_could_never_be_covered_does_not_keep_another_out() -> None:
-    """Only b2 counts beside a1, and has lost its disk: with b1 there would be no quorum, either."""
+def test_S6_admission_without_a_live_quorum_does_not_block_another_admission() -> None:
+    """b2, the only standby member, lost its disk. Admitting b1 first would have no quorum."""
     old, new = ReplicaId("b2", "old"), ReplicaId("b2", "new")
     counting = Configuration("cluster", "a", {"a": frozenset({A1}), "b": frozenset({old})}, 2)
     solo = Solo.of_two_sites(configuration=counting)
@@ -328,8 +327,8 @@ def test_X1_a_commit_needs_a_majority_of_both_sites() -> None:
     assert world.witness.last_committed == 2
 
 
-def test_X3_after_a_switch_the_old_leader_commits_nothing_behind_anybodys_back() -> None:
-    """E5: the active site moves to b; the old leader hears nothing of it, but is fenced."""
+def test_X3_isolated_old_leader_commits_nothing_after_a_site_failover() -> None:
+    """E5: site b becomes active. The old leader is not notified, but its peers are fenced."""
     world = World({"a": ["a1", "a2"], "b": ["b1", "b2"]})
     world.elect("a1")
     world.propose("a1")
@@ -349,9 +348,8 @@ def test_X3_after_a_switch_the_old_leader_commits_nothing_behind_anybodys_back()
     assert world.witness.last_committed == 3
 
 
-def test_S6_a_leader_that_is_cut_off_does_not_evict_its_peers_one_by_one() -> None:
-    """a3 is heard last, a little before a2. Without a3 the set would be a1 and a2, who has not
-    answered for long, either: a3, if only it is well, could not campaign any more."""
+def test_S6_partitioned_leader_does_not_evict_its_peers_one_by_one() -> None:
+    """a3 times out just before a2. If evicted, a healthy a3 could no longer campaign."""
     solo = serving()
     solo.acked(A3)
     solo.tick(200)

@@ -1,4 +1,4 @@
-"""Catching up by snapshot (M4), what may be pruned, and donors whose logs begin late (T5)."""
+"""Catch-up by snapshot (M4), log pruning, and takeover from a pruned log (T5)."""
 
 from __future__ import annotations
 
@@ -57,8 +57,8 @@ def offered(solo: Solo, offer: Offer = OFFER) -> Output:
 # -- M4: the receiver ----------------------------------------------------------------------------
 
 
-def test_M4_an_offer_is_fetched_and_installed_in_one_durable_step() -> None:
-    """It keeps its own promise, disk and configuration revision."""
+def test_M4_offered_snapshot_is_downloaded_and_installed_in_one_durable_write() -> None:
+    """The replica keeps its own promise, disk id and configuration revision."""
     solo = Solo(chain(5), promised=5, revision=9, applied=1)
     out = offered(solo)
     assert out.fetch_snapshot == [("a2", OFFER)]
@@ -76,8 +76,8 @@ def test_M4_an_offer_is_fetched_and_installed_in_one_durable_step() -> None:
     assert solo.state.durable_index == 10
 
 
-def test_M4_a_snapshot_of_an_epoch_that_is_over_is_not_installed() -> None:
-    """What was acknowledged since would be gone, and what was given up might come back (X4)."""
+def test_M4_snapshot_offered_in_an_earlier_epoch_is_not_installed() -> None:
+    """It would drop newer acknowledged entries, and might restore discarded ones (X4)."""
     solo = Solo(chain(5), promised=5)
     offered(solo)
     (first,) = chain(5)
@@ -90,8 +90,7 @@ def test_M4_a_snapshot_of_an_epoch_that_is_over_is_not_installed() -> None:
     assert solo.state.fetching is None
 
 
-def test_M4_the_offer_of_a_new_leader_takes_the_place_of_one_that_is_over() -> None:
-    """It does not wait for a file that would not be installed."""
+def test_M4_new_leaders_snapshot_offer_replaces_a_download_from_an_earlier_epoch() -> None:
     solo = Solo(chain(5), promised=5)
     offered(solo)
     solo.hear(A3, append(12))
@@ -101,8 +100,8 @@ def test_M4_the_offer_of_a_new_leader_takes_the_place_of_one_that_is_over() -> N
     assert installs(solo.feed(SnapshotFetched(later)))
 
 
-def test_M4_one_fetch_at_a_time_and_another_after_it_was_missed_or_installed() -> None:
-    """Fetching removes the files of other offers, which one that is being installed still needs."""
+def test_M4_next_snapshot_download_waits_until_the_previous_one_fails_or_is_installed() -> None:
+    """A download deletes other snapshots' files, which an installation may still need."""
     solo = Solo(chain(5), promised=5)
     offered(solo)
     later = Offer(7, 20, 7, b"\7" * 32)
@@ -118,8 +117,8 @@ def test_M4_one_fetch_at_a_time_and_another_after_it_was_missed_or_installed() -
     assert solo.hear(A2, later).fetch_snapshot == [("a2", later)]
 
 
-def test_M4_who_can_fetch_none_does_not_fill_the_operators_record() -> None:
-    """It holds the newest 500 events of all nodes."""
+def test_M4_repeated_snapshot_download_failures_do_not_flood_the_event_log() -> None:
+    """The event log holds only the newest 500 events of all nodes."""
     solo = Solo(chain(5), promised=5)
     offered(solo)
     told = 0
@@ -131,7 +130,7 @@ def test_M4_who_can_fetch_none_does_not_fill_the_operators_record() -> None:
     assert 2 <= told <= 30
 
 
-def test_M4_nothing_is_vouched_for_before_the_snapshot_is_on_disk() -> None:
+def test_M4_acks_and_promises_wait_until_the_installed_snapshot_is_durable() -> None:
     solo = Solo(chain(5), promised=5)
     offered(solo)
     solo.feed(SnapshotFetched(OFFER))
@@ -141,7 +140,7 @@ def test_M4_nothing_is_vouched_for_before_the_snapshot_is_on_disk() -> None:
     assert promise == Promise(12, 5, 10, 10, 10)
 
 
-def test_M4_what_is_of_another_epoch_or_here_already_is_not_fetched() -> None:
+def test_M4_snapshot_offer_is_ignored_for_another_epoch_or_an_index_already_in_the_log() -> None:
     solo = Solo(chain(5), promised=9)
     assert not offered(solo).fetch_snapshot
     assert not offered(solo, Offer(11, 10, 5, OFFER.hash)).fetch_snapshot
@@ -151,8 +150,7 @@ def test_M4_what_is_of_another_epoch_or_here_already_is_not_fetched() -> None:
     assert not offered(longer).fetch_snapshot
 
 
-def test_M4_a_snapshot_older_than_what_is_committed_here_is_not_installed() -> None:
-    """While it was on its way the log has got there, and beyond."""
+def test_M4_snapshot_is_not_installed_if_the_log_caught_up_during_the_download() -> None:
     solo = Solo(chain(5), promised=5)
     offered(solo)
     solo.hear(A2, append(7, TEN[1:], after=TEN[0], commit=10))
@@ -161,8 +159,7 @@ def test_M4_a_snapshot_older_than_what_is_committed_here_is_not_installed() -> N
     assert solo.state.fetching is None
 
 
-def test_M4_a_longer_log_of_an_older_epoch_does_not_keep_the_snapshot_away() -> None:
-    """What it has beyond the commit index is another's, and would be replaced anyhow."""
+def test_M4_snapshot_replaces_a_longer_uncommitted_log_of_an_older_epoch() -> None:
     stale = chain(*[3] * 14)
     solo = Solo(stale, promised=5, applied=1)
     offered(solo)
@@ -171,8 +168,7 @@ def test_M4_a_longer_log_of_an_older_epoch_does_not_keep_the_snapshot_away() -> 
     assert solo.state.log.last_index == 10
 
 
-def test_M4_a_late_completion_of_what_was_dropped_vouches_for_nothing() -> None:
-    """As D2: the old suffix reaches the disk, then the snapshot replaces it."""
+def test_M4_late_fsync_of_entries_replaced_by_a_snapshot_does_not_advance_durable_index() -> None:
     solo = Solo(promised=3)
     stale = chain(*[3] * 14)
     solo.hear(A3, append(3, stale))
@@ -217,7 +213,7 @@ def offering(index: int = 22) -> Solo:
     return solo
 
 
-def test_M4_who_needs_pruned_entries_is_made_a_snapshot_and_offered_it() -> None:
+def test_M4_leader_offers_a_snapshot_to_a_peer_that_needs_pruned_entries() -> None:
     solo = pruned_leader()
     assert wanting(solo).make_snapshot == ["a3"]
     assert solo.leader.peers["a3"].feed_state == "snapshot"
@@ -226,7 +222,7 @@ def test_M4_who_needs_pruned_entries_is_made_a_snapshot_and_offered_it() -> None
     assert not solo.feed(Proposed(1, b"x")).load
 
 
-def test_M4_it_is_offered_again_while_it_is_needed() -> None:
+def test_M4_leader_requests_the_snapshot_again_while_the_peer_still_needs_it() -> None:
     solo = pruned_leader()
     wanting(solo)
     made = 0
@@ -255,9 +251,8 @@ def settled(solo: Solo, count: int, *peers: ReplicaId) -> int:
     return solo.tick(10).prune
 
 
-def test_M4_what_follows_an_offered_snapshot_is_kept_until_the_peer_has_caught_up() -> None:
-    """And its last entry, too: what is read from disk for the peer must match it. Reading takes
-    time: if it went meanwhile, another snapshot would be needed."""
+def test_M4_log_after_an_offered_snapshot_is_retained_until_the_peer_catches_up() -> None:
+    """The snapshot's last entry is retained too, because the next Append refers to it."""
     solo = offering()
     assert settled(solo, 20) == 21
     solo.hear(A3, Mismatch(10, solo.leader.round, 22))
@@ -268,7 +263,7 @@ def test_M4_what_follows_an_offered_snapshot_is_kept_until_the_peer_has_caught_u
     assert max(pruned) > 50
 
 
-def test_M4_what_follows_it_is_kept_while_it_is_being_made() -> None:
+def test_M4_log_is_retained_for_a_peer_while_its_snapshot_is_being_created() -> None:
     solo = pruned_leader()
     solo.leader.configuration = solo.configuration.with_set("a", {A1, A2})
     wanting(solo)
@@ -276,8 +271,8 @@ def test_M4_what_follows_it_is_kept_while_it_is_being_made() -> None:
     assert settled(solo, 20) == 20
 
 
-def test_M4_what_is_kept_for_a_peer_that_never_installs_its_snapshot_is_bounded() -> None:
-    """It answers, and has no room for the file: the leader's disk must not fill for its sake."""
+def test_M4_log_retention_is_bounded_for_a_peer_that_never_installs_its_snapshot() -> None:
+    """The peer responds but has no space for the file. The leader's disk must not fill up."""
     solo, pruned = offering(), 0
     for _ in range(30):
         solo.hear(A3, Mismatch(10, solo.leader.round, 5))
@@ -285,8 +280,8 @@ def test_M4_what_is_kept_for_a_peer_that_never_installs_its_snapshot_is_bounded(
     assert 22 < pruned < solo.state.log.last_index - 100
 
 
-def test_M4_what_follows_it_is_kept_for_minutes_of_silence_and_not_for_ever() -> None:
-    """Whoever installs it vouches for nothing meanwhile; whoever is gone is not waited for."""
+def test_M4_log_retention_for_an_unresponsive_snapshot_receiver_ends_after_an_hour() -> None:
+    """A peer sends no acknowledgements while it installs, which can take minutes."""
     solo = offering()
     solo.now += 10 * 60_000
     assert settled(solo, 20) == 21
@@ -294,8 +289,8 @@ def test_M4_what_follows_it_is_kept_for_minutes_of_silence_and_not_for_ever() ->
     assert settled(solo, 1) > 30
 
 
-def test_M4_an_installation_longer_than_the_eviction_time_is_not_in_vain() -> None:
-    """More is settled meanwhile than is kept of the log otherwise."""
+def test_M4_slow_snapshot_installation_under_load_needs_no_second_snapshot() -> None:
+    """More entries are committed during the installation than the log normally retains."""
     world = World({"a": ["a1", "a2", "a3"]}, copies_min=1, timings=SMALL)
     world.elect("a1")
     world.crash("a3")
@@ -330,10 +325,10 @@ def test_M4_an_installation_longer_than_the_eviction_time_is_not_in_vain() -> No
     ],
     ids=["no change", "evicting", "admitting"],
 )
-def test_pruning_the_floor_is_what_every_member_of_both_sites_has(
+def test_prune_floor_is_the_lowest_index_of_all_members_in_both_sites(
     was: Configuration, target: Configuration
 ) -> None:
-    """While a set changes, of both: b2, which leaves or comes back, keeps what it needs."""
+    """During a membership change, members of the old and the new configuration both count."""
     solo = Solo.of_two_sites(configuration=was, timings=SMALL)
     leader = solo.serve(10)
     if was != target:
@@ -353,18 +348,17 @@ def test_pruning_the_floor_is_what_every_member_of_both_sites_has(
     ("applied", "keep", "floors", "pruned"),
     [(4, 2, [10, 10], [2, 0]), (10, 2, [10], [8]), (10, 4, [4, 7, 7], [0, 3, 0])],
 )
-def test_pruning_never_above_what_is_applied(
+def test_pruning_never_exceeds_the_applied_index_or_the_floor(
     applied: int, keep: int, floors: list[int], pruned: list[int]
 ) -> None:
-    """Nor above the floor; and only what is worth its transaction."""
+    """It is also skipped if it would free too few entries."""
     solo = Solo(TEN, promised=5, applied=applied, timings=Timings(log_keep_entries=keep))
     message = append(7, after=TEN[9], commit=10)
     outs = [solo.hear(A2, with_fields(message, floor=floor)) for floor in floors]
     assert [out.prune for out in outs] == pruned
 
 
-def test_pruning_who_is_to_be_admitted_has_what_others_may_have_pruned() -> None:
-    """b2 is close, and behind what the others were told they may prune: not yet."""
+def test_admission_waits_until_the_peer_has_reached_the_announced_prune_floor() -> None:
     solo = Solo.of_two_sites(configuration=TWO_SITES.with_set("b", {B1}), timings=SMALL)
     leader = solo.serve(10)
     for _ in until(lambda: leader.change is not None):
@@ -388,18 +382,17 @@ def fetching_from(promise: Promise, own: tuple[Entry, ...], applied: int) -> tup
 
 
 @pytest.mark.parametrize(("applied", "pruned", "begins"), [(2, 5, 5), (4, 3, 4)])
-def test_T5_the_fetch_begins_where_the_donors_log_begins(
+def test_T5_takeover_fetch_starts_at_the_later_of_commit_index_and_donors_prune_index(
     applied: int, pruned: int, begins: int
 ) -> None:
-    """Or at the own commit index, where the donor has that."""
     solo, out = fetching_from(Promise(10, 5, 10, 10, pruned), TEN[:6], applied)
     assert sent(out, Fetch) == [Fetch(10, begins, 5, TEN[begins - 1].hash)]
     solo.hear(A2, Entries(10, begins, True, TEN[begins:], 10))
     assert solo.leader.start_index == 11
 
 
-def test_T5_a_log_that_begins_after_the_own_end_cannot_be_taken_and_another_must_lead() -> None:
-    """a2 came back by a snapshot at 8; a1 ends at 6, and nobody else is there."""
+def test_T5_winner_resigns_if_the_newest_log_is_pruned_beyond_the_end_of_its_own() -> None:
+    """a2 installed a snapshot at 8, the log of a1 ends at 6, and no other peer responds."""
     solo, out = fetching_from(Promise(10, 5, 10, 10, 8), TEN[:6], 4)
     assert out.ask_registry == [Resign(10)]
     assert solo.replica.role.role == "follower"
@@ -410,8 +403,10 @@ def test_T5_a_log_that_begins_after_the_own_end_cannot_be_taken_and_another_must
 
 
 @pytest.mark.parametrize("matched", [False, True])
-def test_T5_another_entry_where_the_donors_log_begins_is_no_breach(matched: bool) -> None:
-    """Beyond the own commit index the own log may be anything: another must lead."""
+def test_T5_winner_resigns_without_halting_if_logs_diverge_at_the_donors_prune_index(
+    matched: bool,
+) -> None:
+    """Uncommitted entries may legitimately differ, so another node has to lead."""
     stale = TEN[:2] + chain(4, 4, 4, 4, after=TEN[1])
     solo, out = fetching_from(Promise(10, 5, 10, 10, 5), stale, 2)
     assert sent(out, Fetch)
@@ -421,8 +416,10 @@ def test_T5_another_entry_where_the_donors_log_begins_is_no_breach(matched: bool
 
 
 @pytest.mark.parametrize("offered", [20, 21])
-def test_M4_a_peer_that_has_what_it_is_offered_already_is_fed_on(offered: int) -> None:
-    """It does not answer the offer. That it matched what memory begins with must do."""
+def test_M4_streaming_resumes_if_a_peer_catches_up_without_the_offered_snapshot(
+    offered: int,
+) -> None:
+    """The peer ignores the offer; an Ack at the base of the in-memory log is enough."""
     solo = pruned_leader()
     wanting(solo)
     solo.feed(SnapshotMade("a3", offered, 3, b"h" * 32))

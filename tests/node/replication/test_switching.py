@@ -1,4 +1,4 @@
-"""Two sites: planned switches (H2, E5), the standby dropped and taken back (X2, S6), and S5."""
+"""Two sites: planned switchover (H2, E5), and eviction and readmission of a site (X2, S5, S6)."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def asked_to_switch() -> tuple[Solo, ChangeConfiguration]:
 # -- H2: the leader ------------------------------------------------------------------------------
 
 
-def test_H2_it_waits_until_the_target_has_everything_and_everything_is_committed() -> None:
+def test_H2_switchover_waits_until_all_entries_are_committed_and_on_the_target() -> None:
     solo = in_two_sites(b"y")
     assert not switches(solo.feed(SwitchAsked("b")))
     solo.persist()
@@ -76,8 +76,8 @@ def test_H2_it_waits_until_the_target_has_everything_and_everything_is_committed
     assert solo.state.commit == 3
 
 
-def test_H2_it_waits_for_the_acknowledgement_of_the_target_itself() -> None:
-    """Three in b: two of them commit; the third, which was furthest when it began, must follow."""
+def test_H2_switchover_waits_for_the_targets_own_ack() -> None:
+    """The other two replicas in site b are enough to commit, but not to switch over."""
     world = World(RENEWED)
     world.elect("a1")
     world.slow_disks = {"b1"}
@@ -96,8 +96,8 @@ def test_H2_it_waits_for_the_acknowledgement_of_the_target_itself() -> None:
     assert world.registry.configuration.active_site == "b"
 
 
-def test_H2_the_target_is_told_before_the_transaction_is_sent() -> None:
-    """That names epoch and revision, and changes the site alone."""
+def test_H2_switchover_notifies_the_target_and_sends_a_guarded_transaction() -> None:
+    """The transaction compares the epoch and revision, and changes only the active site."""
     out = in_two_sites().feed(SwitchAsked("b"))
     assert sent(out, Handover, "b1") == [Handover(10)]
     (ask,) = switches(out)
@@ -105,7 +105,7 @@ def test_H2_the_target_is_told_before_the_transaction_is_sent() -> None:
     assert ask.configuration == replace(TWO_SITES, active_site="b")
 
 
-def test_H2_commands_wait_while_it_switches_and_go_on_when_the_guard_fails() -> None:
+def test_H2_proposals_pause_during_a_switchover_and_resume_if_etcd_rejects_it() -> None:
     solo, ask = asked_to_switch()
     assert not solo.replica.accepting
     assert solo.feed(Proposed(5, b"z")).answer == [NotProposed(5, "a1")]
@@ -115,7 +115,7 @@ def test_H2_commands_wait_while_it_switches_and_go_on_when_the_guard_fails() -> 
     assert "rejected the switchover" in out.events[-1].detail
 
 
-def test_H2_a_drain_that_takes_too_long_is_given_up() -> None:
+def test_H2_switchover_is_aborted_if_draining_times_out() -> None:
     solo = in_two_sites(b"y")
     solo.feed(SwitchAsked("b"))
     solo.tick(solo.state.timings.handover_ms - 10)
@@ -126,8 +126,8 @@ def test_H2_a_drain_that_takes_too_long_is_given_up() -> None:
     assert not any(switches(solo.acked(peer)) for peer in (A2, B1, B2))
 
 
-def test_H2_an_outcome_nobody_knows_is_waited_for_one_etcd_deadline() -> None:
-    """A late answer changes nothing any more."""
+def test_H2_leader_resumes_one_etcd_deadline_after_a_switchover_with_unknown_outcome() -> None:
+    """A later response has no effect."""
     solo, ask = asked_to_switch()
     solo.feed(GuardUnknown(ask.change))
     solo.tick(solo.state.timings.etcd_deadline_ms - 10)
@@ -139,7 +139,7 @@ def test_H2_an_outcome_nobody_knows_is_waited_for_one_etcd_deadline() -> None:
 
 
 @pytest.mark.parametrize("news", ["key", "configuration"])
-def test_H2_a_switch_that_arrives_late_ends_the_leadership(news: str) -> None:
+def test_H2_leader_steps_down_if_its_timed_out_switchover_commits_late(news: str) -> None:
     solo, ask = asked_to_switch()
     solo.feed(GuardUnknown(ask.change))
     solo.tick(solo.state.timings.etcd_deadline_ms + 10)
@@ -150,8 +150,8 @@ def test_H2_a_switch_that_arrives_late_ends_the_leadership(news: str) -> None:
     assert out.abandon
 
 
-def test_H2_is_refused_where_the_other_site_is_not_in_sync() -> None:
-    """One replica counts there, whose majority is fewer than copies_min."""
+def test_H2_switchover_is_refused_if_the_standby_site_is_not_in_sync() -> None:
+    """Site b has one member, whose majority is below copies_min."""
     world = World({"a": ["a1", "a2", "a3"], "b": ["b1"]})
     world.elect("a1")
     world.step("a1", SwitchAsked("b"))
@@ -159,7 +159,7 @@ def test_H2_is_refused_where_the_other_site_is_not_in_sync() -> None:
     assert "site b is not in sync" in events(world.nodes["a1"], "switch")[-1]
 
 
-def test_H2_is_refused_while_a_set_changes_or_a_move_is_under_way_or_before_it_serves() -> None:
+def test_H2_switchover_is_refused_during_startup_a_transfer_or_a_membership_change() -> None:
     world = World(RENEWED)
     world.elect("a1")
     world.etcd_away = True
@@ -177,8 +177,8 @@ def test_H2_is_refused_while_a_set_changes_or_a_move_is_under_way_or_before_it_s
     assert "still starting" in early.feed(SwitchAsked("b")).events[-1].detail
 
 
-def test_H2_no_set_change_begins_while_it_switches() -> None:
-    """Both would name the same revision; whichever came second would end the leadership."""
+def test_H2_membership_change_does_not_start_during_a_switchover() -> None:
+    """Both would compare the same revision, and the second would depose the leader."""
     world = World(RENEWED)
     world.elect("a1")
     world.crash("a3")
@@ -194,10 +194,10 @@ def test_H2_no_set_change_begins_while_it_switches() -> None:
 
 
 @pytest.mark.parametrize("order", list(permutations(range(3))))
-def test_H2_the_target_campaigns_when_it_sees_the_switch_and_not_before(
+def test_H2_target_campaigns_only_after_the_handover_site_change_and_key_deletion(
     order: tuple[int, ...],
 ) -> None:
-    """b1 hears the word of a1, that b is active, and that the key is gone: whatever comes first."""
+    """The three notifications may arrive in any order."""
     solo = Solo.of_two_sites(me=B1)
     solo.follow(10)
     news = (
@@ -213,7 +213,7 @@ def test_H2_the_target_campaigns_when_it_sees_the_switch_and_not_before(
     assert (ask.suspected, ask.configuration_revision) == (0, 11)
 
 
-def test_H2_another_replica_there_lets_the_target_go_first() -> None:
+def test_H2_other_standby_replicas_delay_their_campaign_during_a_switchover() -> None:
     solo = Solo.of_two_sites(me=B2)
     solo.follow(10)
     solo.feed(ConfigurationSeen(replace(TWO_SITES, active_site="b"), 11))
@@ -221,7 +221,7 @@ def test_H2_another_replica_there_lets_the_target_go_first() -> None:
     assert not solo.tick(10).ask_registry
 
 
-def test_H2_there_and_back_without_a_failed_proposal() -> None:
+def test_H2_switchover_and_failback_commit_every_proposal() -> None:
     world = World(RENEWED)
     world.elect("a1")
     world.propose("a1")
@@ -240,7 +240,7 @@ def test_H2_there_and_back_without_a_failed_proposal() -> None:
 # -- X2, S6: the standby -------------------------------------------------------------------------
 
 
-def test_X2_the_standby_is_dropped_as_a_whole_degraded_and_taken_back_one_by_one() -> None:
+def test_X2_unreachable_standby_site_is_evicted_at_once_and_readmitted_node_by_node() -> None:
     world = World(RENEWED)
     world.elect("a1")
     for name in RENEWED["b"]:
@@ -262,7 +262,7 @@ def test_X2_the_standby_is_dropped_as_a_whole_degraded_and_taken_back_one_by_one
     assert world.serving() == ["a1"]
 
 
-def test_events_have_facts_for_programs_beside_their_sentence() -> None:
+def test_replication_events_carry_machine_readable_facts() -> None:
     world = World(RENEWED)
     world.elect("a1")
     for name in RENEWED["b"]:
@@ -286,7 +286,7 @@ def test_events_have_facts_for_programs_beside_their_sentence() -> None:
 
 
 def test_S6_a_replica_is_admitted_under_load_without_ever_reaching_the_commit_index() -> None:
-    """b2 is two entries, 100 ms, behind all the time: its rounds are short enough."""
+    """b2 always lags by two entries (100 ms), which is close enough for admission."""
     solo = serving_without_b2()
     for _ in until(lambda: solo.leader.change is not None):
         work(solo, solo.state.log.last_index - 1)
@@ -295,8 +295,8 @@ def test_S6_a_replica_is_admitted_under_load_without_ever_reaching_the_commit_in
     assert solo.leader.change.target == TWO_SITES
 
 
-def test_S6_who_is_a_round_too_long_behind_is_not_admitted_however_long_it_answers() -> None:
-    """b2 is eight entries, 400 ms, behind all the time."""
+def test_S6_persistently_lagging_replica_is_not_admitted() -> None:
+    """b2 always lags by eight entries (400 ms)."""
     solo = serving_without_b2()
     for _ in range(100):
         work(solo, max(0, solo.state.log.last_index - 7))
@@ -304,7 +304,7 @@ def test_S6_who_is_a_round_too_long_behind_is_not_admitted_however_long_it_answe
     assert not solo.leader.peers["b2"].close
 
 
-def test_S6_who_stops_is_not_close_any_more() -> None:
+def test_S6_replica_stops_being_caught_up_when_its_progress_stalls() -> None:
     solo = serving_without_b2()
     for _ in until(lambda: solo.leader.change is not None):
         work(solo, solo.state.log.last_index)
@@ -315,7 +315,7 @@ def test_S6_who_stops_is_not_close_any_more() -> None:
     assert not solo.leader.peers["b2"].close
 
 
-def test_S5_after_a_switch_the_new_leader_drops_the_dead_site_and_then_serves() -> None:
+def test_S5_new_leader_evicts_the_failed_site_and_serves_after_a_failover() -> None:
     world = World(RENEWED)
     world.elect("a1")
     world.propose("a1")
@@ -332,8 +332,8 @@ def test_S5_after_a_switch_the_new_leader_drops_the_dead_site_and_then_serves() 
     assert b"p1" in payloads(world.witness.committed.values())
 
 
-def test_X3_a_switch_without_the_old_site_and_what_it_had_on_its_way_is_not_lost() -> None:
-    """a1 has committed on Acks of b; a is isolated, not dead: it settles nothing more."""
+def test_X3_uncommitted_entry_of_a_partitioned_site_is_discarded_after_failover() -> None:
+    """Site a is isolated but still running, and can commit nothing without site b."""
     world = World(RENEWED)
     world.elect("a1")
     world.propose("a1")
@@ -358,8 +358,8 @@ def test_X3_a_switch_without_the_old_site_and_what_it_had_on_its_way_is_not_lost
 # -- copies --------------------------------------------------------------------------------------
 
 
-def test_S6_below_copies_min_there_is_no_quorum_to_answer_with() -> None:
-    """As after a promotion with one survivor: nothing is settled until a second has caught up."""
+def test_S6_leader_reports_a_missing_quorum_below_copies_min() -> None:
+    """This occurs after a forced failover with one survivor, until a second has caught up."""
     one = replace(TWO_SITES, in_sync={"a": frozenset({A1}), "b": frozenset()})
     solo = Solo.of_two_sites(configuration=one)
     solo.serve(10, acks=False)

@@ -1,4 +1,4 @@
-"""Becoming leader: the campaign (E2, E3, T3), the promises (T4), the log chosen (T5, T6)."""
+"""Becoming leader: the campaign (E2, E3, T3), promises (T4) and log recovery (T5, T6)."""
 
 from __future__ import annotations
 
@@ -59,14 +59,14 @@ STRANGER = ReplicaId("a4", "da4")
 FIVE = dict.fromkeys(("a2", "a3", "a4", "a5"), "a")
 
 
-def test_E2_a_campaign_names_the_suspected_epoch_and_the_configuration_it_is_a_member_in() -> None:
+def test_E2_campaign_carries_the_suspected_epoch_and_latest_configuration_revision() -> None:
     solo = Solo()
     solo.feed(ConfigurationSeen(CONFIGURATION, 9))
     assert solo.campaign() == Campaign("a1/da1/life/1", 0, 9)
 
 
-def test_E2_a_campaign_from_before_a_set_change_cannot_win() -> None:
-    """While a2's campaign is on its way the leader changes the set: the configuration guards E2."""
+def test_E2_campaign_sent_before_a_membership_change_cannot_win() -> None:
+    """The leader changes the configuration while the campaign of a2 is in flight."""
     world = World({"a": ["a1", "a2", "a3"]})
     world.elect("a1")
     world.step("a2", PeerRefused("a1"))
@@ -98,10 +98,10 @@ def test_E2_a_campaign_from_before_a_set_change_cannot_win() -> None:
     ],
     ids=["former life", "given up", "promised", "promised more", "older sets", "no member"],
 )
-def test_E3_a_win_that_counts_no_more_is_given_back(
+def test_E3_replica_resigns_after_a_stale_election_win(
     meanwhile: list[Input], attempt: str, configuration: Configuration
 ) -> None:
-    """T3: so is one in a configuration that is not the newest, or that is without the winner."""
+    """T3: it also resigns if the configuration is outdated or does not include it."""
     solo = Solo()
     assert solo.campaign().attempt == "a1/da1/life/1"
     for event in meanwhile:
@@ -113,7 +113,7 @@ def test_E3_a_win_that_counts_no_more_is_given_back(
     assert (solo.replica.role.role, solo.state.promised) == ("follower", promised)
 
 
-def test_E3_a_late_answer_of_an_older_win_does_not_end_a_newer_leadership() -> None:
+def test_E3_late_win_of_an_older_campaign_does_not_depose_the_current_leader() -> None:
     solo = Solo()
     first = solo.campaign().attempt
     solo.feed(CampaignLost(first, "unknown"))
@@ -134,7 +134,9 @@ def test_E3_a_late_answer_of_an_older_win_does_not_end_a_newer_leadership() -> N
         (LeaderSeen(0, "", "", 9), False),
     ],
 )
-def test_T8_what_ends_a_takeover(event: Input, ends: bool) -> None:
+def test_T8_takeover_is_aborted_by_a_higher_epoch_or_a_configuration_change(
+    event: Input, ends: bool
+) -> None:
     solo = Solo()
     solo.win(10)
     out = solo.feed(event)
@@ -142,7 +144,7 @@ def test_T8_what_ends_a_takeover(event: Input, ends: bool) -> None:
     assert out.ask_registry == ([Resign(10)] if isinstance(event, ConfigurationSeen) else [])
 
 
-def test_T4_the_own_promise_counts_only_when_it_is_on_disk() -> None:
+def test_T4_winners_own_promise_counts_only_once_it_is_durable() -> None:
     solo = Solo()
     solo.win(10)
     solo.hear(A2, Promise(10, 0, 0, 0))
@@ -152,7 +154,7 @@ def test_T4_the_own_promise_counts_only_when_it_is_on_disk() -> None:
     assert solo.replica.role.role == "leader"
 
 
-def test_T4_promises_from_outside_the_set_do_not_count() -> None:
+def test_T4_promises_from_non_members_do_not_count_towards_the_takeover_quorum() -> None:
     solo = won(peers=FIVE)
     solo.hear(STRANGER, Promise(10, 0, 0, 0))
     solo.hear(ReplicaId("a2", "another"), Promise(10, 0, 0, 0))
@@ -160,7 +162,7 @@ def test_T4_promises_from_outside_the_set_do_not_count() -> None:
     assert solo.replica.role.role == "takeover"
 
 
-def test_T4_promises_of_the_standby_site_do_not_count() -> None:
+def test_T4_standby_promises_do_not_count_towards_the_takeover_quorum() -> None:
     solo = Solo.of_two_sites(configuration=TWO_SITES.with_set("a", {A1, A2, A3}))
     assert len(sent(solo.win(10), Fence)) == 3
     solo.persist()
@@ -184,20 +186,20 @@ def fetching(old_epochs: tuple[int, ...] = (3, 3)) -> tuple[Solo, Fetch]:
     return solo, fetch
 
 
-def test_T5_the_greatest_last_epoch_wins_over_a_longer_log() -> None:
+def test_T5_takeover_prefers_the_log_with_the_highest_last_epoch_to_a_longer_one() -> None:
     solo, fetch = fetching((3, 3, 3, 3, 3))
     assert (fetch.prev_index, fetch.prev_hash) == (0, bytes(32))
     assert solo.replica.role.role == "takeover"
 
 
-def test_T5_of_two_logs_with_one_last_epoch_the_longer_is_taken() -> None:
+def test_T5_takeover_prefers_the_longer_log_if_last_epochs_are_equal() -> None:
     assert sent(won(chain(3, 3)).hear(A2, Promise(10, 3, 3, 0)), Fetch, "a2")
     shorter = won(chain(3, 3))
     shorter.hear(A2, Promise(10, 3, 1, 0))
     assert shorter.leader.start_index == 3
 
 
-def test_T5_a_log_from_outside_the_sets_is_not_chosen() -> None:
+def test_T5_takeover_never_adopts_the_log_of_a_non_member() -> None:
     # Nobody knows what it is: a promotion with loss may have given it up (X4).
     solo = won(chain(3), peers=FIVE)
     solo.hear(STRANGER, Promise(10, 4, 2, 0))
@@ -205,14 +207,14 @@ def test_T5_a_log_from_outside_the_sets_is_not_chosen() -> None:
     assert solo.leader.start_index == 2
 
 
-def test_T5_the_log_of_a_member_of_the_standby_site_may_be_chosen() -> None:
+def test_T5_takeover_may_adopt_the_log_of_a_standby_member() -> None:
     solo = Solo.of_two_sites(chain(3), promised=3)
     solo.win(10)
     solo.hear(B1, Promise(10, 4, 2, 0))
     assert sent(solo.persist(), Fetch, "b1")
 
 
-def test_T5_the_prefix_that_agrees_is_kept_and_the_rest_replaced_in_one_write() -> None:
+def test_T5_takeover_replaces_only_the_conflicting_log_suffix_in_one_write() -> None:
     solo, _ = fetching((3, 3, 3))
     best = chain(3) + chain(4, 4, after=chain(3)[0])
     out = solo.hear(A2, Entries(10, 0, True, best, 3))
@@ -222,7 +224,7 @@ def test_T5_the_prefix_that_agrees_is_kept_and_the_rest_replaced_in_one_write() 
     assert solo.leader.start_index == 4
 
 
-def test_T5_a_log_is_fetched_in_several_pieces_and_a_repeated_one_taken_once() -> None:
+def test_T5_takeover_fetches_the_log_in_chunks_and_ignores_duplicates() -> None:
     solo, _ = fetching()
     best = chain(4, 4, 4)
     (more,) = sent(solo.hear(A2, Entries(10, 0, True, best[:2], 3)), Fetch)
@@ -234,7 +236,7 @@ def test_T5_a_log_is_fetched_in_several_pieces_and_a_repeated_one_taken_once() -
     assert solo.state.log.at(3).hash == best[2].hash
 
 
-def test_T5_empty_pieces_and_entries_of_another_donor_or_epoch_are_ignored() -> None:
+def test_T5_takeover_ignores_empty_chunks_and_chunks_from_another_peer_or_epoch() -> None:
     solo, _ = fetching()
     assert not sent(solo.hear(A2, Entries(10, 0, True, (), 3)))
     solo.hear(A3, Entries(10, 0, True, chain(4, 4, 4, mark="x"), 3))
@@ -251,8 +253,10 @@ def test_T5_empty_pieces_and_entries_of_another_donor_or_epoch_are_ignored() -> 
         (Entries(10, 0, False, (), 3), "another entry at index 0, which is committed"),
     ],
 )
-def test_T5_a_donor_that_sends_what_cannot_be_is_refused(reply: Entries, why: str) -> None:
-    """And another log is chosen; without a quorum for that another must lead."""
+def test_T5_takeover_rejects_a_log_donor_that_sends_invalid_entries(
+    reply: Entries, why: str
+) -> None:
+    """The winner chooses another log, or resigns if no quorum remains without the donor."""
     solo, _ = fetching()
     out = solo.hear(A2, reply)
     assert why in next(event.detail for event in out.events if event.kind == "breach")
@@ -264,7 +268,7 @@ def test_T5_a_donor_that_sends_what_cannot_be_is_refused(reply: Entries, why: st
     assert solo.leader.start_index == 3
 
 
-def test_T5_a_donor_that_is_slow_is_asked_again_and_waited_for_if_no_quorum_remains() -> None:
+def test_T5_takeover_keeps_retrying_a_slow_log_donor_that_the_quorum_needs() -> None:
     solo, fetch = fetching()
     assert [m for _ in range(40) for m in sent(solo.tick(10), Fetch, "a2")] == [fetch]
     solo.tick(1600)
@@ -273,7 +277,7 @@ def test_T5_a_donor_that_is_slow_is_asked_again_and_waited_for_if_no_quorum_rema
     assert solo.replica.role.role == "leader"
 
 
-def test_T5_a_donor_that_vanishes_is_given_up_if_a_quorum_remains_without_it() -> None:
+def test_T5_takeover_skips_an_unresponsive_log_donor_if_a_quorum_remains() -> None:
     solo, _ = fetching()
     solo.hear(A3, Promise(10, 3, 1, 0))
     for _ in range(200):
@@ -281,7 +285,7 @@ def test_T5_a_donor_that_vanishes_is_given_up_if_a_quorum_remains_without_it() -
     assert solo.leader.start_index == 3
 
 
-def test_T6_it_appends_an_epoch_start_in_its_epoch_and_sends_it() -> None:
+def test_T6_new_leader_appends_and_replicates_an_epoch_start_entry() -> None:
     solo = won(chain(3, 3))
     out = solo.hear(A2, Promise(10, 3, 2, 0))
     entry = solo.state.log.at(3)
@@ -289,8 +293,7 @@ def test_T6_it_appends_an_epoch_start_in_its_epoch_and_sends_it() -> None:
     assert [message.entries for message in sent(out, Append)] == [(entry,), (entry,)]
 
 
-def test_T6_it_serves_when_epoch_start_is_committed_and_applied() -> None:
-    """And the ledger has all that came before it."""
+def test_T6_new_leader_serves_only_after_epoch_start_is_committed_and_applied() -> None:
     solo = won(chain(3, 3))
     solo.hear(A2, Promise(10, 3, 2, 0))
     solo.persist()
@@ -314,9 +317,11 @@ def test_T8_a_restarted_process_does_not_resume_its_epoch() -> None:
     assert sent(solo.hear(A2, append(9, chain(9)))) == [Refuse(9, 10, REVISION)]
 
 
-def test_D5_a_rolled_back_disk_does_not_help_to_lose_what_it_acknowledged() -> None:
-    """a1 and a3 have settled p31 without a2; a1 dies, and a3 comes back from an old image. Only a1
-    still knows, so nobody may lead without it."""
+def test_D5_rolled_back_replica_does_not_count_towards_a_takeover_quorum() -> None:
+    """a1 and a3 commit p31, then a1 crashes and a3 is restored from an old disk image.
+
+    Only a1 still has the entry, so no leader may be elected without it.
+    """
     world = World({"a": ["a1", "a2", "a3"]})
     world.elect("a1")
     image = copy.deepcopy(world.nodes["a3"].disk)
@@ -342,8 +347,8 @@ def test_D5_a_rolled_back_disk_does_not_help_to_lose_what_it_acknowledged() -> N
     assert b"p31" in payloads(world.nodes["a2"].disk.entries)
 
 
-def test_D5_a_leader_that_comes_back_from_an_old_image_does_not_lead_by_its_own_word() -> None:
-    """Of two, that is a quorum; the other one would be evicted, and with it what was settled."""
+def test_D5_leader_restored_from_an_old_disk_image_does_not_take_over_alone() -> None:
+    """In a two-node set it is a quorum, and would evict the only complete log."""
     world = World({"a": ["a1", "a2"]}, copies_min=1)
     world.elect("a1")
     image = copy.deepcopy(world.nodes["a1"].disk)
@@ -356,8 +361,8 @@ def test_D5_a_leader_that_comes_back_from_an_old_image_does_not_lead_by_its_own_
     world.run_until(lambda: world.serving() == ["a2"])
 
 
-def test_D5_a_winner_whose_own_disk_was_rolled_back_leads_nothing() -> None:
-    """a2 knows that all had more than a1 has now."""
+def test_D5_election_winner_halts_if_its_own_disk_was_rolled_back() -> None:
+    """The promise of a2 reports a floor beyond the end of the winner's log."""
     solo = won(chain(3, 3))
     out = solo.hear(A2, Promise(10, 3, 6, 6, floor=4))
     assert solo.replica.role.role == "halted"
@@ -365,8 +370,8 @@ def test_D5_a_winner_whose_own_disk_was_rolled_back_leads_nothing() -> None:
     assert out.ask_registry == [Resign(10)]
 
 
-def test_D5_a_member_that_lags_is_not_rolled_back() -> None:
-    """a2 has what every disk had when a1 heard of it last, and not a bit more."""
+def test_D5_promise_from_a_lagging_member_counts_if_its_log_reaches_the_floor() -> None:
+    """The log of a2 ends below the floor, and that of a3 exactly at it."""
     entries = chain(3, 3, 3)
     solo = Solo(promised=3)
     solo.hear(A2, with_fields(append(3, entries, commit=3), floor=2))

@@ -1,4 +1,4 @@
-"""The judge is judged: each violation, made on purpose, is seen (witness.py)."""
+"""The invariant checker detects each deliberately introduced protocol violation."""
 
 from __future__ import annotations
 
@@ -69,14 +69,16 @@ GOOD = Offer(5, 2, 3, OWN[1].hash)
         ("C1: t0000 got a response for 4", lambda w: w.told("t0000", 4)),
     ],
 )
-def test_the_witness_sees(words: str, see: Callable[[InvariantChecker], None]) -> None:
-    """That it sees nothing where all is well, the walks show."""
+def test_checker_detects_each_durability_and_quorum_violation(
+    words: str, see: Callable[[InvariantChecker], None]
+) -> None:
+    """The stateful tests cover the opposite case: no false alarms in correct runs."""
     with pytest.raises(Violation, match=words):
         see(knowing(3, 3, 3))
 
 
-def test_the_witness_sees_two_entries_at_one_index() -> None:
-    """Also where a follower applies what no leader has committed."""
+def test_checker_detects_two_entries_applied_at_one_index() -> None:
+    """It also detects a follower that applies an entry which no leader committed."""
     witness, solo = knowing(3), Solo()
     with pytest.raises(Violation, match="agreement"):
         step(witness, solo, chain(4)[0])
@@ -84,8 +86,8 @@ def test_the_witness_sees_two_entries_at_one_index() -> None:
         step(InvariantChecker(), solo, chain(4)[0])
 
 
-def test_the_witness_sees_a_leader_without_a_committed_entry() -> None:
-    """It bears with a leader in name that was overtaken."""
+def test_checker_detects_a_leader_that_lacks_a_committed_entry() -> None:
+    """A stale leader may lack entries that were committed in a later epoch."""
     witness, solo = knowing(3), Solo()
     solo.lead(10)
     witness.committed_by[1] = 9
@@ -95,7 +97,7 @@ def test_the_witness_sees_a_leader_without_a_committed_entry() -> None:
     step(witness, solo)
 
 
-def test_the_witness_sees_two_leaders_of_one_epoch() -> None:
+def test_checker_detects_two_leaders_in_one_epoch() -> None:
     witness, solo = InvariantChecker(), Solo()
     solo.lead(10)
     step(witness, solo)
@@ -105,7 +107,7 @@ def test_the_witness_sees_two_leaders_of_one_epoch() -> None:
             witness.stepped(name, life, solo.replica, (), Output())
 
 
-def test_the_witness_sees_a_fenced_leader_commit_behind_the_later_ones_back() -> None:
+def test_checker_detects_a_fenced_leader_committing_an_entry_its_successor_lacks() -> None:
     witness, fenced, later = InvariantChecker(), Solo(), Solo()
     fenced.serve(10)
     step(witness, fenced, fenced.state.log.at(1))
@@ -117,7 +119,7 @@ def test_the_witness_sees_a_fenced_leader_commit_behind_the_later_ones_back() ->
         step(witness, fenced, fenced.state.log.at(2))
 
 
-def test_the_witness_sees_an_entry_of_an_older_epoch_committed_by_itself() -> None:
+def test_checker_detects_an_older_epochs_entry_committed_without_a_current_one() -> None:
     witness, solo = InvariantChecker(), Solo()
     solo.hear(A2, append(9, chain(9)))
     solo.lead(10)
@@ -128,8 +130,8 @@ def test_the_witness_sees_an_entry_of_an_older_epoch_committed_by_itself() -> No
     step(witness, solo, old, start)
 
 
-def test_the_witness_sees_an_ack_before_its_fsync() -> None:
-    """In the world, by a replica that takes every write for durable at once."""
+def test_checker_detects_an_ack_sent_before_its_fsync() -> None:
+    """A simulated replica treats every write as durable immediately."""
     world = World({"a": ["a1", "a2", "a3"]})
     world.elect("a1")
     world.propose("a1")
@@ -139,8 +141,8 @@ def test_the_witness_sees_an_ack_before_its_fsync() -> None:
         world.deliver(world.select("a1", "a2", Append)[0])
 
 
-def test_the_witness_sees_a_leader_send_what_is_not_in_its_log() -> None:
-    """Also where all it knows of that is what was sent before."""
+def test_checker_detects_a_leader_sending_entries_that_are_not_in_its_log() -> None:
+    """This also works if the log is known only from earlier messages."""
     witness, solo = InvariantChecker(), Solo(chain(3, 3), promised=3)
     solo.lead(10)
     step(witness, solo)
@@ -155,14 +157,14 @@ def test_the_witness_sees_a_leader_send_what_is_not_in_its_log() -> None:
         witness.sent(A1, append(10, chain(10, after=first, mark="x"), after=first), 10, ())
 
 
-def test_the_witness_sees_a_stale_read() -> None:
+def test_checker_detects_a_stale_read() -> None:
     witness, solo = knowing(3), Solo()
     witness.asked("a1", 1, 5)
     with pytest.raises(Violation, match="R1"):
         witness.stepped("a1", 1, solo.replica, (), Output(answer=[ReadReady(5)]))
 
 
-def test_the_witness_sees_sets_that_the_leader_has_not_asked_for() -> None:
+def test_checker_detects_a_membership_change_that_the_leader_did_not_request() -> None:
     mine, others = (Configuration("c", "a", {"a": frozenset({A1, other})}, 1) for other in (A2, A3))
     witness = InvariantChecker()
     witness.changes[7] = ChangeConfiguration(1, 7, 4, mine)
@@ -173,7 +175,7 @@ def test_the_witness_sees_sets_that_the_leader_has_not_asked_for() -> None:
         witness.changed(8, 9, mine)
 
 
-def test_the_witness_sees_a_set_change_given_up_that_was_sent() -> None:
+def test_checker_detects_a_membership_change_abandoned_after_it_was_sent() -> None:
     witness, solo = InvariantChecker(), Solo()
     solo.serve(10)
     leader = solo.replica.role
@@ -184,7 +186,7 @@ def test_the_witness_sees_a_set_change_given_up_that_was_sent() -> None:
         witness.stepped("a1", 1, solo.replica, (), Output(ask_registry=[sent]))
 
 
-def test_the_witness_sees_a_read_that_nobody_was_asked_for() -> None:
+def test_checker_detects_a_read_served_without_quorum_confirmation() -> None:
     witness, solo = InvariantChecker(), Solo()
     solo.serve(10)
     acks = chain(10)

@@ -1,4 +1,4 @@
-"""Every message comes out of its frames as it went in, however they are cut on the way."""
+"""Encoding, decoding and framing of replication messages."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def plain(kind: type) -> Any:
 
 
 @given(st.one_of([messages_of(kind) for kind in KINDS]))
-def test_a_message_comes_out_as_it_went_in(message: Any) -> None:
+def test_every_message_type_survives_encoding_and_decoding(message: Any) -> None:
     codec = KINDS[type(message)]
     (body,) = begun().feed(codec.encode(message))
     assert codec.decode(body) == message
@@ -85,8 +85,8 @@ def test_welcome_is_compatible_with_earlier_releases_in_both_directions() -> Non
     assert ANSWER.decode(Codec(EarlierWelcome).encode(old)[4:]) == Welcome("a1", "d", False)
 
 
-def test_wire_format_2_is_these_bytes() -> None:
-    """When this fails, another release can no longer be spoken to: raise `WIRE_FORMAT`."""
+def test_wire_format_2_encoding_is_unchanged() -> None:
+    """A failure means that other releases are incompatible: raise `WIRE_FORMAT`."""
     first = {kind: plain(kind) for kind in KINDS if kind is not HealthReport}
     first[Welcome] = EarlierWelcome("a1", "a1")
     sent = b"".join(KINDS[kind].encode(message) for kind, message in first.items())
@@ -102,7 +102,7 @@ def begun(most: int = 10_000) -> FrameReader:
 
 
 @given(st.lists(st.binary(max_size=40), max_size=8), st.lists(st.integers(1, 30), min_size=1))
-def test_frames_come_out_whole_however_they_are_cut(bodies: list[bytes], cuts: list[int]) -> None:
+def test_frames_are_reassembled_from_arbitrary_chunks(bodies: list[bytes], cuts: list[int]) -> None:
     sent = PREFACE + b"".join(len(body).to_bytes(4, "big") + body for body in bodies)
     reader, found, at, turn = FrameReader(40), [], 0, 0
     while at < len(sent):
@@ -112,7 +112,7 @@ def test_frames_come_out_whole_however_they_are_cut(bodies: list[bytes], cuts: l
     assert found == bodies
 
 
-def test_a_frame_that_is_too_long_is_refused_before_it_has_come() -> None:
+def test_oversized_frame_is_rejected_from_its_length_prefix() -> None:
     with pytest.raises(FrameError, match=r"of 10001 bytes \(the limit is 10000\)"):
         begun().feed((10_001).to_bytes(4, "big"))
 
@@ -129,13 +129,13 @@ def test_a_frame_that_is_too_long_is_refused_before_it_has_come() -> None:
         OPENING.encode(plain(Hello))[4:],
     ],
 )
-def test_a_body_that_is_no_message_is_refused(body: bytes) -> None:
+def test_malformed_frame_body_raises_frame_error(body: bytes) -> None:
     with pytest.raises(FrameError, match="malformed or unexpected"):
         MESSAGES.decode(body)
 
 
 @given(st.binary(max_size=60))
-def test_any_bytes_are_a_message_or_refused(body: bytes) -> None:
+def test_arbitrary_bytes_decode_to_a_message_or_raise_frame_error(body: bytes) -> None:
     for codec in set(KINDS.values()):
         with suppress(FrameError):
             assert type(codec.decode(body)) in KINDS

@@ -1,4 +1,4 @@
-"""node/transport/paths: which path is used, asked and made anew, by what is known of each."""
+"""Selection, pinging and reconnection of the network paths to a peer."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Peer:
         return used
 
 
-def test_the_other_addresses_have_the_same_port() -> None:
+def test_alternate_path_addresses_use_the_primary_port() -> None:
     assert path_addresses("198.18.1.1:7201", ()) == ("198.18.1.1:7201",)
     assert path_addresses("198.18.1.1:7201", ("198.18.65.1",)) == (
         "198.18.1.1:7201",
@@ -59,7 +59,7 @@ def test_the_other_addresses_have_the_same_port() -> None:
     )
 
 
-def test_a_path_that_falls_silent_is_left_within_a_quarter_of_a_second() -> None:
+def test_traffic_leaves_an_unresponsive_path_within_250_ms() -> None:
     peer = Peer(1, 1, 1)
     peer.runs(3_000)
     peer.takes[0] = None
@@ -67,8 +67,8 @@ def test_a_path_that_falls_silent_is_left_within_a_quarter_of_a_second() -> None
     assert peer.runs(2_000) == [1]
 
 
-def test_a_path_that_is_slow_now_and_then_is_not_returned_to() -> None:
-    """A switch that loses packets shows as answers of which some are late."""
+def test_traffic_does_not_return_to_an_intermittently_slow_path() -> None:
+    """Packet loss in a network switch appears as occasional late ping replies."""
     peer = Peer(1, 1, 1)
     used: list[int] = []
     for turn in range(40):
@@ -78,7 +78,7 @@ def test_a_path_that_is_slow_now_and_then_is_not_returned_to() -> None:
     assert set(used[left:]) == {2}
 
 
-def test_paths_that_are_alike_are_not_changed_between() -> None:
+def test_selector_does_not_flap_between_paths_of_similar_latency() -> None:
     peer = Peer(1, 1, 1)
     used: list[int] = []
     for turn in range(40):
@@ -87,7 +87,7 @@ def test_paths_that_are_alike_are_not_changed_between() -> None:
     assert set(used) == {0}
 
 
-def test_a_peer_that_is_silent_everywhere_is_no_reason_to_run_about() -> None:
+def test_selector_neither_flaps_nor_reconnects_if_all_paths_are_unresponsive() -> None:
     peer = Peer(1, 1, 1)
     peer.runs(3_000)
     peer.takes = [None, None, None]
@@ -95,7 +95,7 @@ def test_a_peer_that_is_silent_everywhere_is_no_reason_to_run_about() -> None:
     assert peer.paths.stuck(peer.now) == ()
 
 
-def test_a_connection_that_ends_is_left_at_once_and_none_is_no_way() -> None:
+def test_selector_leaves_a_closed_connection_immediately() -> None:
     peer = Peer(1, 1, 1)
     peer.paths.ended(0)
     assert peer.paths.choose(0) == 1
@@ -107,7 +107,7 @@ def test_a_connection_that_ends_is_left_at_once_and_none_is_no_way() -> None:
     assert (peer.paths.stand, peer.paths.choose(0)) == (True, 0)
 
 
-def test_while_it_answers_only_the_path_in_use_is_asked() -> None:
+def test_only_the_active_path_is_pinged_while_it_is_healthy() -> None:
     peer = Peer(1, 1, 1)
     peer.runs(10_000)
     assert peer.asked.count(0) == pytest.approx(10_000 / PING_INTERVAL_MS, rel=0.1)
@@ -118,7 +118,7 @@ def test_while_it_answers_only_the_path_in_use_is_asked() -> None:
     assert not peer.paths.busy(peer.now)
 
 
-def test_a_path_that_owes_an_answer_for_long_is_made_anew_if_another_answers() -> None:
+def test_stuck_path_is_reconnected_if_another_path_responds() -> None:
     peer = Peer(None, 1, 1)
     peer.runs(STUCK_MS)
     assert peer.paths.stuck(peer.now) == ()
@@ -128,7 +128,7 @@ def test_a_path_that_owes_an_answer_for_long_is_made_anew_if_another_answers() -
     assert peer.paths.stuck(peer.now) == ()
 
 
-def test_what_was_slow_is_remembered_over_a_new_connection_and_forgotten_in_time() -> None:
+def test_path_latency_history_survives_a_reconnect_and_decays() -> None:
     peer = Peer(400, 1, 1)
     peer.runs(1_000)
     assert peer.runs(100) == [1]
@@ -141,13 +141,13 @@ def test_what_was_slow_is_remembered_over_a_new_connection_and_forgotten_in_time
     assert peer.paths.choose(peer.now) == 0
 
 
-def test_refused_where_nothing_else_stands_the_process_is_gone() -> None:
+def test_refused_connection_means_peer_down_if_no_path_is_connected() -> None:
     paths = PathSelector(3)
     assert paths.refused(0.0)
 
 
-def test_refused_while_another_connection_only_seems_to_stand_it_is_soon_known() -> None:
-    """The end of a connection may be among what a switch has lost."""
+def test_refused_connection_means_peer_down_once_other_paths_miss_a_ping() -> None:
+    """A faulty network switch may have dropped the packets that closed those connections."""
     peer = Peer(1, 1, 1)
     peer.runs(3_000, sends=False)
     peer.takes = [None, None, None]

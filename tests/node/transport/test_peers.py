@@ -1,4 +1,4 @@
-"""Replicas that speak over loopback: who is let in, who is told what, what arrives."""
+"""Replica connections over loopback: handshake, rejection of peers, and message delivery."""
 
 from __future__ import annotations
 
@@ -157,7 +157,7 @@ async def speaking(
         await link.stop()
 
 
-async def test_a_peer_of_two_addresses_is_gone_only_when_both_are() -> None:
+async def test_peer_stays_connected_when_one_of_its_two_addresses_closes() -> None:
     ear = Ear()
     async with AsyncExitStack() as both, AsyncExitStack() as one:
         second = await both.enter_async_context(receiving(ear))
@@ -172,7 +172,7 @@ async def test_a_peer_of_two_addresses_is_gone_only_when_both_are() -> None:
 
 
 @pytest.mark.parametrize("hello", [A2, with_fields(A2, cluster_id="")], ids=["", "of no cluster"])
-async def test_what_a_known_peer_says_arrives_under_its_name(hello: Hello) -> None:
+async def test_messages_from_a_known_peer_are_delivered_with_its_replica_id(hello: Hello) -> None:
     ear = Ear()
     async with receiving(ear) as address, speaking(address, hello) as a2:
         await a2.says(7, ear, "disk-a2")
@@ -194,7 +194,9 @@ async def test_what_a_known_peer_says_arrives_under_its_name(hello: Hello) -> No
         ),
     ],
 )
-async def test_a_stranger_is_told_why_and_so_is_the_journal(hello: Hello, said: str) -> None:
+async def test_misconfigured_peer_is_rejected_with_a_reason_on_both_sides(
+    hello: Hello, said: str
+) -> None:
     ear = Ear()
     async with receiving(ear) as address, speaking(address, hello) as stranger:
         await stranger.is_told()
@@ -218,7 +220,7 @@ async def test_E6_a_node_that_cannot_read_the_log_is_refused_and_told_to_upgrade
     assert speaker.rejected[0] == ("a1", reason)
 
 
-async def test_two_nodes_with_one_name_the_second_is_refused_and_the_first_goes_on() -> None:
+async def test_duplicate_node_name_is_rejected_without_disturbing_the_first_connection() -> None:
     ear = Ear()
     async with receiving(ear) as address, speaking(address, A2) as first:
         await first.says(1, ear, "disk-a2")
@@ -234,7 +236,9 @@ async def test_two_nodes_with_one_name_the_second_is_refused_and_the_first_goes_
 
 
 @pytest.mark.parametrize("ended", [True, False])
-async def test_a_refused_disk_gets_in_when_the_other_has_ended_or_says_nothing(ended: bool) -> None:
+async def test_new_disk_is_accepted_once_the_old_disks_connection_closes_or_goes_idle(
+    ended: bool,
+) -> None:
     ear, now = Ear(), [0.0]
     async with receiving(ear, now_s=lambda: now[0]) as address, speaking(address, A2) as first:
         await first.says(1, ear, "disk-a2")
@@ -283,7 +287,7 @@ LONG_NAME = with_fields(A2, node="a" * 1000)  # strangers are logged and remembe
         PREFACE + OPENING.encode(LONG_NAME),
     ],
 )
-async def test_who_does_not_begin_with_a_hello_is_shown_out_and_logged(sent: bytes) -> None:
+async def test_connection_without_a_valid_hello_is_closed_and_logged_once(sent: bytes) -> None:
     ear = Ear()
     async with receiving(ear) as address, calling(address) as (reader, writer):
         writer.write(sent)
@@ -295,7 +299,7 @@ async def test_who_does_not_begin_with_a_hello_is_shown_out_and_logged(sent: byt
     assert len(ear.strangers) == 1, "the same is said once in a while"
 
 
-async def test_a_hello_that_is_never_finished_holds_no_place(
+async def test_incomplete_handshake_is_closed_after_a_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("node.transport.listener.OPENING_S", 0.05)
@@ -312,9 +316,7 @@ async def test_a_hello_that_is_never_finished_holds_no_place(
         (OPENING.encode(A2), "a2 sent a malformed or unexpected frame"),
     ],
 )
-async def test_what_is_no_message_ends_the_connection_and_nothing_else(
-    bad: bytes, said: str
-) -> None:
+async def test_invalid_frame_closes_only_its_own_connection(bad: bytes, said: str) -> None:
     ear = Ear()
     async with receiving(ear) as address, speaking(address, A2) as a2:
         async with calling(address) as (reader, writer):
@@ -328,7 +330,7 @@ async def test_what_is_no_message_ends_the_connection_and_nothing_else(
         await a2.says(1, ear, "disk-a2")
 
 
-async def test_every_question_is_answered_and_only_messages_are_handed_on() -> None:
+async def test_listener_replies_to_pings_and_delivers_only_messages() -> None:
     ear = Ear()
     async with receiving(ear) as address, calling(address) as (reader, writer):
         writer.write(PREFACE + OPENING.encode(A2) + PING)
@@ -339,7 +341,7 @@ async def test_every_question_is_answered_and_only_messages_are_handed_on() -> N
     assert ear.heard == [(ReplicaId("a2", "disk-a2"), Ack(1, 1, 7))]
 
 
-async def test_what_arrives_together_is_handed_on_together() -> None:
+async def test_messages_received_together_are_delivered_in_one_batch() -> None:
     calls: list[Sequence[Message]] = []
     ear = Ear()
 
@@ -387,7 +389,9 @@ async def answering(answer: bytes) -> asyncio.Server:
         (PREFACE + ANSWER.encode(Welcome("a3", "d")), "is a3, not a1: correct the addresses"),
     ],
 )
-async def test_who_answers_otherwise_is_told_of(answer: bytes, said: str) -> None:
+async def test_unexpected_handshake_response_is_reported_with_its_cause(
+    answer: bytes, said: str
+) -> None:
     async with await answering(answer) as server:
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         async with speaking(address, A2) as a2:
@@ -396,11 +400,10 @@ async def test_who_answers_otherwise_is_told_of(answer: bytes, said: str) -> Non
     assert said in a2.rejected[0][1]
 
 
-async def test_a_peer_that_ends_each_connection_is_called_ever_more_rarely(
+async def test_reconnect_backoff_grows_if_the_peer_closes_every_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """One that cannot read what it is told, say: hundreds of handshakes a second would take the
-    processor of both."""
+    """Otherwise hundreds of handshakes per second would use up the CPU of both nodes."""
     calls, pauses = 0, list[float]()
     sleep = asyncio.sleep
 
@@ -423,8 +426,7 @@ async def test_a_peer_that_ends_each_connection_is_called_ever_more_rarely(
 
 @given(st.lists(st.one_of([messages_of(kind) for kind in get_args(Message)]), max_size=30))
 @settings(max_examples=20)
-def test_a_conversation_carries_every_kind_of_message_both_ways(said: list[Any]) -> None:
-    """Two replicas, each with an ear and a link to the other."""
+def test_every_message_type_is_delivered_in_both_directions(said: list[Any]) -> None:
 
     async def converse() -> None:
         first, second = Ear(), Ear()
@@ -446,7 +448,7 @@ def test_a_conversation_carries_every_kind_of_message_both_ways(said: list[Any])
 
 
 async def test_health_reports_are_not_sent_to_an_earlier_release() -> None:
-    """It would close the connection at the unknown tag."""
+    """An earlier release would close the connection on the unknown message tag."""
     frames, bodies = FrameReader(10_000), list[Any]()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -464,8 +466,8 @@ async def test_health_reports_are_not_sent_to_an_earlier_release() -> None:
     assert MESSAGES.decode(bodies[1]) == Handover(7)
 
 
-async def test_a_slow_reader_loses_messages_and_holds_up_nobody() -> None:
-    """It lets us in and then reads nothing more: what waits for it is bounded."""
+async def test_send_buffer_is_bounded_if_the_peer_stops_reading() -> None:
+    """Further messages are dropped instead of blocking the sender."""
     large = Append(1, 1, 1, 1, b"", (Entry(2, 1, bytes(1_000_000), b""),), 1)
 
     async def say(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -489,7 +491,7 @@ async def test_a_slow_reader_loses_messages_and_holds_up_nobody() -> None:
             assert WAITING_BYTES < waiting < WAITING_BYTES + 1_100_000
 
 
-async def test_a_peer_that_restarts_is_spoken_to_again_and_was_known_to_be_gone() -> None:
+async def test_link_reports_a_stopped_peer_and_reconnects_after_its_restart() -> None:
     before, after = Ear(), Ear()
     address = f"127.0.0.1:{free_port()}"
     async with AsyncExitStack() as life:
@@ -504,7 +506,7 @@ async def test_a_peer_that_restarts_is_spoken_to_again_and_was_known_to_be_gone(
     assert (set(a2.refused), a2.rejected) == ({"a1"}, [])
 
 
-async def test_certificates_say_who_speaks(tmp_path: Path) -> None:
+async def test_handshake_fails_for_a_wrong_untrusted_or_revoked_certificate(tmp_path: Path) -> None:
     ear = Ear()
     certificates.create(tmp_path, find("one-site-3node"))
     mine, theirs = Credentials(tmp_path / "a1"), Credentials(tmp_path / "a2")
@@ -540,7 +542,7 @@ async def test_nothing_is_sent_to_a_peer_whose_certificate_is_revoked(tmp_path: 
     assert "the certificate of node/a1 has been revoked" in a2.rejected[0][1]
 
 
-def test_what_lasts_is_said_once_in_a_while() -> None:
+def test_log_rate_limiter_allows_each_subject_once_per_interval() -> None:
     now = [0.0]
     sparingly = LogRateLimiter(lambda: now[0], every_s=5)
     assert [sparingly.allow("a") for _ in range(3)] == [True, False, False]

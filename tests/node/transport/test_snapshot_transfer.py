@@ -1,4 +1,4 @@
-"""Snapshots over real connections: whole, cut, gone, paced, and one at a time."""
+"""Snapshot downloads over real connections: resumption, rate limiting and failures."""
 
 from __future__ import annotations
 
@@ -98,7 +98,9 @@ async def fetched(address: str, part: Path, request: SnapshotRequest = REQUEST) 
     return here
 
 
-async def test_a_snapshot_arrives_whole(ready: SnapshotFile, part: Path) -> None:
+async def test_snapshot_is_transferred_intact_at_the_configured_rate(
+    ready: SnapshotFile, part: Path
+) -> None:
     sent: list[int] = []
     pauses = Pauses()
     async with serving(ready, pauses, sent) as address:
@@ -108,7 +110,9 @@ async def test_a_snapshot_arrives_whole(ready: SnapshotFile, part: Path) -> None
     assert pauses.slept_s == pytest.approx(SIZE / 1000)  # never more than its bytes a second
 
 
-async def test_cut_half_way_only_the_rest_travels(ready: SnapshotFile, part: Path) -> None:
+async def test_interrupted_snapshot_download_resumes_at_its_offset(
+    ready: SnapshotFile, part: Path
+) -> None:
     pauses = Pauses(passes=2)
     async with serving(ready, pauses) as address:
         fetching = asyncio.create_task(fetched(address, part))
@@ -136,7 +140,7 @@ async def test_cut_half_way_only_the_rest_travels(ready: SnapshotFile, part: Pat
         (with_fields(REQUEST, hash=b"\0" * 32), "index 40 is no longer available"),
     ],
 )
-async def test_who_or_what_is_not_known_is_told_so(
+async def test_snapshot_request_is_refused_for_an_unknown_cluster_node_or_snapshot(
     request_: SnapshotRequest, said: str, ready: SnapshotFile, part: Path
 ) -> None:
     async with serving(ready) as address:
@@ -144,7 +148,9 @@ async def test_who_or_what_is_not_known_is_told_so(
             await fetched(address, part, request_)
 
 
-async def test_one_is_sent_after_the_other(ready: SnapshotFile, tmp_path: Path) -> None:
+async def test_concurrent_snapshot_requests_are_both_served(
+    ready: SnapshotFile, tmp_path: Path
+) -> None:
     pauses = Pauses(passes=0)
     async with serving(ready, pauses) as address:
         first = asyncio.create_task(fetched(address, tmp_path / "b1"))
@@ -158,7 +164,7 @@ async def test_one_is_sent_after_the_other(ready: SnapshotFile, tmp_path: Path) 
         assert kept(tmp_path / node) == kept(ready.path)
 
 
-async def test_a_sender_that_stalls_is_given_up(
+async def test_snapshot_download_times_out_if_the_sender_stalls(
     ready: SnapshotFile, part: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot_transfer, "STALLED_S", 1.0)
@@ -168,7 +174,9 @@ async def test_a_sender_that_stalls_is_given_up(
     assert kept(part) == kept(ready.path)[: 2 * CHUNK_BYTES]
 
 
-async def test_nobody_there_and_no_file_are_told(ready: SnapshotFile, part: Path) -> None:
+async def test_snapshot_download_fails_if_the_peer_is_down_or_the_file_is_missing(
+    ready: SnapshotFile, part: Path
+) -> None:
     nobody = f"127.0.0.1:{free_port()}"
     with pytest.raises(ConnectionRefusedError, match=re.escape(nobody.partition(":")[2])):
         await fetched(nobody, part)
@@ -178,7 +186,7 @@ async def test_nobody_there_and_no_file_are_told(ready: SnapshotFile, part: Path
             await fetched(address, part)
 
 
-async def test_a_full_disk_is_told(
+async def test_snapshot_download_reports_a_full_disk(
     ready: SnapshotFile, part: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with serving(ready) as address:
