@@ -11,7 +11,7 @@ from tests.node.storage.parts import OPENED
 
 @pytest.fixture(autouse=True)
 def closed_stores() -> Iterator[None]:
-    """Every store that `opened` has started is closed in the end."""
+    """Close every store that `opened` started during the test."""
     yield
     while OPENED:
         OPENED.pop().close()

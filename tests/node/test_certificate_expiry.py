@@ -59,7 +59,7 @@ def test_an_expiring_ca_raises_an_alarm(tmp_path, monkeypatch):
     assert alarm.startswith("a CA certificate trusted by a1 expires")
 
 
-def test_clients_are_reported_until_they_are_renewed_revoked_or_gone(tmp_path):
+def test_expiring_client_certificates_are_reported_until_renewed_revoked_or_unused(tmp_path):
     leader = Leader(tmp_path)
     peers = [leader.issue_and_call(Role.TERMINAL, f"M42/T{days}", days) for days in (4, 3, 2, 1)]
     leader.tls.opened(peers[0], lambda: None)
@@ -72,5 +72,5 @@ def test_clients_are_reported_until_they_are_renewed_revoked_or_gone(tmp_path):
     assert leader.alarms()[0].endswith("1, starting with terminal/M42/T4")  # its stream is open
 
 
-def test_without_tls_no_expiry_is_exported():
+def test_certificate_expiry_metric_is_absent_without_tls():
     assert read(Metrics(NodeStatus, lambda: (0, 0.0)), EXPIRY, certificate="node") is None

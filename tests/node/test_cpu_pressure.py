@@ -28,11 +28,11 @@ class Machine:
 
 
 @pytest.mark.parametrize(("pressure", "costs"), [(0.0, 0), (0.2, 0.25), (0.5, 1), (0.9, 9)])
-def test_gap_is_the_expected_queueing_delay(pressure, costs):
+def test_batch_gap_equals_the_expected_queueing_delay(pressure, costs):
     assert Machine().run(pressure) == pytest.approx(costs * COST_FACTOR * COST_S)
 
 
-def test_gap_scales_with_the_speed_of_the_machine():
+def test_batch_gap_scales_with_the_cpu_cost_of_a_batch():
     assert Machine(3 * COST_S).run(0.5) == pytest.approx(3 * Machine().run(0.5))
 
 
@@ -45,7 +45,7 @@ def test_gap_is_unlimited_only_while_the_node_is_saturated():
     assert machine.pacer.gap_s == normal
 
 
-def test_gap_is_finite_when_the_loop_never_rests():
+def test_batch_gap_is_bounded_when_the_event_loop_is_saturated():
     assert 0.03 < Machine().run(1.2) < 1.0
 
 
@@ -56,7 +56,7 @@ def test_one_expensive_batch_does_not_lengthen_the_gap():
     assert machine.run(0.5, samples=1) == pytest.approx(before)
 
 
-def test_pressure_is_forgotten_after_an_idle_period():
+def test_cpu_pressure_resets_after_an_idle_period():
     machine = Machine()
     machine.run(0.95)
     assert machine.run(0.0, samples=1, step_s=1.0) == 0.0
@@ -71,7 +71,7 @@ def test_cpu_time_is_used_alone_without_scheduler_statistics(monkeypatch, tmp_pa
     assert cpu_pressure.runnable_s() == 2.0
 
 
-def test_time_spent_waiting_for_a_cpu_counts(monkeypatch, tmp_path):
+def test_runnable_time_includes_time_spent_waiting_for_a_cpu(monkeypatch, tmp_path):
     (tmp_path / "schedstat").write_bytes(b"2000000000 500000000 17\n")
     monkeypatch.setattr(cpu_pressure, "_SCHEDULER_STATISTICS", tmp_path / "schedstat")
     monkeypatch.setattr(cpu_pressure.time, "thread_time", lambda: 2.0)

@@ -92,7 +92,7 @@ async def test_an_early_reversal_blocks_its_original(engine, command):
     declined(await engine.submit(sale), "21")
 
 
-async def test_a_close_takes_the_interim_totals(engine, command):
+async def test_close_returns_and_resets_the_interim_totals(engine, command):
     await asyncio.gather(*(engine.submit(command(CREDIT, Type.SALE)) for _ in range(300)))
     interim = await engine.interim("T1", 0)
     assert (interim.totals, interim.merchant) == ((ServiceTotal(CREDIT, 300, 300_000),), "SHOP-1")
@@ -151,7 +151,9 @@ async def test_audit_and_export_cover_what_was_settled(engine, command):
     assert engine.status().log_format == newest_format()
 
 
-async def test_the_same_batches_give_the_same_receipts_and_digest(tmp_path, database, monkeypatch):
+async def test_both_engines_give_the_same_receipts_and_digest_for_the_same_batches(
+    tmp_path, database, monkeypatch
+):
     now_ms, index, check = START_MS, 0, Writer._check_position
     monkeypatch.setattr(Writer, "_check_position", lambda *a: replace(check(*a), index=index))
     monkeypatch.setattr(LedgerClock, "limit", lambda *_: now_ms)

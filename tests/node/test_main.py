@@ -1,4 +1,4 @@
-"""node/__main__: what a node asks of the system before it begins."""
+"""Node startup: file limits, listening addresses, signals and liveness reports."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.node.api.fake_engine import FakeEngine
 from tests.ports import free_addresses
 
 
-def test_a_node_may_open_as_many_files_as_the_system_allows() -> None:
+def test_node_raises_its_open_file_limit_to_the_hard_limit() -> None:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     most = before[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (256, most))
@@ -48,7 +48,7 @@ def test_a_node_may_open_as_many_files_as_the_system_allows() -> None:
         ({"tls": "nowhere"}, "nowhere/certificate.pem: No such file"),
     ],
 )
-def test_without_a_certificate_no_port_is_open_to_others(
+def test_node_refuses_to_start_with_a_missing_certificate_or_a_public_plaintext_port(
     tmp_path: Path, changed: dict[str, str], said: str
 ) -> None:
     topology = find("one-site-3node")
@@ -61,8 +61,8 @@ def test_without_a_certificate_no_port_is_open_to_others(
     assert said in done.stderr
 
 
-def test_a_node_that_waits_for_room_ends_when_it_is_told_to(tmp_path: Path) -> None:
-    """By a handler: process 1 of a container is not ended by a signal without one."""
+def test_node_exits_on_sigterm_while_waiting_for_disk_space(tmp_path: Path) -> None:
+    """This needs a handler, because PID 1 of a container ignores signals that have none."""
     faults = tmp_path / "faults"
     settings = find("one-site-3node").settings("a1", tmp_path)
     settings = replace(settings, tls="", disk_fault_file=str(faults))
@@ -102,17 +102,17 @@ async def test_with_certificates_a_node_listens_at_each_of_its_addresses(tmp_pat
         await server.stop(None)
 
 
-def test_grpc_knows_the_setting_that_a_node_gives_it() -> None:
-    """One it does not know it names at each start: then delete it, and measure again."""
+def test_grpc_recognises_the_experiment_setting_of_the_node() -> None:
+    """gRPC warns about an unknown setting at each start. If so, remove it and measure again."""
     program = "import node.__main__, grpc.aio; grpc.aio.init_grpc_aio()"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
 
 
-async def test_a_halted_node_says_so_in_etcd_also_where_its_folder_takes_nothing(
+async def test_halted_node_publishes_its_state_to_etcd_even_if_its_directory_is_unwritable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A disk with errors is often made read-only: then the store fails, and so does all else."""
+    """A failing disk is often remounted read-only, so every write to it fails."""
     monkeypatch.setattr("node.process.ALIVE_S", 0)
     settings = find("one-site-3node").settings("a1", tmp_path / "gone")
     node = Node(settings, cast(Any, None), Recovered(Meta("d"), BEGINNING, ()), None)
@@ -129,7 +129,7 @@ async def test_a_halted_node_says_so_in_etcd_also_where_its_folder_takes_nothing
     assert hearing.result() == (7, "halted: storage failed")
 
 
-async def test_T10_a_folder_that_hangs_does_not_hold_up_the_loop(
+async def test_T10_hung_data_directory_does_not_block_the_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     goes_on = threading.Event()

@@ -1,4 +1,4 @@
-"""What a scrape shows, and who gets one."""
+"""A node's Prometheus metrics, and access to them."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def read(metrics: Metrics, name: str, **labels: str) -> float | None:
     return registry.get_sample_value(name, labels)
 
 
-def test_what_happens_is_counted_by_its_kind_and_for_this_node_alone() -> None:
+def test_counters_are_labelled_by_kind_and_separate_per_node() -> None:
     metrics, other = (Metrics(lambda: PICTURE, lambda: (0, 0.0)) for _ in range(2))
     for outcome in (1, 1, 2):
         metrics.settled(4, outcome, 0.003)
@@ -63,7 +63,7 @@ def test_what_happens_is_counted_by_its_kind_and_for_this_node_alone() -> None:
     assert not read(other, settlements, service="e_money", outcome="approved")
 
 
-def test_latencies_and_batches_fall_into_buckets() -> None:
+def test_histograms_bucket_latencies_and_batch_sizes() -> None:
     metrics = Metrics(lambda: PICTURE, lambda: (0, 0.0))
     for seconds in (0.001, 0.0011, 7.0):
         metrics.settled(1, 1, seconds)
@@ -80,7 +80,7 @@ def test_latencies_and_batches_fall_into_buckets() -> None:
     assert read(metrics, "kessai_batch_commands_count") == 2
 
 
-def test_the_rest_is_the_node_as_it_is_at_the_scrape() -> None:
+def test_gauges_reflect_the_node_status_at_scrape_time() -> None:
     picture, fsyncs = PICTURE, (10, 0.002)
     metrics = Metrics(lambda: picture, lambda: fsyncs)
     metrics.takeover()
@@ -116,7 +116,7 @@ def test_the_rest_is_the_node_as_it_is_at_the_scrape() -> None:
     assert read(metrics, "kessai_peer_lag", peer="n3") is None
 
 
-async def test_a_scrape_is_answered_with_the_numbers_of_the_event_loop() -> None:
+async def test_scrape_collects_metrics_on_the_event_loop() -> None:
     loops: list[asyncio.AbstractEventLoop] = []
 
     def status() -> NodeStatus:
@@ -142,7 +142,7 @@ async def test_a_scrape_is_answered_with_the_numbers_of_the_event_loop() -> None
 
 
 @pytest.mark.parametrize("secured", [False, True])
-async def test_who_connects_and_says_nothing_keeps_no_thread(
+async def test_metrics_server_closes_an_idle_connection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, secured: bool
 ) -> None:
     monkeypatch.setattr("node.api.http.TIMEOUT_S", 0.01)
@@ -157,7 +157,9 @@ async def test_who_connects_and_says_nothing_keeps_no_thread(
         server.server_close()
 
 
-async def test_watchers_read_them_and_nobody_else(tmp_path: Path) -> None:
+async def test_metrics_over_tls_accept_a_watcher_but_not_etcd_or_a_revoked_certificate(
+    tmp_path: Path,
+) -> None:
     certificates.create(tmp_path, find("one-site-3node"))
     node = Credentials(tmp_path / "a1")
     server = serve(Metrics(lambda: PICTURE, lambda: (0, 0.0)), lambda: PICTURE, "127.0.0.1:0", node)

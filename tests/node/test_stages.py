@@ -41,7 +41,7 @@ def leader():
     return Leader()
 
 
-def test_slow_disks_are_reported_as_fsync(leader):
+def test_stage_timing_attributes_a_slow_disk_to_fsync(leader):
     leader.at(10, 0).on_proposed(1)
     leader.at(90, 79).advance(1, 0)
     leader.at(92, 79).advance(1, 1)
@@ -75,7 +75,7 @@ def test_retry_that_joined_its_original_reports_no_more_than_its_own_wait(leader
     assert leader.stages(1, received_ms=50) == expected
 
 
-def test_replay_reports_no_commit(leader):
+def test_replayed_payment_reports_zero_commit_time(leader):
     leader.at(0, 0).on_proposed(1)
     leader.at(100, 80).on_applied(1, 1)
     leader.at(203, 80)
@@ -102,7 +102,7 @@ def test_histograms_count_a_batch_once_per_payment(leader):
     assert leader.sample("kessai_stage_wait_seconds_sum", "replication") == pytest.approx(0.03)
 
 
-def test_only_recent_batches_are_kept(leader):
+def test_stage_recorder_keeps_only_recent_batches(leader):
     for index in range(RECENT_BATCHES + 1):
         leader.recorder.record_batch(index, 1, BatchTiming(0.002, 0.001, completed_at=1.0))
     leader.at(1000, 0)

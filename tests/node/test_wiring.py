@@ -1,4 +1,4 @@
-"""node/wiring.py: what a node's settings make of its replica, and what it says of the standby."""
+"""Building a replica from a node's settings, and the handover at shutdown."""
 
 from __future__ import annotations
 
@@ -26,27 +26,25 @@ SOMEBODY = frozenset({ReplicaId("a1", "d")})
 
 
 def made(name: str) -> Replica:
-    """The replica of a node of the old system, on an empty disk."""
+    """Build the replica of a node of the legacy topology, on an empty disk."""
     empty = Recovered(Meta("d"), BEGINNING, ())
     settings = LEGACY.settings(name, Path("nowhere"))
     return make_replica(settings, empty, 0.0, life="one", random=lambda: 0.5)
 
 
-def test_a_leader_of_the_active_site_feeds_the_standby_in_batches_and_its_twin_in_real_time() -> (
-    None
-):
+def test_active_site_leader_replicates_to_the_standby_in_batches_and_locally_at_once() -> None:
     identity = made("a1").state.identity
     assert (identity.batch_every_ms("b1"), identity.batch_every_ms("a2")) == (5000, 0)
 
 
-def test_a_leader_of_the_standby_site_feeds_everybody_in_real_time() -> None:
+def test_standby_site_leader_replicates_to_every_peer_without_batching() -> None:
     identity = made("b1").state.identity
     assert (identity.batch_every_ms("a1"), identity.batch_every_ms("a2")) == (0, 0)
 
 
 @pytest.mark.parametrize("name", ["a1", "b1"])
-def test_each_node_calls_the_mode_by_its_name(name: str) -> None:
-    """The standby too: what it publishes for monitoring must not say degraded for ever."""
+def test_both_sites_report_the_same_replication_mode(name: str) -> None:
+    """A standby that is asynchronous by design must not be reported as degraded."""
     batches = made(name).state.identity.batches
     by_design = Configuration("c", "a", {"a": SOMEBODY, "b": NOBODY}, 1)
     assert mode(by_design, batches) == "batches"
@@ -56,7 +54,7 @@ def test_each_node_calls_the_mode_by_its_name(name: str) -> None:
     assert mode(back, batches) == "in sync"
 
 
-async def test_who_stops_hands_over_after_the_set_change_that_is_under_way(
+async def test_stopping_leader_hands_over_after_the_membership_change_in_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: list[str] = []

@@ -1,4 +1,4 @@
-"""An engine for tests of the front: it does what the test says and remembers what it was asked."""
+"""A scriptable `Engine` for API server tests, which records the requests that it receives."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def altered(status: NodeStatus, **fields: Any) -> NodeStatus:
 
 @dataclass
 class FakeEngine:
-    """`answer` decides each command; with `hold` set, nothing is answered before `release`."""
+    """`answer` decides each command's result. With `hold` set, results wait for `release`."""
 
     answer: Callable[[Command], Answer] = approved
     hold: bool = False
@@ -91,7 +91,7 @@ class FakeEngine:
             await self.came.wait()
 
     def release(self) -> None:
-        """Answer everything that waits, in one burst."""
+        """Resolve every pending command, in one burst."""
         waiting, self.waiting = self.waiting, []
         for command, future in waiting:
             if future.cancelled():

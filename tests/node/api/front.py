@@ -1,4 +1,4 @@
-"""A real server over a fake engine, a real channel to it, and what a refused call carried."""
+"""Runs a real API server over a fake engine, and unpacks the details of rejected calls."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MESSAGE_BYTES = 65536
 
 @dataclass
 class Tally:
-    """Counts what the service tells its observer."""
+    """Counts the settlements and refusals that the service reports."""
 
     settlements: Counter[tuple[int, int]] = field(default_factory=Counter)
     refusals: Counter[str] = field(default_factory=Counter)
@@ -95,7 +95,7 @@ class Refused:
 
 
 async def refused(call: Awaitable[object]) -> Refused:
-    """Everything a terminal can learn from a call that must be refused, and with details."""
+    """Await a call that must be rejected, and unpack its status details."""
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await call
     error = caught.value

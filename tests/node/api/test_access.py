@@ -1,4 +1,4 @@
-"""Who may call what: each call with each role, and what ends a certificate."""
+"""Access control: the roles that may call each RPC, rate limits and certificate revocation."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 class Front(grpc.GenericRpcHandler):
-    """A server that answers every call, if it is let in."""
+    """A server that returns an empty response to every authorised call."""
 
     def __init__(self, folder: Path, *gateways: Gateway) -> None:
         self.folder = folder
@@ -121,7 +121,7 @@ async def _code(channel: Any, method: str, request: bytes = b"") -> grpc.StatusC
     return code
 
 
-async def test_each_call_is_for_its_roles(front: Front) -> None:
+async def test_each_rpc_accepts_only_its_permitted_roles(front: Front) -> None:
     for role in Role:
         name = "M42/T7" if role is Role.TERMINAL else "all"
         async with front.as_(role, name) as channel:
@@ -141,7 +141,7 @@ async def test_each_call_is_for_its_roles(front: Front) -> None:
                 assert code is expected, (role, method, code)
 
 
-async def test_a_terminal_acts_for_itself(front: Front) -> None:
+async def test_terminal_cannot_act_for_another_terminal_or_merchant(front: Front) -> None:
     settle = "/kessai.settlement.v1.Settlement/Settle"
     inquire = "/kessai.settlement.v1.Settlement/Inquire"
     own = settlement_pb2.SettleRequest(merchant_id="M42", terminal_id="T7")
@@ -155,7 +155,7 @@ async def test_a_terminal_acts_for_itself(front: Front) -> None:
         assert await _code(till, inquire, foreign.SerializeToString()) is refused
 
 
-async def test_a_terminal_that_never_stops_asking_is_slowed_down(front: Front) -> None:
+async def test_terminal_is_rate_limited_when_it_calls_continuously(front: Front) -> None:
     request = settlement_pb2.SettleRequest(merchant_id="M1", terminal_id="T1").SerializeToString()
     async with front.as_(Role.TERMINAL, "M1/T1") as till:
         for _ in itertools.count():
@@ -165,7 +165,7 @@ async def test_a_terminal_that_never_stops_asking_is_slowed_down(front: Front) -
             assert code is grpc.StatusCode.OK
 
 
-async def test_a_gateway_that_may_call_now_and_then_may_call(folder: Path) -> None:
+async def test_gateway_with_a_very_low_rate_limit_is_allowed_its_first_call(folder: Path) -> None:
     front = Front(folder, Gateway("nightly", ("M1/*",), 0.001))
     await front.server.start()
     request = settlement_pb2.SettleRequest(merchant_id="M1", terminal_id="T1").SerializeToString()
@@ -176,7 +176,9 @@ async def test_a_gateway_that_may_call_now_and_then_may_call(folder: Path) -> No
     await front.server.stop(None)
 
 
-async def test_what_is_revoked_ends_at_once_and_a_new_certificate_counts(front: Front) -> None:
+async def test_revocation_ends_open_streams_but_accepts_a_reissued_certificate(
+    front: Front,
+) -> None:
     method = "/kessai.settlement.v1.Settlement/SettleStream"
     async with front.as_(Role.GATEWAY, "all") as channel:
         call: Any = channel.stream_stream(method)()
@@ -243,7 +245,7 @@ async def test_the_leader_rejects_a_revoked_terminal_that_a_follower_relays(fron
         (Role.NODE, "other", "operator", "/kessai.control.v1.Control/Fence"),
     ],
 )
-async def test_naming_another_caller_grants_no_access(front, folder, role, name, claimed, method):
+async def test_forged_caller_metadata_grants_no_access(front, folder, role, name, claimed, method):
     metadata = ((CALLER_KEY, (folder / claimed / "client-cert.pem").read_bytes()),)
     async with front.as_(role, name) as channel:
         call = channel.unary_unary(method)(b"", timeout=30, metadata=metadata)

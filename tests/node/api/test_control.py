@@ -34,15 +34,17 @@ REFUSED = grpc.StatusCode.FAILED_PRECONDITION
 METHODS = [method.name for method in pb.DESCRIPTOR.services_by_name["Control"].methods]
 
 
-async def test_status_says_what_the_engine_says() -> None:
+async def test_status_rpc_returns_the_engine_status() -> None:
     async with front(FakeEngine(picture=PICTURE)) as channel:
         status = await ControlStub(channel).Status(pb.StatusRequest(), timeout=5)
     assert status == PICTURE
 
 
 @pytest.mark.parametrize(("named", "taken"), [("n3", "n3"), ("n" * 60_000, "n" * 100)])
-async def test_handovers_and_switches_go_to_whom_they_name(named: str, taken: str) -> None:
-    """Cut to what a name may be."""
+async def test_handover_and_site_switch_pass_their_target_to_the_engine(
+    named: str, taken: str
+) -> None:
+    """An overlong target is truncated."""
     engine = FakeEngine()
     async with front(engine) as channel:
         control = ControlStub(channel)
@@ -61,7 +63,7 @@ async def test_handovers_and_switches_go_to_whom_they_name(named: str, taken: st
         ("Fence", EtcdUnavailable("it is away"), DOWN, "ETCD_AWAY", "nothing was done: retry"),
     ],
 )
-async def test_what_cannot_be_done_says_why(
+async def test_engine_errors_map_to_status_codes_with_a_reason(
     call: str, error: EngineError, code: grpc.StatusCode, reason: str, message: str
 ) -> None:
     async with front(FakeEngine(read_error=error)) as channel:
@@ -81,7 +83,7 @@ async def test_what_cannot_be_done_says_why(
         ("Since", pb.SinceRequest(after_index=40), [f'{{"index":{n}}}' for n in (41, 42, 43)]),
     ],
 )
-async def test_lines_stream_in_order_and_say_where_they_break_off(
+async def test_export_streams_lines_in_order_and_ends_with_the_error_status(
     method: str, request_: Any, lines: list[str], error: EngineError | None
 ) -> None:
     async with front(FakeEngine(read_error=error)) as channel:
@@ -96,7 +98,7 @@ async def test_lines_stream_in_order_and_say_where_they_break_off(
 
 
 @pytest.mark.parametrize("method", METHODS)
-async def test_bytes_that_are_no_message_are_bad_input(method: str) -> None:
+async def test_control_rpc_rejects_malformed_bytes_as_invalid_argument(method: str) -> None:
     async with front(FakeEngine()) as channel:
         path = f"/kessai.control.v1.Control/{method}"
         streams = pb.DESCRIPTOR.services_by_name["Control"].methods_by_name[method].server_streaming
@@ -112,7 +114,7 @@ async def test_bytes_that_are_no_message_are_bad_input(method: str) -> None:
         (altered(PICTURE, serving=False, leader_endpoint=""), "NOT_SERVING"),
     ],
 )
-async def test_settlement_is_healthy_where_it_settles_or_knows_who_does(
+async def test_settlement_health_is_serving_if_the_node_leads_or_knows_the_leader(
     picture: NodeStatus, state: str
 ) -> None:
     async with front(FakeEngine(picture=picture)) as channel:
@@ -128,7 +130,7 @@ async def test_settlement_is_healthy_where_it_settles_or_knows_who_does(
     assert settlement.status == status.Value(state)
 
 
-async def test_watched_health_tells_each_change() -> None:
+async def test_health_watch_streams_a_status_change() -> None:
     engine = FakeEngine(picture=PICTURE)
     status = health_pb2.HealthCheckResponse.ServingStatus
     async with front(engine) as channel:
@@ -141,8 +143,8 @@ async def test_watched_health_tells_each_change() -> None:
         call.cancel()
 
 
-async def test_health_is_looked_at_once_for_all_who_watch(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every channel of a client with health checks watches."""
+async def test_health_watchers_share_one_status_poll(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client with health checks opens one watch per channel."""
 
     class Counting(FakeEngine):
         looks = 0
@@ -163,7 +165,7 @@ async def test_health_is_looked_at_once_for_all_who_watch(monkeypatch: pytest.Mo
     assert engine.looks == 2  # once per health name
 
 
-async def test_reflection_names_every_service_and_knows_its_messages() -> None:
+async def test_reflection_lists_every_service_and_describes_its_messages() -> None:
     async with front(FakeEngine()) as channel:
         call = reflection_pb2_grpc.ServerReflectionStub(channel).ServerReflectionInfo(timeout=5)
         await call.write(reflection_pb2.ServerReflectionRequest(list_services=""))
@@ -184,7 +186,7 @@ async def test_reflection_names_every_service_and_knows_its_messages() -> None:
     assert described.file_descriptor_response.file_descriptor_proto
 
 
-async def test_an_address_in_use_is_refused_by_name_not_shared() -> None:
+async def test_listen_fails_with_the_address_if_the_port_is_in_use() -> None:
     first, second = (
         build_server((), services=(), health=None, message_bytes=1024) for _ in range(2)
     )

@@ -1,4 +1,4 @@
-"""All terminals call at one moment, as after a failover: every one of them is answered."""
+"""Every payment is approved when all terminals call at once, as they do after a failover."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CONNECTION = (("grpc.use_local_subchannel_pool", 1),)
 
 
 async def pay_at_once(stubs: list[SettlementStub]) -> None:
-    """Each asks for a payment of its own, and must hear of that one."""
+    """Send one payment per stub concurrently, and check that each gets its own approval."""
     terminals = [f"T{number:05}" for number in range(len(stubs))]
     replies = await asyncio.gather(
         *(
@@ -34,7 +34,7 @@ async def pay_at_once(stubs: list[SettlementStub]) -> None:
 
 # gRPC's own bound is 3,000.
 @pytest.mark.parametrize("calls", [3500, pytest.param(10_000, marks=pytest.mark.soak)])
-async def test_every_call_of_a_crowd_on_one_connection_is_answered(
+async def test_thousands_of_concurrent_payments_on_one_connection_are_all_approved(
     tmp_path: Path, calls: int
 ) -> None:
     async with (
@@ -46,7 +46,7 @@ async def test_every_call_of_a_crowd_on_one_connection_is_answered(
 
 
 @pytest.mark.parametrize("connections", [200, pytest.param(2000, marks=pytest.mark.soak)])
-async def test_every_new_connection_of_a_crowd_is_answered(
+async def test_payments_on_many_simultaneous_new_connections_are_all_approved(
     tmp_path: Path, connections: int
 ) -> None:
     raise_file_limit()

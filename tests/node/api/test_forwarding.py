@@ -1,4 +1,4 @@
-"""Relaying: what a terminal cannot ask the leader itself, another node asks it, one hop only."""
+"""A follower relays a terminal's request to the leader, for one hop only."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ NOBODY = "127.0.0.1:9"
 
 @dataclass
 class Host:
-    """A node: its engine, its front, and whom it thinks to lead."""
+    """A fake engine behind a real API server that can relay requests."""
 
     engine: FakeEngine = field(default_factory=FakeEngine)
     tally: Tally = field(default_factory=Tally)
@@ -44,13 +44,13 @@ class Host:
     stages: StageRecorder | None = None
 
     def follow(self, leader: str) -> None:
-        """It does not lead: this one does."""
+        """Make this node a follower of `leader`."""
         self.engine.raise_at_once = self.engine.read_error = NotLeader(leader)
         self.engine.picture = altered(self.engine.picture, leader_endpoint=leader)
 
     @asynccontextmanager
     async def serving(self) -> AsyncIterator[SettlementStub]:
-        """Its front, relaying; yields a stub to it."""
+        """Run the API server with relaying enabled, and yield a stub for it."""
         relay = Relay(self.calls, lambda: self.engine.status().leader_endpoint)
         service = SettlementService(self.engine, self.tally, relay=relay, stages=self.stages)
         server = build_server(
@@ -73,13 +73,13 @@ class Host:
 
 @asynccontextmanager
 async def pair(leader: Host, follower: Host) -> AsyncIterator[SettlementStub]:
-    """Both, the follower knowing the leader; yields a stub to the follower."""
+    """Run a leader and its follower, and yield a stub for the follower."""
     async with leader.serving(), follower.serving() as stub:
         follower.follow(leader.endpoint)
         yield stub
 
 
-async def test_C4_a_settlement_is_relayed_and_answered_by_the_leader() -> None:
+async def test_C4_follower_relays_a_payment_to_the_leader() -> None:
     leader, follower = Host(), Host()
     async with pair(leader, follower) as stub:
         reply = await stub.Settle(sale(memo="棚卸し"), timeout=5, metadata=WISH)
@@ -91,7 +91,7 @@ async def test_C4_a_settlement_is_relayed_and_answered_by_the_leader() -> None:
     assert not follower.tally.refusals
 
 
-async def test_C4_a_close_and_an_inquiry_are_relayed_too() -> None:
+async def test_C4_follower_relays_closes_and_inquiries() -> None:
     leader, follower = Host(), Host()
     close = pb.CloseRequest(
         merchant_id="M0001", terminal_id="T0001", business_date=20261123, stan=900
@@ -107,7 +107,7 @@ async def test_C4_a_close_and_an_inquiry_are_relayed_too() -> None:
     assert found.reply == closed.reply
 
 
-async def test_C4_a_refusal_comes_back_word_for_word() -> None:
+async def test_C4_relayed_refusal_equals_the_direct_refusal() -> None:
     facts = (("service", "E_MONEY"), ("fallback_ja", "現金でお取り扱いください"))
     said = Refusal(RefusalKind.SERVICE_NOT_OFFERED, "stan", "現金でお取り扱いください", facts)
     leader, follower = Host(FakeEngine(lambda command: said)), Host()
@@ -119,7 +119,7 @@ async def test_C4_a_refusal_comes_back_word_for_word() -> None:
     assert relayed.facts == dict(facts)
 
 
-async def test_C4_one_hop_only() -> None:
+async def test_C4_relayed_request_is_not_relayed_again() -> None:
     leader, middle, first = Host(), Host(), Host()
     async with pair(leader, middle), first.serving() as stub:
         first.follow(middle.endpoint)
@@ -130,7 +130,7 @@ async def test_C4_one_hop_only() -> None:
     assert leader.engine.asked == []
 
 
-async def test_C4_a_leader_that_is_not_reached_leaves_the_outcome_unknown() -> None:
+async def test_C4_relay_reports_an_unknown_outcome_if_the_leader_is_unreachable() -> None:
     follower = Host()
     async with follower.serving() as stub:
         follower.follow(NOBODY)
@@ -142,7 +142,7 @@ async def test_C4_a_leader_that_is_not_reached_leaves_the_outcome_unknown() -> N
     assert follower.tally.refusals == {"OUTCOME_UNKNOWN": 1}
 
 
-async def test_C4_a_silent_leader_is_told_of_before_the_callers_own_deadline(
+async def test_C4_relay_reports_an_unresponsive_leader_before_the_callers_deadline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("node.api.forwarding.DEADLINE_MARGIN_S", 9.7)
@@ -155,7 +155,7 @@ async def test_C4_a_silent_leader_is_told_of_before_the_callers_own_deadline(
     assert told.advice.outcome_unknown
 
 
-async def test_C4_without_time_for_an_answer_nothing_is_passed_on() -> None:
+async def test_C4_request_is_not_relayed_if_its_deadline_is_too_short() -> None:
     leader, follower = Host(), Host()
     async with pair(leader, follower) as stub:
         with pytest.raises(grpc.aio.AioRpcError):
@@ -163,7 +163,7 @@ async def test_C4_without_time_for_an_answer_nothing_is_passed_on() -> None:
     assert leader.engine.asked == []
 
 
-async def test_C4_who_leads_no_more_is_waited_for_no_longer() -> None:
+async def test_C4_relay_stops_waiting_when_the_leader_changes() -> None:
     leader, follower = Host(FakeEngine(hold=True)), Host()
     async with pair(leader, follower) as stub:
         call = stub.Settle(sale(), timeout=60, metadata=WISH)
@@ -174,7 +174,7 @@ async def test_C4_who_leads_no_more_is_waited_for_no_longer() -> None:
     assert told.advice.leader_endpoint == NOBODY
 
 
-async def test_C4_a_caller_that_goes_away_takes_the_relayed_request_along() -> None:
+async def test_C4_cancelling_a_call_cancels_the_relayed_request() -> None:
     leader, follower = Host(FakeEngine(hold=True)), Host()
     async with pair(leader, follower) as stub:
         call = stub.Settle(sale(), timeout=60, metadata=WISH)
@@ -185,7 +185,7 @@ async def test_C4_a_caller_that_goes_away_takes_the_relayed_request_along() -> N
         assert future.cancelled()
 
 
-async def test_C4_beyond_the_bound_the_leader_is_only_named() -> None:
+async def test_C4_follower_redirects_to_the_leader_when_the_relay_limit_is_reached() -> None:
     leader, follower = Host(FakeEngine(hold=True)), Host(calls=1)
     async with pair(leader, follower) as stub:
         first = stub.Settle(sale(), timeout=60, metadata=WISH)

@@ -1,4 +1,4 @@
-"""Anything at all, sent to the service: always a defined answer, and only valid commands pass."""
+"""Fuzzing: every request gets a documented status, and only valid commands reach the engine."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ RANDOM = settings(max_examples=12, suppress_health_check=list(HealthCheck))
 
 
 def assert_settleable(command: Command) -> None:
-    """What the ledger may rely on, said again from the contract, not from the check."""
+    """Assert the API contract for a command, independently of the validation code."""
     assert command.type == Type.CLOSE or (command.service, command.type) in PAIRS
     assert 0 <= command.amount_minor <= 999_999_999_999
     assert command.currency == "JPY"
@@ -88,7 +88,7 @@ def assert_settleable(command: Command) -> None:
 
 @RANDOM
 @given(st.lists(calls | noise, min_size=60, max_size=60))
-def test_anything_gets_a_defined_answer(sent: list[tuple[str, bytes]]) -> None:
+def test_fuzzed_requests_get_a_documented_status_code(sent: list[tuple[str, bytes]]) -> None:
     async def send() -> None:
         engine = FakeEngine()
         async with front(engine) as channel:
@@ -107,10 +107,10 @@ def test_anything_gets_a_defined_answer(sent: list[tuple[str, bytes]]) -> None:
 @RANDOM
 @example([], b"\x18\x01")  # an unknown field: a message all the same
 @given(st.lists(settles, max_size=60), st.binary(min_size=1, max_size=300) | st.none())
-def test_all_requests_of_a_stream_are_answered(
+def test_every_fuzzed_stream_request_gets_a_response(
     requests: list[pb.SettleRequest], last: bytes | None
 ) -> None:
-    """What is no message ends it with a defined status."""
+    """Malformed bytes end the stream with a documented status."""
     small = [request for request in requests if request.ByteSize() < 60_000]
 
     async def send() -> None:

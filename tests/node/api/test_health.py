@@ -41,7 +41,9 @@ async def fetch(status):
     [("a1", True, True), ("a2", False, True), ("", False, False), ("a1", False, False)],
     ids=["leader", "follower", "no leader", "leader without a quorum"],
 )
-async def test_only_a_node_that_accepts_payments_is_leader(fetch, status, leader, serving, ready):
+async def test_leader_health_check_passes_only_on_a_node_that_accepts_payments(
+    fetch, status, leader, serving, ready
+):
     endpoint = leader and "127.0.0.1:7101"
     status.MergeFrom(NodeStatus(leader=leader, leader_endpoint=endpoint, serving=serving))
     health = payment_health(lambda: status)
@@ -63,7 +65,7 @@ async def test_liveness_fails_while_the_event_loop_is_blocked(fetch, monkeypatch
         assert pool.submit(fetch, "/healthz").result()[0] == 503
 
 
-async def test_unknown_paths_are_not_found_except_by_scrapers(fetch):
+async def test_unknown_http_path_returns_404_unless_a_scraper_requests_it(fetch):
     for path in ("/health", "/primary", "/leader/a1"):
         assert (await asyncio.to_thread(fetch, path))[0] == 404
     for path, accept in (

@@ -1,4 +1,4 @@
-"""Commands and fingerprints: what makes a repeat the same request, and what makes it another."""
+"""Fingerprints: the fields that distinguish a retry from a different request."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_the_same_request_has_the_same_key_and_fingerprint() -> None:
         (ADVICE, {**ADVICE, "card_write": 3}),
     ],
 )
-def test_what_moves_money_is_in_the_fingerprint(
+def test_fingerprint_changes_with_each_financial_field(
     one: dict[str, object], other: dict[str, object]
 ) -> None:
     first, second = command(sale(**one)), command(sale(**other))
@@ -59,11 +59,11 @@ def test_what_moves_money_is_in_the_fingerprint(
 
 
 @pytest.mark.parametrize("changes", [{"memo": "again"}, {"card_last4": ""}])
-def test_what_moves_no_money_is_not(changes: dict[str, object]) -> None:
+def test_fingerprint_ignores_the_memo_and_last_four_digits(changes: dict[str, object]) -> None:
     assert command(sale(**changes)).fingerprint == command(sale()).fingerprint
 
 
-def test_a_close_is_another_request_when_its_totals_are() -> None:
+def test_close_fingerprint_changes_with_its_expected_totals_and_service() -> None:
     def close(**changes: object) -> Command:
         fields: dict[str, object] = {
             "merchant_id": "M0001",
@@ -80,6 +80,6 @@ def test_a_close_is_another_request_when_its_totals_are() -> None:
     assert close().key == close(expected=totals).key
 
 
-def test_a_command_survives_the_log() -> None:
+def test_commands_round_trip_through_the_log_encoding() -> None:
     commands = (command(sale(**OFFER)), command(sale(memo="領収書")))
     assert decode_batch(encode_batch(1, commands)).commands == commands

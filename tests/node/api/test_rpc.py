@@ -87,7 +87,7 @@ async def test_a_handler_sees_the_deadline_and_metadata(admission, method, deadl
     assert seen == [pytest.approx(deadline_s, abs=120), b"\xff"]
 
 
-async def test_errors_reach_the_caller(admission):
+async def test_handler_errors_reach_the_caller_as_grpc_statuses(admission):
     async def fail(request, context):
         if request == b"abort":
             await context.abort(StatusCode.ABORTED, "取消 100%", TRAILERS)
@@ -257,7 +257,7 @@ async def test_throttled_calls_do_not_hold_up_the_shutdown():
 
 
 @pytest.mark.parametrize("started", [False, True])
-async def test_stopping_closes_the_port_despite_a_silent_connection(started):
+async def test_stopping_the_server_closes_the_port_despite_an_idle_connection(started):
     queue = AdmissionQueue(Limits())
     server = build_server([], services=[], health=None, message_bytes=1, admission=queue)
     port = listen(server, "127.0.0.1:0")

@@ -1,4 +1,4 @@
-"""Unary calls: each outcome's status, details and advice, and what the engine was asked."""
+"""Unary calls: the status, details and retry advice for each outcome."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.node.api.fake_engine import FakeEngine, approved
 from tests.node.api.front import KEY, Tally, front, refused, sale
 
 
-async def test_an_approval_carries_the_whole_receipt() -> None:
+async def test_approved_reply_contains_every_receipt_field() -> None:
     engine, tally = FakeEngine(), Tally()
     async with front(engine, tally) as channel:
         reply = await SettlementStub(channel).Settle(sale(), timeout=5)
@@ -50,7 +50,7 @@ async def test_an_approval_carries_the_whole_receipt() -> None:
     assert tally.settlements == {(pb.SERVICE_CREDIT, pb.OUTCOME_APPROVED): 1}
 
 
-async def test_the_command_says_what_the_request_said() -> None:
+async def test_request_fields_are_copied_to_the_command() -> None:
     engine = FakeEngine()
     request = sale(
         service=pb.SERVICE_DCC,
@@ -75,7 +75,7 @@ async def test_the_command_says_what_the_request_said() -> None:
         (RefusalKind.EXCEEDS_REMAINING, "amount_minor", grpc.StatusCode.INVALID_ARGUMENT, "30"),
     ],
 )
-async def test_what_the_ledger_refuses_names_the_field(
+async def test_ledger_refusal_maps_to_a_status_that_names_the_field(
     kind: RefusalKind, field: str, code: grpc.StatusCode, response_code: str
 ) -> None:
     async with front(FakeEngine(lambda command: Refusal(kind, field, "why"))) as channel:
@@ -99,10 +99,10 @@ SETTLE: dict[str, tuple[pb.SettleRequest, str]] = {
 
 
 @pytest.mark.parametrize(("request_", "field"), SETTLE.values(), ids=SETTLE.keys())
-async def test_a_bad_field_is_named_and_nothing_reaches_the_engine(
+async def test_invalid_field_is_rejected_before_it_reaches_the_engine(
     request_: pb.SettleRequest, field: str
 ) -> None:
-    """Nor is a card number repeated."""
+    """The error never echoes a card number."""
     engine, tally = FakeEngine(), Tally()
     async with front(engine, tally) as channel:
         call = SettlementStub(channel).Settle(request_, timeout=5)
@@ -130,7 +130,7 @@ async def test_a_bad_field_is_named_and_nothing_reaches_the_engine(
         ),
     ],
 )
-async def test_the_other_calls_name_their_fields_too(
+async def test_invalid_inquire_interim_and_close_requests_name_the_field(
     method: str, message: pb.InquireRequest, field: str
 ) -> None:
     engine = FakeEngine()
@@ -162,7 +162,7 @@ ENGINE_ERRORS: list[tuple[EngineError, grpc.StatusCode, str, str, str, bool, int
 @pytest.mark.parametrize(
     ("error", "code", "reason", "endpoint", "response_code", "unknown", "wait_ms"), ENGINE_ERRORS
 )
-async def test_what_the_engine_cannot_answer_says_to_repeat_the_same_key(
+async def test_engine_error_advises_a_retry_with_the_same_key(
     error: EngineError,
     code: grpc.StatusCode,
     reason: str,
@@ -186,7 +186,7 @@ async def test_what_the_engine_cannot_answer_says_to_repeat_the_same_key(
     )
 
 
-async def test_a_message_over_the_size_bound_is_refused_before_it_is_read() -> None:
+async def test_oversized_request_is_rejected_before_it_reaches_the_engine() -> None:
     engine = FakeEngine()
     async with front(engine) as channel:
         call = SettlementStub(channel).Settle(sale(memo="x" * 70_000), timeout=5)
@@ -195,7 +195,7 @@ async def test_a_message_over_the_size_bound_is_refused_before_it_is_read() -> N
 
 
 @pytest.mark.parametrize("bug", [True, False])
-async def test_what_the_engine_drops_or_fails_at_unforeseen_is_an_unknown_outcome(
+async def test_payment_outcome_is_unknown_if_the_engine_cancels_it_or_raises(
     bug: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     engine = FakeEngine(hold=True)
@@ -214,7 +214,7 @@ async def test_what_the_engine_drops_or_fails_at_unforeseen_is_an_unknown_outcom
 
 
 @pytest.mark.parametrize("too_late", [False, True])
-async def test_a_caller_that_goes_away_cancels_what_the_engine_holds(too_late: bool) -> None:
+async def test_cancelled_or_expired_call_cancels_its_pending_command(too_late: bool) -> None:
     engine = FakeEngine(hold=True)
     async with front(engine) as channel:
         call = SettlementStub(channel).Settle(sale(), timeout=1 if too_late else 60)
@@ -226,7 +226,7 @@ async def test_a_caller_that_goes_away_cancels_what_the_engine_holds(too_late: b
         assert future.cancelled()
 
 
-async def test_a_read_that_fails_unforeseen_says_so_without_the_details(
+async def test_unexpected_read_error_is_logged_but_hidden_from_the_caller(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     class Broken(FakeEngine):
@@ -240,7 +240,7 @@ async def test_a_read_that_fails_unforeseen_says_so_without_the_details(
     assert "Interim failed" in caplog.text
 
 
-async def test_inquire_tells_the_first_answer_and_where_it_stands_now() -> None:
+async def test_inquire_returns_the_original_reply_and_the_current_state() -> None:
     request = sale()
     engine = FakeEngine()
     async with front(engine) as channel:
@@ -256,7 +256,7 @@ async def test_inquire_tells_the_first_answer_and_where_it_stands_now() -> None:
     assert engine.reads == [KEY]
 
 
-async def test_inquire_of_an_unknown_key_is_an_answer() -> None:
+async def test_inquire_returns_found_false_for_an_unknown_key() -> None:
     async with front(FakeEngine()) as channel:
         reply = await SettlementStub(channel).Inquire(
             pb.InquireRequest(idempotency_key=KEY), timeout=5
@@ -264,8 +264,8 @@ async def test_inquire_of_an_unknown_key_is_an_answer() -> None:
     assert reply == pb.InquireReply(found=False, commit_index=41)
 
 
-async def test_a_close_is_a_command_with_the_terminals_totals() -> None:
-    """Without them it expects none."""
+async def test_close_request_passes_its_expected_totals_to_the_engine() -> None:
+    """A close without totals has `expected` set to None."""
     centre = ServiceTotal(1, 3, 3600, 0, 100)
 
     def mismatch(command: Command) -> Receipt:
@@ -293,8 +293,7 @@ async def test_a_close_is_a_command_with_the_terminals_totals() -> None:
     assert reply.expected == [own]
 
 
-async def test_interim_carries_totals_index_and_time() -> None:
-    """Also where the engine does not lead."""
+async def test_interim_returns_totals_index_and_time_even_on_a_follower() -> None:
     engine = FakeEngine(raise_at_once=NotLeader(LEADER), totals=(ServiceTotal(4, 2, 900, 0, 0),))
     async with front(engine) as channel:
         reply = await SettlementStub(channel).Interim(INTERIM, timeout=5)
@@ -303,8 +302,7 @@ async def test_interim_carries_totals_index_and_time() -> None:
     assert engine.reads == [("T0001", 4)]
 
 
-async def test_what_is_known_to_be_too_late_never_reaches_the_engine() -> None:
-    """Its deadline passed while it waited to be looked at."""
+async def test_request_with_an_expired_deadline_never_reaches_the_engine() -> None:
     engine, late = FakeEngine(), SimpleNamespace(time_remaining=lambda: 0.0)
     with pytest.raises(errors.Refused) as told:
         await SettlementService(engine, Tally()).settle(sale(), cast(Any, late))

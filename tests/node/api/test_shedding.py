@@ -22,7 +22,7 @@ from tests.node.api.fake_engine import FakeEngine
 from tests.node.api.front import KEY, front, refused, sale, served
 
 
-def test_a_burst_waits_as_long_as_its_callers_can_afford():
+def test_queued_call_is_shed_only_after_a_quarter_of_its_deadline():
     queue = AdmissionQueue(Limits())
     for call in range(3):
         queue.push(call, 0, 8)

@@ -1,4 +1,4 @@
-"""The stream of a concentrator: replies as they come, refusals inside it, bounded both ways."""
+"""The gateway's `SettleStream`: unordered replies, in-stream refusals and flow control."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.node.api.front import front, sale
 
 
 def ask(request_id: int, **changes: object) -> pb.SettleStreamRequest:
-    """A request of a stream; its STAN is its id."""
+    """Build a stream request whose STAN equals its request id."""
     return pb.SettleStreamRequest(
         request_id=request_id, request=sale(**{"stan": request_id, **changes})
     )
@@ -39,7 +39,7 @@ async def read_all(call: Any) -> list[pb.SettleStreamReply]:
     return replies
 
 
-async def test_a_slow_request_does_not_hold_up_the_others() -> None:
+async def test_slow_stream_request_does_not_block_later_ones() -> None:
     engine = FakeEngine(hold=True)
     async with streaming(engine) as call:
         await call.write(ask(1))
@@ -54,7 +54,7 @@ async def test_a_slow_request_does_not_hold_up_the_others() -> None:
         assert (await call.read()).request_id == 1
 
 
-async def test_refused_requests_are_answered_in_the_stream_which_goes_on() -> None:
+async def test_stream_reports_refusals_in_band_and_stays_open() -> None:
     answers: dict[int, Answer] = {
         2: Refusal(RefusalKind.KEY_REUSED, "stan", "other content"),
         3: OutcomeUnknown("127.0.0.9:7102"),
@@ -81,7 +81,7 @@ async def test_refused_requests_are_answered_in_the_stream_which_goes_on() -> No
     assert replies[6].reply.outcome == pb.OUTCOME_APPROVED
 
 
-async def test_what_is_under_way_is_bounded() -> None:
+async def test_stream_limits_its_requests_in_flight() -> None:
     engine = FakeEngine(hold=True)
     async with streaming(engine, stream_requests=8) as call:
 
@@ -102,7 +102,7 @@ async def test_what_is_under_way_is_bounded() -> None:
     assert sorted(answered) == list(range(1, 41))
 
 
-async def test_a_stream_that_breaks_cancels_what_the_engine_holds() -> None:
+async def test_cancelling_a_stream_cancels_its_pending_commands() -> None:
     engine = FakeEngine(hold=True)
     async with streaming(engine) as call:
         await call.write(ask(1))
@@ -115,7 +115,7 @@ async def test_a_stream_that_breaks_cancels_what_the_engine_holds() -> None:
 
 
 @pytest.mark.parametrize("bug", [True, False])
-async def test_what_the_engine_drops_or_fails_at_unforeseen_is_an_unknown_outcome(
+async def test_stream_advises_a_retry_if_the_engine_cancels_a_command_or_raises(
     bug: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     engine = FakeEngine(hold=True)
@@ -133,7 +133,7 @@ async def test_what_the_engine_drops_or_fails_at_unforeseen_is_an_unknown_outcom
     assert ("unexpected error" in caplog.text) is bug
 
 
-async def test_bytes_that_are_no_message_end_the_stream_as_bad_input() -> None:
+async def test_malformed_bytes_end_the_stream_with_invalid_argument() -> None:
     engine = FakeEngine()
     async with front(engine) as channel:
         raw: Any = channel.stream_stream("/kessai.settlement.v1.Settlement/SettleStream")

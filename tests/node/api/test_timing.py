@@ -23,7 +23,7 @@ async def trailer(stub, *metadata):
     return (await call.trailing_metadata()).get(TIMING_KEY)
 
 
-async def test_stages_are_returned_only_on_request():
+async def test_stage_timings_are_returned_only_on_request():
     async with timed_host().serving() as stub:
         assert await trailer(stub) is None
         assert await trailer(stub, (TIMING_KEY, "0")) is None
@@ -31,12 +31,12 @@ async def test_stages_are_returned_only_on_request():
     assert text.startswith("node=a1,queue=")
 
 
-async def test_node_name_is_escaped():
+async def test_node_name_is_escaped_in_the_timing_metadata():
     async with timed_host("東,=").serving() as stub:
         assert (await trailer(stub, TIMING_REQUESTED)).startswith("node=%E6%9D%B1%2C%3D,queue=")
 
 
-async def test_relayed_call_returns_the_stages_of_the_leader():
+async def test_relayed_call_returns_the_stage_timings_of_the_leader():
     async with pair(timed_host(), timed_host("a2")) as stub:
         assert await trailer(stub, *WISH) is None
         text = await trailer(stub, *WISH, TIMING_REQUESTED)
@@ -45,6 +45,6 @@ async def test_relayed_call_returns_the_stages_of_the_leader():
 
 
 @pytest.mark.parametrize("follower", [Host, timed_host])
-async def test_relayed_call_has_no_stages_if_the_leader_reports_none(follower):
+async def test_relayed_call_has_no_stage_timings_if_the_leader_reports_none(follower):
     async with pair(Host(), follower()) as stub:
         assert await trailer(stub, *WISH, TIMING_REQUESTED) is None

@@ -1,4 +1,4 @@
-"""A node's real parts (store, replica, driver, batcher, engine) that lead, for tests.
+"""Runs a leader from a node's real parts: store, replica, driver, batcher and engine.
 
 One process, no sockets; whoever campaigns wins.
 """
@@ -44,7 +44,7 @@ def _resigned(epoch: int) -> None:
 
 
 class _Elections:
-    """Stands in for the session with etcd; nobody else campaigns."""
+    """Replaces the etcd session. Every campaign wins."""
 
     def __init__(
         self,
@@ -90,7 +90,7 @@ async def no_snapshot(source: str, offer: Offer, part: Path, progress: Progress)
 
 
 def _answer(message: Message) -> Message | None:
-    """What a peer says that is well and has whatever it is sent on its disk."""
+    """Return the response of a healthy peer that has persisted everything sent to it."""
     match message:
         case Append(epoch, round_, previous, _, _, entries):
             return Ack(epoch, round_, previous + len(entries))
@@ -111,7 +111,7 @@ async def leading(
     resign: Callable[[int], None] = _resigned,
     log_format: int = newest_format(),
 ) -> AsyncIterator[ReplicatedLedger]:
-    """The engine of a node that serves, its store in `folder`, its wall clock `clock_ms`.
+    """Yield the engine of a serving leader whose store is in `folder`.
 
     `peers` count, too, are well, and answer at once; without any it leads alone. `resign` is told
     the epoch that it gives back.

@@ -1,4 +1,4 @@
-"""Exports at an index, and what was settled since one (X4)."""
+"""Exports at a given index, and lists of the payments after an index (X4)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from node.storage import Storage
 from tests.node.storage.parts import log, opened, settle
 
 
-async def test_the_end_of_the_log_that_is_not_applied_is_told_as_possible(tmp_path: Path) -> None:
+async def test_since_reports_unapplied_log_entries_as_possible_payments(tmp_path: Path) -> None:
     store, ear, _ = opened(tmp_path)
     entries = log(5)
     settle(store, ear, entries[:3])
@@ -33,7 +33,9 @@ async def test_the_end_of_the_log_that_is_not_applied_is_told_as_possible(tmp_pa
     assert [line async for some in since(store, 5) for line in some] == []
 
 
-async def test_an_export_of_a_later_index_is_waited_for_beside_the_loop(tmp_path: Path) -> None:
+async def test_export_waits_for_a_future_index_without_blocking_the_event_loop(
+    tmp_path: Path,
+) -> None:
     store, ear, _ = opened(tmp_path)
     entries = log(4)
     settle(store, ear, entries[:2])
@@ -52,7 +54,7 @@ async def test_an_export_of_a_later_index_is_waited_for_beside_the_loop(tmp_path
 
 
 async def test_exports_that_wait_for_their_index_hold_no_thread(tmp_path: Path) -> None:
-    """Else a node that is told to stop finds none to close its store in."""
+    """Otherwise a stopping node has no free thread on which to close its store."""
     store, _, _ = opened(tmp_path)
     waiting = [asyncio.ensure_future(anext(export(store, 10**9))) for _ in range(100)]
     await asyncio.wait_for(asyncio.to_thread(store.close), 20)
@@ -61,8 +63,8 @@ async def test_exports_that_wait_for_their_index_hold_no_thread(tmp_path: Path) 
             await each
 
 
-async def test_an_export_that_is_not_read_on_ends_and_says_so() -> None:
-    """As long as it is open, the write-ahead log grows with all that is settled."""
+async def test_export_times_out_if_its_reader_stalls() -> None:
+    """An open export prevents checkpoints, so the write-ahead log would keep growing."""
     closed = asyncio.Event()
 
     def lines() -> Generator[str]:

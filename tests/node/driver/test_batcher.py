@@ -1,4 +1,4 @@
-"""The batcher: batches, repeats (C1), and what a lost leadership may say (T9)."""
+"""The batcher: batching, retries (C1), and the outcomes after a loss of leadership (T9)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.node.storage.parts import sale
 
 
 class Bench:
-    """A batcher with hands on everything around it."""
+    """A batcher whose ledger, replica and clock the test controls."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class Bench:
         return self.proofs[-1]
 
     async def turn(self) -> None:
-        """Let everything that is due on the loop happen."""
+        """Run the callbacks that are ready on the event loop."""
         for _ in range(5):
             await asyncio.sleep(0)
 
@@ -74,7 +74,7 @@ class Bench:
         return [command.key for command in decode_batch(self.proposed[position][1]).commands]
 
 
-async def test_what_arrives_together_travels_together_and_the_next_batch_forms_meanwhile() -> None:
+async def test_concurrent_commands_share_a_batch_while_later_ones_wait_for_the_next() -> None:
     bench = Bench()
     first = [bench.batcher.submit(sale(stan)) for stan in (1, 2, 3)]
     await bench.turn()
@@ -91,7 +91,7 @@ async def test_what_arrives_together_travels_together_and_the_next_batch_forms_m
     assert not any(future.done() for future in later)
 
 
-async def test_C1_a_repeat_of_what_is_not_committed_waits_for_that_commit() -> None:
+async def test_C1_retry_of_an_uncommitted_command_waits_for_its_commit() -> None:
     bench = Bench()
     first = bench.batcher.submit(sale(1))
     await bench.turn()
@@ -112,7 +112,7 @@ async def test_C1_a_repeat_of_what_is_not_committed_waits_for_that_commit() -> N
     assert again.rrn == original.rrn
 
 
-async def test_C1_what_is_settled_is_answered_again_as_often_as_it_is_asked() -> None:
+async def test_C1_retry_of_a_committed_command_is_replayed_without_a_proposal() -> None:
     bench = Bench()
     bench.ledger[sale(1).key] = approved(sale(1))
     for _ in range(2):
@@ -122,7 +122,7 @@ async def test_C1_what_is_settled_is_answered_again_as_often_as_it_is_asked() ->
     assert bench.proposed == []
 
 
-async def test_C1_a_key_under_way_with_other_content_is_refused() -> None:
+async def test_C1_in_flight_key_reused_with_other_content_is_refused() -> None:
     bench = Bench()
     bench.batcher.submit(sale(1))
     other = bench.batcher.submit(replace(sale(1), fingerprint=b"other")).result()
@@ -130,7 +130,7 @@ async def test_C1_a_key_under_way_with_other_content_is_refused() -> None:
     assert other.kind is RefusalKind.KEY_REUSED
 
 
-async def test_R1_a_refusal_waits_for_the_proof_that_this_node_still_leads() -> None:
+async def test_R1_refusal_is_returned_only_after_leadership_is_confirmed() -> None:
     bench = Bench()
     told = Refusal(RefusalKind.ORIGINAL_NOT_FOUND, "original_key", "no such transaction")
     bench.ledger[sale(1).key] = told
@@ -144,7 +144,7 @@ async def test_R1_a_refusal_waits_for_the_proof_that_this_node_still_leads() -> 
     assert len(bench.batcher) == 0
 
 
-async def test_R1_without_the_proof_a_refusal_is_not_told() -> None:
+async def test_R1_refusal_becomes_not_proposed_if_leadership_is_not_confirmed() -> None:
     bench = Bench()
     bench.ledger[sale(1).key] = Refusal(RefusalKind.ORIGINAL_NOT_FOUND, "original_key", "no such")
     refused = bench.batcher.submit(sale(1))
@@ -155,7 +155,7 @@ async def test_R1_without_the_proof_a_refusal_is_not_told() -> None:
         refused.result()
 
 
-async def test_T9_placed_is_unknown_and_the_rest_was_never_proposed() -> None:
+async def test_T9_step_down_leaves_appended_commands_unknown_and_queued_ones_not_proposed() -> None:
     bench = Bench()
     placed = bench.batcher.submit(sale(1))
     repeat = bench.batcher.submit(sale(1))
@@ -177,7 +177,7 @@ async def test_T9_placed_is_unknown_and_the_rest_was_never_proposed() -> None:
     assert len(bench.batcher) == 0
 
 
-async def test_T9_a_batch_that_the_core_refuses_was_never_proposed() -> None:
+async def test_T9_batch_rejected_by_the_replica_fails_as_not_proposed() -> None:
     bench = Bench()
     future = bench.batcher.submit(sale(1))
     await bench.turn()
@@ -189,7 +189,7 @@ async def test_T9_a_batch_that_the_core_refuses_was_never_proposed() -> None:
     assert len(bench.proposed) == 2, "and the next one is not held up"
 
 
-async def test_H1_while_handing_over_commands_wait_and_go_on_when_it_is_given_up() -> None:
+async def test_H1_commands_queued_during_a_handover_are_proposed_when_it_is_aborted() -> None:
     bench = Bench()
     bench.accepting = False
     future = bench.batcher.submit(sale(1))
@@ -231,7 +231,9 @@ class Paced(Bench):
 
 @pytest.mark.parametrize("gap_s", [0.0, 0.006])
 @pytest.mark.parametrize("callers", [1, 3, 8, 47])
-async def test_a_batch_starts_as_soon_as_all_callers_are_back(monkeypatch, callers, gap_s):
+async def test_batch_starts_as_soon_as_all_previous_callers_have_sent_again(
+    monkeypatch, callers, gap_s
+):
     bench = Paced(monkeypatch, gap_s)
     await bench.send(callers)
     for _ in range(3):
@@ -242,7 +244,7 @@ async def test_a_batch_starts_as_soon_as_all_callers_are_back(monkeypatch, calle
 
 
 @pytest.mark.parametrize(("commit_s", "interval_s"), [(0.002, SPACING * 0.002), (0.02, 0.03)])
-def test_without_pipelining_the_interval_follows_the_commit_time(commit_s, interval_s):
+def test_batch_interval_follows_the_commit_time_without_pipelining(commit_s, interval_s):
     group_commit = GroupCommit(Limits())
     group_commit.start(1.0, lambda: None)
     group_commit.committed(1.0, 1.0 + commit_s, size=10, outstanding=10)
@@ -263,7 +265,7 @@ async def test_next_batch_starts_after_the_gap_without_waiting_for_a_commit(
     assert bench.sizes() == [1, 2]
 
 
-async def test_window_is_spread_over_the_commit_time_of_a_slow_link(monkeypatch):
+async def test_pipelined_batches_are_spread_over_the_commit_time_of_a_slow_link(monkeypatch):
     bench = Paced(monkeypatch, gap_s=0.0, window=4)
     await bench.send(1)
     await bench.commit_after(0.2)
@@ -286,7 +288,7 @@ async def test_batch_waits_one_commit_time_at_most_for_callers_that_do_not_retur
     assert bench.sizes() == [10, 2]
 
 
-async def test_a_lone_caller_stops_waiting_once_a_burst_is_over(monkeypatch):
+async def test_single_caller_is_no_longer_delayed_after_a_burst_ends(monkeypatch):
     bench = Paced(monkeypatch)
     await bench.send(10)
     for _ in range(HISTORY):
@@ -305,7 +307,7 @@ async def test_a_full_batch_does_not_wait_for_the_previous_commit(monkeypatch):
     assert bench.sizes() == [1, 64]
 
 
-async def test_full_window_holds_commands_back_and_is_reported_as_a_backlog(monkeypatch):
+async def test_full_pipeline_queues_commands_and_reports_a_backlog(monkeypatch):
     bench = Paced(monkeypatch)
     await bench.send(1)
     await bench.send(2)
@@ -320,7 +322,7 @@ async def test_full_window_holds_commands_back_and_is_reported_as_a_backlog(monk
     assert (bench.sizes(), bench.batcher.is_backlogged()) == ([1, 2, 3], False)
 
 
-async def test_a_command_whose_caller_has_gone_is_not_proposed() -> None:
+async def test_cancelled_command_is_not_proposed() -> None:
     bench = Bench()
     gone, stays = bench.batcher.submit(sale(1)), bench.batcher.submit(sale(2))
     gone.cancel()
@@ -329,7 +331,7 @@ async def test_a_command_whose_caller_has_gone_is_not_proposed() -> None:
     assert not stays.done()
 
 
-async def test_over_the_bound_a_command_is_refused_at_once() -> None:
+async def test_submit_raises_overloaded_when_the_queue_is_full() -> None:
     bench = Bench(waiting_commands=2)
     bench.accepting = False
     bench.batcher.submit(sale(1))
@@ -338,7 +340,7 @@ async def test_over_the_bound_a_command_is_refused_at_once() -> None:
         bench.batcher.submit(sale(3))
 
 
-async def test_a_ledger_that_cannot_be_read_is_told_and_blocks_nobody_after() -> None:
+async def test_ledger_read_error_fails_its_command_but_not_later_ones() -> None:
     bench = Bench()
     bench.broken = OSError("disk")
     future = bench.batcher.submit(sale(1))
@@ -352,7 +354,7 @@ async def test_a_ledger_that_cannot_be_read_is_told_and_blocks_nobody_after() ->
 
 
 @pytest.mark.parametrize(("window", "entries"), [(4, 7), (8, 7), (16, 15)])
-async def test_N3_padding_covers_a_predecessor_with_the_default_window(window, entries):
+async def test_N3_log_padding_covers_at_least_the_default_pipeline_depth(window, entries):
     bench = Bench(batches_under_way=window)
     bench.batcher.pad_log()
     bench.batcher.propose_admitted()

@@ -13,7 +13,7 @@ from tests.node.driver.alone import leading
 
 
 @pytest.mark.parametrize(("method", "arguments"), [("inquire", ("key",)), ("interim", ("T1", 1))])
-async def test_a_probe_overtakes_a_backlog_of_reads(tmp_path, monkeypatch, method, arguments):
+async def test_health_probe_overtakes_a_backlog_of_reads(tmp_path, monkeypatch, method, arguments):
     submitted, disk_ready = [], threading.Event()
 
     def submit(pool, work, original=ThreadPoolExecutor.submit):

@@ -1,5 +1,4 @@
-"""A node's engine as a whole: reads where it does not lead (R2), the format of log entries that it
-writes (E6), a fault in the program itself, and a disk that hangs (T10)."""
+"""The embedded engine: follower reads (R2), log formats (E6), bugs and a hung disk (T10)."""
 
 from __future__ import annotations
 
@@ -32,13 +31,13 @@ from tests.node.storage.parts import log, opened, settle
 
 @pytest.fixture
 def readers() -> Iterator[ThreadPoolExecutor]:
-    """Where reads are done."""
+    """The thread pool for reads."""
     with ThreadPoolExecutor(1) as pool:
         yield pool
 
 
 def follower(store: Store, readers: ThreadPoolExecutor) -> ReplicatedLedger:
-    """The engine of a node that follows a1 and is asked for nothing but reads."""
+    """Build the engine of a follower of a1, which supports only reads."""
     driver = SimpleNamespace(replica=SimpleNamespace(leader="a1"))
     return ReplicatedLedger(
         cast(Driver, driver),
@@ -53,7 +52,7 @@ def follower(store: Store, readers: ThreadPoolExecutor) -> ReplicatedLedger:
     )
 
 
-async def test_a_follower_answers_from_its_own_ledger(
+async def test_follower_serves_interim_totals_from_its_own_ledger(
     tmp_path: Path, readers: ThreadPoolExecutor
 ) -> None:
     store, ear, _ = opened(tmp_path)
@@ -68,7 +67,7 @@ async def test_a_follower_answers_from_its_own_ledger(
     assert found.index == 5
 
 
-async def test_a_ledger_that_cannot_be_read_sends_to_the_leader(
+async def test_follower_redirects_to_the_leader_if_its_ledger_is_unreadable(
     tmp_path: Path, readers: ThreadPoolExecutor
 ) -> None:
     store, _, _ = opened(tmp_path)
@@ -83,7 +82,7 @@ NEW = OLD + 1
 
 
 def record(log_format: int) -> NodeRecord:
-    """What a2 says of itself in etcd."""
+    """Build the etcd record of node a2."""
     return NodeRecord("a2", "da2", "a", "h:1", "h:2", 0, "ready", log_format)
 
 
@@ -111,7 +110,9 @@ async def test_E6_a_newer_leader_writes_the_old_format_until_every_node_reads_th
     assert [batch.log_format for batch in batches] == [OLD, OLD, NEW]
 
 
-async def test_E6_a_leader_that_is_the_old_one_is_named(tmp_path: Path) -> None:
+async def test_E6_finish_upgrade_names_the_leader_if_its_release_is_outdated(
+    tmp_path: Path,
+) -> None:
     async with leading(tmp_path, peers=("a2",)) as engine:
         assert engine.driver.session is not None
         engine.driver.session.nodes["a2"] = record(NEW)
@@ -119,7 +120,9 @@ async def test_E6_a_leader_that_is_the_old_one_is_named(tmp_path: Path) -> None:
         assert reply.refused == f"a1 reads log entries up to format {OLD} only: upgrade it"
 
 
-async def test_E6_more_copies_are_asked_of_a_cluster_only_if_it_holds_them(tmp_path: Path) -> None:
+async def test_E6_finish_upgrade_refuses_a_copies_min_above_the_current_copies(
+    tmp_path: Path,
+) -> None:
     async with leading(tmp_path, peers=("a2",)) as engine:
         assert engine.driver.session is not None
         engine.driver.session.nodes["a2"] = record(OLD)
@@ -127,7 +130,7 @@ async def test_E6_more_copies_are_asked_of_a_cluster_only_if_it_holds_them(tmp_p
         assert reply.refused == "2 copies, but 3 required: start more nodes"
 
 
-async def test_a_fault_in_a_step_halts_the_replica_and_is_told(
+async def test_exception_in_a_protocol_step_halts_the_replica_and_is_logged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     told: list[Event] = []
@@ -150,7 +153,7 @@ async def test_a_fault_in_a_step_halts_the_replica_and_is_told(
         assert replica.role.role == "halted"
 
 
-async def test_T10_a_leader_whose_store_hangs_answers_nobody_and_gives_the_key_back(
+async def test_T10_leader_with_a_hung_store_resigns_without_acknowledging_the_payment(
     tmp_path: Path,
 ) -> None:
     fault, resigned = tmp_path / "fault.json", asyncio.get_running_loop().create_future()

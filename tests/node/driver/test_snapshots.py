@@ -1,4 +1,4 @@
-"""Snapshots as the driver sees them (M4): what the core hears, whatever becomes of the file."""
+"""Snapshot transfer in the driver (M4): the inputs that the replica receives for each outcome."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PART = Path("part")
 
 
 class Stage:
-    """A Snapshots between a store that says what the test has it say, and what the core was fed."""
+    """A `Snapshots` over a mock store, which records its replica inputs and log messages."""
 
     def __init__(self) -> None:
         self.store = Mock()
@@ -43,18 +43,18 @@ class Stage:
         )
 
     async def hears(self) -> Input:
-        """What the core was fed next."""
+        """Wait for the next input to the replica."""
         return await asyncio.wait_for(self.fed.get(), 60)
 
 
-async def test_a_snapshot_that_is_made_is_told_with_what_it_bears() -> None:
+async def test_created_snapshot_is_reported_to_the_replica_with_its_index_and_hash() -> None:
     stage = Stage()
     stage.maker.make("b2")
     stage.making.set_result(SnapshotFile(40, 6, b"\4" * 32, PART, 10))
     assert await stage.hears() == SnapshotMade("b2", 40, 6, b"\4" * 32)
 
 
-async def test_one_that_cannot_be_made_is_said_and_nothing_else() -> None:
+async def test_failed_snapshot_creation_is_logged_but_not_reported_to_the_replica() -> None:
     stage = Stage()
     stage.maker.make("b2")
     stage.making.set_exception(OSError("no room"))
@@ -62,7 +62,7 @@ async def test_one_that_cannot_be_made_is_said_and_nothing_else() -> None:
     assert stage.fed.empty()
 
 
-async def test_what_was_fetched_is_checked_told_and_installed() -> None:
+async def test_fetched_snapshot_is_verified_then_reported_then_installed() -> None:
     stage = Stage()
     words: list[str] = []
 
@@ -90,7 +90,7 @@ async def test_what_was_fetched_is_checked_told_and_installed() -> None:
         (ValueError("nobody thought of it"), None),
     ],
 )
-async def test_what_did_not_come_whole_is_missed(
+async def test_failed_or_damaged_snapshot_fetch_is_reported_as_missed(
     fetching: Exception | None, checking: Exception | None
 ) -> None:
     stage = Stage()
@@ -99,7 +99,7 @@ async def test_what_did_not_come_whole_is_missed(
     assert await stage.hears() == SnapshotMissed(OFFER, str(fetching or checking))
 
 
-async def test_a_later_offer_ends_the_fetching_of_the_one_before() -> None:
+async def test_newer_snapshot_offer_cancels_the_fetch_in_progress() -> None:
     stage = Stage()
     ended: asyncio.Queue[Offer] = asyncio.Queue()
 
@@ -118,8 +118,8 @@ async def test_a_later_offer_ends_the_fetching_of_the_one_before() -> None:
     assert stage.fed.empty()
 
 
-async def test_a_write_that_cannot_be_begun_is_a_failed_write() -> None:
-    """Else the next write would vouch for this one, too (D2)."""
+async def test_snapshot_install_that_cannot_start_is_reported_as_a_storage_failure() -> None:
+    """Otherwise the next write would acknowledge this one too (D2)."""
     stage = Stage()
     stage.store.snapshot_part.side_effect = OSError("the folder cannot be read")
     stage.maker.install(Install(3, 7, 9, OFFER))

@@ -1,4 +1,4 @@
-"""The time stamped on entries (C3): the wall clock, as far as it can be believed."""
+"""Log entry timestamps (C3) when wall clocks are wrong or jump."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ DAY_MS = 24 * HOUR_MS
 
 
 class Clocks:
-    """A machine's two clocks; time passes in both, and somebody sets the one on the wall."""
+    """A wall clock and a monotonic clock that the test controls."""
 
     def __init__(self, wall_ms: int = 100 * DAY_MS) -> None:
         self.wall_ms = wall_ms
@@ -35,13 +35,13 @@ class Clocks:
         )
 
     def after(self, passed_ms: int, *, set_by_ms: int = 0) -> int:
-        """The stamp of an entry that is made so much later."""
+        """Advance both clocks, step the wall clock by `set_by_ms`, and take a timestamp."""
         self.wall_ms += passed_ms + set_by_ms
         self.steady_ms += passed_ms
         return self.stamps.next()
 
 
-def test_C3_the_stamp_never_goes_back_when_the_clock_does() -> None:
+def test_C3_timestamp_never_decreases_when_the_clock_is_set_back() -> None:
     clocks = Clocks()
     first = clocks.after(0)
     assert clocks.after(10, set_by_ms=-HOUR_MS) == first
@@ -50,7 +50,7 @@ def test_C3_the_stamp_never_goes_back_when_the_clock_does() -> None:
     assert clocks.after(HOUR_MS) == first + 20
 
 
-def test_C3_a_clock_that_jumps_ahead_is_not_believed_and_an_alarm_says_so() -> None:
+def test_C3_forward_clock_jump_is_ignored_and_raises_an_alarm() -> None:
     clocks = Clocks()
     first = clocks.after(0)
     assert clocks.after(1000, set_by_ms=8 * DAY_MS) == first + 1000
@@ -61,14 +61,14 @@ def test_C3_a_clock_that_jumps_ahead_is_not_believed_and_an_alarm_says_so() -> N
     assert len(clocks.alarms) == 2
 
 
-def test_after_days_off_the_first_stamp_is_the_clocks() -> None:
+def test_first_timestamp_after_days_of_downtime_follows_the_wall_clock() -> None:
     clocks = Clocks()
     clocks.stamps.seen(clocks.wall_ms - 8 * DAY_MS)
     assert clocks.after(0) == clocks.wall_ms
     assert clocks.alarms == []
 
 
-def test_C3_a_new_leader_goes_on_from_the_time_of_the_one_before() -> None:
+def test_C3_new_leader_with_a_fast_clock_continues_from_earlier_timestamps() -> None:
     clocks = Clocks()
     right_ms = clocks.wall_ms - 8 * DAY_MS
     clocks.stamps.seen(right_ms)
@@ -77,8 +77,8 @@ def test_C3_a_new_leader_goes_on_from_the_time_of_the_one_before() -> None:
     assert len(clocks.alarms) == 1
 
 
-def test_C3_a_leader_with_a_slow_clock_does_not_hold_back_the_time_of_the_next() -> None:
-    """Its stamps stand still at the last one that another gave."""
+def test_C3_slow_clock_of_the_previous_leader_does_not_delay_new_timestamps() -> None:
+    """The slow leader keeps repeating the last timestamp of its own predecessor."""
     clocks = Clocks()
     last_ms = clocks.wall_ms
     clocks.stamps.heard(last_ms)
@@ -90,7 +90,7 @@ def test_C3_a_leader_with_a_slow_clock_does_not_hold_back_the_time_of_the_next()
 
 
 @given(st.lists(st.tuples(st.integers(0, HOUR_MS), st.integers(-30 * DAY_MS, 30 * DAY_MS))))
-def test_C3_whatever_is_done_to_the_clock_no_stamp_runs_ahead_by_more_than_seconds(
+def test_C3_timestamps_stay_monotonic_and_bounded_under_random_clock_jumps(
     turns: list[tuple[int, int]],
 ) -> None:
     clocks = Clocks()
@@ -102,7 +102,7 @@ def test_C3_whatever_is_done_to_the_clock_no_stamp_runs_ahead_by_more_than_secon
         last = stamp
 
 
-async def test_C3_a_clock_that_was_wrong_for_one_payment_ends_no_authorisation(
+async def test_C3_brief_forward_clock_jump_does_not_expire_an_authorisation(
     tmp_path: Path,
 ) -> None:
     ahead_ms = 0
@@ -119,7 +119,7 @@ async def test_C3_a_clock_that_was_wrong_for_one_payment_ends_no_authorisation(
     assert [event.kind for event in told].count("alarm") == 1
 
 
-def test_C3_who_leads_before_it_has_heard_a_stamp_looks_at_the_clocks_of_others() -> None:
+def test_C3_leader_without_an_earlier_timestamp_checks_its_clock_against_its_peers() -> None:
     wrong, right = Clocks(9 * DAY_MS), Clocks(DAY_MS)
     for clocks, a1_ms in ((wrong, DAY_MS), (right, 9 * DAY_MS)):
         clocks.stamps.told("a1", a1_ms)
@@ -129,13 +129,13 @@ def test_C3_who_leads_before_it_has_heard_a_stamp_looks_at_the_clocks_of_others(
 
 
 @pytest.mark.parametrize(("own_ms", "other_ms"), [(DAY_MS, 9 * DAY_MS), (9 * DAY_MS, DAY_MS)])
-def test_C3_of_two_clocks_the_earlier_is_believed(own_ms: int, other_ms: int) -> None:
+def test_C3_earlier_clock_is_used_when_two_nodes_disagree(own_ms: int, other_ms: int) -> None:
     clocks = Clocks(own_ms)
     clocks.stamps.told("a2", other_ms)
     assert clocks.after(0) == DAY_MS
 
 
-async def test_C3_a_promise_tells_a_new_leader_what_the_clock_of_another_shows(
+async def test_C3_promise_carries_the_peers_wall_clock_to_the_new_leader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     promised: asyncio.Future[Promise] = asyncio.get_running_loop().create_future()

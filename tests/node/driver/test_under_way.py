@@ -1,4 +1,4 @@
-"""What is asked about a payment that is still being settled: a whole node that leads alone."""
+"""Requests that refer to a payment that is still in flight, on a single-node leader."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SALE = "T0001.20261123.000001.0200"
 
 
 def asked(stan: int, kind: Type = Type.SALE, **fields: object) -> Command:
-    """What the front makes of a request; a credit sale unless told otherwise."""
+    """Build a validated command. The default is a credit sale."""
     command = messages.settle_command(sale(stan=stan, type=int(kind), **fields))
     assert isinstance(command, Command), command
     return command
@@ -26,7 +26,7 @@ def asked(stan: int, kind: Type = Type.SALE, **fields: object) -> Command:
 
 @pytest.mark.parametrize("kind", [Type.VOID, Type.REFUND, Type.REVERSAL])
 @pytest.mark.parametrize("queued", [True, False])
-async def test_C5_a_sale_that_is_under_way_can_be_taken_back(
+async def test_C5_in_flight_sale_can_be_voided_refunded_or_reversed(
     tmp_path: Path, kind: Type, queued: bool
 ) -> None:
     async with leading(tmp_path) as engine:
@@ -39,8 +39,8 @@ async def test_C5_a_sale_that_is_under_way_can_be_taken_back(
         assert undone.response_code == "00"
 
 
-async def test_C5_a_capture_that_is_under_way_can_be_voided(tmp_path: Path) -> None:
-    """The authorisation is there, but in a state that has nothing to void yet."""
+async def test_C5_in_flight_capture_can_be_voided(tmp_path: Path) -> None:
+    """Until the capture is applied, the stored authorisation cannot be voided."""
     async with leading(tmp_path) as engine:
         hold = asked(1, Type.AUTHORISE)
         await engine.submit(hold)
@@ -52,7 +52,7 @@ async def test_C5_a_capture_that_is_under_way_can_be_voided(tmp_path: Path) -> N
         assert voided.response_code == "00"
 
 
-async def test_C5_a_close_and_what_is_sent_around_it_take_effect_in_order(tmp_path: Path) -> None:
+async def test_C5_concurrent_sale_close_and_void_apply_in_submission_order(tmp_path: Path) -> None:
     async with leading(tmp_path) as engine:
         closing = messages.close_command(
             pb.CloseRequest(
@@ -73,7 +73,7 @@ async def test_C5_a_close_and_what_is_sent_around_it_take_effect_in_order(tmp_pa
         assert (open_.captured_minor, open_.voided_minor) == (0, 1200)
 
 
-async def test_C5_an_inquiry_waits_for_what_is_under_way(tmp_path: Path) -> None:
+async def test_C5_inquiry_waits_for_an_in_flight_payment(tmp_path: Path) -> None:
     async with leading(tmp_path) as engine:
         selling = engine.submit(asked(1))
         found = (await engine.inquire(SALE)).record

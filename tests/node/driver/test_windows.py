@@ -1,4 +1,4 @@
-"""Service windows, at a whole node that leads alone, with the renewal's own windows and times."""
+"""Service windows on a single-node leader."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ALL = (Act.PAY, Act.CLOSE, Act.INTERIM)
 
 
 def at(day: int, clock: str) -> int:
-    """A time of day in Japan, in May 2017, as milliseconds."""
+    """Convert a day of May 2017 and a time in Japan to epoch milliseconds."""
     moment = datetime.strptime(f"2017-05-{day} {clock}", "%Y-%m-%d %H:%M:%S.%f")
     return round(moment.replace(tzinfo=timezone(timedelta(hours=9))).timestamp() * 1000)
 
@@ -39,12 +39,12 @@ RENEWAL = window("renewal-1", START, END, Service.E_MONEY, passes="TEST")
 
 
 def e_money(stan: int, kind: Type = Type.SALE, **fields: object) -> Command:
-    """A sale of 1,080 yen, or another act of that amount."""
+    """Build an e-money command for 1,080 yen. The default is a sale."""
     return asked(stan, kind, service=int(Service.E_MONEY), amount_minor=1080, **fields)
 
 
 async def put(engine: ReplicatedLedger, *windows: Window) -> str:
-    """Have these ordered; why not, if they are not in force then."""
+    """Replace the service windows, and return the reason for a refusal or ""."""
     before = decode_windows((await engine.read_windows()).windows)
     wanted = Windows(before.revision + 1, windows)
     reply = await engine.order_windows(encode_windows(wanted))
@@ -53,14 +53,14 @@ async def put(engine: ReplicatedLedger, *windows: Window) -> str:
 
 
 async def topped_up(engine: ReplicatedLedger) -> None:
-    """Value on the card that `e_money` takes from."""
+    """Top up the card that `e_money` charges."""
     answer = await engine.submit(e_money(900, Type.TOP_UP))
     assert isinstance(answer, Receipt), answer
 
 
 @asynccontextmanager
 async def begun(folder: Path, now_ms: int, what: str = "begins") -> AsyncIterator[ReplicatedLedger]:
-    """A leader that has marked the beginning of the window in the log."""
+    """Yield a leader after it has logged the window's start."""
     marked = asyncio.Event()
 
     def journal(event: Event) -> None:
@@ -76,7 +76,7 @@ def code(answer: Receipt | Refusal) -> str:
     return answer.response_code
 
 
-async def test_C6_a_window_holds_from_its_first_millisecond_up_to_its_last(tmp_path: Path) -> None:
+async def test_C6_service_window_includes_its_start_and_excludes_its_end(tmp_path: Path) -> None:
     async with leading(tmp_path, lambda: START - 1) as engine:
         await put(engine, RENEWAL)
         await topped_up(engine)
@@ -104,7 +104,9 @@ async def test_C6_a_window_holds_from_its_first_millisecond_up_to_its_last(tmp_p
         assert code(await engine.submit(e_money(3))) == "00"
 
 
-async def test_a_close_of_all_services_waits_until_each_can_be_closed(tmp_path: Path) -> None:
+async def test_close_of_all_services_is_refused_while_a_window_stops_one_of_them(
+    tmp_path: Path,
+) -> None:
     async with leading(tmp_path, lambda: START - 1) as engine:
         await put(engine, RENEWAL)
         await topped_up(engine)
@@ -122,7 +124,7 @@ async def test_a_close_of_all_services_waits_until_each_can_be_closed(tmp_path: 
         assert sum(total.captured_minor for total in closed.totals) == 6060
 
 
-def test_a_stop_can_let_some_terminals_close() -> None:
+def test_service_window_can_exempt_terminals_from_its_stop_on_closes() -> None:
     pay = Stop(START, (Act.PAY,), (Service.E_MONEY,))
     stops = (pay, Stop(START, (Act.CLOSE,), (Service.E_MONEY,), passes=("KIOSK",)))
     windows = Windows(1, (Window("renewal-1", START, END, stops),))
@@ -137,7 +139,9 @@ def close(stan: int, service: int = 0) -> Command:
     return Command(key, b"close", "M0001", "T2", service, "", kind, 0, "JPY", 20170529, stan)
 
 
-async def test_C6_a_next_leader_with_a_slow_clock_sees_the_same_window(tmp_path: Path) -> None:
+async def test_C6_started_window_stays_open_under_a_new_leader_with_a_slow_clock(
+    tmp_path: Path,
+) -> None:
     async with leading(tmp_path, lambda: START - 1) as engine:
         await put(engine, RENEWAL)
         await topped_up(engine)
@@ -147,7 +151,7 @@ async def test_C6_a_next_leader_with_a_slow_clock_sees_the_same_window(tmp_path:
         assert code(await engine.submit(e_money(1))) == "91"
 
 
-async def test_C6_a_window_that_is_ended_under_load_is_ended_for_all_that_follows(
+async def test_C6_window_ended_under_load_refuses_no_later_payment(
     tmp_path: Path,
 ) -> None:
     async with leading(tmp_path, lambda: START + 1) as engine:
@@ -182,7 +186,7 @@ async def test_C6_a_window_that_is_ended_under_load_is_ended_for_all_that_follow
         ((RENEWAL, window("other", END, END)), "other: a window must start before it ends"),
     ],
 )
-async def test_an_open_window_is_only_ended_or_extended(
+async def test_open_service_window_can_only_be_ended_or_extended(
     tmp_path: Path, windows: tuple[Window, ...], why: str
 ) -> None:
     async with leading(tmp_path, lambda: START) as engine:
@@ -192,7 +196,7 @@ async def test_an_open_window_is_only_ended_or_extended(
         assert await put(engine, longer) == ""
 
 
-async def test_C6_a_window_that_begins_while_the_queue_is_full_is_marked_afterwards(
+async def test_C6_window_start_is_logged_later_if_the_queue_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     marked, refused = asyncio.Event(), list[str]()
@@ -216,7 +220,9 @@ async def test_C6_a_window_that_begins_while_the_queue_is_full_is_marked_afterwa
         assert refused == [f"edge.{START}"]
 
 
-async def test_C6_an_order_travels_alone_also_behind_what_nobody_waits_for(tmp_path: Path) -> None:
+async def test_C6_window_change_gets_its_own_batch_even_behind_a_cancelled_command(
+    tmp_path: Path,
+) -> None:
     async with leading(tmp_path, lambda: START + 1) as engine:
         engine.batcher.submit(e_money(1, Type.TOP_UP)).cancel()
         ordered = engine.batcher.submit(order(Windows(1, (RENEWAL,))))
@@ -225,7 +231,7 @@ async def test_C6_an_order_travels_alone_also_behind_what_nobody_waits_for(tmp_p
         assert code(await after) == "91"
 
 
-async def test_C6_of_two_orders_at_once_the_second_is_refused(tmp_path: Path) -> None:
+async def test_C6_second_of_two_concurrent_window_changes_is_refused(tmp_path: Path) -> None:
     async with leading(tmp_path) as engine:
         first, other = Windows(1, (RENEWAL,)), Windows(1, (window("other", START, END),))
         replies = await asyncio.gather(
@@ -239,20 +245,20 @@ async def test_C6_of_two_orders_at_once_the_second_is_refused(tmp_path: Path) ->
         assert decode_windows((await engine.read_windows()).windows) == first
 
 
-async def test_E6_an_old_cluster_takes_no_orders_before_its_upgrade_is_finished(
+async def test_E6_window_changes_are_refused_until_the_upgrade_is_finished(
     tmp_path: Path,
 ) -> None:
     async with leading(tmp_path, log_format=1) as engine:
         assert "kessai upgrade finish" in await put(engine, RENEWAL)
 
 
-async def test_nonsense_is_refused_with_its_place(tmp_path: Path) -> None:
+async def test_malformed_window_change_is_refused_with_the_json_path(tmp_path: Path) -> None:
     async with leading(tmp_path) as engine:
         reply = await engine.order_windows(b'{"revision":1,"windows":[{"id":"a b"}]}')
         assert "$.windows[0].id" in reply.refused
 
 
-async def test_C6_a_stop_that_starts_after_its_window_survives_a_slow_clock(tmp_path):
+async def test_C6_stop_scheduled_inside_a_window_stays_in_force_under_a_slow_clock(tmp_path):
     stop_ms = at(29, "03:30:00.0")
     async with leading(tmp_path, lambda: START - 1) as engine:
         await put(engine, Window("renewal-1", START, END, (Stop(stop_ms, ALL),)))
@@ -271,7 +277,7 @@ async def test_a_terminal_named_like_a_control_key_is_served(tmp_path, terminal)
             assert code(await engine.submit(asked(stan, terminal_id=terminal))) == "00"
 
 
-async def test_an_exception_while_delivering_receipts_is_reported_as_itself(tmp_path):
+async def test_exception_while_delivering_receipts_halts_the_replica_with_its_cause(tmp_path):
     def fail(receipts):
         raise ValueError("bad receipt")
 

@@ -50,15 +50,15 @@ def test_H3_slow_disk_names_the_faster_peer_as_successor():
     assert pair.a2.assess(pair.now).slow == {"a1"}
 
 
-def test_H3_peer_in_another_site_is_no_comparison():
+def test_H3_slow_node_detection_ignores_peers_in_another_site():
     assert not Pair("b").run(10, SLOW_DISK).causes
 
 
-def test_H3_peer_without_disk_samples_is_no_comparison():
+def test_H3_slow_node_detection_ignores_peers_without_disk_samples():
     assert not Pair().run(10, SLOW_DISK, Sample(1, 0.1, None)).causes
 
 
-def test_H3_stale_report_is_no_comparison():
+def test_H3_slow_node_detection_ignores_stale_reports():
     pair = Pair().run(3, SLOW_DISK)
     pair.a1.observe(SLOW_DISK, pair.now + 1_100)
     assert pair.a1.evidence is None
@@ -81,12 +81,12 @@ def test_H3_node_that_saturates_its_core_is_not_slow(lag_ms):
     assert (pair.causes, pair.probes) == (set(), 0)
 
 
-def test_H3_maintenance_is_not_slowness():
+def test_H3_node_is_not_diagnosed_as_slow_during_maintenance():
     during = Sample(lag_ms=40, cpu_share=0.1, disk_ms=900, in_maintenance=True)
     assert not Pair().run(3, HEALTHY).run(20, during).run(3, SLOW_DISK).run(5, HEALTHY).causes
 
 
-def test_H3_probation_doubles_after_a_relapse():
+def test_H3_slow_node_probation_doubles_after_a_relapse():
     pair = Pair()
     for probation_s in (10, 20, 40):
         pair.run(3, SLOW_DISK).run(probation_s - 1, HEALTHY)
@@ -104,7 +104,7 @@ def test_H3_nodes_with_equal_samples_are_never_slow(phases):
     assert not pair.causes
 
 
-def test_link_accepts_a_restarted_peer_but_not_an_overtaken_report():
+def test_health_link_accepts_a_restarted_peer_but_drops_out_of_order_reports():
     link = Link(same_site=True)
     link.receive(HealthReport(50, 1, 0, 0), 0)
     link.receive(HealthReport(1, 1, 0, 0), 10)
@@ -114,7 +114,7 @@ def test_link_accepts_a_restarted_peer_but_not_an_overtaken_report():
 
 
 @pytest.mark.parametrize(("same_site", "delay_ms"), [(True, 40), (False, 0)])
-def test_link_ignores_the_distance_to_another_site(same_site, delay_ms):
+def test_health_link_ignores_network_delay_to_another_site(same_site, delay_ms):
     link = Link(same_site=same_site)
     for number in range(1, 50):
         link.receive(HealthReport(number, 1, 100 * number, 10), 100 * number + 50)

@@ -1,4 +1,4 @@
-"""Every test at a desk ends with the books added up."""
+"""The in-memory ledger fixture, which is audited after each test."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.node.ledger.desk import Desk
 
 @pytest.fixture
 def desk() -> Iterator[Desk]:
-    """A fresh ledger; after the test its books must add up."""
+    """An empty ledger, which must pass the audit after the test."""
     desk = Desk()
     yield desk
     desk.adds_up()

@@ -1,4 +1,4 @@
-"""Drawn days at a few tills, small enough that commands collide often.
+"""Generates random trading days at two terminals, so that commands often conflict.
 
 A day comes from a seed and a length, and a shorter day of the same seed is its beginning: so a
 failure shrinks to the command that shows it.
@@ -130,7 +130,7 @@ class _Day:
 
 
 def day(seed: int, length: int) -> Batches:
-    """`length` commands in entries of 1 to 8; stamps now and then leap over a hold's life."""
+    """Generate `length` commands in batches of 1 to 8. Time sometimes jumps past an expiry."""
     drawn = _Day(seed)
     stamp = START_MS
     batches: Batches = []
@@ -151,7 +151,7 @@ def days() -> st.SearchStrategy[Batches]:
 
 
 def run(batches: Batches) -> tuple[MemoryStorage, list[tuple[Command, Receipt]]]:
-    """The ledger after the batches, and every answer."""
+    """Apply the batches, and return the ledger and each command's receipt."""
     storage = MemoryStorage()
     heard: list[tuple[Command, Receipt]] = []
     for index, (stamp, batch) in enumerate(batches, 1):

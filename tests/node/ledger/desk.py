@@ -1,4 +1,4 @@
-"""A shop's desk for tests: asks the ledger one thing after another, as the front and log would."""
+"""An in-memory ledger for tests, with helpers that build, admit and apply commands."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ OFFER = Dcc(667, "USD", "0.00667")
 
 
 class Desk:
-    """A ledger in memory and the commands it is asked; every command gets the next STAN."""
+    """An in-memory ledger. Each command that it builds gets the next STAN."""
 
     def __init__(self) -> None:
         self.storage = MemoryStorage()
@@ -55,7 +55,7 @@ class Desk:
         dcc: Dcc | None = None,
         expected: tuple[ServiceTotal, ...] | None = None,
     ) -> Command:
-        """A command that has passed the front; 1,000 yen unless told otherwise."""
+        """Build a command. The default amount is 1,000 yen."""
         if stan is None:
             self.stan += 1
             stan = self.stan
@@ -95,27 +95,27 @@ class Desk:
     def do(
         self, service: Service | int, kind: Type, amount: int | None = None, **more: Any
     ) -> Receipt:
-        """One command in an entry of its own, past admission."""
+        """Apply one command in its own entry, bypassing admission."""
         return self.apply(self.command(service, kind, amount, **more))[0]
 
     def admit(self, command: Command) -> Receipt | Refusal | None:
-        """What admission says to one command."""
+        """Return the admission result for one command."""
         (answer,) = admit(self.storage, (command,))
         return answer
 
     def refusal(self, command: Command) -> RefusalKind | None:
-        """Why admission refuses a command; None: it does not."""
+        """Return the kind of refusal from admission, or None if there is none."""
         answer = self.admit(command)
         return answer.kind if isinstance(answer, Refusal) else None
 
     def inquire(self, key: str) -> Record:
-        """What became of a key that the ledger knows."""
+        """Return the record of a key, which must exist."""
         record = inquire(self.storage, key)
         assert record is not None, f"{key} is not in the ledger"
         return record
 
     def state(self, key: str) -> State:
-        """Where a known key stands."""
+        """Return the current state of a transaction."""
         return State(self.inquire(key).state)
 
     def open(self, service: Service | int = 0, terminal: str = "T1") -> tuple[ServiceTotal, ...]:
@@ -123,13 +123,13 @@ class Desk:
         return interim(self.storage, terminal, int(service))
 
     def balance(self, service: Service, token: str = "tok-one") -> int:
-        """What an account holds, asked as a terminal asks it."""
+        """Return an account's balance through a balance inquiry."""
         receipt = approved(self.do(service, Type.BALANCE, token=token))
         assert receipt.balance_minor is not None
         return receipt.balance_minor
 
     def adds_up(self) -> None:
-        """Fail unless the ledger adds up."""
+        """Assert that the ledger passes the audit."""
         assert verify(self.storage) == []
 
 

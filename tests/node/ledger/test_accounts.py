@@ -23,7 +23,7 @@ E_MONEY, POINT, COUPON = Service.E_MONEY, Service.POINT, Service.COUPON
 IN_AND_OUT = [(E_MONEY, Type.TOP_UP, Type.SALE), (POINT, Type.EARN, Type.REDEEM)]
 
 
-def test_accounts_are_apart_by_token_and_by_service_and_open_at_zero(desk: Desk) -> None:
+def test_accounts_are_separate_per_token_and_service_and_start_at_zero(desk: Desk) -> None:
     approved(desk.do(E_MONEY, Type.TOP_UP, 5))
     assert desk.balance(POINT) == 0
     approved(desk.do(POINT, Type.EARN, 7))
@@ -33,10 +33,9 @@ def test_accounts_are_apart_by_token_and_by_service_and_open_at_zero(desk: Desk)
 
 
 @pytest.mark.parametrize(("service", "put", "take"), IN_AND_OUT)
-def test_value_put_in_can_be_spent_and_no_more(
+def test_account_cannot_be_overdrawn_within_one_batch(
     desk: Desk, service: Service, put: Type, take: Type
 ) -> None:
-    """Also where all of it comes in one entry of the log."""
     receipts = desk.apply(
         desk.command(service, take, 1),
         desk.command(service, put, 10),
@@ -50,7 +49,9 @@ def test_value_put_in_can_be_spent_and_no_more(
 
 
 @pytest.mark.parametrize(("service", "put", "take"), IN_AND_OUT)
-def test_an_account_has_a_ceiling(desk: Desk, service: Service, put: Type, take: Type) -> None:
+def test_account_credit_is_declined_above_the_maximum_balance(
+    desk: Desk, service: Service, put: Type, take: Type
+) -> None:
     approved(desk.do(service, put, AMOUNT_MAX_MINOR))
     declined(desk.do(service, put, 1), "61")
     approved(desk.do(service, take, 1))
@@ -64,7 +65,7 @@ def test_an_account_has_a_ceiling(desk: Desk, service: Service, put: Type, take:
         (POINT, Type.EARN, Type.REDEEM, Type.CANCEL),
     ],
 )
-def test_what_was_put_in_and_is_spent_cannot_be_taken_back(
+def test_account_credit_cannot_be_undone_after_part_of_it_is_spent(
     desk: Desk, service: Service, put: Type, take: Type, undo: Type
 ) -> None:
     original = approved(desk.do(service, put))
@@ -73,7 +74,7 @@ def test_what_was_put_in_and_is_spent_cannot_be_taken_back(
     assert desk.state(original.key) is State.CAPTURED
 
 
-def test_the_cards_next_touch_may_be_at_another_shop_the_books_stay_the_first_ones(
+def test_advice_from_another_merchant_is_booked_to_the_original_terminal(
     desk: Desk,
 ) -> None:
     approved(desk.do(E_MONEY, Type.TOP_UP, 5000))
@@ -92,14 +93,14 @@ def test_the_cards_next_touch_may_be_at_another_shop_the_books_stay_the_first_on
     assert desk.open(terminal="T1") == (ServiceTotal(E_MONEY, 3, 6000, 1000),)
 
 
-def test_only_an_advice_says_what_was_written(desk: Desk) -> None:
+def test_card_write_field_is_ignored_except_in_an_advice(desk: Desk) -> None:
     strange = msgspec.structs.replace(desk.command(E_MONEY, Type.TOP_UP), card_write=99)
     approved(desk.apply(strange)[0])
     approved(desk.do(E_MONEY, Type.ADVICE, of=strange.key, write=CardWrite.WRITTEN))
 
 
-def test_points_can_be_given_later_against_the_receipt_once_within_30_days(desk: Desk) -> None:
-    """Receipts 99 and 98 of 12 June, on 12 and on 13 July."""
+def test_backdated_points_are_awarded_once_and_only_within_30_days(desk: Desk) -> None:
+    """Receipts 99 and 98 of 12 June are submitted on 12 July and 13 July."""
 
     def against(receipt: int) -> Command:
         command = desk.command(POINT, Type.EARN, 49, stan=receipt)

@@ -21,7 +21,7 @@ def unknown_top_up(desk):
 
 
 @pytest.mark.parametrize("token", ["tok-one", "tok-other"])
-def test_foreign_original_is_refused_like_an_absent_one(token):
+def test_other_merchants_transaction_is_refused_like_a_missing_one(token):
     desk, tombstone = Desk(), "T1.20261123.000500.0200"
     approved(desk.do(Service.CREDIT, Type.REVERSAL, of=tombstone))
     unknown, advice = unknown_top_up(desk)
@@ -37,19 +37,19 @@ def test_foreign_original_is_refused_like_an_absent_one(token):
         assert [each[0] for each in responses] == [RefusalKind.ORIGINAL_NOT_FOUND]
 
 
-def test_foreign_advice_is_admitted_for_an_unknown_write_of_the_same_card():
+def test_other_merchants_advice_is_admitted_if_the_card_write_is_unknown():
     desk = Desk()
     key, _ = unknown_top_up(desk)
     assert desk.admit(desk.command(E_MONEY, Type.ADVICE, of=key, **OUTSIDER)) is None
 
 
-def test_logged_foreign_advice_keeps_its_decline_code():
+def test_other_merchants_advice_already_in_the_log_keeps_its_decline_code():
     desk = Desk()
     key = desk.do(Service.CREDIT, Type.SALE).key
     assert desk.do(E_MONEY, Type.ADVICE, of=key, **OUTSIDER).response_code == "57"
 
 
-async def test_concurrent_foreign_advices_are_not_left_to_apply(tmp_path):
+async def test_concurrent_advices_from_another_merchant_are_all_refused_at_admission(tmp_path):
     desk = Desk()
     async with leading(tmp_path) as engine:
         sale = await engine.submit(desk.command(Service.CREDIT, Type.SALE))

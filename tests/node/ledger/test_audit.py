@@ -1,4 +1,4 @@
-"""The audit finds what does not add up, and the log makes the same ledger again."""
+"""The ledger audit detects inconsistent rows, and a replay of the log reproduces the ledger."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.node.ledger.desk import Desk, approved
 
 @pytest.fixture
 def busy(desk: Desk) -> Desk:
-    """A ledger with something of everything in it."""
+    """A ledger with rows in most tables and transactions of most kinds."""
     sale = approved(desk.do(Service.CREDIT, Type.SALE))
     approved(desk.do(Service.CREDIT, Type.REFUND, 300, of=sale.key))
     hold = approved(desk.do(Service.DCC, Type.AUTHORISE))
@@ -40,7 +40,7 @@ def busy(desk: Desk) -> Desk:
 
 
 @pytest.mark.parametrize("table", list(Table))
-def test_a_row_lost_is_found(busy: Desk, table: Table) -> None:
+def test_audit_detects_any_missing_row(busy: Desk, table: Table) -> None:
     for lost, _ in busy.storage.scan(table):
         less = MemoryStorage()
         for each in Table:
@@ -52,7 +52,9 @@ def test_a_row_lost_is_found(busy: Desk, table: Table) -> None:
 
 
 @pytest.mark.parametrize(("table", "place"), [(Table.TOTAL, 1), (Table.CLOSING, 3)])
-def test_a_sum_that_is_not_its_acts_is_found(busy: Desk, table: Table, place: int) -> None:
+def test_audit_detects_a_total_that_differs_from_its_transactions(
+    busy: Desk, table: Table, place: int
+) -> None:
     for key, row in busy.storage.scan(table):
         changed = MemoryStorage(busy.storage)
         value = msgspec.msgpack.decode(row, strict=False)
@@ -63,7 +65,7 @@ def test_a_sum_that_is_not_its_acts_is_found(busy: Desk, table: Table, place: in
 
 
 @pytest.mark.parametrize("change", [-1, 1])
-def test_a_balance_that_is_not_its_records_is_found(busy: Desk, change: int) -> None:
+def test_audit_detects_a_balance_that_differs_from_its_records(busy: Desk, change: int) -> None:
     (key, row), *_ = (each for each in busy.storage.scan(Table.BALANCE) if each[0][0] == "4")
     balance, holder = msgspec.msgpack.decode(row)
     changed = MemoryStorage(busy.storage)
@@ -71,14 +73,14 @@ def test_a_balance_that_is_not_its_records_is_found(busy: Desk, change: int) -> 
     assert any(key in problem for problem in verify(changed))
 
 
-def test_a_row_that_cannot_be_read_is_named(busy: Desk) -> None:
+def test_audit_names_an_undecodable_row(busy: Desk) -> None:
     for table in Table:
         changed = MemoryStorage(busy.storage)
         changed.put(table, [("spoilt", b"\xc1")])
         assert any("spoilt" in problem for problem in verify(changed))
 
 
-def test_the_digest_is_over_tables_keys_and_values_not_their_concatenation() -> None:
+def test_ledger_digest_distinguishes_table_key_and_value_boundaries() -> None:
     first, second = MemoryStorage(), MemoryStorage()
     first.put(Table.RECORD, [("ab", b"c")])
     second.put(Table.RECORD, [("a", b"bc")])
@@ -87,12 +89,12 @@ def test_the_digest_is_over_tables_keys_and_values_not_their_concatenation() -> 
     assert len({digest(first), digest(second), digest(third), digest(MemoryStorage())}) == 4
 
 
-def test_the_log_makes_the_same_ledger_again(busy: Desk) -> None:
+def test_replaying_the_log_reproduces_the_ledger(busy: Desk) -> None:
     assert rederive(busy.storage, busy.log) == []
 
 
 @given(days(), st.data())
-def test_where_the_beginning_of_the_log_is_gone_each_record_is_held_against_its_entry(
+def test_audit_checks_each_record_against_its_entry_when_the_log_is_pruned(
     batches: Batches, data: st.DataObject
 ) -> None:
     log = [(at, encode_batch(ms, tuple(batch))) for at, (ms, batch) in enumerate(batches, 1)]
@@ -113,7 +115,7 @@ def test_where_the_beginning_of_the_log_is_gone_each_record_is_held_against_its_
             assert any(key in problem for problem in unlogged(now, cut, less))
 
 
-def test_totals_are_closed_and_open_by_service(busy: Desk) -> None:
+def test_audit_totals_split_closed_and_open_amounts_by_service(busy: Desk) -> None:
     sums = totals(busy.storage)
     assert set(sums) == {service.name for service in Service}
     credit = sums["CREDIT"]

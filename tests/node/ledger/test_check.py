@@ -1,4 +1,4 @@
-"""Bounds and rules a field at a time, before anything is looked up."""
+"""Request validation: field limits and rules that need no ledger lookup."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ PAN = "4111111111111111"
 
 
 def fields(**changes: Any) -> list[str]:
-    """The fields at fault in a sale with some changes."""
+    """Return the names of the invalid fields in a sale with these changes."""
     return [problem.field for problem in check_settle(**(SALE | changes))]
 
 
@@ -90,7 +90,7 @@ AT_THEIR_BOUNDS = {
         ({**DCC, "dcc": Dcc(2040, "KWD", "0.00204")}, []),
     ],
 )
-def test_every_field_at_fault_is_named_at_once(
+def test_validation_reports_all_invalid_fields_together(
     changes: dict[str, Any], at_fault: list[str]
 ) -> None:
     assert fields(**changes) == at_fault
@@ -115,17 +115,17 @@ def test_every_field_at_fault_is_named_at_once(
         "memo": ["m" * 65, "two\nlines"],
     }.items(),
 )
-def test_a_field_out_of_bounds_is_named(field: str, values: list[object]) -> None:
+def test_validation_names_an_out_of_range_field(field: str, values: list[object]) -> None:
     for value in values:
         assert fields(**{field: value}) == [field], value
 
 
 @pytest.mark.parametrize("kind", [0, 13, 20, -5])
-def test_a_type_that_is_none_is_named(kind: int) -> None:
+def test_validation_rejects_an_unknown_transaction_type(kind: int) -> None:
     assert "type" in fields(kind=kind)
 
 
-def test_a_type_that_the_service_does_not_have_is_named_with_those_it_has() -> None:
+def test_unsupported_transaction_type_error_lists_the_supported_types() -> None:
     problems = check_settle(**(SALE | {"service": Service.J_DEBIT, "kind": Type.VOID}))
     assert "REFUND" in next(each.description for each in problems if each.field == "type")
 
@@ -140,7 +140,9 @@ def test_a_type_that_the_service_does_not_have_is_named_with_those_it_has() -> N
         (Service.POINT, Type.CANCEL),
     ],
 )
-def test_an_act_on_another_transaction_names_it(service: Service, kind: Type) -> None:
+def test_follow_up_transaction_requires_a_well_formed_original_key(
+    service: Service, kind: Type
+) -> None:
     assert fields(service=service, kind=kind, original_key=ORIGINAL) == []
     for key in ("", "T0001", ORIGINAL + "0", "T0001.20261123.41.0200", "." + ORIGINAL):
         assert fields(service=service, kind=kind, original_key=key) == ["original_key"]
@@ -167,7 +169,7 @@ def test_an_act_on_another_transaction_names_it(service: Service, kind: Type) ->
         ],
     }.items(),
 )
-def test_an_offer_that_contradicts_itself_is_named(field: str, offers: list[Dcc]) -> None:
+def test_validation_names_the_invalid_field_of_a_dcc_offer(field: str, offers: list[Dcc]) -> None:
     for dcc in offers:
         assert fields(service=Service.DCC, dcc=dcc) == [f"dcc.{field}"], dcc
 
@@ -178,7 +180,7 @@ def test_an_offer_that_contradicts_itself_is_named(field: str, offers: list[Dcc]
     rate=st.integers(1, 10**6),
     scale=st.integers(0, 6),
 )
-def test_an_offer_rounded_either_way_passes(
+def test_dcc_amount_may_be_rounded_up_or_down(
     amount: int, currency: str, rate: int, scale: int
 ) -> None:
     text = f"{rate / 10**scale:.{scale}f}"
@@ -205,11 +207,13 @@ def test_an_offer_rounded_either_way_passes(
         "1 2 3 4111 1111 1111 1111 9 9",
     ],
 )
-def test_a_card_number_is_seen_however_it_is_written(text: str) -> None:
+def test_card_number_in_a_memo_is_detected_despite_separators_or_full_width_digits(
+    text: str,
+) -> None:
     assert fields(memo=text) == ["memo"]
 
 
-def test_other_digits_are_not_card_numbers() -> None:
+def test_card_number_detection_ignores_other_digit_strings() -> None:
     for text in (
         "4111111111111112",
         "41111111111",
@@ -220,13 +224,13 @@ def test_other_digits_are_not_card_numbers() -> None:
         assert not holds_card_number(text), text
 
 
-def test_a_card_number_is_refused_where_a_card_or_a_person_could_put_it() -> None:
+def test_card_number_is_rejected_in_the_brand_and_card_token() -> None:
     assert fields(brand=f"VISA-{PAN}") == ["brand"]
     for token in (PAN, f"tok-{PAN}", "tok_4111-1111-1111-1111", f"{PAN}D25121010000000F"):
         assert fields(card_token=token) == ["card_token"], token
 
 
-def test_a_longer_text_is_no_more_work(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_card_number_search_is_bounded_for_long_fields(monkeypatch: pytest.MonkeyPatch) -> None:
     searched: list[str] = []
 
     def search(text: str) -> bool:
@@ -241,8 +245,8 @@ def test_a_longer_text_is_no_more_work(monkeypatch: pytest.MonkeyPatch) -> None:
     assert all(len(text) <= validation.SEARCHED_CHARACTERS for text in searched)
 
 
-def test_a_shop_whose_numbers_read_as_card_numbers_can_pay() -> None:
-    """One in ten does, and would be refused for ever."""
+def test_merchant_and_terminal_ids_that_pass_the_luhn_check_are_accepted() -> None:
+    """One numeric id in ten passes it by chance."""
     for number in range(100):
         terminal, merchant = str(4_970_100_000_000 + number), str(378_282_246_310_000 + number)
         key = f"{terminal}.20261123.000041.0200"
@@ -257,18 +261,18 @@ def test_a_shop_whose_numbers_read_as_card_numbers_can_pay() -> None:
 @given(st.uuids() | st.binary(min_size=32, max_size=32).map(bytes.hex))
 @example("11111111-1111-4111-8111-411111111111")
 @example("4111111111111111" * 4)
-def test_a_token_that_is_a_uuid_or_a_hash_is_no_card_number(token: object) -> None:
+def test_uuid_or_hash_token_is_not_mistaken_for_a_card_number(token: object) -> None:
     assert fields(card_token=str(token)) == []
 
 
-def test_an_exact_rate_is_no_card_number() -> None:
+def test_long_dcc_rate_is_not_mistaken_for_a_card_number() -> None:
     for rate in range(100):
         dcc = Dcc(667, "USD", f"0.006670000000{rate:02d}")
         assert fields(service=Service.DCC, dcc=dcc) == []
 
 
 @given(st.text("0123456789", min_size=11, max_size=18), st.sampled_from(["", " ", "-", "　"]))
-def test_any_digits_with_their_check_digit_are_seen(digits: str, between: str) -> None:
+def test_any_luhn_valid_number_is_detected_as_a_card_number(digits: str, between: str) -> None:
     check = next(digit for digit in "0123456789" if passes_luhn(digits + digit))
     assert holds_card_number(between.join(digits + check))
     wrong = str((int(check) + 1) % 10)
@@ -305,19 +309,19 @@ def close_fields(**changes: Any) -> list[str]:
         (0, (ServiceTotal(1, 1, 1, 1, 2**63 - 1),), ["expected[0].refunded_minor"]),
     ],
 )
-def test_a_close_is_of_one_service_or_all_and_so_are_the_totals_it_expects(
+def test_close_validation_checks_the_service_and_expected_totals(
     service: int, expected: tuple[ServiceTotal, ...], at_fault: list[str]
 ) -> None:
     assert close_fields(service=service, expected=expected) == at_fault
 
 
-def test_totals_are_asked_by_merchant_terminal_and_service() -> None:
+def test_interim_validation_checks_merchant_terminal_and_service() -> None:
     assert check_interim("SHOP-1", "T0001", 0) == []
     problems = check_interim("", "T.1", 8)
     assert [problem.field for problem in problems] == ["merchant_id", "terminal_id", "service"]
 
 
-def test_an_inquiry_names_a_whole_key() -> None:
+def test_inquiry_requires_a_complete_idempotency_key() -> None:
     assert check_key(ORIGINAL) == []
     for key in ("", "T0001", PAN, ORIGINAL + "\n"):
         assert [problem.field for problem in check_key(key)] == ["idempotency_key"]

@@ -1,4 +1,4 @@
-"""Daily close and interim totals: what is in them, what they reset, and when they do not."""
+"""The daily close and interim totals: their contents, resets and mismatches."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def close(
     return desk.do(service, Type.CLOSE, terminal=terminal, token="", expected=expected)
 
 
-def test_one_service_closes_alone_and_all_together_in_order(desk: Desk) -> None:
+def test_close_covers_one_service_or_all_services_in_order(desk: Desk) -> None:
     approved(desk.do(POINT, Type.EARN, 10))
     approved(desk.do(CREDIT, Type.SALE))
     assert approved(close(desk, POINT)).totals == (ServiceTotal(POINT, 1, 10),)
@@ -34,14 +34,14 @@ def test_one_service_closes_alone_and_all_together_in_order(desk: Desk) -> None:
     assert [total.service for total in approved(close(desk)).totals] == [CREDIT, POINT]
 
 
-def test_nothing_done_closes_too(desk: Desk) -> None:
+def test_close_without_transactions_is_approved_with_empty_totals(desk: Desk) -> None:
     assert approved(close(desk)).totals == ()
     assert approved(close(desk, CREDIT)).totals == (ServiceTotal(CREDIT),)
     assert not list(desk.storage.scan(Table.CLOSING))
 
 
-def test_interim_totals_reset_nothing(desk: Desk) -> None:
-    """Declines, balances and holds are in none."""
+def test_reading_interim_totals_does_not_reset_them(desk: Desk) -> None:
+    """The totals exclude declines, balance inquiries and authorisations."""
     desk.do(CREDIT, Type.SALE, token="tok-DECLINE05")
     desk.do(POINT, Type.BALANCE)
     desk.do(CREDIT, Type.AUTHORISE)
@@ -60,7 +60,9 @@ def test_interim_totals_reset_nothing(desk: Desk) -> None:
         (ServiceTotal(POINT), ServiceTotal(CREDIT, 1, 1000), ServiceTotal(Service.DCC)),
     ],
 )
-def test_totals_that_agree_close(desk: Desk, expected: tuple[ServiceTotal, ...]) -> None:
+def test_close_is_approved_when_the_expected_totals_match(
+    desk: Desk, expected: tuple[ServiceTotal, ...]
+) -> None:
     approved(desk.do(CREDIT, Type.SALE))
     approved(close(desk, expected=expected))
     assert desk.open() == ()
@@ -76,7 +78,7 @@ def test_totals_that_agree_close(desk: Desk, expected: tuple[ServiceTotal, ...])
         (ServiceTotal(CREDIT, 1, 1000), ServiceTotal(POINT, 1, 1)),
     ],
 )
-def test_totals_that_differ_are_a_mismatch_with_both_and_no_reset(
+def test_mismatched_close_returns_both_totals_and_resets_nothing(
     desk: Desk, expected: tuple[ServiceTotal, ...]
 ) -> None:
     approved(desk.do(CREDIT, Type.SALE))

@@ -1,4 +1,4 @@
-"""One key, one effect, one answer: in the log again, in a batch twice, with other content."""
+"""Idempotency keys that are repeated or reused, and empty or malformed log entries."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.node.ledger.desk import Desk, approved, declined
 CREDIT = Service.CREDIT
 
 
-def test_the_start_of_an_epoch_settles_nothing(desk: Desk) -> None:
+def test_empty_epoch_start_entry_leaves_the_ledger_unchanged(desk: Desk) -> None:
     before = digest(desk.storage)
     assert apply_payload(desk.storage, 1, b"") == ()
     assert digest(desk.storage) == before
@@ -31,14 +31,14 @@ def test_the_start_of_an_epoch_settles_nothing(desk: Desk) -> None:
         (msgspec.msgpack.encode((99, 1, ())), "format 99"),
     ],
 )
-def test_a_payload_that_cannot_be_read_stops_the_apply_and_writes_nothing(
+def test_applying_a_malformed_payload_raises_payload_error(
     desk: Desk, payload: bytes, what: str | None
 ) -> None:
     with pytest.raises(PayloadError, match=what):
         apply_payload(desk.storage, 1, payload)
 
 
-def test_a_key_twice_in_one_entry_has_one_effect(desk: Desk) -> None:
+def test_duplicate_command_in_one_entry_is_applied_once(desk: Desk) -> None:
     command = desk.command(CREDIT, Type.SALE)
     first, second = desk.apply(command, command)
     assert (first.replayed, second.replayed) == (False, True)
@@ -53,7 +53,7 @@ def test_a_key_reused_with_other_content_is_refused(desk: Desk) -> None:
     assert (answer.kind, answer.response_code) == (RefusalKind.KEY_REUSED, "12")
 
 
-def test_a_key_reused_within_one_entry_is_told_and_the_first_stands(desk: Desk) -> None:
+def test_key_reused_within_one_entry_is_declined_and_keeps_the_first_result(desk: Desk) -> None:
     first, second = desk.apply(
         desk.command(CREDIT, Type.SALE, stan=7), desk.command(CREDIT, Type.REFUND, 1001, stan=7)
     )

@@ -1,4 +1,4 @@
-"""What must hold whatever is asked."""
+"""Ledger invariants over random sequences of commands."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from tests.node.ledger.days import TERMINALS, Batches, day, days, run
 
 
 def new_approvals(heard: list[tuple[Command, Receipt]]) -> list[tuple[Command, Receipt]]:
-    """Approved first answers: each is one effect."""
+    """Return the approvals that are not replays."""
     return [
         (command, receipt)
         for command, receipt in heard
@@ -44,7 +44,7 @@ def new_approvals(heard: list[tuple[Command, Receipt]]) -> list[tuple[Command, R
     ]
 
 
-def test_drawn_days_reach_every_rule() -> None:
+def test_generated_days_cover_every_transaction_type_decline_code_and_state() -> None:
     approvals: Counter[tuple[int, int]] = Counter()
     codes: Counter[str] = Counter()
     states: Counter[int] = Counter()
@@ -62,7 +62,7 @@ def test_drawn_days_reach_every_rule() -> None:
 
 
 @given(days())
-def test_the_books_add_up_after_every_entry(batches: Batches) -> None:
+def test_ledger_passes_the_audit_after_every_entry(batches: Batches) -> None:
     storage = MemoryStorage()
     for index, (stamp, batch) in enumerate(batches, 1):
         apply_payload(storage, index, encode_batch(stamp, tuple(batch)))
@@ -70,7 +70,7 @@ def test_the_books_add_up_after_every_entry(batches: Batches) -> None:
 
 
 @given(days())
-def test_what_was_heard_as_captured_voided_and_refunded_is_closed_or_open(
+def test_approved_amounts_equal_closed_plus_open_totals(
     batches: Batches,
 ) -> None:
     storage, heard = run(batches)
@@ -115,7 +115,7 @@ def _net(total: ServiceTotal) -> int:
 
 
 @given(days())
-def test_balances_are_what_was_heard_and_never_negative(batches: Batches) -> None:
+def test_balances_match_the_approved_transactions_and_are_never_negative(batches: Batches) -> None:
     _, heard = run(batches)
     balances: dict[tuple[int, str], int] = defaultdict(int)
     begun: dict[str, tuple[int, int]] = {}
@@ -142,7 +142,7 @@ def test_balances_are_what_was_heard_and_never_negative(batches: Batches) -> Non
 
 
 @given(days())
-def test_a_shop_acts_on_anothers_payment_only_while_its_result_is_unknown(
+def test_merchant_can_resolve_another_merchants_payment_only_while_it_is_unknown(
     batches: Batches,
 ) -> None:
     _, heard = run(batches)
@@ -162,7 +162,7 @@ def test_a_shop_acts_on_anothers_payment_only_while_its_result_is_unknown(
 
 
 @given(days())
-def test_a_log_applied_twice_changes_nothing_and_says_the_same(batches: Batches) -> None:
+def test_reapplying_the_log_replays_its_receipts_and_changes_nothing(batches: Batches) -> None:
     storage, heard = run(batches)
     before = digest(storage)
     first: dict[str, Receipt] = {}
@@ -177,7 +177,7 @@ def test_a_log_applied_twice_changes_nothing_and_says_the_same(batches: Batches)
 
 
 @given(days())
-def test_how_commands_share_entries_does_not_matter(batches: Batches) -> None:
+def test_results_do_not_depend_on_batch_boundaries(batches: Batches) -> None:
     _, together = run(batches)
     _, alone = run([(stamp, [command]) for stamp, batch in batches for command in batch])
 
@@ -198,7 +198,7 @@ def test_how_commands_share_entries_does_not_matter(batches: Batches) -> None:
 
 
 @given(days())
-def test_admission_and_apply_agree(batches: Batches) -> None:
+def test_admission_result_matches_the_result_of_applying_the_command(batches: Batches) -> None:
     storage = MemoryStorage()
     index = 0
     for stamp, batch in batches:
@@ -271,7 +271,9 @@ _text = st.text(max_size=12) | st.sampled_from(
     ),
     _number,
 )
-def test_no_command_in_a_log_can_stop_a_replica(batches: list[list[Command]], stamp: int) -> None:
+def test_arbitrary_commands_never_crash_apply_or_admission(
+    batches: list[list[Command]], stamp: int
+) -> None:
     storage = MemoryStorage()
     for index, batch in enumerate(batches, 1):
         receipts = apply_payload(storage, index, encode_batch(stamp, tuple(batch)))

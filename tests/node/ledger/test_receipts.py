@@ -42,7 +42,7 @@ def test_an_earn_of_unknown_outcome_and_its_receipt_award_points_once(desk, orde
 
 
 @pytest.mark.parametrize("undo", [Type.CANCEL, Type.REVERSAL])
-def test_a_declined_or_undone_earn_leaves_the_receipt_free(desk, undo):
+def test_receipt_can_be_claimed_again_after_a_declined_or_undone_earn(desk, undo):
     receipt = approved(desk.do(CREDIT, Type.SALE)).key
     declined(earn(desk, receipt, token="tok-LOST41"), "41")
     mistake = approved(earn(desk, receipt)).key
@@ -66,12 +66,12 @@ def test_a_returned_purchase_earns_no_points(desk, kind, amount, code):
     assert earn(desk, receipt).response_code == code
 
 
-def test_a_receipt_expires_30_days_after_its_own_date(desk):
+def test_points_cannot_be_claimed_for_a_receipt_older_than_30_days(desk):
     approved(earn(desk, "T1.20261024.000001.0200"))
     declined(earn(desk, "T1.20261023.000001.0200"), "57")
 
 
-def test_the_audit_finds_a_wrong_claim(desk):
+def test_audit_detects_a_corrupt_points_claim(desk):
     receipt = approved(desk.do(CREDIT, Type.SALE)).key
     approved(earn(desk, receipt))
     damaged = MemoryStorage(desk.storage)
@@ -87,11 +87,11 @@ def validated(receipt_key):
 @pytest.mark.parametrize(
     "key", ["99", "T1.20261123.000005.0200", "T1.20261124.000001.0200", "T1.20261099.000001.0200"]
 )
-def test_a_receipt_must_be_an_earlier_key(key):
+def test_points_claim_must_name_an_earlier_transaction_key(key):
     assert [problem.field for problem in validated(key)] == ["original_key"]
 
 
 @pytest.mark.parametrize(("log_format", "code"), [(3, "30"), (4, "00")])
-async def test_receipts_are_refused_until_the_upgrade_is_finished(tmp_path, log_format, code):
+async def test_points_claims_are_refused_until_the_upgrade_is_finished(tmp_path, log_format, code):
     async with leading(tmp_path, lambda: START_MS, log_format=log_format) as engine:
         assert (await engine.submit(validated("T2.20261122.000099.0200"))).response_code == code

@@ -20,7 +20,7 @@ from node.ledger.tables import MemoryStorage
 from tests.node.storage.parts import sale
 
 
-def test_N1_offset_changes_the_numbers_but_not_the_index():
+def test_N1_reference_offset_changes_rrn_and_approval_code_but_not_the_index():
     (plain,) = apply_payload(MemoryStorage(), 3, encode_batch(1, (sale(1),)))
     storage, payload = MemoryStorage(), encode_batch(1, (sale(1),), reference_offset=FAILOVER_GAP)
     (shifted,) = apply_payload(storage, 3, payload)
@@ -30,7 +30,7 @@ def test_N1_offset_changes_the_numbers_but_not_the_index():
     assert verify(storage) == rederive(storage, [(3, payload)]) == []
 
 
-def test_N2_log_format_4_has_no_offset():
+def test_N2_log_format_4_has_no_reference_offset():
     assert failover_offset(3, log_format=4) == 0
     assert encode_batch(7, (), log_format=4) == msgspec.msgpack.encode((4, 7, ()))
     with pytest.raises(ValueError, match="format 4"):
@@ -38,12 +38,12 @@ def test_N2_log_format_4_has_no_offset():
 
 
 @pytest.mark.parametrize(("age_ms", "extra"), [(-5, 0), (5, 5), (2**50, AGE_GAP_MAX)])
-def test_N4_skip_for_the_age_of_a_backup_is_bounded(age_ms, extra):
+def test_N4_restore_index_skip_grows_with_backup_age_up_to_a_limit(age_ms, extra):
     assert restore_index(9, age_ms) == 9 + RESTORE_GAP + extra
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_ranges_never_overlap_in_random_sequences_of_failovers_and_restores(seed):
+def test_reference_number_ranges_never_overlap_across_random_failovers_and_restores(seed):
     """The backup misses up to seven discarded replicas, and each history loses its tail."""
     rng = random.Random(seed)
     index = discarded = unseen = known = issued = 0

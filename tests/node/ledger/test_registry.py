@@ -79,7 +79,9 @@ def test_the_previous_merchant_can_reverse_and_close_at_a_moved_terminal(desk):
     ("services", "refused"),
     [([Service.E_MONEY], {"MARKET", "UNLISTED"}), ([], {*MERCHANTS, "UNLISTED"})],
 )
-def test_a_close_of_all_services_depends_on_the_contracts(desk, services, refused):
+def test_close_of_all_services_is_refused_only_if_a_contracted_service_is_stopped(
+    desk, services, refused
+):
     register(desk, TOWN)
     desk.apply(windows.order(schedule(TERMINAL_ACTS, *services)))
     for name in (*MERCHANTS, "UNLISTED"):
@@ -97,7 +99,7 @@ def test_contracts_apply_to_the_interim_totals_of_an_unlisted_terminal(desk):
     assert interim_refusal(desk.storage, "MARKET-1", 0, START_MS)
 
 
-def test_interleaved_repeated_and_abandoned_updates_are_all_or_nothing(desk):
+def test_interleaved_repeated_and_abandoned_registry_updates_are_atomic(desk):
     rng, live, outcomes = random.Random(1), Registry(), set()
 
     def draw():
@@ -125,7 +127,7 @@ def test_interleaved_repeated_and_abandoned_updates_are_all_or_nothing(desk):
     assert rederive(desk.storage, desk.log) == []
 
 
-def test_an_update_with_a_lost_or_malformed_part_does_not_commit(desk):
+def test_registry_update_with_a_lost_or_malformed_part_does_not_commit(desk):
     first, _, *rest = update(desk, TOWN)
     approved(*desk.apply(first))
     misplaced = '{"upload":"a","base":0,"number":0,"last":true,"terminals":{"4096":{"T":"M"}}}'
@@ -134,7 +136,7 @@ def test_an_update_with_a_lost_or_malformed_part_does_not_commit(desk):
     assert download(desk.storage.get)[1] == Registry()
 
 
-def test_the_audit_finds_a_lost_shard():
+def test_audit_detects_a_lost_registry_shard():
     desk = Desk()
     register(desk, TOWN)
     key = registry.read_head(desk.storage.get).key(registry.merchant_shard("KIOSK"))
@@ -142,7 +144,7 @@ def test_the_audit_finds_a_lost_shard():
     assert "registry: terminal KIOSK-1 belongs to unknown merchant KIOSK" in verify(desk.storage)
 
 
-def test_nothing_new_is_written_before_the_upgrade_is_finished(desk):
+def test_registry_and_window_history_are_not_written_until_the_upgrade_is_finished(desk):
     (answer,) = supported_only(lambda: 3, lambda commands: [None])(update(desk, TOWN)[:1])
     assert isinstance(answer, Refusal)
     assert "upgrade finish" in answer.message
@@ -152,7 +154,7 @@ def test_nothing_new_is_written_before_the_upgrade_is_finished(desk):
     assert b"rolled_back" not in windows.encode_windows(windows.stored(desk.storage))
 
 
-def test_the_rows_of_log_format_4_do_not_change(desk):
+def test_registry_rows_of_log_format_4_keep_their_digest(desk):
     text = (
         '{"upload":"a","base":0,"number":0,"last":true,"terminals":{"6752":{"T":"M"}},'
         '"merchants":{"672":{"M":["店",[1,100],[["fax","0300000000"]],"ja"]}}}'

@@ -1,4 +1,4 @@
-"""What becomes of a payment by each act on it, and which acts are refused."""
+"""Payment state transitions, and the follow-up transactions that are refused."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ FILLED_BY = {E_MONEY: TOP_UP, POINT: EARN}
 
 
 def asked(desk: Desk, act: Act, **fields: Any) -> Command:
-    """The command of an act."""
+    """Build the command for a step of a payment's history."""
     if isinstance(act, CardWrite):
         return desk.command(**{"kind": Type.ADVICE, "write": act, **fields})
     kind, amount = act if isinstance(act, tuple) else (act, None)
@@ -46,7 +46,7 @@ def asked(desk: Desk, act: Act, **fields: Any) -> Command:
 
 
 def lived(desk: Desk, service: Service, acts: list[Act]) -> str:
-    """The key of a payment that was begun by the first of these, and has seen the others.
+    """Apply a payment and its follow-ups, and return the payment's key.
 
     Where an account is kept it held 5,000; nothing else is open at the terminal.
     """
@@ -88,7 +88,7 @@ def lived(desk: Desk, service: Service, acts: list[Act]) -> str:
         ((COUPON,), [REDEEM, REVERSAL], State.REVERSED, (2, 1000, 1000), 0),
     ],
 )
-def test_what_becomes_of_a_payment(
+def test_follow_ups_update_the_payment_state_totals_and_balance(
     desk: Desk,
     services: tuple[Service, ...],
     acts: list[Act],
@@ -127,7 +127,7 @@ STRANGE = "T1.20261123.000777.0100"
 
 
 def refused(desk: Desk, command: Command, said: Said) -> None:
-    """Admission refuses it; found only at apply it is declined, and moves nothing."""
+    """Assert that admission refuses the command, and that apply declines it with no effect."""
     answer = desk.admit(command)
     assert isinstance(answer, Refusal), answer
     assert (answer.kind, answer.field) == said[:2], answer
@@ -186,15 +186,14 @@ def refused(desk: Desk, command: Command, said: Said) -> None:
         *((E_MONEY, [SALE], Type.ADVICE, {"write": write}, MEANING) for write in (0, 4, 99)),
     ],
 )
-def test_an_act_that_does_not_fit_the_payment_is_refused(
+def test_follow_up_that_conflicts_with_the_original_payment_is_refused(
     desk: Desk, service: Service, acts: list[Act], act: Act, more: dict[str, Any], said: Said
 ) -> None:
     key = lived(desk, service, acts)
     refused(desk, asked(desk, act, **{"service": service, "of": key, **more}), said)
 
 
-def test_only_what_has_begun_a_payment_is_acted_on(desk: Desk) -> None:
-    """The refusal names it."""
+def test_follow_up_of_a_capture_is_refused_with_the_key_of_the_authorisation(desk: Desk) -> None:
     original = approved(desk.do(CREDIT, AUTHORISE))
     captured = approved(desk.do(CREDIT, CAPTURE, of=original.key))
     for kind in (VOID, REFUND, REVERSAL):
@@ -205,10 +204,10 @@ def test_only_what_has_begun_a_payment_is_acted_on(desk: Desk) -> None:
         refused(desk, command, KIND)
 
 
-def test_an_authorisation_is_captured_by_any_terminal_of_its_shop_until_it_expires(
+def test_any_terminal_of_the_merchant_can_capture_an_authorisation_until_it_expires(
     desk: Desk,
 ) -> None:
-    """By the stamp of the entry: admission has no clock."""
+    """Expiry uses the log entry's timestamp, because admission has no clock."""
     fresh, stale = (approved(desk.do(CREDIT, AUTHORISE)) for _ in range(2))
     desk.now_ms = fresh.settled_at_ms + AUTHORISATION_LIFE_MS - 2
     approved(desk.do(CREDIT, CAPTURE, of=fresh.key, terminal="T2"))
@@ -236,7 +235,7 @@ def test_an_authorisation_is_captured_by_any_terminal_of_its_shop_until_it_expir
     ids=["declined", "voided", "reversed", "let go"],
 )
 @pytest.mark.parametrize("service", [CREDIT, Service.DCC])
-def test_what_charges_nothing_is_reversed_and_moves_nothing(
+def test_reversal_of_a_declined_or_undone_payment_is_approved_with_no_effect(
     desk: Desk, service: Service, begins: Type, token: str, undone_by: Type | None
 ) -> None:
     original = desk.do(service, begins, token=token)
@@ -249,8 +248,8 @@ def test_what_charges_nothing_is_reversed_and_moves_nothing(
     assert (desk.open(), desk.state(original.key)) == before
 
 
-def test_a_reversal_of_what_charges_nothing_was_declined_before_log_format_3(desk: Desk) -> None:
-    """A replica of an older release applies the same entry, and must come to the same."""
+def test_log_format_2_declines_the_reversal_of_an_expired_or_declined_payment(desk: Desk) -> None:
+    """A replica of an older release applies the same entry and must get the same result."""
     hold = approved(desk.do(CREDIT, AUTHORISE))
     desk.now_ms += AUTHORISATION_LIFE_MS
     late = desk.command(CREDIT, REVERSAL, of=hold.key)
@@ -261,8 +260,8 @@ def test_a_reversal_of_what_charges_nothing_was_declined_before_log_format_3(des
     declined(desk.apply(command, log_format=2)[0], "21")
 
 
-def test_a_reversal_before_its_original_refuses_it_when_it_comes(desk: Desk) -> None:
-    """Nothing but another reversal can be done with what it has left."""
+def test_early_reversal_declines_its_original_when_that_arrives(desk: Desk) -> None:
+    """Only another reversal may refer to the tombstone."""
     late = desk.command(CREDIT, SALE)
     for _ in range(2):
         reversal = desk.command(CREDIT, REVERSAL, of=late.key)
@@ -287,10 +286,8 @@ def test_a_reversal_before_its_original_refuses_it_when_it_comes(desk: Desk) -> 
 
 
 @pytest.mark.parametrize("kind", [CAPTURE, REFUND, VOID, REVERSAL])
-def test_every_act_on_a_dcc_payment_is_in_the_currency_and_at_the_rate_of_the_offer(
-    desk: Desk, kind: Type
-) -> None:
-    """At another rate the holder would be charged what nobody has agreed to."""
+def test_dcc_follow_up_must_use_the_currency_and_rate_of_the_offer(desk: Desk, kind: Type) -> None:
+    """Another rate would charge an amount that the cardholder did not accept."""
     original = approved(desk.do(Service.DCC, AUTHORISE if kind is CAPTURE else SALE))
     for other, field in (
         (Dcc(617, "EUR", "0.00617"), "dcc.card_currency"),
@@ -302,14 +299,16 @@ def test_every_act_on_a_dcc_payment_is_in_the_currency_and_at_the_rate_of_the_of
 
 
 def holders(desk: Desk, receipt: Receipt) -> int:
-    """What the ledger says was charged or given back in the holder's currency."""
+    """Return a transaction's recorded amount in the cardholder's currency."""
     dcc = desk.inquire(receipt.key).dcc
     assert dcc is not None
     assert (dcc.card_currency, dcc.rate) == (OFFER.card_currency, OFFER.rate)
     return dcc.card_amount_minor
 
 
-def test_the_holders_amounts_follow_from_the_offer_whatever_a_terminal_states(desk: Desk) -> None:
+def test_cardholder_amount_is_computed_from_the_dcc_offer_not_taken_from_the_terminal(
+    desk: Desk,
+) -> None:
     original = approved(desk.do(Service.DCC, AUTHORISE))
     stated = Dcc(601, "USD", "0.00667")
     capture = desk.do(Service.DCC, CAPTURE, 900, of=original.key, dcc=stated)
@@ -320,7 +319,7 @@ def test_the_holders_amounts_follow_from_the_offer_whatever_a_terminal_states(de
 
 
 @given(st.lists(st.integers(1, 400), min_size=1, max_size=12), st.integers(1, 1000))
-def test_dcc_refunds_give_back_all_that_was_charged_and_no_more(
+def test_dcc_partial_refunds_sum_to_exactly_the_charged_amount(
     amounts: list[int], captured: int
 ) -> None:
     desk = Desk()

@@ -1,4 +1,4 @@
-"""Which service allows what, what a beginning does, what is declined, and what a site offers."""
+"""Transaction types per service, reference numbers, declines, and the services of a site."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ ALL = [(service, kind) for service in Service for kind in Type if kind < Type.CL
 
 
 @pytest.mark.parametrize(("service", "kind"), ALL)
-def test_a_type_outside_the_table_is_refused_and_would_be_declined(
+def test_transaction_type_unsupported_by_the_service_is_refused_and_declined(
     desk: Desk, service: Service, kind: Type
 ) -> None:
     command = desk.command(service, kind, of="T1.20261123.999999.0200")
@@ -47,7 +47,7 @@ def test_a_type_outside_the_table_is_refused_and_would_be_declined(
         declined(desk.apply(command)[0], "57")
 
 
-def test_references_come_from_the_place_in_the_log_and_nothing_else() -> None:
+def test_rrn_and_approval_code_depend_only_on_the_log_position() -> None:
     desk, other = Desk(), Desk()
     first = desk.apply(*(desk.command(Service.CREDIT, Type.SALE) for _ in range(3)))
     second = desk.apply(desk.command(Service.CREDIT, Type.SALE))
@@ -61,7 +61,7 @@ def test_references_come_from_the_place_in_the_log_and_nothing_else() -> None:
     assert [receipt.approval_code for receipt in again] == codes[:3]
 
 
-def test_approval_codes_come_again_as_late_as_six_digits_allow() -> None:
+def test_approval_codes_are_unique_across_16_full_batches() -> None:
     codes = {approval_code(index, place) for index in range(16) for place in range(4096)}
     assert len(codes) == 16 * 4096
 
@@ -98,7 +98,7 @@ def test_an_amount_out_of_range_that_reached_the_log_is_a_decline(desk: Desk, am
     declined(desk.do(Service.CREDIT, Type.SALE, amount), "13")
 
 
-def test_totals_never_overflow(desk: Desk) -> None:
+def test_payment_that_would_overflow_a_total_is_declined(desk: Desk) -> None:
     sale = approved(desk.do(Service.CREDIT, Type.SALE, AMOUNT_MAX_MINOR))
     full = SUM_MAX_MINOR - 5
     storage = MemoryStorage(desk.storage)
@@ -114,14 +114,14 @@ def test_totals_never_overflow(desk: Desk) -> None:
 
 
 def judged(desk: Desk, command: Command, offered: Sequence[str] = ("CREDIT",)) -> object:
-    """What a node of site b says to `command` before the log."""
+    """Return the admission result at site b, which offers only these services."""
     ask: Admit = partial(admit, desk.storage)
     (answer,) = offered_only("b", offered, ask)([command])
     return answer
 
 
 @pytest.mark.parametrize("service", [each for each in Service if each is not Service.CREDIT])
-def test_every_other_service_is_refused_with_its_fallback(service: Service) -> None:
+def test_service_not_offered_by_the_site_is_refused_with_fallback_advice(service: Service) -> None:
     desk = Desk()
     refused = judged(desk, desk.command(service, Type.SALE))
     assert isinstance(refused, Refusal)
@@ -139,7 +139,7 @@ def test_every_other_service_is_refused_with_its_fallback(service: Service) -> N
     assert facts["fallback_ja"] in refused.message
 
 
-def test_what_was_begun_there_can_be_ended_and_what_was_settled_is_answered_again() -> None:
+def test_site_accepts_retries_reversals_and_closes_of_a_service_it_does_not_offer() -> None:
     desk = Desk()
     topped_up = desk.command(Service.E_MONEY, Type.TOP_UP)
     desk.apply(topped_up)
@@ -151,6 +151,6 @@ def test_what_was_begun_there_can_be_ended_and_what_was_settled_is_answered_agai
     assert judged(desk, reversal) is judged(desk, close) is None
 
 
-def test_with_none_named_all_are_offered() -> None:
+def test_site_offers_every_service_if_none_is_listed() -> None:
     desk = Desk()
     assert judged(desk, desk.command(Service.E_MONEY, Type.SALE), ()) is None

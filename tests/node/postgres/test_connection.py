@@ -52,7 +52,7 @@ SECRET = "hunter2"
         "",
     ],
 )
-def test_a_rejected_dsn_is_never_quoted(template):
+def test_dsn_error_never_contains_the_password(template):
     with pytest.raises(DatabaseError, match="DSN") as caught:
         check_dsn(template.format(SECRET))
     assert SECRET not in "".join(traceback.format_exception(caught.value))
@@ -63,13 +63,13 @@ PIECES = ["host=", "port=", "user=", "password=", "postgresql://", "%ff", *" '\\
 
 @settings(derandomize=True)
 @given(st.lists(st.sampled_from(PIECES), max_size=8).map("".join))
-def test_any_text_is_rejected_or_keeps_its_options(dsn):
+def test_arbitrary_dsn_is_rejected_or_keeps_its_options(dsn):
     with suppress(DatabaseError):
         assert check_dsn(dsn).items() <= check_dsn(with_defaults(dsn)).items()
         assert "password" not in check_dsn(dsn)
 
 
-def test_remote_servers_are_verified_by_default(monkeypatch):
+def test_remote_postgres_servers_use_verify_full_tls_by_default(monkeypatch):
     monkeypatch.delenv("PGSSLMODE", raising=False)
     assert "sslmode" not in with_defaults("host=127.0.0.1,::1,/run/postgresql")
     assert "sslmode=verify-full" in with_defaults("host=localhost,198.18.0.1")
@@ -78,7 +78,9 @@ def test_remote_servers_are_verified_by_default(monkeypatch):
         check_encryption(SimpleNamespace(host="db", hostaddr="198.18.0.1", get_parameters=dict))
 
 
-async def test_a_wrong_dsn_is_named(postgres, empty_database, tmp_path, monkeypatch):
+async def test_connection_error_names_the_dsn_problem_without_the_password(
+    postgres, empty_database, tmp_path, monkeypatch
+):
     services = tmp_path / "services"
     services.write_text(f"[wrong]\npassword={SECRET}\n")
     monkeypatch.setenv("PGSERVICEFILE", str(services))
@@ -95,7 +97,7 @@ async def test_a_wrong_dsn_is_named(postgres, empty_database, tmp_path, monkeypa
         assert postgres.password not in str(caught.value)
 
 
-async def test_failures_of_several_servers_read_the_same_in_any_order(empty_database):
+async def test_connection_error_message_is_independent_of_host_order(empty_database):
     port, messages = free_port(), set()
     for hosts in ("127.0.0.1,127.0.0.2", "127.0.0.2,127.0.0.1"):
         dsn = f"{empty_database} host={hosts} port={port} load_balance_hosts=disable"
@@ -106,7 +108,7 @@ async def test_failures_of_several_servers_read_the_same_in_any_order(empty_data
     assert messages == {f"PostgreSQL: 127.0.0.1:{refused}; 127.0.0.2:{refused}"}
 
 
-async def test_a_lock_timeout_names_its_usual_cause(database):
+async def test_lock_timeout_error_mentions_the_standby_as_a_likely_cause(database):
     with (
         closing(await Session.open(database, 60_000)) as session,
         schema.exclusive_transaction(database),
@@ -115,7 +117,7 @@ async def test_a_lock_timeout_names_its_usual_cause(database):
         await session.execute(b"SET lock_timeout = 1", b"SELECT pg_advisory_lock(%d)" % LEDGER_LOCK)
 
 
-async def test_an_unusable_password_file_is_named(empty_database, tmp_path):
+async def test_password_file_error_names_the_file_and_the_problem(empty_database, tmp_path):
     (tmp_path / "empty").touch(0o600)
     (tmp_path / "public").touch()
     (tmp_path / "public").chmod(0o644)
@@ -183,7 +185,7 @@ async def test_large_batches_commit_over_verified_tls(
         assert connection.pgconn.ssl_in_use
 
 
-def test_hung_server_in_a_service_file_is_passed_over(postgres, tmp_path, monkeypatch):
+def test_hung_server_in_a_service_file_is_skipped(postgres, tmp_path, monkeypatch):
     dsn = f"service=kessai passfile={postgres.passfile} load_balance_hosts=disable"
     monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
 

@@ -32,7 +32,7 @@ WAITING = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
     ("names", "copies_min"),
     [("", 1), ("s2", 2), ('2 (s2,"s-3")', 3), ("ANY 2 (s2, s3)", 2), ("first 1(s2)", 2)],
 )
-def test_waiting_for_every_named_standby_is_safe(names, copies_min):
+def test_durability_check_accepts_settings_that_wait_for_enough_standbys(names, copies_min):
     server = ServerSettings("on", "on", names)
     check_durability(server, Postgres("", copies_min=copies_min))
     with pytest.raises(DatabaseError, match="at least 3"):
@@ -50,7 +50,7 @@ def test_waiting_for_every_named_standby_is_safe(names, copies_min):
         ),
     ],
 )
-def test_an_unsafe_setting_is_named_unless_the_provider_is_trusted(server, named):
+def test_durability_check_rejects_an_unsafe_setting_unless_the_provider_is_trusted(server, named):
     with pytest.raises(DatabaseError, match=named):
         check_durability(ServerSettings(*server), Postgres(""))
     check_durability(ServerSettings(*server), Postgres("", "provider"))
@@ -68,7 +68,9 @@ def test_quoted_standby_names_round_trip(names, count):
     ("database_ms", "node_ms", "stamp_ms"),
     [(60_000, 59_000, 60_000), (0, 60_000, 50_000), (10**9, 60_000, 65_000), (60_000, 0, 50_000)],
 )
-def test_one_wrong_clock_moves_time_neither_back_nor_far_ahead(database_ms, node_ms, stamp_ms):
+def test_timestamp_stays_monotonic_and_bounded_if_the_node_or_database_clock_is_wrong(
+    database_ms, node_ms, stamp_ms
+):
     assert Position("", "", "", 2, 1, 50_000, database_ms, "").stamp_ms(node_ms) == stamp_ms
 
 
@@ -82,7 +84,9 @@ def absent_standby(postgres, database, monkeypatch):
 
 
 @pytest.mark.usefixtures("absent_standby")
-async def test_a_commit_that_a_reload_releases_is_not_confirmed(postgres, database):
+async def test_commit_is_in_doubt_if_a_config_reload_ends_its_wait_for_the_standby(
+    postgres, database
+):
     with closing(writer(database, copies_min=2)) as node:
         commit = asyncio.create_task(node.commit(Work([SALE])))
         await eventually(lambda: postgres.execute(f"SELECT pid {WAITING}"))
@@ -107,7 +111,9 @@ async def test_abandoning_a_commit_neither_cancels_it_nor_piles_up_sessions(post
 
 
 @pytest.mark.usefixtures("absent_standby")
-async def test_a_retirement_that_no_standby_has_gives_no_dump(postgres, database, tmp_path):
+async def test_final_dump_fails_if_no_standby_confirms_the_ledgers_retirement(
+    postgres, database, tmp_path
+):
     """This may be a deposed primary, whose ledger is stale while its successor takes payments."""
     file, cancel = tmp_path / "dump", f"SELECT pg_cancel_backend(pid) {WAITING}"
     for _ in range(2):  # the second attempt finds the ledger retired, but only on this server
@@ -121,7 +127,9 @@ async def test_a_retirement_that_no_standby_has_gives_no_dump(postgres, database
 
 
 @pytest.mark.usefixtures("absent_standby")
-def test_a_command_names_the_standby_that_its_commit_waits_for(postgres, database, monkeypatch):
+def test_admin_command_timeout_names_the_standby_that_its_commit_waits_for(
+    postgres, database, monkeypatch
+):
     monkeypatch.setattr(schema, "WAIT_S", 1)
     for named in ("synchronous_standby_names = 'absent'", "lock timeout: an earlier commit"):
         with pytest.raises(DatabaseError, match=named):
@@ -172,7 +180,7 @@ def commit_gate(server):
         server.execute("DROP FUNCTION kessai.gate CASCADE")
 
 
-async def test_a_standby_that_is_named_but_not_yet_awaited_confirms_nothing(
+async def test_commit_is_in_doubt_if_the_standby_setting_is_not_yet_in_effect(
     primary, standby, monkeypatch
 ):
     """Sessions report the new setting at once, but wait only after the checkpointer has read it."""
@@ -186,7 +194,7 @@ async def test_a_standby_that_is_named_but_not_yet_awaited_confirms_nothing(
                 await writer(primary.dsn(), copies_min=2).commit(Work())
 
 
-async def test_an_answer_waits_for_a_standby_that_lacks_only_the_commit_record(
+async def test_commit_waits_for_a_standby_that_lacks_only_the_commit_record(
     primary, standby, monkeypatch
 ):
     """Another session's WAL can take the standby beyond a batch's writes, short of its commit."""
@@ -245,7 +253,9 @@ async def test_a_role_that_cannot_see_replication_progress_still_commits(primary
         approved(*(await node.commit(Work([sale]))).answers)
 
 
-async def test_a_node_stops_at_unsafe_replication_and_resumes(primary, standby, monkeypatch):
+async def test_node_stops_serving_until_unsafe_replication_settings_are_fixed(
+    primary, standby, monkeypatch
+):
     monkeypatch.setattr("node.postgres.committer.HEARTBEAT_S", 0.05)
     async with serving(primary.dsn(), copies_min=2) as node:
         for names in ("", "*", f"ANY 1 ({standby.name}, s3)"):
@@ -265,7 +275,7 @@ async def test_a_node_stops_at_unsafe_replication_and_resumes(primary, standby, 
     assert snapshot.audit(standby.dsn()) == snapshot.audit(primary.dsn())
 
 
-async def test_a_deposed_primary_answers_nothing_even_if_its_commit_is_cancelled(
+async def test_deposed_primary_acknowledges_nothing_even_if_its_commit_is_cancelled(
     primary, standby, monkeypatch
 ):
     monkeypatch.setattr("node.postgres.committer.HEARTBEAT_S", 3600)

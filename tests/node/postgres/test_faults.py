@@ -24,7 +24,7 @@ def sale(terminal):
 
 
 @pytest.mark.parametrize("replaced", [False, True])
-async def test_restore_repeats_no_rrn(database, replaced):
+async def test_rrn_is_not_reissued_after_a_database_restore(database, replaced):
     with closing(writer(database)) as node, closing(writer(database)) as fresh:
         (lost,) = (await node.commit(Work([sale("A")]))).answers
         sql(database, "TRUNCATE kessai.payments, kessai.writer")
@@ -59,7 +59,7 @@ async def test_restarted_node_remembers_its_highest_index_after_a_pg_dump_restor
     assert "database-rolled-back" in dict(node.alarms.active())
 
 
-async def test_role_that_cannot_skip_raises_alarm_and_stops_only_after_a_restore(
+async def test_missing_sequence_grant_raises_an_alarm_and_blocks_payments_only_after_a_restore(
     postgres, database, tmp_path
 ):
     postgres.execute(
@@ -128,7 +128,7 @@ async def test_immediate_shutdown_raises_no_warning_alarm(postgres, database):
     assert not dict(node.alarms.active())
 
 
-def test_shared_clock_jump_is_ignored_with_an_alarm():
+def test_clock_jump_on_both_node_and_database_is_ignored_with_an_alarm():
     alarms, now_ms, day_ms = [], wall_ms(), 86_400_000
     clock = LedgerClock(alarms.append)
     clock.set_reference(now_ms)
@@ -144,7 +144,7 @@ def test_standby_name_needs_exactly_one_connection(connected, named):
         check_standbys(server, connected, Postgres(""))
 
 
-def test_missing_safeguards_are_named():
+def test_safeguard_check_reports_disabled_checksums_and_a_default_standby_name():
     safe, unsafe = (
         Safeguards("on", "off", "off", "s2", ()),
         Safeguards("off", "off", "off", '"15/main"', ()),

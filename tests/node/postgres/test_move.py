@@ -82,7 +82,7 @@ async def test_an_interrupted_import_serves_nothing_and_can_be_repeated(
         assert approved(refund).rrn > newest_rrn
 
 
-async def test_the_most_recent_log_is_imported(empty_database, tmp_path):
+async def test_import_uses_the_replica_with_the_longest_log(empty_database, tmp_path):
     for name, sales in (("a1", 1), ("a2", 3), ("a3", 2)):
         desk = Desk()
         async with leading(tmp_path / name, eviction_ms=600_000) as engine:
@@ -92,7 +92,7 @@ async def test_the_most_recent_log_is_imported(empty_database, tmp_path):
     assert snapshot.audit(empty_database).records == 3
 
 
-def test_after_an_import_the_same_directories_serve_only_that_ledger(empty_database, old):
+def test_data_directory_is_bound_to_the_imported_ledger(empty_database, old):
     binding = LedgerBinding(old[0]["a1"])
     with pytest.raises(DatabaseError, match="embedded ledger"):
         binding.check(old[1].cluster_id)
@@ -112,7 +112,9 @@ def test_a_ledger_is_imported_only_once(database, old):
         move.import_ledger(*old, database, CLUSTER)
 
 
-async def test_a_copy_that_a_failover_lost_is_not_served(database, old, monkeypatch):
+async def test_import_fails_and_can_be_repeated_if_a_failover_loses_the_copy(
+    database, old, monkeypatch
+):
     lose = "TRUNCATE kessai.payments, kessai.ledger, kessai.writer"
     expected, load = digest_of(old[0]["a1"]), transfer.load
 
@@ -133,7 +135,7 @@ async def test_a_copy_that_a_failover_lost_is_not_served(database, old, monkeypa
     assert move.import_ledger(*old, database, CLUSTER).digest == expected
 
 
-async def test_merchants_and_window_history_survive_both_moves(empty_database, tmp_path):
+async def test_merchants_and_window_history_survive_import_and_dump(empty_database, tmp_path):
     merchant = registry.Merchant("O'Brien \\ 商店", (registry.Contract(Service.J_DEBIT),))
     part = registry.Part("a", 0, 0, True, {registry.merchant_shard("SHOP-1"): {"SHOP-1": merchant}})
     async with leading(tmp_path / "a1", eviction_ms=600_000) as engine:
@@ -150,7 +152,9 @@ async def test_merchants_and_window_history_survive_both_moves(empty_database, t
     assert digest_of(tmp_path / "restored") == expected
 
 
-def test_a_running_node_or_a_bad_copy_leaves_the_disks_in_place(database, old, monkeypatch):
+def test_import_keeps_the_source_disks_if_a_node_runs_or_the_digest_differs(
+    database, old, monkeypatch
+):
     running = Lock(old[0]["a2"])
     with pytest.raises(StoreRefused, match="in use"):
         move.import_ledger(*old, database, CLUSTER)
@@ -161,7 +165,9 @@ def test_a_running_node_or_a_bad_copy_leaves_the_disks_in_place(database, old, m
     assert all((folder / "disk").exists() for folder in old[0].values())
 
 
-async def test_the_log_format_rises_once_every_node_has_run(database, old):
+async def test_finish_upgrade_raises_the_log_format_only_after_every_node_has_connected(
+    database, old
+):
     move.import_ledger(*old, database, CLUSTER)
     async with serving(database, "a1") as node:
         early = await node.finish_upgrade()
@@ -200,7 +206,7 @@ def test_a_final_dump_comes_from_the_server_that_was_retired(
     assert move.dump_ledger(database, CLUSTER, tmp_path / "dump", retire=True) == imported
 
 
-async def test_an_import_continues_above_the_numbers_of_a_forced_failover(database, old):
+async def test_import_continues_above_the_reference_numbers_of_a_forced_failover(database, old):
     folders, configuration = old
     failed_over = msgspec.structs.replace(configuration, given_up=frozenset({ReplicaId("b1", "d")}))
     move.import_ledger(folders, failed_over, database, CLUSTER)

@@ -122,7 +122,7 @@ def assert_refuses(status, settle, reason):
         settle()
 
 
-def test_a_node_does_not_charge_again_in_another_database(postgres, database, tmp_path):
+def test_node_refuses_a_database_that_holds_a_different_ledger(postgres, database, tmp_path):
     """`kessai up` creates an empty ledger in whichever database a mistaken DSN names."""
     other = postgres.create_database()
     schema.initialise(other, CLUSTER)
@@ -135,7 +135,9 @@ def test_a_node_does_not_charge_again_in_another_database(postgres, database, tm
         until(lambda: status().serving)
 
 
-def test_a_node_does_not_abandon_its_embedded_ledger(database, tmp_path):
+def test_postgres_node_refuses_to_serve_while_it_has_an_unimported_embedded_ledger(
+    database, tmp_path
+):
     """A topology that gains a [postgres] table keeps its data directories."""
     (tmp_path / "a1").mkdir()
     disk = make_disk(tmp_path / "a1")
@@ -177,7 +179,7 @@ def test_another_node_continues_while_a_stopped_process_holds_its_locks(database
     assert (report.records, report.problem) == (1, "")
 
 
-def test_without_psycopg_everything_loads_and_only_this_engine_is_refused(tmp_path):
+def test_missing_psycopg_disables_only_the_postgres_engine(tmp_path):
     _, file = write_settings(tmp_path, "host=127.0.0.1")
     code = (
         "import sys; sys.modules['psycopg'] = None; import kessai, node.__main__;"
@@ -198,7 +200,9 @@ def test_without_psycopg_everything_loads_and_only_this_engine_is_refused(tmp_pa
         ("import --from one-site-3node -t postgres-3node", "has no data"),
     ],
 )
-def test_a_move_between_the_wrong_clusters_is_a_usage_error(command, named, tmp_path, monkeypatch):
+def test_database_dump_or_import_with_an_unsuitable_topology_is_a_usage_error(
+    command, named, tmp_path, monkeypatch
+):
     monkeypatch.setattr(options, "CLUSTERS", tmp_path)
     result = kessai("database", *command.split())
     assert (result.exit_code, named in result.output) == (2, True)

@@ -55,7 +55,7 @@ async def test_a_migration_is_atomic_and_runs_once(database, tmp_path, monkeypat
         schema.initialise(database, CLUSTER)
 
 
-async def test_a_frozen_administrator_loses_the_ledger_lock(database):
+async def test_idle_admin_transaction_loses_the_ledger_lock(database):
     timeout = "idle_in_transaction_session_timeout"
     with (  # noqa: PT012 (the commit at the end of the block fails)
         closing(writer(database)) as node,
@@ -68,7 +68,7 @@ async def test_a_frozen_administrator_loses_the_ledger_lock(database):
     approved(*done.answers)
 
 
-async def test_a_batch_scans_no_table_that_can_grow(database):
+async def test_batch_queries_use_index_scans_on_growing_tables(database):
     """`writer` grows too: it keeps the pages that it filled while an old snapshot was open."""
     with closing(writer(database)) as node:
         await node.commit(Work([SALE]))
@@ -90,7 +90,7 @@ async def test_a_batch_scans_no_table_that_can_grow(database):
         ("INSERT INTO kessai.ledger VALUES ('total', 'T1', 'x')", "row is damaged"),
     ],
 )
-async def test_an_unusable_database_is_named_before_and_after_reconnecting(database, change, named):
+async def test_unusable_database_reports_the_same_cause_after_reconnecting(database, change, named):
     node = writer(database)
     await node.commit(Work())
     sql(database, change)
@@ -99,7 +99,7 @@ async def test_an_unusable_database_is_named_before_and_after_reconnecting(datab
             await node.commit(Work([SALE]))
 
 
-async def test_payments_are_queryable_and_follow_their_records(database):
+async def test_payments_table_mirrors_the_ledger_records(database):
     desk = Desk()
     async with serving(database) as node:
         sale = await node.submit(desk.command(Service.CREDIT, Type.SALE))

@@ -44,7 +44,7 @@ def equals_serial_replay(dsn, history):
     return (report.ledger_digest, report.problem) == (digest(rows), "")
 
 
-async def test_payments_closes_and_window_changes_race_on_four_nodes(database):
+async def test_concurrent_batches_on_four_nodes_equal_a_serial_replay(database):
     batches, revisions, history = enumerate(day(1, 900)), itertools.count(1), []
 
     async def run(node):
@@ -104,7 +104,9 @@ def pause_before_commit(node):
 @pytest.mark.parametrize(
     "conflict", [same_card, sale_and_close, two_refunds, window_and_sale, released_receipt]
 )
-async def test_a_conflict_is_serialized_only_by_its_lock(database, monkeypatch, conflict, locking):
+async def test_conflicting_batches_are_serializable_only_with_locking(
+    database, monkeypatch, conflict, locking
+):
     if not locking and conflict is window_and_sale:
         monkeypatch.setattr(Writer, "_lock", lambda *_: ())
     elif not locking:
@@ -134,7 +136,7 @@ async def overlapping(dsn, one, first, other, second):
     return await early, await late
 
 
-async def test_one_key_at_two_nodes_settles_once(database):
+async def test_same_key_sent_to_two_nodes_is_charged_once(database):
     sale = Desk().command(Service.CREDIT, Type.SALE)
     async with serving(database, "a1") as one, serving(database, "a2") as other:
         first, second = await overlapping(database, one, sale, other, sale)

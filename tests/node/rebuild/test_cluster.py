@@ -58,7 +58,7 @@ def metrics(cluster, node):
         return response.read().decode()
 
 
-def test_damage_at_startup_is_reported_and_rebuilt_until_the_limit(tmp_path):
+def test_damaged_node_is_reported_and_rebuilt_until_the_archive_limit(tmp_path):
     rebuild = Rebuild(automatic=True, delay_s=0, max_archives=1)
     topology = replace(small.topology(), rebuild=rebuild, timings=PATIENT)
     topology = replace(topology, etcd=topology.etcd[:1])
@@ -91,7 +91,7 @@ def test_damage_at_startup_is_reported_and_rebuilt_until_the_limit(tmp_path):
             cluster._await_serving(0)
 
 
-def test_unknown_format_is_refused_and_never_rebuilt(tmp_path):
+def test_disk_with_an_unknown_format_is_refused_and_never_rebuilt(tmp_path):
     topology = replace(small.topology(), rebuild=Rebuild(automatic=True, delay_s=0))
     Store.open(tmp_path, node="a1")[0].close()
     with closing(apsw.Connection(str(tmp_path / "disk/settlement.db"))) as database:

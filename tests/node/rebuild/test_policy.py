@@ -64,7 +64,7 @@ def test_rebuild_is_allowed_with_enough_intact_copies(cluster):
         (view("a1 a2 a3"), DAMAGED, "evicted"),
     ],
 )
-def test_rebuild_waits_with_a_reason(cluster, disk, named):
+def test_blocked_rebuild_reports_its_reason(cluster, disk, named):
     assert named in policy.cluster_blocker(cluster, "a1", disk)
 
 
@@ -82,7 +82,7 @@ def test_rebuild_always_leaves_a_write_quorum_of_two_or_more_copies():
     assert allowed
 
 
-def test_lock_is_finished_only_when_its_holder_is_in_sync_with_another_disk():
+def test_rebuild_lock_is_finished_only_when_its_holder_is_in_sync_with_a_new_disk():
     assert policy.is_lock_finished(view(lock=RebuildRecord("a3", "old")))
     assert not policy.is_lock_finished(view(lock=RebuildRecord("a3", "d-a3")))
     assert not policy.is_lock_finished(view(lock=RebuildRecord("a4", "old")))

@@ -88,14 +88,14 @@ async def test_concurrently_damaged_nodes_rebuild_one_at_a_time(harness):
         await harness.set_members(members)
 
 
-async def test_holder_continues_under_its_own_lock_after_a_crash(harness):
+async def test_rebuild_resumes_under_its_own_lock_after_a_crash(harness):
     await harness.damage("a1")[1]
     await harness.damage("a1")[1]
     assert await harness.holder() == "a1"
     assert (harness.root / "a1/disk" / files.DAMAGE_FILE).read_text() == "a bad page\n"
 
 
-async def test_lock_is_released_when_the_restarted_holder_is_in_sync(harness):
+async def test_rebuild_lock_is_released_when_the_restarted_holder_is_in_sync(harness):
     await harness.damage("a1")[1]
     polls = []
 
@@ -112,7 +112,9 @@ async def test_lock_is_released_when_the_restarted_holder_is_in_sync(harness):
     assert [kind for kind, _ in harness.events] == ["rebuild", "rebuild"]
 
 
-async def test_abandoned_lock_is_taken_over_only_if_its_holder_is_down(harness, monkeypatch):
+async def test_abandoned_rebuild_lock_is_taken_over_only_if_its_holder_is_down(
+    harness, monkeypatch
+):
     await harness.damage("a1")[1]
     await harness.etcd.put(harness.keys.node("a1"), record("a1").to_json())
     monkeypatch.setattr("node.rebuild.rebuilder.ABANDONED_S", 0)
@@ -149,7 +151,7 @@ async def test_rebuild_waits_if_the_disk_cannot_be_written(harness):
     assert await harness.holder() is None
 
 
-async def test_rebuild_waits_for_etcd(harness):
+async def test_rebuild_waits_while_etcd_is_unavailable(harness):
     unreachable = EtcdClient(free_addresses(1), 50)
     waiting, acquired = harness.damage("a1", etcd=unreachable)
     await soon(lambda: "etcd is unavailable" in waiting.state)
@@ -168,14 +170,14 @@ async def test_rebuild_does_not_start_when_off_or_delayed(harness, rebuild, stat
     assert not acquired.done()
 
 
-def test_archives_exclude_those_of_an_operator(tmp_path):
+def test_rebuild_archives_exclude_disks_set_aside_by_an_operator(tmp_path):
     (tmp_path / "disk").mkdir()
     set_aside(tmp_path)
     assert files.archives(tmp_path) == []
 
 
 @given(st.binary(max_size=40))
-def test_unreadable_identity_is_unknown(tmp_path_factory, content):
+def test_corrupt_disk_identity_file_reads_as_an_empty_identity(tmp_path_factory, content):
     folder = tmp_path_factory.getbasetemp() / "identity"
     (folder / "disk").mkdir(parents=True, exist_ok=True)
     files.save_identity(folder, DiskIdentity("c1", "d1"))
@@ -184,14 +186,14 @@ def test_unreadable_identity_is_unknown(tmp_path_factory, content):
     assert files.read_identity(folder) == DiskIdentity()
 
 
-def test_lock_is_within_the_keys_that_a_node_may_write():
+def test_rebuild_lock_key_is_writable_under_a_nodes_etcd_permissions():
     keys = Keys("c")
     assert keys.rebuild.startswith(keys.nodes)
     assert any((keys.nodes, True) in grants for grants in _grants(keys).values())
 
 
 @pytest.mark.parametrize(("rebuild", "written"), [(Rebuild(delay_s=1), False), (AT_ONCE, True)])
-def test_settings_name_rebuild_only_when_it_is_on(tmp_path, rebuild, written):
+def test_node_settings_contain_the_rebuild_key_only_when_it_is_enabled(tmp_path, rebuild, written):
     """Nodes of earlier releases reject unknown keys."""
     topology = replace(find("one-site-3node"), rebuild=rebuild)
     assert (b'"rebuild"' in dump(topology.settings("a1", tmp_path))) == written

@@ -52,7 +52,7 @@ def stopped(stopped_once: Path, tmp_path: Path) -> Path:
 
 @pytest.fixture(scope="session")
 def donor(tmp_path_factory: pytest.TempPathFactory) -> tuple[SnapshotFile, AuditReport]:
-    """The snapshot of a replica at the last entry, and that replica's audit there."""
+    """A snapshot at the last entry, and the audit report of its source replica."""
     store, _, _ = settled_and_flushed(tmp_path_factory.mktemp("donor"), ENTRIES)
     made = store.make_snapshot().result(20)
     report = store.audit(0).result(20)

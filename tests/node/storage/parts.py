@@ -1,4 +1,4 @@
-"""What the store's tests share: a log to write, a listener that remembers, a disk as left."""
+"""Helpers for the store's tests: sample logs, a recording listener and damaged disks."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def log(
 
 
 class Ear:
-    """A listener that remembers what it heard, and lets a test wait for it."""
+    """A store listener that records its callbacks and lets a test wait for them."""
 
     def __init__(self) -> None:
         self.heard = threading.Condition()
@@ -123,7 +123,7 @@ def settle(store: Store, ear: Ear, entries: list[Entry], *, first_number: int = 
 
 
 def crash_image(folder: Path, to: Path) -> Path:
-    """The disk as it would be found if the process died now, with no write under way."""
+    """Copy the folder as a crash would leave it, with no write in progress."""
     shutil.copytree(folder, to)
     return to
 
@@ -165,14 +165,14 @@ def flip(file: Path, offset: int, mask: int = 1) -> None:
 
 
 def reopened(folder: Path, **options: object) -> Recovered:
-    """What the disk says of itself at the next start."""
+    """Open and close the store, and return the recovered state."""
     store, recovered = Store.open(folder, node="a1", **options)  # type: ignore[arg-type]
     store.close()
     return recovered
 
 
 def put_an_older_copy_back(folder: Path, entries: list[Entry], at: int) -> None:
-    """A store settles all entries; then its database is again as it was after entry `at`."""
+    """Apply all entries, then restore the database file as it was after entry `at`."""
     for some in (entries[:at], entries[at:]):
         store, ear, _ = opened(folder)
         settle(store, ear, some, first_number=some[0].index)
@@ -183,7 +183,7 @@ def put_an_older_copy_back(folder: Path, entries: list[Entry], at: int) -> None:
 
 
 def break_disk(faults: Path, **fault: object) -> None:
-    """The fault is in force when it returns; none named: the disk is well."""
+    """Inject a disk fault and wait until it takes effect. No arguments clear the fault."""
     faults.write_text(json.dumps(fault))
     time.sleep(CHECK_MS / 1000)
 
@@ -191,7 +191,7 @@ def break_disk(faults: Path, **fault: object) -> None:
 def fetched(
     store: Store, made: SnapshotFile, *, number: int, promised: int = 1, revision: int = 1
 ) -> tuple[Install, Path]:
-    """Brings a snapshot to `store` as if it had been fetched; what to install, and from where."""
+    """Copy a snapshot to `store` as a fetch would, and return the arguments of `install`."""
     offer = Offer(9, made.index, made.epoch, made.hash)
     part = store.snapshot_part(made.index, made.hash)
     part.write_bytes(made.path.read_bytes())
@@ -200,7 +200,7 @@ def fetched(
 
 
 def counted(store: Store) -> int:
-    """How many acts the ledger has open at the first terminal."""
+    """Return the number of open transactions at the first terminal."""
     found = store.interim("T0000001", 1)
     assert isinstance(found, Interim)
     return found.totals[0].count

@@ -1,4 +1,4 @@
-"""Pictures at exactly one index: digests, sums, and lines that others can add up again."""
+"""Audits and exports of the store at an exact log index."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from tests.node.storage.parts import (
 )
 
 
-def test_an_audit_at_a_later_index_sees_exactly_that(tmp_path: Path) -> None:
-    """Also when the entries around it come in one piece."""
+def test_audit_at_a_future_index_sees_the_ledger_at_exactly_that_index(tmp_path: Path) -> None:
+    """This holds even if the entries around that index are applied in one call."""
     store, ear, _ = opened(tmp_path)
     entries = log(10)
     asked = {index: store.audit(index) for index in (7, 3, 10)}
@@ -47,7 +47,7 @@ def test_an_audit_at_a_later_index_sees_exactly_that(tmp_path: Path) -> None:
     assert twice.result(20).index == 7
 
 
-def test_what_is_not_waited_for_any_more_is_dropped(tmp_path: Path) -> None:
+def test_pending_audit_can_be_cancelled_and_fails_when_the_store_closes(tmp_path: Path) -> None:
     store, ear, _ = opened(tmp_path)
     report = store.audit(2)
     assert report.cancel()
@@ -58,7 +58,7 @@ def test_what_is_not_waited_for_any_more_is_dropped(tmp_path: Path) -> None:
         never.result(20)
 
 
-def test_an_export_can_be_added_up_by_others(tmp_path: Path) -> None:
+def test_export_contains_consistent_entries_records_and_totals(tmp_path: Path) -> None:
     store, ear, _ = opened(tmp_path)
     store.bind_cluster("tokyo")
     entries = log(3)
@@ -81,7 +81,7 @@ def test_an_export_can_be_added_up_by_others(tmp_path: Path) -> None:
     assert {line["closing"] for line in records.values()} == {"T0000001.1.00000001"}
 
 
-def test_an_export_that_is_left_early_lets_go(tmp_path: Path) -> None:
+def test_closing_an_export_early_releases_its_read_transaction(tmp_path: Path) -> None:
     store, ear, _ = opened(tmp_path)
     settle(store, ear, log(3))
     lines = store.export(0).result(20)
@@ -92,7 +92,7 @@ def test_an_export_that_is_left_early_lets_go(tmp_path: Path) -> None:
     reopened(tmp_path)
 
 
-def test_two_replicas_agree_though_one_is_pruned_and_one_filled_by_snapshot(tmp_path: Path) -> None:
+def test_pruned_replica_and_snapshot_restored_replica_give_equal_audits(tmp_path: Path) -> None:
     first, _, entries = settled_and_flushed(tmp_path / "a1", 8)
     second, ear, _ = settled_and_flushed(tmp_path / "a2", 2)
     second.install(*fetched(second, first.make_snapshot().result(20), number=3))
@@ -110,10 +110,10 @@ def test_two_replicas_agree_though_one_is_pruned_and_one_filled_by_snapshot(tmp_
     assert reports[0].problem == ""
 
 
-def test_a_ledger_that_its_log_does_not_make_is_a_problem(
+def test_audit_reports_ledger_rows_that_the_log_does_not_produce(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As when an entry, here after the prune point, was applied by a version with other rules."""
+    """This happens if a release with different rules applied an entry."""
     other = encode_batch(0, (sale(1, amount_minor=99),))
     monkeypatch.setattr(
         "node.storage.rounds.apply_payload",
@@ -133,7 +133,7 @@ def test_a_ledger_that_its_log_does_not_make_is_a_problem(
     assert store.audit(0).result(20).problem == ""
 
 
-def test_the_chain_of_the_rest_is_followed_from_the_prune_point(tmp_path: Path) -> None:
+def test_audit_verifies_the_hash_chain_from_the_prune_point(tmp_path: Path) -> None:
     store, _, _ = settled_and_flushed(tmp_path, 8)
     store.prune(3)
     pruned_to(store, 3)

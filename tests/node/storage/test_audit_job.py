@@ -43,7 +43,7 @@ def workers():
 
 
 @pytest.mark.parametrize("incremental", [False, True])
-def test_the_worker_sees_the_requested_index_while_payments_continue(tmp_path, incremental):
+def test_audit_worker_sees_the_requested_index_while_payments_continue(tmp_path, incremental):
     store, ear, _ = opened(tmp_path, flush_rows=1)
     entries, future = log(20), store.audit(5, AuditJob(incremental=incremental))
     settle(store, ear, entries)
@@ -53,7 +53,7 @@ def test_the_worker_sees_the_requested_index_while_payments_continue(tmp_path, i
     assert not store._rounds.flush_holds
 
 
-def test_damage_found_by_the_worker_stops_the_store(stopped):
+def test_damage_found_by_the_audit_worker_halts_the_store(stopped):
     store, ear, _ = opened(stopped)
     with closing(connect(stopped / DATABASE, None, 64)) as connection:
         connection.execute("UPDATE ledger SET crc = 1 WHERE rowid = 3").fetchall()
@@ -99,7 +99,7 @@ async def test_an_audit_stops_when_its_caller_disconnects(blocked):
         assert not worker.is_running()
 
 
-def test_the_worker_exits_when_the_node_dies(blocked):
+def test_audit_worker_exits_when_the_node_dies(blocked):
     command = [sys.executable, "-m", "node.storage.audit_worker", "routine", blocked / DATABASE]
     with subprocess.Popen([*command, "12"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         assert child.stdout.readline() == b"{}\n"
@@ -118,7 +118,7 @@ def test_a_full_audit_reports_rising_progress(tmp_path):
     assert {percent // 25 for percent in reported} == {0, 1, 2, 3}
 
 
-def test_an_audit_checkpoints_its_backlog_so_that_the_writer_need_not(tmp_path, monkeypatch):
+def test_audit_checkpoints_the_wal_that_accumulated_while_it_ran(tmp_path, monkeypatch):
     monkeypatch.setattr(audit_job, "WAL_BYTES_KEPT", 0)
     monkeypatch.setattr(audit_job, "MIN_FREE_BYTES", 0)
     store, ear, _ = opened(tmp_path)

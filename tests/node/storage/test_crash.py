@@ -1,4 +1,4 @@
-"""SIGKILL at work: what was reported as persisted is there, of an installation all or nothing."""
+"""Crash safety under SIGKILL: persisted writes survive, and snapshot installs are atomic."""
 
 from __future__ import annotations
 
@@ -44,8 +44,10 @@ for entry in log(5000):
 
 
 @pytest.mark.parametrize(("lines", "keep"), [(3, 5000), (40, 5000), (25, 4), (60, 30)])
-def test_what_was_reported_survives_a_kill(tmp_path: Path, lines: int, keep: int) -> None:
-    """Also while the log is pruned all the time."""
+def test_writes_reported_as_persisted_survive_sigkill(
+    tmp_path: Path, lines: int, keep: int
+) -> None:
+    """Some cases prune the log continuously."""
     child = subprocess.Popen(
         [sys.executable, "-c", CHILD, str(tmp_path), str(keep)], stdout=subprocess.PIPE, text=True
     )
@@ -144,7 +146,7 @@ AFTER = 12
 
 
 def state(folder: Path) -> tuple[object, ...]:
-    """All that a disk says of its replica at the next start, but for what is applied again."""
+    """Restart the store, reapply its log, and return the replica's state."""
     store, recovered = Store.open(folder, node="a1", entries_in_memory=100)
     ear = Ear()
     store.start(ear)
@@ -168,7 +170,7 @@ def state(folder: Path) -> tuple[object, ...]:
 
 
 def replica(folder: Path, tail: int) -> None:
-    """As a crash left it: applied 3, two more only in the log, `tail` of an epoch that lost."""
+    """Create a crashed disk: 3 flushed entries, 2 unflushed ones and `tail` uncommitted ones."""
     store, ear, entries = settled_and_flushed(folder.with_suffix(".live"), 3)
     more = log(BEFORE - 3, after=entries[-1])
     settle(store, ear, more, first_number=4)
@@ -179,10 +181,10 @@ def replica(folder: Path, tail: int) -> None:
 
 
 @pytest.mark.parametrize("tail", [0, 7, 9])
-def test_a_kill_during_an_installation_leaves_one_replica_or_the_other(
+def test_snapshot_install_is_atomic_under_sigkill_at_any_step(
     tmp_path: Path, donor: tuple[SnapshotFile, AuditReport], tail: int
 ) -> None:
-    """Never a mixture, and the own promise never goes back; once reported, it is the new one."""
+    """The promised epoch never decreases, and a reported install is never lost."""
     made, expected = donor
     reference, lives = tmp_path / "reference", tmp_path / "lives"
     replica(reference, tail)

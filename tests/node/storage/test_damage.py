@@ -1,4 +1,4 @@
-"""What must be found at start, named, and refused; and that refusing changes nothing (D5, D6)."""
+"""The store detects damaged files at startup, and refuses them without changes (D5, D6)."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def refused(folder: Path) -> StoreRefused:
 
 
 def content_of(folder: Path) -> tuple[Recovered, bytes]:
-    """All that a disk says of its log, and the digest of its ledger."""
+    """Return the recovered state of a disk and the digest of its ledger."""
     recovered = reopened(folder)
     snapshot = freeze(folder / DATABASE, None)
     try:
@@ -66,7 +66,7 @@ def content_of(folder: Path) -> tuple[Recovered, bytes]:
 
 
 def change(folder: Path, sql: str, *bindings: apsw.SQLiteValue) -> None:
-    """Alters the database in a way SQLite itself finds in good order."""
+    """Change one row through SQLite, so that the file stays structurally valid."""
     connection = apsw.Connection(str(folder / DATABASE))
     connection.execute(sql, bindings).fetchall()
     assert connection.changes() == 1
@@ -83,18 +83,20 @@ def change(folder: Path, sql: str, *bindings: apsw.SQLiteValue) -> None:
     ],
     ids=["gone", "header", "a bit", "cut short"],
 )
-def test_a_damaged_write_ahead_log_is_refused(crashed: Path, spoil: Callable[[Path], None]) -> None:
-    """SQLite alone opens it with some of its commits gone, and calls it whole."""
+def test_store_refuses_to_open_with_a_damaged_write_ahead_log(
+    crashed: Path, spoil: Callable[[Path], None]
+) -> None:
+    """SQLite alone would open it without an error and drop some commits."""
     spoil(crashed / WAL)
     problem = refused(crashed)
     assert problem.file == crashed / DATABASE
     assert f"was confirmed up to {ENTRIES}" in problem.problem
 
 
-def test_no_flipped_bit_in_the_write_ahead_log_loses_an_entry_unseen(
+def test_bit_flip_in_the_write_ahead_log_never_silently_loses_an_entry(
     crashed_once: Path, tmp_path: Path
 ) -> None:
-    """Past the last write there may be frames that only apply: they can be made again."""
+    """Frames after the last log write hold only ledger rows, which can be reapplied."""
     whole = reopened(Path(shutil.copytree(crashed_once, tmp_path / "whole"))).entries
     draw = random.Random(5)
     size = (crashed_once / WAL).stat().st_size
@@ -109,14 +111,14 @@ def test_no_flipped_bit_in_the_write_ahead_log_loses_an_entry_unseen(
         assert recovered.meta.promised == 1
 
 
-def test_an_older_copy_put_back(tmp_path: Path) -> None:
+def test_store_refuses_a_database_replaced_by_an_older_copy(tmp_path: Path) -> None:
     put_an_older_copy_back(tmp_path / "live", log(9), 6)
     problem = refused(tmp_path / "live")
     assert problem.problem.startswith("the log ends at 6, but was confirmed up to 9")
 
 
-def test_a_crash_between_a_cut_and_its_commit_is_no_loss(tmp_path: Path) -> None:
-    """D5: the record is lowered first; found so, the longer log is whole."""
+def test_crash_during_log_truncation_keeps_the_original_log(tmp_path: Path) -> None:
+    """D5: the high-water mark is lowered before the truncation commits."""
     store, ear, _ = opened(tmp_path / "live")
     entries = log(6)
     settle(store, ear, entries[:3])
@@ -139,8 +141,8 @@ def test_a_crash_between_a_cut_and_its_commit_is_no_loss(tmp_path: Path) -> None
     assert reopened(Path(before)).entries == tuple(entries)
 
 
-def test_what_a_restart_finds_is_covered_before_it_can_be_vouched_for(stopped: Path) -> None:
-    """After a crash between commit and record: an Ack of it may need no further write."""
+def test_restart_raises_the_high_water_mark_to_the_end_of_the_log(stopped: Path) -> None:
+    """After a restart, the replica may acknowledge these entries without another write."""
     entries = log(ENTRIES)
     record = HighWater(stopped / HIGH_WATER, DiskFaults(None))
     record.cover(1, 3, entries[2].hash)
@@ -163,15 +165,16 @@ def test_what_a_restart_finds_is_covered_before_it_can_be_vouched_for(stopped: P
     ],
     ids=["magic", "page size", "application", "version", "page type", "cell count"],
 )
-def test_a_flipped_bit_in_a_header(stopped: Path, offset: int, what: str) -> None:
+def test_store_refuses_a_bit_flip_in_a_database_or_page_header(
+    stopped: Path, offset: int, what: str
+) -> None:
     flip(stopped / DATABASE, offset)
     assert what in refused(stopped).problem
 
 
-def test_no_flipped_bit_in_the_database_changes_anything_unseen(
+def test_bit_flip_in_the_database_is_refused_or_changes_no_content(
     stopped_once: Path, tmp_path: Path
 ) -> None:
-    """Refused, or in a place that holds nothing: then all content is as before."""
     whole = content_of(Path(shutil.copytree(stopped_once, tmp_path / "whole")))
     draw = random.Random(3)
     size = (stopped_once / DATABASE).stat().st_size
@@ -191,7 +194,7 @@ def lose_a_row(folder: Path) -> None:
 
 
 def put_an_older_row_back(folder: Path) -> None:
-    """As a write that the disk lost would: the row is in good order, but not the last one."""
+    """Simulate a lost write: replace a row with an older version that has a valid checksum."""
     store, ear, _ = opened(folder.parent / "other")
     settle(store, ear, log(3))
     store.close()
@@ -224,7 +227,7 @@ def promise_less(folder: Path) -> None:
         (lambda f: change(f, "UPDATE log SET epoch = 0 WHERE idx = 7"), "entry 7 has a chain hash"),
     ],
 )
-def test_files_in_good_order_with_the_wrong_content(
+def test_store_refuses_a_valid_sqlite_file_with_inconsistent_content(
     stopped: Path, damage: Callable[[Path], None], what: str
 ) -> None:
     damage(stopped)
@@ -235,7 +238,9 @@ def test_files_in_good_order_with_the_wrong_content(
     ("name", "what"),
     [(HIGH_WATER, "the high-water record is missing"), (DATABASE, "the database is missing")],
 )
-def test_a_file_is_missing(stopped: Path, name: str, what: str) -> None:
+def test_store_refuses_to_open_without_its_database_or_high_water_file(
+    stopped: Path, name: str, what: str
+) -> None:
     (stopped / name).unlink()
     problem = refused(stopped)
     assert problem.file == stopped / name
@@ -244,7 +249,7 @@ def test_a_file_is_missing(stopped: Path, name: str, what: str) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"\0" * 8192, bytes(range(256)) * 32])
-def test_the_high_water_record_is_garbage(stopped: Path, content: bytes) -> None:
+def test_store_refuses_a_high_water_file_with_no_valid_slot(stopped: Path, content: bytes) -> None:
     (stopped / HIGH_WATER).write_bytes(content)
     problem = refused(stopped)
     assert problem.file == stopped / HIGH_WATER
@@ -252,22 +257,22 @@ def test_the_high_water_record_is_garbage(stopped: Path, content: bytes) -> None
 
 
 @pytest.mark.parametrize("slot", [0, 1])
-def test_one_torn_slot_is_what_a_crash_may_leave(stopped: Path, slot: int) -> None:
+def test_store_opens_with_one_torn_high_water_slot(stopped: Path, slot: int) -> None:
     flip(stopped / HIGH_WATER, slot * 4096 + 30)
     recovered = reopened(stopped)
     assert len(recovered.entries) == ENTRIES
     assert f"slot {slot} of the high-water record is unreadable" in recovered.notes[0]
 
 
-def test_files_of_two_disks_do_not_mix(stopped: Path, tmp_path: Path) -> None:
+def test_store_refuses_the_high_water_file_of_another_disk(stopped: Path, tmp_path: Path) -> None:
     store, _, _ = opened(tmp_path / "other")
     store.close()
     shutil.copy(tmp_path / "other" / HIGH_WATER, stopped / HIGH_WATER)
     assert "but its high-water record has" in refused(stopped).problem
 
 
-def test_another_history_of_the_same_length_put_in_place(stopped: Path, tmp_path: Path) -> None:
-    """Same disk id, same length, other entries: only the vouched hash tells."""
+def test_store_refuses_a_different_log_of_the_same_length(stopped: Path, tmp_path: Path) -> None:
+    """Only the hash in the high-water mark reveals the difference."""
     other = Path(shutil.copytree(stopped, tmp_path / "other"))
     connection = apsw.Connection(str(other / DATABASE))
     meta = read_meta(connection)
@@ -291,8 +296,8 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "high-water"
 
 
-def test_each_write_of_a_mark_leaves_the_slot_before_it_alone(file: Path) -> None:
-    """Also where it is lowered; the same is not written twice."""
+def test_high_water_write_preserves_the_previous_slot(file: Path) -> None:
+    """This also holds when the mark is lowered. An unchanged mark is not rewritten."""
     record = HighWater(file, DiskFaults(None))
     before = 0
     for index in (1, 2, 3, 9, 4):
@@ -314,7 +319,7 @@ def test_each_write_of_a_mark_leaves_the_slot_before_it_alone(file: Path) -> Non
 
 
 def mark(file: Path, version: int) -> None:
-    """Makes this the format number of a database, or of a high-water record."""
+    """Set the format version of a database or a high-water file."""
     if file.name == "high-water":
         content = bytearray(file.read_bytes())
         for slot in (0, hard_state.SLOT_BYTES):

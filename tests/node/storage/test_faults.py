@@ -1,4 +1,4 @@
-"""A disk that is slow, full or failing: the store halts and says why; nothing is vouched."""
+"""The store on a slow, full or failing disk: it halts with a reason and acknowledges nothing."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from tests.node.storage.parts import (
 
 
 class FaultyStore:
-    """A store at work on a disk that can be made to fail."""
+    """A running store whose disk accepts injected faults."""
 
     def __init__(self, folder: Path) -> None:
         self.file = folder / "faults.json"
@@ -59,7 +59,7 @@ class FaultyStore:
         ({"slow_sync": 5}, "fault file"),
     ],
 )
-def test_a_failing_disk_stops_the_store_and_nothing_is_vouched(
+def test_disk_failure_halts_the_store_without_acknowledging_the_write(
     tmp_path: Path, fault: dict[str, object], reason: str
 ) -> None:
     at = FaultyStore(tmp_path)
@@ -86,8 +86,8 @@ def test_a_failing_disk_stops_the_store_and_nothing_is_vouched(
     assert recovered.meta.promised == 1
 
 
-def test_what_the_high_water_record_does_not_cover_is_not_reported(stopped: Path) -> None:
-    """D2, D5: committed in SQLite is not enough."""
+def test_write_is_not_acknowledged_if_the_high_water_sync_fails(stopped: Path) -> None:
+    """D2, D5: a SQLite commit alone is not enough."""
 
     class NoSync(DiskFaults):
         def before_sync(self) -> None:
@@ -101,7 +101,7 @@ def test_what_the_high_water_record_does_not_cover_is_not_reported(stopped: Path
     assert ear.order == ["failed"]
 
 
-def test_a_slow_disk_only_delays(tmp_path: Path) -> None:
+def test_slow_disk_delays_writes_without_failing_the_store(tmp_path: Path) -> None:
     at = FaultyStore(tmp_path)
     at.now(slow_sync_ms=40)
     settle(at.store, at.ear, at.entries[:2])
@@ -131,8 +131,7 @@ def test_a_read_error_while_running_stops_the_store(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("how", ["inquire", "audit", "export", "apply"])
-def test_a_row_that_goes_bad_while_running_stops_the_store(stopped: Path, how: str) -> None:
-    """Named, whoever meets it first."""
+def test_row_corrupted_at_runtime_halts_the_store_on_any_read_path(stopped: Path, how: str) -> None:
     store, ear, recovered = opened(stopped)
     other = connect(stopped / "disk" / "settlement.db", None, 1024)
     other.execute("UPDATE ledger SET crc = crc + 1 WHERE tab = 1").fetchall()
@@ -177,7 +176,7 @@ def test_an_entry_that_cannot_be_applied_stops_the_store(
     assert recovered.meta.applied_index < 3
 
 
-def test_a_listener_that_fails_stops_the_store(tmp_path: Path) -> None:
+def test_exception_in_the_listener_halts_the_store(tmp_path: Path) -> None:
     class Broken(Ear):
         def persisted(self, number: int) -> None:
             raise RuntimeError("the loop is closed")
@@ -196,8 +195,7 @@ def test_a_listener_that_fails_stops_the_store(tmp_path: Path) -> None:
     assert len(ear.failures) == 1
 
 
-def test_closing_a_store_that_fails_meanwhile_ends(tmp_path: Path) -> None:
-    """The end was asked for before the error was met."""
+def test_close_returns_while_the_store_is_failing(tmp_path: Path) -> None:
     store, _ = Store.open(tmp_path, node="a1")
     ear = Ear()
     store.write(Write(1, 1, 1, None, tuple(log(2)[1:])))
@@ -216,7 +214,7 @@ def test_closing_a_store_that_fails_meanwhile_ends(tmp_path: Path) -> None:
 
 @contextlib.contextmanager
 def no_descriptor_left() -> Iterator[None]:
-    """All terminals connect at once after a failover, and each connection is a descriptor."""
+    """Exhaust the process's file descriptors, as a burst of connections after a failover can."""
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     taken: list[int] = []
     resource.setrlimit(resource.RLIMIT_NOFILE, (256, limits[1]))
@@ -231,7 +229,7 @@ def no_descriptor_left() -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
-def test_a_moment_without_file_descriptors_is_not_a_broken_disk(tmp_path: Path) -> None:
+def test_file_descriptor_exhaustion_does_not_halt_the_store(tmp_path: Path) -> None:
     store, ear, _ = opened(tmp_path)
     entries = log(3)
     settle(store, ear, entries[:2])
@@ -245,8 +243,8 @@ def test_a_moment_without_file_descriptors_is_not_a_broken_disk(tmp_path: Path) 
     assert store.audit(0).result(20).problem == ""
 
 
-def test_nor_does_a_large_ledger_need_one_to_be_written(tmp_path: Path) -> None:
-    """SQLite keeps what it may have to undo: in a file, where that is much."""
+def test_large_flush_needs_no_new_file_descriptor(tmp_path: Path) -> None:
+    """By default, SQLite spills a large statement journal to a temporary file."""
     store, _ = Store.open(tmp_path, node="a1")
     rows = {f"{number * 7919 % 100_003:06d}": bytes(200) for number in range(5000)}
     store._database.flush(0, {Table.RECORD: rows})
@@ -258,7 +256,7 @@ def test_nor_does_a_large_ledger_need_one_to_be_written(tmp_path: Path) -> None:
 # -- a full disk is told from a bad one ----------------------------------------------------------
 
 
-def test_a_store_whose_disk_fills_up_says_so_and_loses_nothing(tmp_path: Path) -> None:
+def test_full_disk_halts_the_store_without_losing_data(tmp_path: Path) -> None:
     at = FaultyStore(tmp_path)
     settle(at.store, at.ear, at.entries[:3])
     part = at.store.snapshot_part(9, b"\1" * 32)
@@ -285,10 +283,10 @@ def test_a_store_whose_disk_fills_up_says_so_and_loses_nothing(tmp_path: Path) -
     ear.until(lambda e: e.number == 1 and e.index == 4)
 
 
-def test_a_disk_that_was_left_in_order_is_refused_too_when_it_is_full(
+def test_cleanly_stopped_store_refuses_to_open_on_a_full_disk(
     stopped: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It could be read, but would fail at the first settlement, or soon."""
+    """The data is readable, but one of the first writes would fail."""
     faults = tmp_path / "faults.json"
     break_disk(faults, full=True)
     with pytest.raises(StoreFull):
@@ -300,8 +298,10 @@ def test_a_disk_that_was_left_in_order_is_refused_too_when_it_is_full(
     assert reopened(stopped).entries == tuple(log(ENTRIES))
 
 
-def test_a_sound_snapshot_waits_for_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Refused before the store could run into it: it goes on, and takes the file later."""
+def test_snapshot_is_rejected_until_there_is_disk_space_to_install_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The store keeps running, and accepts the same file later."""
     donor, _, _ = settled_and_flushed(tmp_path / "donor", 9)
     made = donor.make_snapshot().result(20)
     store, ear, _ = settled_and_flushed(tmp_path / "here", 2)
@@ -315,7 +315,7 @@ def test_a_sound_snapshot_waits_for_room(tmp_path: Path, monkeypatch: pytest.Mon
     ear.until(lambda e: e.number == 3)
 
 
-def test_which_errors_say_that_there_is_no_room(tmp_path: Path) -> None:
+def test_only_out_of_space_errors_raise_store_full(tmp_path: Path) -> None:
     full = (apsw.FullError("no"), OSError(errno.ENOSPC, "no"), OSError(errno.EDQUOT, "no"))
     others = (OSError(errno.EIO, "no"), apsw.CorruptError("no"), apsw.IOError("no"))
     for problem in (*full, *others):
@@ -324,7 +324,7 @@ def test_which_errors_say_that_there_is_no_room(tmp_path: Path) -> None:
         assert isinstance(refused.value, StoreFull) == (problem in full), problem
 
 
-def test_where_sqlite_does_not_say_why_the_file_system_is_asked(
+def test_ambiguous_sqlite_error_counts_as_disk_full_if_no_space_is_free(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     really = os.statvfs(tmp_path)

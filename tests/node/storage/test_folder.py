@@ -1,4 +1,4 @@
-"""Who may open a folder, and what becomes of a disk that is put aside (D6)."""
+"""Locking and creating a data directory, and setting a damaged disk aside (D6)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_two_stores_cannot_open_one_folder(tmp_path: Path) -> None:
     reopened(tmp_path)
 
 
-def test_a_refused_disk_is_kept_and_another_one_made(stopped: Path) -> None:
+def test_set_aside_keeps_the_damaged_disk_and_allows_a_new_one(stopped: Path) -> None:
     database = stopped / "disk" / "settlement.db"
     damaged = b"x" + database.read_bytes()[1:]
     database.write_bytes(damaged)
@@ -40,12 +40,12 @@ def test_a_refused_disk_is_kept_and_another_one_made(stopped: Path) -> None:
     assert set_aside(stopped) == stopped / "aside-2"
 
 
-def test_there_must_be_a_disk_to_put_aside(tmp_path: Path) -> None:
+def test_set_aside_fails_if_there_is_no_disk(tmp_path: Path) -> None:
     with pytest.raises(StoreRefused, match="no data to move aside"):
         set_aside(tmp_path)
 
 
-def test_a_disk_half_made_was_never_used(tmp_path: Path) -> None:
+def test_partially_created_disk_is_discarded_at_start(tmp_path: Path) -> None:
     (tmp_path / "disk.new").mkdir()
     (tmp_path / "disk.new" / "settlement.db").write_bytes(b"half")
     recovered = reopened(tmp_path)
@@ -53,13 +53,13 @@ def test_a_disk_half_made_was_never_used(tmp_path: Path) -> None:
     assert not (tmp_path / "disk.new").exists()
 
 
-def test_a_folder_that_cannot_be_made_is_refused(tmp_path: Path) -> None:
+def test_store_refuses_a_data_directory_that_is_a_file(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(StoreRefused, match="cannot be used"):
         Store.open(tmp_path / "file", node="a1")
 
 
-def test_a_disk_that_cannot_be_made_leaves_none(
+def test_failed_disk_creation_leaves_no_disk_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def no_room(*_: object) -> None:
@@ -74,14 +74,13 @@ def test_a_disk_that_cannot_be_made_leaves_none(
 
 
 def unlinked() -> set[Path]:
-    """Files that this process has open, and that have no name."""
+    """Return the deleted files that this process still has open."""
     names = [os.path.realpath(each) for each in Path("/proc/self/fd").iterdir()]
     return {Path(name) for name in names if name.endswith("(deleted)")}
 
 
-def test_what_sqlite_sorts_in_a_file_stands_in_the_folder(stopped: Path) -> None:
-    """A container's root is read-only: with no room for that a replica whose ledger is large could
-    install no snapshot."""
+def test_sqlite_temporary_files_are_created_in_the_data_directory(stopped: Path) -> None:
+    """A container's root is read-only, and installing a large snapshot needs temporary files."""
     store, _, _ = opened(stopped)
     connection = connect(stopped / DATABASE, None, cache_kib=1, readonly=True)
     before, during = unlinked(), set[Path]()

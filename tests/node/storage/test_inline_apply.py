@@ -45,7 +45,7 @@ def test_busy_store_queues_the_entries_in_order(tmp_path):
     assert [index for index, _ in ear.receipts] == [1, 2]
 
 
-def test_read_that_waits_for_an_index_is_not_overtaken(tmp_path):
+def test_inline_apply_does_not_skip_an_audit_that_waits_for_an_index(tmp_path):
     entries = log(3)
     store, ear, _ = written(tmp_path, entries)
     audit = store.audit(2)
@@ -55,7 +55,7 @@ def test_read_that_waits_for_an_index_is_not_overtaken(tmp_path):
     ear.until(lambda ear: ear.index == 3)
 
 
-def test_error_stops_the_store_and_nothing_later_is_written(tmp_path, monkeypatch):
+def test_inline_apply_error_halts_the_store_before_later_writes(tmp_path, monkeypatch):
     entries = log(3)
     store, ear, _ = written(tmp_path / "node", entries[:2])
 

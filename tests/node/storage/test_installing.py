@@ -1,4 +1,4 @@
-"""M4: a snapshot in the place of ledger and log: one durable step that keeps what is one's own."""
+"""M4: installing a snapshot replaces the ledger and the log in one durable step."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def same_ledger(store: Store, expected: AuditReport) -> None:
 
 
 @pytest.mark.parametrize("own", [0, 1, 5])
-def test_ledger_and_log_become_the_offers_and_the_rest_stays(
+def test_snapshot_install_replaces_ledger_and_log_but_keeps_the_disk_identity(
     tmp_path: Path, donor: tuple[SnapshotFile, AuditReport], own: int
 ) -> None:
     made, expected = donor
@@ -52,8 +52,9 @@ def test_ledger_and_log_become_the_offers_and_the_rest_stays(
         assert (found.base.epoch, found.base.hash, found.entries) == (1, made.hash, ())
 
 
-def test_the_log_goes_on_after_it(tmp_path: Path, donor: tuple[SnapshotFile, AuditReport]) -> None:
-    """Also where all is asked for at once: what is not written yet is not lost, nor mixed in."""
+def test_writes_queued_around_a_snapshot_install_are_applied_in_order(
+    tmp_path: Path, donor: tuple[SnapshotFile, AuditReport]
+) -> None:
     made, _ = donor
     store, ear, entries = settled_and_flushed(tmp_path / "live", 3)
     install, part = fetched(store, made, number=5, promised=2)
@@ -75,10 +76,10 @@ def test_the_log_goes_on_after_it(tmp_path: Path, donor: tuple[SnapshotFile, Aud
     assert reopened(tmp_path / "live").entries == tuple(after)
 
 
-def test_a_reader_at_work_is_waited_for(
+def test_snapshot_install_waits_for_an_active_reader(
     tmp_path: Path, donor: tuple[SnapshotFile, AuditReport]
 ) -> None:
-    """It may hold changes of the old ledger, and would lay them over the new one."""
+    """A reader may hold unflushed rows of the old ledger, which must not overlay the new one."""
     made, _ = donor
     store, ear, _ = settled_and_flushed(tmp_path, 3)
     install, part = fetched(store, made, number=4)
@@ -91,7 +92,7 @@ def test_a_reader_at_work_is_waited_for(
     ear.until(lambda e: e.number == 5)
 
 
-def test_who_waits_for_an_index_it_passes_over_is_told(
+def test_pending_audit_fails_if_a_snapshot_install_skips_its_index(
     tmp_path: Path, donor: tuple[SnapshotFile, AuditReport]
 ) -> None:
     made, expected = donor
@@ -119,7 +120,7 @@ def test_who_waits_for_an_index_it_passes_over_is_told(
         (Install(9, 1, 1, Offer(9, 12, 1, bytes(32))), "fetched for index 12 does not match"),
     ],
 )
-def test_what_must_not_be_stops_the_store_and_changes_nothing(
+def test_invalid_snapshot_install_halts_the_store_and_changes_nothing(
     tmp_path: Path, donor: tuple[SnapshotFile, AuditReport], changed: Install, reason: str
 ) -> None:
     made, _ = donor
@@ -134,10 +135,9 @@ def test_what_must_not_be_stops_the_store_and_changes_nothing(
     assert (recovered.meta.promised, recovered.meta.prune_index) == (1, 0)
 
 
-def test_a_disk_filled_by_snapshot_serves_the_next_one(
+def test_store_restored_from_a_snapshot_can_serve_one_to_another_store(
     tmp_path: Path, donor: tuple[SnapshotFile, AuditReport]
 ) -> None:
-    """What was installed can be handed on, and installed over again later."""
     made, expected = donor
     store, ear, _ = settled_and_flushed(tmp_path / "first", 0)
     store.install(*fetched(store, made, number=1))

@@ -117,7 +117,7 @@ def test_migration_refuses_a_damaged_index_and_changes_nothing(released):
 @pytest.mark.parametrize(
     "step", ["os.fsync", "pathlib.Path.rename", "node.storage.hard_state.HighWater._write"]
 )
-def test_interrupted_migration_is_repeated(released, monkeypatch, step):
+def test_interrupted_checksum_migration_is_repeated_at_the_next_start(released, monkeypatch, step):
     def interrupt(*arguments):
         raise KeyboardInterrupt
 
@@ -168,7 +168,7 @@ def test_newer_checksum_format_is_refused_but_not_called_damage(released, monkey
     assert not isinstance(refused.value, StoreCorrupt)
 
 
-def test_header_that_disables_checksums_is_damage(stopped):
+def test_database_header_that_disables_checksums_is_reported_as_corruption(stopped):
     with (stopped / DATABASE).open("r+b") as file:
         os.pwrite(file.fileno(), b"\0", 20)
     with pytest.raises(StoreCorrupt):

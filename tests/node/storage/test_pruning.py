@@ -1,4 +1,4 @@
-"""The log loses its beginning in pieces; what is left is whole, and so is the replica."""
+"""Pruning removes the start of the log in chunks, and leaves the replica consistent."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.node.storage.parts import (
 )
 
 
-def test_pruned_entries_are_gone_and_the_rest_is_there_after_a_restart(tmp_path: Path) -> None:
+def test_pruning_removes_only_the_requested_entries_and_survives_a_restart(tmp_path: Path) -> None:
     store, ear, entries = settled_and_flushed(tmp_path, 10)
     assert store.prune_index == 0
     store.prune(6)
@@ -52,8 +52,7 @@ def test_pruned_entries_are_gone_and_the_rest_is_there_after_a_restart(tmp_path:
     assert ear.failures == []
 
 
-def test_the_log_goes_on_after_all_of_it_was_pruned(tmp_path: Path) -> None:
-    """Also cut back to the prune point, and in another epoch."""
+def test_fully_pruned_log_accepts_appends_and_truncations(tmp_path: Path) -> None:
     store, ear, entries = settled_and_flushed(tmp_path, 5)
     store.prune(5)
     pruned_to(store, 5)
@@ -91,8 +90,8 @@ def test_nothing_above_the_applied_index_on_disk_is_pruned(tmp_path: Path) -> No
     assert [entry.index for entry in recovered.entries] == [7]
 
 
-def test_the_last_time_stamp_outlives_entries_without_one(tmp_path: Path) -> None:
-    """C3: of two empty entries and a stamped one before them, all pruned, the stamp is kept."""
+def test_last_timestamp_is_kept_after_pruning_entries_without_one(tmp_path: Path) -> None:
+    """C3: the log ends with a timestamped entry followed by two empty ones."""
     store, ear, entries = settled_and_flushed(tmp_path, 3)
     chain, starts = entries[-1].hash, []
     for index in (4, 5):
@@ -110,7 +109,7 @@ def test_the_last_time_stamp_outlives_entries_without_one(tmp_path: Path) -> Non
     assert (other.prune_index, other.prune_stamp_ms) == (5, STAMP_MS + 3)
 
 
-def test_much_is_pruned_piece_by_piece_while_settling_goes_on(tmp_path: Path) -> None:
+def test_large_prune_proceeds_in_chunks_while_writes_continue(tmp_path: Path) -> None:
     store, ear, _ = opened(tmp_path)
     entries = log(6 * PRUNE_ENTRIES, commands=1)
     store.write(Write(1, 1, 1, None, tuple(entries)))
@@ -139,7 +138,7 @@ def test_much_is_pruned_piece_by_piece_while_settling_goes_on(tmp_path: Path) ->
         ({"applied_index": 3}, "pruned up to 4, but the ledger is at 3"),
     ],
 )
-def test_a_prune_point_that_is_not_where_the_log_begins_is_refused(
+def test_store_refuses_a_prune_point_that_does_not_match_the_log(
     tmp_path: Path, fields: dict[str, object], what: str
 ) -> None:
     store, _, _ = settled_and_flushed(tmp_path, 9)

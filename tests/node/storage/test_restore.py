@@ -34,20 +34,20 @@ def test_restored_disks_have_the_ledger_under_new_ids(donor, tmp_path):
     assert len(disk_ids) == 2
 
 
-def test_a_directory_with_data_is_refused(donor, stopped):
+def test_restore_refuses_a_directory_that_holds_data(donor, stopped):
     with pytest.raises(StoreRefused, match="holds a cluster's data"):
         restore_disks(donor[0].path, [stopped])
     assert opened(stopped)[2].end.index == 12
 
 
-def test_a_changed_row_is_refused(donor, tmp_path):
+def test_restore_refuses_a_snapshot_with_a_corrupt_row(donor, tmp_path):
     file = tmp_path / "snapshot"
     file.write_bytes(donor[0].path.read_bytes().replace(b"tok_0001", b"tok_0002"))
     with pytest.raises(StoreRefused, match="checksum"):
         restore_disks(file, [tmp_path / "a1"])
 
 
-def test_a_truncated_image_leaves_no_disk(donor, tmp_path):
+def test_restore_of_a_truncated_image_leaves_no_disk(donor, tmp_path):
     with closing(LedgerImage(shutil.copy(donor[0].path, tmp_path / "image"))) as image:
         image.fork()
     with pytest.raises(StoreRefused, match="pages"):
@@ -55,7 +55,7 @@ def test_a_truncated_image_leaves_no_disk(donor, tmp_path):
     assert [each.name for each in (tmp_path / "a1").iterdir()] == ["lock"]
 
 
-def test_reference_numbers_never_outgrow_their_field(donor, tmp_path):
+def test_restore_is_refused_if_reference_numbers_would_overflow(donor, tmp_path):
     with (
         closing(LedgerImage(shutil.copy(donor[0].path, tmp_path / "image"))) as image,
         pytest.raises(StoreRefused, match="reference numbers"),
@@ -72,7 +72,7 @@ def test_a_backup_reads_no_uncommitted_entry(tmp_path):
     assert store.read_committed(4, 10**6) == (3, ())
 
 
-def test_a_backup_snapshot_leaves_no_file_and_keeps_the_one_for_peers(tmp_path):
+def test_backup_snapshot_is_unlinked_while_the_snapshot_for_peers_is_kept(tmp_path):
     store, _, _ = settled_and_flushed(tmp_path, 3)
     for_peers = store.make_snapshot().result(WAIT_S)
     made, file = store.open_snapshot().result(WAIT_S)

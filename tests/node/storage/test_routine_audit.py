@@ -74,7 +74,7 @@ def replica(tmp_path):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_it_agrees_with_the_full_audit_on_random_trade(tmp_path, monkeypatch, seed):
+def test_routine_audit_agrees_with_the_full_audit_on_random_payments(tmp_path, monkeypatch, seed):
     monkeypatch.setattr(routine_audit, "_BATCH_ROWS", 7)
     monkeypatch.setattr(routine_audit, "_BLOCK_ROWS", 2)
     replica, draw, since = Replica(tmp_path), random.Random(seed), 0
@@ -93,7 +93,7 @@ def test_it_agrees_with_the_full_audit_on_random_trade(tmp_path, monkeypatch, se
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_it_finds_every_lost_write_that_the_full_checks_find(tmp_path, seed):
+def test_routine_audit_detects_every_lost_write_that_the_full_audit_detects(tmp_path, seed):
     before, after, batches = MemoryStorage(), MemoryStorage(), day(seed, 90)
     for index, (stamp_ms, batch) in enumerate(batches, 1):
         for ledger in (before, after) if index <= len(batches) // 2 else (after,):
@@ -136,7 +136,7 @@ def test_it_finds_every_lost_write_that_the_full_checks_find(tmp_path, seed):
         ("UPDATE log SET epoch = 0 WHERE idx = 2", "entry 2 has a chain hash mismatch"),
     ],
 )
-def test_a_problem_is_reported_by_every_later_audit(replica, damage, what):
+def test_routine_audit_keeps_reporting_a_problem_in_later_runs(replica, damage, what):
     replica.pay(sale(203, terminal="T0000002"))  # damage to the last entry would halt the store
     replica.flush()
     replica.sql(damage)
@@ -145,7 +145,7 @@ def test_a_problem_is_reported_by_every_later_audit(replica, damage, what):
 
 
 @pytest.mark.parametrize("stan", [1, 201])
-def test_a_changed_record_with_a_valid_checksum_is_found(replica, stan):
+def test_routine_audit_detects_a_changed_record_with_a_valid_checksum(replica, stan):
     key = sale(stan).key
     ((row,),) = replica.sql("SELECT value FROM ledger WHERE key = ?", key)
     row = encode(replace(decode_record(row), card_write=2))
@@ -163,7 +163,7 @@ def test_only_the_full_audit_finds_corruption_in_unchanged_rows(replica, stan, c
         replica.audit(full=not changed)
 
 
-def test_replicas_that_applied_an_entry_differently_never_agree_again(tmp_path, monkeypatch):
+def test_routine_audit_digests_stay_different_after_replicas_diverge(tmp_path, monkeypatch):
     first, second, faulty = replicas = [Replica(tmp_path / name) for name in "abc"]
     first.pay(sale(1))
     second.pay(sale(1))
@@ -177,7 +177,7 @@ def test_replicas_that_applied_an_entry_differently_never_agree_again(tmp_path, 
     assert first.audit().ledger_digest != faulty.audit().ledger_digest
 
 
-def test_its_work_does_not_grow_with_the_ledger(tmp_path):
+def test_routine_audit_cost_does_not_grow_with_the_ledger(tmp_path):
     def sqlite_steps(records):
         replica, steps = Replica(tmp_path / str(records)), []
         for commands in (map(sale, range(1, records)), (sale(9000), refund(9001, of=1))):
@@ -192,7 +192,7 @@ def test_its_work_does_not_grow_with_the_ledger(tmp_path):
     assert 0 < sqlite_steps(2560) < 1.2 * sqlite_steps(256)
 
 
-def test_the_checkpoint_survives_a_restart_and_is_rebuilt_when_damaged(replica, tmp_path):
+def test_audit_checkpoint_survives_a_restart_and_is_rebuilt_when_damaged(replica, tmp_path):
     replica.store.close()
     replica = Replica(tmp_path / "a1")
     intact = replica.audit()
@@ -212,7 +212,7 @@ def test_everything_is_audited_again_after_a_snapshot_was_installed(replica, tmp
     assert other.audit() == replace(replica.audit(), since_index=0)
 
 
-def test_an_audit_that_was_overtaken_leaves_the_checkpoint_alone(replica):
+def test_audit_of_a_stale_view_fails_and_keeps_the_newer_checkpoint(replica):
     with closing(freeze(replica.file, None)) as view:
         replica.pay(sale(300))
         replica.audit()

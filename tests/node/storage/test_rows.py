@@ -1,4 +1,4 @@
-"""The ledger's tables over SQLite behave as the ones in memory do, and are tallied right."""
+"""The ledger's SQLite tables behave like the in-memory ones, and keep correct tallies."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def connection(tmp_path: Path) -> Iterator[apsw.Connection]:
 
 @settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(steps=st.lists(STEP, max_size=15))
-def test_rows_on_disk_are_rows_in_memory(
+def test_sqlite_tables_match_in_memory_tables_under_random_operations(
     connection: apsw.Connection, steps: list[tuple[str, Table, object]]
 ) -> None:
     connection.execute("DELETE FROM ledger").fetchall()
@@ -66,7 +66,9 @@ def test_rows_on_disk_are_rows_in_memory(
 
 
 @pytest.mark.parametrize("count", [1, 8, 9, 128, 129, 300])
-def test_any_number_of_rows_is_written(connection: apsw.Connection, count: int) -> None:
+def test_bulk_write_stores_every_row_at_chunk_boundaries(
+    connection: apsw.Connection, count: int
+) -> None:
     rows = WriteRows(connection, {})
     put = [(f"k{n:04d}", bytes([n % 256])) for n in range(count)]
     rows.write({Table.RECORD: dict(put)})
@@ -74,12 +76,12 @@ def test_any_number_of_rows_is_written(connection: apsw.Connection, count: int) 
     assert rows.tallies[Table.RECORD].rows == count
 
 
-def test_readers_change_nothing(connection: apsw.Connection) -> None:
+def test_read_only_rows_reject_writes(connection: apsw.Connection) -> None:
     with pytest.raises(TypeError):
         ReadRows(connection).put(Table.RECORD, [("k", b"v")])
 
 
-def test_rows_are_tallied_without_sorting_them(connection: apsw.Connection) -> None:
-    """That would need as much room as the ledger has rows."""
+def test_tally_query_needs_no_temporary_b_tree(connection: apsw.Connection) -> None:
+    """Sorting would need temporary space in proportion to the ledger."""
     plan = connection.execute(f"EXPLAIN QUERY PLAN {ledger_tables._TALLIES}").fetchall()
     assert "TEMP B-TREE" not in str(plan)

@@ -1,4 +1,4 @@
-"""A large disk that was left in order is used at once, and read through beside that."""
+"""A large, cleanly stopped disk is used at once and verified in the background."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.node.storage.parts import (
 
 @pytest.fixture(autouse=True)
 def large(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every disk counts as one that takes long to read."""
+    """Treat every disk as too large to verify at startup."""
     monkeypatch.setattr(recovery, "READ_AT_ONCE_BYTES", 0)
 
 
@@ -45,14 +45,14 @@ os.kill(os.getpid(), 9)
 
 @pytest.fixture
 def killed(tmp_path: Path) -> Path:
-    """The folder of a process that was killed at work."""
+    """The data directory of a process that was killed while running."""
     folder = tmp_path / "killed"
     subprocess.run([sys.executable, "-c", KILLED, str(folder)], check=False)
     return folder
 
 
 def reads_all(folder: Path) -> bool:
-    """Does opening it read everything? It is closed again."""
+    """Open and close the store, and return whether it ran a full scan."""
     read: list[apsw.Connection] = []
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr("node.storage.store.read_all", read.append)
@@ -67,10 +67,8 @@ def reads_all(folder: Path) -> bool:
         ("UPDATE log SET epoch = 0 WHERE idx = 2", "entry 2 has a chain hash"),
     ],
 )
-def test_damage_is_found_while_the_store_is_used_and_stops_it(
-    stopped: Path, damage: str, what: str
-) -> None:
-    """As damage does that a reader meets; and the next start refuses the disk."""
+def test_background_scrub_halts_the_store_on_damage(stopped: Path, damage: str, what: str) -> None:
+    """The next start then refuses the disk."""
     connection = apsw.Connection(str(stopped / DATABASE))
     connection.execute(damage).fetchall()
     connection.close()
@@ -82,7 +80,7 @@ def test_damage_is_found_while_the_store_is_used_and_stops_it(
         Store.open(stopped, node="a1")
 
 
-def test_a_key_that_is_not_found_is_damage(stopped: Path) -> None:
+def test_scrub_detects_a_row_missing_from_the_index(stopped: Path) -> None:
     connection = connect(stopped / DATABASE, None, 1024)
     connection.execute("DROP INDEX ledger_key").fetchall()
     connection.execute("CREATE INDEX ledger_key ON ledger (tab, key) WHERE rowid != 7").fetchall()
@@ -96,7 +94,7 @@ def test_a_key_that_is_not_found_is_damage(stopped: Path) -> None:
     assert "1 rows are missing from the index" in ear.until_failed()
 
 
-def test_a_sound_disk_is_read_while_it_changes(tmp_path: Path) -> None:
+def test_scrub_reports_no_damage_during_concurrent_writes_and_pruning(tmp_path: Path) -> None:
     store, ear, _ = opened(tmp_path)
     entries = log(40)
     settle(store, ear, entries[:20])
@@ -111,8 +109,10 @@ def test_a_sound_disk_is_read_while_it_changes(tmp_path: Path) -> None:
     assert ear.failures == []
 
 
-def test_a_process_that_was_killed_leaves_what_it_wrote(killed: Path, tmp_path: Path) -> None:
-    """In order; but a copy made of a disk in use need not be whole."""
+def test_start_after_sigkill_skips_the_full_scan_unless_the_disk_was_copied(
+    killed: Path, tmp_path: Path
+) -> None:
+    """A copy of a disk that was in use may be inconsistent."""
     copy = Path(shutil.copytree(killed, tmp_path / "copy"))
     assert not reads_all(killed)
     assert reads_all(copy)
@@ -146,7 +146,7 @@ def test_a_start_after_a_power_loss_does_not_read_everything(powered_off, tmp_pa
         ("UPDATE ledger SET value = x'00' WHERE rowid = 20", "checksum of row"),
     ],
 )
-def test_recent_writes_lost_with_the_power_refuse_the_start(powered_off, damage, what):
+def test_store_refuses_to_open_if_a_power_loss_damaged_recent_writes(powered_off, damage, what):
     with closing(apsw.Connection(str(powered_off / DATABASE))) as connection:
         connection.execute(damage).fetchall()
     for _ in range(2):
@@ -161,7 +161,7 @@ def test_older_damage_is_found_in_the_background_after_a_power_loss(powered_off)
     assert "checksum of row" in ear.until_failed()
 
 
-def test_after_an_error_all_is_read(stopped: Path) -> None:
+def test_storage_error_forces_full_scan_at_next_start(stopped: Path) -> None:
     store, ear, _ = opened(stopped)
     store.write(Write(1, 0, 0))
     assert "promise 0 is below 1" in ear.until_failed()
@@ -170,7 +170,7 @@ def test_after_an_error_all_is_read(stopped: Path) -> None:
     assert not reads_all(stopped)
 
 
-def test_a_long_look_is_put_off_while_much_is_written(
+def test_scrub_is_postponed_while_the_write_ahead_log_is_large(
     stopped: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scrub, "_POLL_STEPS", 1)
@@ -192,7 +192,9 @@ def test_a_long_look_is_put_off_while_much_is_written(
     assert ear.failures == []
 
 
-def test_closing_ends_a_long_look(stopped: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closing_the_store_interrupts_a_running_scrub(
+    stopped: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(scrub, "_POLL_STEPS", 1)
     monkeypatch.setattr(scrub, "SHARE", 1e-9)  # it would rest for hours
     store, ear, _ = opened(stopped)

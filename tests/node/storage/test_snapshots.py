@@ -1,4 +1,4 @@
-"""Snapshots as files: a consistent copy made beside the writer, shared, kept one at a time."""
+"""Snapshot files: creation during writes, reuse, clean-up and verification."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def offer_of(made: SnapshotFile) -> Offer:
     return Offer(9, made.index, made.epoch, made.hash)
 
 
-def test_a_snapshot_is_the_ledger_at_its_index_and_nothing_else(tmp_path: Path) -> None:
+def test_snapshot_contains_only_the_ledger_at_its_index(tmp_path: Path) -> None:
     store, ear, entries = settled_and_flushed(tmp_path, 4)
     store.write(Write(5, 7, 3, None, tuple(log(2, after=entries[-1]))))
     store.apply(log(1, after=entries[-1]))
@@ -62,7 +62,7 @@ def test_a_snapshot_is_the_ledger_at_its_index_and_nothing_else(tmp_path: Path) 
     assert meta.cluster_id == "tokyo"
 
 
-def test_it_does_not_move_while_the_writer_goes_on(
+def test_snapshot_is_consistent_despite_concurrent_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("node.storage.snapshot._ROWS", 70)  # piece by piece, the last one not full
@@ -81,7 +81,7 @@ def test_it_does_not_move_while_the_writer_goes_on(
     assert records == 20 * made.index
 
 
-def test_it_serves_until_the_log_after_it_is_pruned_and_then_makes_way(tmp_path: Path) -> None:
+def test_snapshot_is_reused_until_the_log_after_it_is_pruned(tmp_path: Path) -> None:
     store, ear, entries = settled_and_flushed(tmp_path, 6)
     first = store.make_snapshot().result(20)
     settle(store, ear, log(4, after=entries[-1]), first_number=7)
@@ -97,7 +97,9 @@ def test_it_serves_until_the_log_after_it_is_pruned_and_then_makes_way(tmp_path:
     assert [file.name for file in first.path.parent.iterdir()] == [second.path.name]
 
 
-def test_all_who_ask_meanwhile_share_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_snapshot_requests_share_one_attempt(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store, _, _ = settled_and_flushed(tmp_path, 3)
     all_asked = threading.Event()
 
@@ -116,7 +118,7 @@ def test_all_who_ask_meanwhile_share_one(tmp_path: Path, monkeypatch: pytest.Mon
     assert store.make_snapshot().result(20).index == 3  # what failed is not given again
 
 
-def test_what_a_former_life_made_is_removed_at_start(tmp_path: Path) -> None:
+def test_stale_snapshot_files_are_removed_at_start(tmp_path: Path) -> None:
     store, _, _ = settled_and_flushed(tmp_path, 3)
     made = store.make_snapshot().result(20)
     useful = store.snapshot_part(9, b"\2" * 32)
@@ -130,7 +132,7 @@ def test_what_a_former_life_made_is_removed_at_start(tmp_path: Path) -> None:
     assert store.snapshot_file(made.index, made.hash) is None
 
 
-def test_a_part_belongs_to_one_offer(tmp_path: Path) -> None:
+def test_partial_snapshot_download_is_kept_only_for_the_same_offer(tmp_path: Path) -> None:
     store, _, _ = settled_and_flushed(tmp_path, 1)
     first = store.snapshot_part(9, b"\1" * 32)
     first.write_bytes(b"half")
@@ -141,7 +143,9 @@ def test_a_part_belongs_to_one_offer(tmp_path: Path) -> None:
     assert not first.exists()
 
 
-def test_closing_ends_the_copying(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closing_the_store_aborts_snapshot_creation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store, ear, _ = opened(tmp_path)
     settle(store, ear, log(10))
     copying, go_on = threading.Event(), threading.Event()
@@ -191,7 +195,7 @@ DAMAGES = {
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-def test_a_damaged_file_is_refused_by_name_and_removed(
+def test_damaged_snapshot_is_rejected_with_its_path_and_deleted(
     tmp_path: Path, donor: tuple[SnapshotFile, AuditReport], damage: str
 ) -> None:
     content, offer = donor[0].path.read_bytes(), offer_of(donor[0])
@@ -210,10 +214,10 @@ def test_a_damaged_file_is_refused_by_name_and_removed(
     settle(store, ear, log(1, after=entries[-1]), first_number=3)
 
 
-def test_who_stops_does_not_read_a_fetched_file_to_its_end(
+def test_closing_the_store_aborts_snapshot_verification(
     tmp_path: Path, donor: tuple[SnapshotFile, AuditReport], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """That may take minutes, and the process ends only after it."""
+    """Verification can take minutes, and would delay the process's exit."""
     monkeypatch.setattr(snapshot, "_LOOK_STEPS", 1)
     store, _, _ = opened(tmp_path)
     store.bind_cluster("tokyo")
@@ -233,14 +237,14 @@ def test_who_stops_does_not_read_a_fetched_file_to_its_end(
         ("", {}, "has joined a cluster"),
     ],
 )
-def test_a_file_that_is_not_the_one_offered_is_refused(
+def test_snapshot_that_does_not_match_its_offer_is_rejected(
     tmp_path: Path,
     donor: tuple[SnapshotFile, AuditReport],
     cluster: str,
     fields: dict[str, Any],
     what: str,
 ) -> None:
-    """A disk of no cluster takes none."""
+    """A disk that has joined no cluster accepts no snapshot."""
     content, offer = donor[0].path.read_bytes(), offer_of(donor[0])
     store, _, _ = opened(tmp_path)
     if cluster:

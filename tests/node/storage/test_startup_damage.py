@@ -1,4 +1,4 @@
-"""A start tells damage from the torn pages of a power loss, and from an unknown format."""
+"""Startup distinguishes damage from the torn pages of a power loss and from an unknown format."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The store's promises while all goes well: order, one commit for many, reads that see."""
+"""The store without faults: write order, group commit and read visibility."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from node.storage.snapshot import freeze
 from tests.node.storage.parts import Ear, counted, crash_image, log, opened, reopened, sale, settle
 
 
-def test_what_was_written_is_there_after_a_restart(tmp_path: Path) -> None:
+def test_log_and_metadata_survive_a_restart(tmp_path: Path) -> None:
     store, ear, recovered = opened(tmp_path)
     assert (recovered.entries, recovered.base.hash) == ((), GENESIS_HASH)
     entries = log(5)
@@ -37,7 +37,7 @@ def test_what_was_written_is_there_after_a_restart(tmp_path: Path) -> None:
     assert again.notes == ()
 
 
-def test_all_that_waits_goes_into_one_commit(tmp_path: Path) -> None:
+def test_queued_writes_share_one_commit(tmp_path: Path) -> None:
     store, ear, _ = opened(tmp_path)
     entries = log(21)
     busy, go_on = threading.Event(), threading.Event()
@@ -61,7 +61,7 @@ def test_all_that_waits_goes_into_one_commit(tmp_path: Path) -> None:
     assert [index for index, _ in ear.receipts] == list(range(1, 22))
 
 
-def test_receipts_leave_before_the_commit_and_reads_see_them(tmp_path: Path) -> None:
+def test_applied_rows_are_readable_before_they_are_flushed(tmp_path: Path) -> None:
     store, ear, _ = opened(tmp_path)
     entries = log(2)
     settle(store, ear, entries[:1])
@@ -89,7 +89,7 @@ def test_receipts_leave_before_the_commit_and_reads_see_them(tmp_path: Path) -> 
     assert seen["interim"] == 4
 
 
-def test_a_cut_and_its_replacement_are_one_step(tmp_path: Path) -> None:
+def test_log_truncation_and_append_share_one_commit(tmp_path: Path) -> None:
     store, ear, _ = opened(tmp_path)
     entries = log(6)
     settle(store, ear, entries[:3])
@@ -106,7 +106,7 @@ def test_a_cut_and_its_replacement_are_one_step(tmp_path: Path) -> None:
     assert recovered.entries == (*entries[:4], *others)
 
 
-def test_cuts_and_appends_merge_within_one_commit(tmp_path: Path) -> None:
+def test_queued_truncations_and_appends_merge_into_one_commit(tmp_path: Path) -> None:
     store, _ = Store.open(tmp_path, node="a1")
     ear = Ear()
     entries = log(4)
@@ -125,8 +125,8 @@ def test_cuts_and_appends_merge_within_one_commit(tmp_path: Path) -> None:
     assert recovered.meta.promised == 3
 
 
-def test_applying_needs_no_commit_of_its_own(tmp_path: Path) -> None:
-    """The log has it all: the ledger's rows may follow later."""
+def test_applying_entries_needs_no_fsync(tmp_path: Path) -> None:
+    """The log is durable, so the ledger's rows can be flushed later."""
     store, ear, _ = opened(tmp_path)
     entries = log(4)
     store.write(Write(1, 1, 1, None, tuple(entries)))
@@ -139,8 +139,9 @@ def test_applying_needs_no_commit_of_its_own(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("on_disk", [0, 5, 9])
-def test_a_ledger_behind_its_log_is_made_good_after_a_crash(tmp_path: Path, on_disk: int) -> None:
-    """Applied again from where the disk stands, with the same receipts and the same rows."""
+def test_reapplying_the_log_after_a_crash_gives_the_same_receipts_and_rows(
+    tmp_path: Path, on_disk: int
+) -> None:
     store, ear, _ = opened(tmp_path / "live")
     entries = log(9)
     settle(store, ear, entries[:on_disk])
@@ -158,7 +159,7 @@ def test_a_ledger_behind_its_log_is_made_good_after_a_crash(tmp_path: Path, on_d
     assert again.receipts == ear.receipts[on_disk:]
 
 
-def test_the_tail_handed_over_holds_all_that_is_not_applied(tmp_path: Path) -> None:
+def test_recovered_log_tail_includes_every_unapplied_entry(tmp_path: Path) -> None:
     store, ear, _ = opened(tmp_path)
     entries = log(10)
     settle(store, ear, entries[:4])
@@ -173,7 +174,7 @@ def test_the_tail_handed_over_holds_all_that_is_not_applied(tmp_path: Path) -> N
         assert recovered.base.epoch == (1 if base else 0)
 
 
-def test_the_log_is_read_in_bounded_pieces(tmp_path: Path) -> None:
+def test_read_log_respects_its_byte_limit_but_returns_at_least_one_entry(tmp_path: Path) -> None:
     store, ear, _ = opened(tmp_path)
     entries = log(6)
     settle(store, ear, entries)
@@ -184,7 +185,7 @@ def test_the_log_is_read_in_bounded_pieces(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("started", [False, True])
-def test_a_disk_belongs_to_one_cluster_for_good(tmp_path: Path, started: bool) -> None:
+def test_disk_cannot_be_bound_to_a_second_cluster(tmp_path: Path, started: bool) -> None:
     store, _ = Store.open(tmp_path, node="a1")
     if started:
         store.start(Ear())
@@ -209,10 +210,10 @@ def test_a_disk_belongs_to_one_cluster_for_good(tmp_path: Path, started: bool) -
         (log(4)[3:], "entry 4 is beyond 3, the end of the log"),
     ],
 )
-def test_what_the_protocol_forbids_stops_the_store(
+def test_write_that_violates_a_protocol_invariant_halts_the_store(
     tmp_path: Path, asked: Write | list[Entry], reason: str
 ) -> None:
-    """M2: a settled entry is never dropped, whoever asks."""
+    """M2: an applied entry is never truncated."""
     store, ear, _ = opened(tmp_path)
     settle(store, ear, log(3))
     if isinstance(asked, Write):
@@ -226,7 +227,7 @@ def test_what_the_protocol_forbids_stops_the_store(
     assert len(recovered.entries) == 3
 
 
-def test_closing_finishes_what_was_asked_and_then_answers_no_more(tmp_path: Path) -> None:
+def test_close_finishes_queued_writes_and_rejects_later_reads(tmp_path: Path) -> None:
     store, ear, _ = opened(tmp_path)
     entries = log(50)
     for number, entry in enumerate(entries, 1):
@@ -238,7 +239,7 @@ def test_closing_finishes_what_was_asked_and_then_answers_no_more(tmp_path: Path
         store.read_log(1, 100)
 
 
-def test_totals_are_those_of_exactly_the_index_and_time_they_name(tmp_path: Path) -> None:
+def test_interim_totals_match_their_reported_index_and_time_during_apply(tmp_path: Path) -> None:
     store, ear, _ = opened(tmp_path)
     entries = log(400, commands=3)
     store.write(Write(1, 1, 1, None, tuple(entries)))

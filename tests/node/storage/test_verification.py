@@ -113,7 +113,7 @@ def test_frame_check_fails_exactly_for_ranges_with_the_damaged_frame(tmp_path, s
                 wal.check_frames(connection, draw.randint(0, frame), frames)
 
 
-def test_dropped_transaction_forces_a_full_read_at_start(tmp_path, monkeypatch):
+def test_dropped_wal_transaction_forces_a_full_scan_at_start(tmp_path, monkeypatch):
     """A checkpoint had copied it, so the frames before it would be laid over newer pages."""
     monkeypatch.setattr(recovery, "READ_AT_ONCE_BYTES", 0)
     store, _, _ = settled_and_flushed(tmp_path, 4)
