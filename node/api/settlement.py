@@ -200,6 +200,7 @@ class SettlementService:
         self._relay = relay
         self._stream_requests = stream_requests
         self._nodes = nodes
+        self._cluster_id = ""
 
     async def settle(self, request: pb.SettleRequest, context: Context) -> pb.SettleReply:
         """One settlement."""
@@ -224,7 +225,8 @@ class SettlementService:
 
     async def list_nodes(self, request: pb.ListNodesRequest, context: Context) -> pb.ListNodesReply:
         """List the payment addresses of all configured nodes."""
-        reply = pb.ListNodesReply()
+        self._cluster_id = self._cluster_id or self._engine.status().cluster_id
+        reply = pb.ListNodesReply(cluster_id=self._cluster_id)
         for node in self._nodes:
             endpoint, *paths = path_addresses(node.terminals, node.paths)
             reply.nodes.add(name=node.node, site=node.site, endpoint=endpoint, paths=paths)
