@@ -56,7 +56,8 @@ else:
             return _load("loadtest.cli.main").main
         if name == "__all__":
             return [*_load("kessai_client.api").__all__, "main"]
-        if name[:1].isupper() and hasattr(api := _load("kessai_client.api"), name):
+        is_client_name = name[:1].isupper() or name.startswith("new_")
+        if is_client_name and hasattr(api := _load("kessai_client.api"), name):
             return getattr(api, name)
         raise AttributeError(f"module 'kessai' has no attribute {name!r}")
 

@@ -30,6 +30,7 @@ from deploy.state import STATE
 from deploy.topology import Topology
 from kessai_client import wire
 from kessai_client.call import CallContext, RecordedCall
+from kessai_client.discovery import detect_proxy
 from kessai_client.exceptions import JournalError
 from kessai_client.journal import TerminalJournal
 from kessai_client.records import SETTLED, Intent, Result, ResultRecord
@@ -404,16 +405,16 @@ def _send(
         except JournalError as problem:  # must not hide an approval from the operator
             click.echo(f"Warning: the result was not journaled: {problem}", err=True)
 
-    nodes = directory(topology)
-    call = RecordedCall(
-        intent.ask,
-        intent.request,
-        intended_ms=intent.intended_ms,
-        selector=nodes.selector(),
-        policy=RetryPolicy(deadline_ms=limit_s * 1000.0).with_hedging(hedge),
-        context=CallContext(monotonic_ms, random.SystemRandom().random, record),
-    )
-    with ChannelPool(nodes.tls) as lines:
+    policy = RetryPolicy(deadline_ms=limit_s * 1000.0).with_hedging(hedge)
+    with ChannelPool((nodes := directory(topology)).tls) as lines:
+        call = RecordedCall(
+            intent.ask,
+            intent.request,
+            intended_ms=intent.intended_ms,
+            selector=detect_proxy(nodes, lines, policy).selector(),
+            policy=policy,
+            context=CallContext(monotonic_ms, random.SystemRandom().random, record),
+        )
         run_call(call, lines, within_ms=limit_s * 1000.0)
     return results[-1], call
 

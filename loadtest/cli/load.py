@@ -33,7 +33,10 @@ from deploy.inputs.values import InputError
 from deploy.local import started
 from deploy.state import IS_CHECKOUT, PROJECT, STATE
 from deploy.topology import Topology
+from kessai_client.discovery import detect_proxy
 from kessai_client.endpoints import Directory
+from kessai_client.retry import RetryPolicy
+from kessai_client.transport import ChannelPool
 from loadtest.cli.load_options import (
     Traffic,
     TrafficOptions,
@@ -184,9 +187,11 @@ def _refuse_unused_options(sending: TrafficOptions, *, web: bool, baseline: bool
 def _reachable_nodes(topology: Topology) -> Directory:
     require_reachable(topology)
     nodes = directory(topology)
-    if problem := certificate_problem(os.environ.get("KESSAI_TLS", nodes.tls), nodes.endpoints):
+    tls = os.environ.get("KESSAI_TLS", nodes.tls)
+    if problem := certificate_problem(tls, nodes.endpoints):
         raise click.ClickException(problem)
-    return nodes
+    with ChannelPool(tls) as channels:
+        return detect_proxy(nodes, channels, RetryPolicy())
 
 
 def _plan(

@@ -1,7 +1,9 @@
 """The client library: `from kessai_client import Client`. `api` lists the public names.
 
-`client` and `aio` are the API, over the logic that they share in `session`. Below it, `retry`,
-`endpoints` and `call` decide on retries without I/O, and `transport` and `journal` do the I/O.
+`client` and `aio` are the journaled API, over the operations in `session`; `gateway` is the API
+without a journal, over those in `stateless`. Both run on a `connection`, and route their calls with
+`cluster`. Below that, `retry`, `endpoints` and `call` decide on retries without I/O, and
+`transport` and `journal` do the I/O.
 
 The public names load on first use, so that importing a module without I/O does not import gRPC.
 """
@@ -17,7 +19,7 @@ else:
 
     def __getattr__(name: str) -> object:
         # Python also looks here for a submodule before it imports one, so not every name may load.
-        if name == "__all__" or name[:1].isupper():
+        if name == "__all__" or name[:1].isupper() or name.startswith("new_"):
             api = import_module("kessai_client.api")
             if hasattr(api, name):
                 return getattr(api, name)

@@ -3,40 +3,29 @@
 from __future__ import annotations
 
 import datetime
-import os
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Generic, Self, TypedDict, TypeVar, Unpack, cast
+from typing import Generic, TypeVar, Unpack
 
 from msgspec.structs import replace
 
-from kessai_client.exceptions import ConfigurationError
-from kessai_client.request import JST, Call, CardWrite, Dcc, Request, Total, Type, date_of
+from kessai_client.connection import BlockingConnection, Connection, PoolT, StrPath
+from kessai_client.discovery import Operation
+from kessai_client.exceptions import ConfigurationError, InvalidRequestError
+from kessai_client.request import JST, Call, Request, Total, Type, date_of
 from kessai_client.results import Receipt, Transaction
 from kessai_client.retry import RetryPolicy
-from kessai_client.session import Operation, Session, check_certificate
-from kessai_client.transport import ChannelPool, run_call
+from kessai_client.session import Session
+from kessai_client.transaction_options import PaymentOptions, check_option_names
+from kessai_client.transport import ChannelPool
+from kessai_client.validation import validate
 from kessai_wire.values import Service
 
-T = TypeVar("T")
 ReceiptT = TypeVar("ReceiptT")
-PoolT = TypeVar("PoolT")
 
 
-class PaymentOptions(TypedDict, total=False):
-    """Optional fields of a transaction. The defaults are CREDIT and today's date in Japan."""
-
-    service: Service
-    business_date: datetime.date
-    brand: str
-    card_last4: str
-    dcc: Dcc
-    card_write: CardWrite
-    memo: str
-
-
-class BaseClient(ABC, Generic[ReceiptT, PoolT]):
+class BaseClient(Connection[PoolT], Generic[ReceiptT, PoolT]):
     """The payment methods that `Client` and `AsyncClient` share.
 
     A receipt is always an approval. Otherwise they raise `RejectedError` if no money moved, or
@@ -49,30 +38,41 @@ class BaseClient(ABC, Generic[ReceiptT, PoolT]):
         *,
         merchant: str,
         terminal: str,
-        journal: str | os.PathLike[str],
-        tls: str | os.PathLike[str] | None = None,
+        journal: StrPath,
+        tls: StrPath | None = None,
         retry: RetryPolicy | None = None,
+        proxy: bool | None = None,
+        server_name: str | None = None,
     ) -> None:
         """Configure a client. It connects on first use.
 
         Args:
-            address: HOST:PORT of one or more nodes. The others are discovered.
+            address: HOST:PORT of one or more nodes, load balancers or tunnels.
             merchant: The merchant ID.
             terminal: The terminal ID, unique in the cluster.
             journal: A persistent directory. All clients of one terminal must use the same one.
             tls: The directory of a terminal or gateway certificate. None for plaintext.
             retry: Timeouts and backoff.
+            proxy: True to call only `address`, False to call the nodes that it lists as well.
+                By default the nodes are called if they are reachable and of the same cluster.
+            server_name: The name to accept in a certificate that does not name the host of its
+                address. The default is `kessai.internal`.
         """
-        self._session = Session(address, merchant, terminal, Path(journal), retry or RetryPolicy())
-        folder = "" if tls is None else str(Path(tls).expanduser().absolute())
-        if folder:
-            check_certificate(folder)
-        self._channels = self._new_pool(folder)
-
-    @property
-    def endpoints(self) -> tuple[str, ...]:
-        """The node addresses known so far."""
-        return self._session.nodes.endpoints
+        self._template = Request(merchant, terminal, 0)
+        try:
+            validate(replace(self._template, call=Call.INTERIM))
+        except InvalidRequestError as error:
+            raise ConfigurationError(str(error)) from None
+        folder = Path(journal).expanduser().absolute()
+        super().__init__(
+            address,
+            tls=tls,
+            retry=retry,
+            proxy=proxy,
+            server_name=server_name,
+            node_cache=folder / f"{terminal}.nodes.json",
+        )
+        self._session = Session(self._cluster, folder / f"{terminal}.ndjson")
 
     def sale(
         self, amount_minor: int, card_token: str, **options: Unpack[PaymentOptions]
@@ -114,11 +114,10 @@ class BaseClient(ABC, Generic[ReceiptT, PoolT]):
         **options: Unpack[PaymentOptions],
     ) -> ReceiptT:
         """Send a new transaction of any type, such as a top-up or a redemption."""
-        if unexpected := options.keys() - PaymentOptions.__optional_keys__:
-            raise TypeError(f"unexpected keyword argument {min(unexpected)!r}")
+        check_option_names(options, PaymentOptions.__optional_keys__)
         date = _business_date(options.get("business_date"))
         request = replace(
-            self._session.template,
+            self._template,
             type=kind,
             amount_minor=amount_minor,
             card_token=card_token,
@@ -139,7 +138,7 @@ class BaseClient(ABC, Generic[ReceiptT, PoolT]):
         Raises `TotalsMismatchError` if `expected` is given and differs from the ledger.
         """
         request = replace(
-            self._session.template,
+            self._template,
             call=Call.CLOSE,
             business_date=_business_date(business_date),
             service=service or 0,
@@ -156,28 +155,19 @@ class BaseClient(ABC, Generic[ReceiptT, PoolT]):
         return self._settle(self._session.reverse(key))
 
     @abstractmethod
-    def _new_pool(self, tls: str) -> PoolT: ...
-
-    @abstractmethod
     def _settle(self, operation: Operation[Receipt]) -> ReceiptT: ...
 
 
-class Client(BaseClient[Receipt, ChannelPool]):
+class Client(BaseClient[Receipt, ChannelPool], BlockingConnection):
     """A thread-safe payment client for one terminal, with idempotent retries and failover."""
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exc_info: object) -> None:
-        self.close()
 
     def inquire(self, key: str) -> Transaction | None:
         """Look up a transaction. None does not rule out that it is still in flight."""
-        return self._run(self._session.inquire(key))
+        return self._run(self._cluster.inquire(self._template.merchant, key))
 
     def totals(self) -> tuple[Total, ...]:
         """Return the totals since the last daily close (中間計), without resetting them."""
-        return self._run(self._session.totals())
+        return self._run(self._cluster.totals(self._template.merchant, self._template.terminal))
 
     def pending(self) -> list[Request]:
         """List the journaled requests of unknown outcome, including those in flight."""
@@ -187,25 +177,8 @@ class Client(BaseClient[Receipt, ChannelPool]):
         """List at least the last 200 journaled requests, newest first."""
         return self._session.recent()
 
-    def close(self) -> None:
-        """Close the connections. Payments in flight raise `OutcomeUnknownError`."""
-        self._channels.close()
-
-    def _new_pool(self, tls: str) -> ChannelPool:
-        return ChannelPool(tls)
-
     def _settle(self, operation: Operation[Receipt]) -> Receipt:
         return self._run(operation)
-
-    def _run(self, operation: Operation[T]) -> T:
-        if self._channels.closed:
-            raise ConfigurationError("the client is closed")
-        while True:
-            try:
-                call, within_ms = next(operation)
-            except StopIteration as finished:
-                return cast("T", finished.value)
-            run_call(call, self._channels, within_ms=within_ms)
 
 
 def _business_date(date: datetime.date | None) -> int:

@@ -1,24 +1,96 @@
-"""Learns a cluster's nodes from any one of them, through the ListNodes RPC."""
+"""Learns a cluster's nodes through the ListNodes RPC, and whether they can be called directly.
+
+A given address that the cluster does not list is another name of a node, or a load balancer or
+tunnel. Behind the latter, the listed addresses may be unreachable or lead to another cluster, so
+they are used only after one of them has identified itself as part of the same cluster.
+"""
 
 from __future__ import annotations
 
 import random
-from typing import Final
+from collections.abc import Generator
+from dataclasses import replace
+from typing import Final, TypeVar, cast
+
+import msgspec
 
 from kessai_client.call import CallContext, RecordedCall
 from kessai_client.endpoints import Directory, EndpointSelector
 from kessai_client.request import Call, Request
-from kessai_client.retry import RetryPolicy
-from kessai_client.transport import ChannelPool, monotonic_ms, run_call
+from kessai_client.retry import RetryPolicy, Send, WaitUntil
+from kessai_client.transport import BasePool, ChannelPool, monotonic_ms, run_call
+from kessai_client.wire import AttemptResult
 from kessai_wire import settlement_pb2 as pb
+
+T = TypeVar("T")
+Step = tuple[RecordedCall, float]
+"""A call to run, and its time limit in milliseconds."""
+Operation = Generator[Step, None, T]
+"""Yields the calls that it needs. Run each to completion before advancing the generator."""
 
 LIST_NODES: Final = Request("", "", 0, call=Call.LIST_NODES)
 _CONTEXT: Final = CallContext(monotonic_ms, random.SystemRandom().random, lambda record: None)
 
 
-def new_call(request: Request, selector: EndpointSelector, policy: RetryPolicy) -> RecordedCall:
+class NodeList(msgspec.Struct, frozen=True):
+    """The addresses that a cluster lists for its nodes. Older nodes report no `cluster_id`."""
+
+    nodes: Directory
+    cluster_id: str = ""
+
+    @classmethod
+    def from_call(cls, call: RecordedCall) -> NodeList | None:
+        """Read a finished ListNodes call. None if it failed, as it does on older nodes."""
+        response = call.attempt.response
+        if not isinstance(response, pb.ListNodesReply) or not response.nodes:
+            return None
+        nodes = sorted(response.nodes, key=lambda node: node.name)
+        directory = Directory(
+            endpoints=tuple(node.endpoint for node in nodes),
+            sites={node.endpoint: node.site for node in nodes},
+            paths={node.endpoint: tuple(node.paths) for node in nodes if node.paths},
+        )
+        return cls(directory, response.cluster_id)
+
+    def includes_any(self, addresses: tuple[str, ...]) -> bool:
+        """Whether any of these is a listed address of a node."""
+        return not set(self.nodes.addresses).isdisjoint(addresses)
+
+    def is_same_cluster(self, other: NodeList) -> bool:
+        """Compare the cluster IDs, or the nodes if an ID is missing."""
+        if self.cluster_id and other.cluster_id:
+            return self.cluster_id == other.cluster_id
+        return self.nodes == other.nodes
+
+    def with_seeds(self, seeds: tuple[str, ...]) -> Directory:
+        """Return the seeds and the nodes. A seed may become the only way in, so all are kept."""
+        endpoints = tuple(dict.fromkeys([*seeds, *self.nodes.endpoints]))
+        return msgspec.structs.replace(self.nodes, endpoints=endpoints)
+
+
+class _Probe(RecordedCall):
+    """A call that gives up when it has failed once per address."""
+
+    _failures = 0.0
+
+    def on_attempt(self, attempt: AttemptResult) -> Send | WaitUntil | None:
+        action = super().on_attempt(attempt)
+        self._failures += 0.5 if attempt.is_name_mismatch else 1  # there are two names to try
+        paths = sum(map(len, self._selector.paths.values()))
+        if action is not None and self._failures >= len(self.endpoints) + paths:
+            self.give_up()
+            return None
+        return action
+
+
+def new_call(
+    request: Request,
+    selector: EndpointSelector,
+    policy: RetryPolicy,
+    kind: type[RecordedCall] = RecordedCall,
+) -> RecordedCall:
     """Create a call on the system clock that writes no history."""
-    return RecordedCall(
+    return kind(
         request.key,
         request,
         intended_ms=monotonic_ms(),
@@ -28,24 +100,52 @@ def new_call(request: Request, selector: EndpointSelector, policy: RetryPolicy) 
     )
 
 
-def listed_nodes(call: RecordedCall, seeds: tuple[str, ...]) -> Directory | None:
-    """Read a finished ListNodes call. None if it failed, as it does on older nodes.
+def probe(nodes: Directory, policy: RetryPolicy) -> Operation[RecordedCall]:
+    """Call ListNodes briefly, without waiting for a node that is down to come back."""
+    policy = replace(policy, backoff_cap_ms=1.0)
+    call = new_call(LIST_NODES, nodes.selector(), policy, _Probe)
+    yield call, min(2 * policy.attempt_timeout_ms, policy.deadline_ms)
+    return call
 
-    The seeds stay in the directory: one may be a load balancer, and the only way in.
-    """
-    response = call.attempt.response
-    if not isinstance(response, pb.ListNodesReply):
-        return None
-    nodes = sorted(response.nodes, key=lambda node: node.name)
-    return Directory(
-        endpoints=tuple(dict.fromkeys([*seeds, *(node.endpoint for node in nodes)])),
-        sites={node.endpoint: node.site for node in nodes},
-        paths={node.endpoint: tuple(node.paths) for node in nodes if node.paths},
-    )
+
+def can_call_directly(
+    listed: NodeList, seeds: tuple[str, ...], channels: BasePool, policy: RetryPolicy
+) -> Operation[bool]:
+    """Whether the listed addresses lead to the cluster that the seeds lead to."""
+    if listed.includes_any(seeds):
+        return True
+    found = NodeList.from_call((yield from probe(listed.nodes, policy)))
+    if found is not None and found.is_same_cluster(listed):
+        return True
+    channels.discard(listed.nodes.addresses)
+    return False
+
+
+def run_operation(operation: Operation[T], channels: ChannelPool) -> T:
+    """Run an operation to its end, blocking."""
+    while True:
+        try:
+            call, within_ms = next(operation)
+        except StopIteration as finished:
+            return cast("T", finished.value)
+        run_call(call, channels, within_ms=within_ms)
 
 
 def discover(seeds: tuple[str, ...], channels: ChannelPool, within_ms: float) -> Directory | None:
-    """Fetch the node list from the first seed that responds. None if there is no list."""
+    """Return the addresses to call, as the first responding seed lists them, or None."""
     call = new_call(LIST_NODES, EndpointSelector.create(seeds), RetryPolicy())
     run_call(call, channels, within_ms=within_ms)
-    return listed_nodes(call, seeds)
+    if (listed := NodeList.from_call(call)) is None:
+        return None
+    if run_operation(can_call_directly(listed, seeds, channels, RetryPolicy()), channels):
+        return listed.with_seeds(seeds)
+    return Directory(seeds, proxied=True)
+
+
+def detect_proxy(nodes: Directory, channels: ChannelPool, policy: RetryPolicy) -> Directory:
+    """Return `nodes`, marked as proxied if their addresses are the only way to the cluster."""
+    listed = NodeList.from_call(run_operation(probe(nodes, policy), channels))
+    if listed is None:
+        return nodes
+    direct = run_operation(can_call_directly(listed, nodes.addresses, channels, policy), channels)
+    return msgspec.structs.replace(nodes, proxied=not direct)

@@ -22,17 +22,26 @@ class Directory(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The payment addresses of a cluster's nodes.
 
     `sites` and `paths` give each endpoint's site and alternative addresses. `tls` is the directory
-    of the client certificate.
+    of the client certificate. `proxied` means that the endpoints are load balancers or tunnels, and
+    the only way in: every call asks for relaying, and leader hints are ignored.
     """
 
     endpoints: tuple[str, ...]
     sites: dict[str, str] = {}
     paths: dict[str, tuple[str, ...]] = {}
     tls: str = ""
+    proxied: bool = False
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """The endpoints and their alternative addresses."""
+        return (*self.endpoints, *(each for paths in self.paths.values() for each in paths))
 
     def selector(self, first: int = 0) -> EndpointSelector:
         """Return a new selector for these nodes; see `EndpointSelector.create`."""
-        return EndpointSelector.create(self.endpoints, first, self.sites, self.paths)
+        selector = EndpointSelector.create(self.endpoints, first, self.sites, self.paths)
+        selector.proxied = self.proxied
+        return selector
 
 
 @dataclass(slots=True)
@@ -87,6 +96,7 @@ class EndpointSelector:
         path_failures: Per endpoint, the failures since then.
         relay_until_ms: Until this time, requests reach `leader` through another node.
         peak_latency_ms: The highest recent latency, halved by each faster response.
+        proxied: Only `endpoints` may be called; see `Directory`.
     """
 
     endpoints: tuple[str, ...]
@@ -104,6 +114,7 @@ class EndpointSelector:
     peak_latency_ms: float = 0.0
     recent_latencies_ms: tuple[float, ...] = ()
     hedge_budget: HedgeBudget = field(default_factory=HedgeBudget)
+    proxied: bool = False
 
     @classmethod
     def create(
@@ -196,7 +207,7 @@ class EndpointSelector:
 
     def should_relay(self, endpoint: str, now_ms: float) -> bool:
         """Whether to ask this node to relay to the leader."""
-        return endpoint != self.leader and now_ms < self.relay_until_ms
+        return self.proxied or (endpoint != self.leader and now_ms < self.relay_until_ms)
 
     def trusts_hint(self, hint: str, now_ms: float) -> bool:
         """Whether to follow a leader hint.

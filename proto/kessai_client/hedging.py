@@ -124,7 +124,7 @@ class HedgedAttempt:
 
     def _must_wait(self, result: AttemptResult) -> bool:
         event = result.event
-        if isinstance(event, AttemptFailed) and event.outcome_unknown:
+        if isinstance(event, AttemptFailed) and (event.outcome_unknown or event.disconnected):
             return self._leader in self._open
         # Cancelling a hedge would put an outcome in doubt that is otherwise certain.
         return isinstance(event, AttemptFailed | Refused) and bool(self._open)
@@ -146,6 +146,8 @@ class HedgedAttempt:
 
     def _learn_leader(self, endpoint: str, now_ms: float) -> None:
         selector = self._selector
+        if selector.proxied and endpoint not in selector.endpoints:
+            return
         if endpoint and endpoint not in self._stalled and not selector.is_suspect(endpoint, now_ms):
             self._leader = endpoint
 

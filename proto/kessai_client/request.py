@@ -152,6 +152,18 @@ class Request(msgspec.Struct, frozen=True, omit_defaults=True):
             return f"{self.terminal}.{self.business_date:08d}.{self.stan:06d}.{_CLOSE_CLASS}"
         return ""
 
+    def to_json(self) -> str:
+        """Serialise the request for storage. Later releases can read it."""
+        return msgspec.json.encode(self).decode()
+
+    @classmethod
+    def from_json(cls, text: str | bytes) -> Request:
+        """Read the result of `to_json`. Raises `ValueError` if it is not a request."""
+        try:
+            return msgspec.json.decode(text, type=cls)
+        except msgspec.MsgspecError as error:
+            raise ValueError(f"not a stored request: {error}") from None
+
 
 def derive_key(terminal: str, business_date: int, stan: int, type_: int) -> str:
     """Terminal, business date (YYYYMMDD), STAN and message class of the type, joined by dots."""

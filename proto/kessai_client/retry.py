@@ -49,6 +49,8 @@ class RetryPolicy:
         for name in ("hedge_after_ms", "hedges_per_s", "hedge_burst"):
             if not (value := getattr(self, name)) > 0:
                 raise ValueError(f"{name} must be positive, not {value}")
+        if self.hedge_burst < 1:
+            raise ValueError(f"hedge_burst must be at least 1 hedge, not {self.hedge_burst}")
 
     def with_hedging(self, enabled: bool) -> RetryPolicy:
         """Return this policy, or a copy that sends no hedges if `enabled` is false."""
@@ -79,7 +81,8 @@ class Refused:
 class AttemptFailed:
     """Event: a retryable failure.
 
-    `outcome_unknown` is false only if a node confirmed that this attempt had no effect.
+    `outcome_unknown` is false only if the attempt was never sent, or a node confirmed that it had
+    no effect.
     `overloaded` means that the node is alive, but shed or rate-limited the call.
     """
 
@@ -212,7 +215,8 @@ class RetryState:
     def _retry(
         self, event: AttemptFailed, now_ms: float, random: Callable[[], float]
     ) -> Send | WaitUntil:
-        if event.overloaded and event.leader_endpoint in ("", self._endpoint):
+        hint = "" if self._selector.proxied else event.leader_endpoint
+        if event.overloaded and hint in ("", self._endpoint):
             self._selector.mark_reachable(self._endpoint, self._address)
             self._overloads += 1
             if self._overloads % _OVERLOADS_PER_NODE == 0:  # it may no longer be the leader
@@ -224,7 +228,6 @@ class RetryState:
         if event.timed_out:
             self._timeouts += 1
             self._selector.mark_suspect(self._endpoint, now_ms + self._policy.suspect_ms)
-        hint = event.leader_endpoint
         if hint:
             self._selector.mark_reachable(self._endpoint, self._address)
             self._selector.record_hint(hint)

@@ -10,7 +10,8 @@ import math
 import queue
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache, partial
 from types import ModuleType
@@ -24,11 +25,12 @@ from kessai_client.call import RecordedCall
 from kessai_client.endpoints import HedgeBudget
 from kessai_client.hedging import HedgedAttempt
 from kessai_client.request import Call, Request
-from kessai_client.retry import GiveUp, Send
+from kessai_client.retry import AttemptFailed, GiveUp, Send
 from kessai_client.stages import TIMING_REQUESTED, parse_stages
 from kessai_client.wire import AttemptResult
 
 _CLOSED: Final = AttemptResult(GiveUp(), code="CANCELLED", detail="the client was closed")
+_DISCARDED: Final = AttemptResult(AttemptFailed(), code="CANCELLED", detail="channel replaced")
 
 
 def monotonic_ms() -> float:
@@ -36,18 +38,46 @@ def monotonic_ms() -> float:
     return time.monotonic() * 1000.0
 
 
-class _BasePool:
-    """Opens one channel per address on first use. `tls` is the certificate directory, if any."""
+class BasePool:
+    """Opens one channel per address on first use. `tls` is the certificate directory, if any.
+
+    A server's certificate must name the host of its address or, failing that, `server_name`. The
+    latter is how a node is verified through a load balancer or tunnel.
+    """
 
     _api: ModuleType
     _metadata: tuple[tuple[str, str], ...] = ()
 
-    def __init__(self, tls: str = "") -> None:
+    def __init__(self, tls: str = "", *, server_name: str | None = None) -> None:
         self.closed = False
         self._tls = tls
+        self._server_name = server_name or wire.SHARED_SERVER_NAME
         self._lock = threading.Lock()
-        self._channels: list[Any] = []
+        self._channels: dict[str, Any] = {}
         self._stubs: dict[str, dict[Call, Any]] = {}
+        self._by_server_name: set[str] = set()
+        self._credentials: grpc.ChannelCredentials | None = None
+        if tls:
+            with suppress(OSError):  # reported when the first channel is opened
+                self._credentials = wire.credentials(tls)
+
+    def discard(self, addresses: Iterable[str] | None = None) -> None:
+        """Give up these channels, or all, so that they stop reconnecting. Any thread may call."""
+        with self._lock:
+            for address in list(self._channels if addresses is None else addresses):
+                self._discard(address)
+
+    def _discard(self, address: str) -> Any:
+        """Forget a channel and return it. A blocking one closes when its last call ends."""
+        self._stubs.pop(address, None)
+        return self._channels.pop(address, None)
+
+    def _switch_name(self, address: str, used_server_name: bool) -> None:
+        """Verify the other name at this address, unless a concurrent call has switched already."""
+        with self._lock:
+            if (address in self._by_server_name) == used_server_name:
+                self._by_server_name ^= {address}
+                self._discard(address)
 
     def _start(self, request: Request, send: Send, until_ms: float, *, future: bool = False) -> Any:
         stubs = self._stubs.get(send.address) or self._connect(send.address)
@@ -63,33 +93,43 @@ class _BasePool:
             if self.closed:
                 raise ValueError("the channel pool is closed")
             if address not in self._stubs:
-                if self._tls:
-                    credentials = wire.credentials(self._tls)
-                    channel = self._api.secure_channel(address, credentials, wire.CHANNEL_OPTIONS)
-                else:
-                    channel = self._api.insecure_channel(address, wire.CHANNEL_OPTIONS)
-                self._channels.append(channel)
+                channel = self._channels[address] = self._open_channel(address)
                 self._stubs[address] = {
                     call: channel.unary_unary(method.path, method.serialize, method.parse)
                     for call, method in wire.METHODS.items()
                 }
             return self._stubs[address]
 
+    def _open_channel(self, address: str) -> Any:
+        if not self._tls:
+            return self._api.insecure_channel(address, wire.CHANNEL_OPTIONS)
+        try:
+            self._credentials = wire.credentials(self._tls)
+        except OSError:  # a request may already be journaled, so use what was read earlier
+            if self._credentials is None:
+                raise
+        options: list[tuple[str, object]] = [*wire.CHANNEL_OPTIONS]
+        if address in self._by_server_name:
+            options.append(("grpc.default_authority", self._server_name))
+        return self._api.secure_channel(address, self._credentials, options)
+
     def _detach_channels(self) -> list[Any]:
         with self._lock:
             self.closed = True
-            channels, self._channels, self._stubs = self._channels, [], {}
-        return channels
+            channels, self._channels, self._stubs = self._channels, {}, {}
+        return list(channels.values())
 
 
-class ChannelPool(_BasePool):
+class ChannelPool(BasePool):
     """Blocking gRPC channels, one per address, that threads and terminals can share."""
 
     _api = grpc
 
-    def __init__(self, tls: str = "", *, timing: bool = False) -> None:
+    def __init__(
+        self, tls: str = "", *, timing: bool = False, server_name: str | None = None
+    ) -> None:
         """With `timing`, results have the stages that the node reports."""
-        super().__init__(tls)
+        super().__init__(tls, server_name=server_name)
         self._metadata = TIMING_REQUESTED if timing else ()
 
     def __enter__(self) -> Self:
@@ -100,6 +140,13 @@ class ChannelPool(_BasePool):
 
     def send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
         """Make one attempt, and hedge it if it is late."""
+        used_server_name = send.address in self._by_server_name
+        result = self._send(call, send, within_ms)
+        if result.is_name_mismatch:
+            self._switch_name(send.address, used_server_name)
+        return result
+
+    def _send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
         hedged, until_ms = _begin_attempt(call, send), monotonic_ms() + within_ms
         try:
             if hedged.due_ms < math.inf:
@@ -154,13 +201,35 @@ class ChannelPool(_BasePool):
             channel.close()
 
 
-class AsyncChannelPool(_BasePool):
+class AsyncChannelPool(BasePool):
     """asyncio gRPC channels, one per address, for the tasks of one event loop."""
 
     _api = grpc.aio
 
+    def __init__(self, tls: str = "", *, server_name: str | None = None) -> None:
+        super().__init__(tls, server_name=server_name)
+        self._discarded: list[Any] = []
+
     async def send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
         """Make one attempt, and hedge it if it is late."""
+        await self._close_discarded()
+        used_server_name = send.address in self._by_server_name
+        result = await self._send(call, send, within_ms)
+        if result.is_name_mismatch:
+            self._switch_name(send.address, used_server_name)
+        return result
+
+    def _discard(self, address: str) -> Any:
+        """Only the event loop can close a channel, which it does before the next attempt."""
+        if (channel := super()._discard(address)) is not None:
+            self._discarded.append(channel)
+        return channel
+
+    async def _close_discarded(self) -> None:
+        while self._discarded:
+            await self._discarded.pop().close()
+
+    async def _send(self, call: RecordedCall, send: Send, within_ms: float) -> AttemptResult:
         hedged, until_ms = _begin_attempt(call, send), monotonic_ms() + within_ms
         if hedged.due_ms == math.inf:
             return await self._send_one(call.request, send, until_ms)
@@ -189,16 +258,21 @@ class AsyncChannelPool(_BasePool):
             return wire.decode(await self._start(request, send, until_ms))
         except grpc.RpcError as error:
             return wire.decode_error(error)
-        except (ValueError, asyncio.CancelledError):  # closing a channel cancels its calls
-            task = asyncio.current_task()
-            if self.closed and task and not task.cancelling():
+        except ValueError:
+            if self.closed:
                 return _CLOSED
             raise
+        except asyncio.CancelledError:  # closing a channel cancels its calls
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
+                raise
+            return _CLOSED if self.closed else _DISCARDED
 
     async def close(self) -> None:
         """Close the channels. Calls in flight end with an unknown outcome."""
         for channel in self._detach_channels():
             await channel.close()
+        await self._close_discarded()
 
 
 def run_call(

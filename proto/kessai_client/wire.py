@@ -46,6 +46,13 @@ _DEFINITE: Final = frozenset(
 _STATE_DEPENDENT: Final = frozenset({"WRONG_STATE", "EXCEEDS_REMAINING", "AMOUNT_DIFFERS"})
 # HTTP/2 REFUSED_STREAM: an overloaded node dropped the call without processing it.
 _REFUSED_STREAM: Final = "RST_STREAM with error code 7"
+# gRPC fails a call with this text only while its channel has no connection, so nothing was sent.
+_NOT_CONNECTED: Final = "failed to connect to all addresses"
+# How newer and older releases of gRPC report a trusted certificate that lacks the expected name.
+_NAME_MISMATCH: Final = ("Hostname Verification Check failed", "is not in peer certificate")
+
+SHARED_SERVER_NAME: Final = "kessai.internal"
+"""The name in every node certificate that Kessai issues."""
 
 DETAILS_KEY: Final = "grpc-status-details-bin"
 """The trailing metadata key of a google.rpc.Status."""
@@ -114,6 +121,11 @@ class AttemptResult:
     def depends_on_state(self) -> bool:
         """Whether this is a refusal that a change of the request's original could invalidate."""
         return self.code == "NOT_FOUND" or self.reason in _STATE_DEPENDENT
+
+    @property
+    def is_name_mismatch(self) -> bool:
+        """Whether the server's certificate does not have the name that the channel expects."""
+        return self.code == "UNAVAILABLE" and any(text in self.detail for text in _NAME_MISMATCH)
 
 
 def encode(request: Request) -> Message:
@@ -240,7 +252,10 @@ def decode_status(code: grpc.StatusCode, message: str, details: bytes) -> Attemp
         timed_out = code is grpc.StatusCode.DEADLINE_EXCEEDED
         disconnected = code is grpc.StatusCode.UNAVAILABLE
         event = AttemptFailed(
-            timed_out=timed_out, retry_after_ms=retry_after_ms, disconnected=disconnected
+            timed_out=timed_out,
+            retry_after_ms=retry_after_ms,
+            disconnected=disconnected,
+            outcome_unknown=not (disconnected and message.startswith(_NOT_CONNECTED)),
         )
     else:
         event = AttemptFailed(

@@ -15,7 +15,7 @@ import pytest
 
 import kessai
 from kessai import AsyncClient, Client, RetryPolicy, Type
-from kessai_client import session
+from kessai_client import cluster
 from kessai_client.journal import TerminalJournal
 from kessai_wire import settlement_pb2 as pb
 from node.api import errors
@@ -144,7 +144,7 @@ async def test_closing_the_client_ends_a_hedged_payment(connect, centre):
 async def test_an_older_node_is_tolerated_and_asked_again_later(
     connect, centre, caplog, monkeypatch
 ):
-    monkeypatch.setattr(session, "REFRESH_INTERVAL_MS", 0)
+    monkeypatch.setattr(cluster, "REFRESH_INTERVAL_MS", 0)
     centre.lists_nodes, centre.leader = False, 1
     client = connect()
     assert (await client.sale(1, CARD)).approved

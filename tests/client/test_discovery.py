@@ -4,25 +4,58 @@ import asyncio
 from unittest.mock import Mock
 
 import grpc.aio
+import pytest
 
 from kessai_client.discovery import discover
 from kessai_client.endpoints import Directory
 from kessai_client.transport import ChannelPool
 from node.api.settlement import SettlementService
 from node.settings import Peer
+from tests.ports import free_addresses
 
-A1, B1 = "127.0.0.1:7101", "127.0.0.1:7111"
 
+@pytest.fixture
+async def serve():
+    servers = []
 
-async def test_sites_and_paths_are_learned_and_an_unlisted_seed_is_kept():
-    nodes = [Peer("b1", "b", "", B1), Peer("a1", "a", "", A1, paths=("127.0.0.2", "::1"))]
-    server = grpc.aio.server(handlers=[SettlementService(Mock(), Mock(), nodes=nodes).handler()])
-    seed = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
-    await server.start()
-    try:
-        with ChannelPool() as channels:
-            found = await asyncio.to_thread(discover, (seed,), channels, 60_000)
-    finally:
+    async def serve(address, nodes, cluster_id="c1"):
+        engine = Mock(status=lambda: Mock(cluster_id=cluster_id))
+        service = SettlementService(engine, Mock(), nodes=nodes)
+        servers.append(grpc.aio.server(handlers=[service.handler()]))
+        servers[-1].add_insecure_port(address)
+        await servers[-1].start()
+
+    yield serve
+    for server in servers:
         await server.stop(None)
-    paths = {A1: ("127.0.0.2:7101", "[::1]:7101")}
-    assert found == Directory((seed, A1, B1), {A1: "a", B1: "b"}, paths)
+
+
+async def discovered(seed):
+    with ChannelPool() as channels:
+        return await asyncio.to_thread(discover, (seed,), channels, 60_000)
+
+
+async def test_sites_and_paths_are_learned_and_an_unlisted_seed_is_kept(serve):
+    seed, a1, b1 = free_addresses(3)
+    nodes = [Peer("b1", "b", "", b1), Peer("a1", "a", "", a1, paths=("127.0.0.2", "::1"))]
+    for address in (seed, a1):
+        await serve(address, nodes)
+    port = a1.rpartition(":")[2]
+    paths = {a1: (f"127.0.0.2:{port}", f"[::1]:{port}")}
+    assert await discovered(seed) == Directory((seed, a1, b1), {a1: "a", b1: "b"}, paths)
+
+
+async def test_unreachable_nodes_are_left_out(serve):
+    seed, a1 = free_addresses(2)
+    await serve(seed, [Peer("a1", "a", "", a1)])
+    assert await discovered(seed) == Directory((seed,), proxied=True)
+
+
+@pytest.mark.parametrize(
+    ("name", "cluster_id", "proxied"), [("a", "c2", True), ("a", "", False), ("b", "", True)]
+)
+async def test_cluster_is_identified_by_its_id_or_else_its_nodes(serve, name, cluster_id, proxied):
+    seed, node = free_addresses(2)
+    await serve(seed, [Peer("a1", "a", "", node)])
+    await serve(node, [Peer(f"{name}1", name, "", node)], cluster_id)
+    assert (await discovered(seed)).proxied == proxied

@@ -5,17 +5,19 @@ import itertools
 import math
 import random
 
+import grpc
 import msgspec
 import pytest
 
-from kessai_client import transport
+from kessai_client import transport, wire
 from kessai_client.call import CallContext, RecordedCall
-from kessai_client.endpoints import EndpointSelector, HedgeBudget
+from kessai_client.endpoints import Directory, EndpointSelector, HedgeBudget
 from kessai_client.records import Result, ResultRecord
 from kessai_client.request import Request, Type
 from kessai_client.retry import AttemptFailed, Refused, Responded, RetryPolicy, Send
 from kessai_client.wire import AttemptResult
 from tests.loadtest.simulator.test_terminals import SALE, Town
+from tests.ports import free_addresses
 
 NODES = ("a1", "a2", "a3", "b1", "b2", "b3")
 APPROVED = AttemptResult(Responded(), Result.OK)
@@ -144,6 +146,37 @@ def test_policy_without_hedging_sends_no_hedge():
 def test_policy_refuses_a_hedge_setting_that_is_not_positive(name, value):
     with pytest.raises(ValueError, match=name):
         RetryPolicy(**{name: value})
+
+
+def test_policy_refuses_a_burst_too_small_for_one_hedge():
+    with pytest.raises(ValueError, match="hedge_burst"):
+        RetryPolicy(hedge_burst=0.5)
+    assert Terminal(RetryPolicy(hedge_burst=1)).call(slow_leader(500)).last.hedges > 0
+
+
+def test_hedge_that_never_connected_leaves_a_refusal_certain():
+    with (
+        grpc.insecure_channel(*free_addresses(1), wire.CHANNEL_OPTIONS) as channel,
+        pytest.raises(grpc.RpcError) as raised,
+    ):
+        channel.unary_unary("/any/Method")(b"", timeout=60)
+    dead = wire.decode_error(raised.value)
+    call = Terminal().call(lambda node, _: (150, STOPPED) if node == "a1" else (1, dead))
+    assert call.last.hedges > 0
+    assert (call.last.result, call.in_doubt, call.needs_reversal) == (Result.REFUSED, False, False)
+
+
+def test_hedge_that_lost_its_connection_puts_a_refusal_in_doubt():
+    lost = wire.decode_status(grpc.StatusCode.UNAVAILABLE, "Socket closed", b"")
+    call = Terminal().call(lambda node, _: (150, STOPPED) if node == "a1" else (1, lost))
+    assert call.in_doubt
+
+
+def test_hedges_between_proxies_ignore_leader_hints():
+    terminal = Terminal()
+    terminal.selector = Directory(("p1", "p2"), proxied=True).selector()
+    terminal.call(lambda node, _: (500, APPROVED) if node == "p1" else (2, redirect("a1")))
+    assert {send.endpoint for _, send in terminal.sent} == {"p1", "p2"}
 
 
 @pytest.mark.parametrize(("policy", "hedged"), [(HEDGING, True), (NO_HEDGING, False)])

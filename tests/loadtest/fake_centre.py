@@ -41,6 +41,7 @@ class FakeCentre:
     leader: int | None = 0
     relays: bool = False
     lists_nodes: bool = False
+    cluster_id: str = ""
     drop_answers: int = 0
     silent: set[int] = field(default_factory=set)
     asked: list[tuple[int, str]] = field(default_factory=list)
@@ -171,7 +172,8 @@ class _Door(stubs.SettlementServicer):
     def ListNodes(self, request, context):
         if not self._centre.lists_nodes:
             context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
-        return pb.ListNodesReply(nodes=[{"endpoint": each} for each in self._centre.endpoints])
+        nodes = [{"endpoint": each} for each in self._centre.endpoints]
+        return pb.ListNodesReply(nodes=nodes, cluster_id=self._centre.cluster_id)
 
     def Interim(self, request: pb.InterimRequest, context: grpc.ServicerContext) -> pb.InterimReply:
         return pb.InterimReply()

@@ -1,0 +1,187 @@
+"""A client's view of its cluster: where to send calls, and the reads that need no journal."""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from kessai_client import exceptions, outcomes, results
+from kessai_client.call import RecordedCall
+from kessai_client.discovery import (
+    LIST_NODES,
+    NodeList,
+    Operation,
+    can_call_directly,
+    new_call,
+    probe,
+)
+from kessai_client.endpoints import Directory
+from kessai_client.node_cache import NodeCache
+from kessai_client.records import Result
+from kessai_client.request import Call, Request, Total
+from kessai_client.results import Transaction
+from kessai_client.retry import RetryPolicy
+from kessai_client.transport import BasePool, monotonic_ms
+from kessai_client.validation import validate
+from kessai_client.wire import Response
+from kessai_wire import settlement_pb2 as pb
+
+REFRESH_INTERVAL_MS: Final = 60_000.0
+_log = logging.getLogger("kessai.client")
+
+
+class ClusterView:
+    """Discovers the nodes and routes calls to them. Its operations may run concurrently.
+
+    `proxy` says whether the seeds are the only way to the cluster; None finds that out.
+    """
+
+    def __init__(
+        self,
+        address: str | Sequence[str],
+        channels: BasePool,
+        policy: RetryPolicy,
+        proxy: bool | None,
+        cache: Path | None,
+    ) -> None:
+        for name, value in dataclasses.asdict(policy).items():
+            if not value > 0:
+                raise exceptions.ConfigurationError(f"retry: {name} must be positive")
+        if not isinstance(proxy, bool | None):
+            raise exceptions.ConfigurationError(f"proxy must be True, False or None, not {proxy!r}")
+        self._seeds = _parse_addresses(address)
+        self._channels = channels
+        self._policy = policy
+        self._proxy = proxy
+        self._direct = proxy is False
+        self._cache = NodeCache(cache, self._seeds) if cache and not proxy else None
+        self._remembered = self._cache.load() if self._cache else None
+        self._listed: NodeList | None = None
+        self._connected = False
+        self._refresh_at_ms = -math.inf
+        # Until the seeds are known to be nodes, a leader hint could lead to another cluster.
+        self.nodes = Directory(self._seeds, proxied=not self._direct)
+        self._selector = self.nodes.selector()
+
+    def connect(self) -> Operation[None]:
+        """Require one response first, so that a wrong address leaves no payment in doubt."""
+        if not self._connected:
+            call = yield from self._discover(self._policy.deadline_ms)
+            if not self._connected:
+                raise self._unavailable(call)
+
+    def call(self, request: Request) -> Operation[RecordedCall]:
+        """Retry a request until it has a result or its deadline passes."""
+        if monotonic_ms() >= self._refresh_at_ms:
+            if self._connected:  # one refresh is enough for concurrent operations
+                self._refresh_at_ms = monotonic_ms() + REFRESH_INTERVAL_MS
+            yield from self._discover(self._policy.attempt_timeout_ms)
+        call = new_call(request, self._selector, self._policy)
+        yield call, self._policy.deadline_ms
+        return call
+
+    def inquire(self, merchant: str, key: str) -> Operation[Transaction | None]:
+        """Look up a key in the ledger."""
+        response = yield from self._read(Request(merchant, "", 0, call=Call.INQUIRE, target=key))
+        assert isinstance(response, pb.InquireReply)
+        return results.to_transaction(response) if response.found else None
+
+    def totals(self, merchant: str, terminal: str) -> Operation[tuple[Total, ...]]:
+        """Read a terminal's totals since its last daily close."""
+        response = yield from self._read(Request(merchant, terminal, 0, call=Call.INTERIM))
+        assert isinstance(response, pb.InterimReply)
+        return results.to_totals(response.totals)
+
+    def _read(self, request: Request) -> Operation[Response | None]:
+        validate(request)
+        yield from self.connect()
+        call = yield from self.call(request)
+        if call.last and call.last.result is Result.REFUSED:
+            raise outcomes.rejection(call.last, call.attempt.reason)
+        if call.attempt.result is None:
+            raise self._unavailable(call)
+        return call.attempt.response
+
+    def _discover(self, within_ms: float) -> Operation[RecordedCall]:
+        if self._remembered is not None and not self._connected:
+            call = yield from self._list_with_remembered(self._remembered, within_ms)
+        else:
+            call = new_call(LIST_NODES, self._selector, self._policy)
+            yield call, within_ms
+        responded = call.attempt.result is not None
+        if not responded and self._listed is None:
+            return call
+        listed = NodeList.from_call(call) or self._listed
+        # A probe delays a payment, so it is repeated only if the proxy has stopped responding.
+        if listed and self._proxy is None and (self._listed is None or not responded):
+            self._direct = self._direct or (
+                yield from can_call_directly(listed, self._seeds, self._channels, self._policy)
+            )
+        if listed is None and len(self._seeds) == 1 and not (self._connected or self._proxy):
+            _log.warning(
+                "%s cannot list its cluster; pass every address for failover", *self._seeds
+            )
+        self._route(listed, call.last.endpoint if call.last and responded else "")
+        self._connected = True
+        self._refresh_at_ms = monotonic_ms() + REFRESH_INTERVAL_MS
+        return call
+
+    def _list_with_remembered(
+        self, remembered: NodeList, within_ms: float
+    ) -> Operation[RecordedCall]:
+        """Try the seeds alone first, because they may have been moved to another cluster."""
+        call = yield from probe(Directory(self._seeds), self._policy)
+        if call.attempt.result is not None:
+            return call
+        nodes = remembered.with_seeds(self._seeds)
+        call = new_call(LIST_NODES, nodes.selector(first=1), self._policy)
+        yield call, within_ms
+        if call.attempt.result is None or (call.last and call.last.endpoint in self._seeds):
+            return call
+        listed = NodeList.from_call(call)
+        if listed is not None and listed.is_same_cluster(remembered):
+            return call
+        _log.warning("the remembered nodes no longer belong to the same cluster; ignoring them")
+        self._remembered = None
+        self._channels.discard(set(nodes.addresses).difference(self._seeds))
+        return (yield from probe(Directory(self._seeds), self._policy))
+
+    def _route(self, listed: NodeList | None, responder: str) -> None:
+        if listed is None:
+            nodes = Directory(self._seeds, proxied=bool(self._proxy))
+        elif self._direct:
+            nodes = listed.with_seeds(self._seeds)
+        else:
+            nodes = Directory(self._seeds, proxied=True)
+        if nodes != self.nodes:
+            selector = nodes.selector()
+            if responder in nodes.endpoints:
+                selector.preferred = responder
+            self.nodes, self._selector = nodes, selector
+        self._listed = listed
+        remembered = listed if self._direct else None
+        if self._cache and listed and remembered != self._remembered:
+            self._remembered = remembered
+            self._cache.save(remembered)
+
+    def _unavailable(self, call: RecordedCall) -> exceptions.UnavailableError:
+        advice = "" if self._connected else "; check the address and the `tls` certificate"
+        return exceptions.UnavailableError(
+            f"request to {', '.join(call.endpoints)} failed ({call.last_error}){advice}"
+        )
+
+
+def _parse_addresses(address: str | Sequence[str]) -> tuple[str, ...]:
+    addresses = tuple(address.replace(",", " ").split() if isinstance(address, str) else address)
+    for each in addresses or ("",):
+        host, _, port = each.rpartition(":")
+        valid_port = port.isascii() and port.isdigit() and len(port) <= 5 and 0 < int(port) < 65536
+        if not host or "/" in host or not valid_port:
+            raise exceptions.ConfigurationError(
+                f"invalid address {each!r}: expected HOST:PORT, such as 127.0.0.1:7101"
+            )
+    return addresses

@@ -1,0 +1,56 @@
+"""A file that remembers a cluster's nodes, for a restart while the given addresses are down.
+
+It is only a hint: a file that cannot be read or written is reported and otherwise ignored.
+"""
+
+from __future__ import annotations
+
+import logging
+import uuid
+from contextlib import suppress
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from kessai_client.discovery import NodeList
+
+_log = logging.getLogger("kessai.client")
+
+
+class _Content(msgspec.Struct, frozen=True):
+    format: Literal[1]
+    seeds: frozenset[str]
+    listed: NodeList | None
+
+
+class NodeCache:
+    """The nodes last learned from `seeds`. A list learned from other seeds is not used."""
+
+    def __init__(self, path: Path, seeds: tuple[str, ...]) -> None:
+        self._path = path
+        self._seeds = frozenset(seeds)
+
+    def load(self) -> NodeList | None:
+        """Return the remembered nodes, if there are any."""
+        try:
+            content = msgspec.json.decode(self._path.read_bytes(), type=_Content)
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except (OSError, msgspec.MsgspecError, UnicodeError) as error:
+            _log.warning("ignoring the remembered nodes in %s: %s", self._path, error)
+            return None
+        return content.listed if content.seeds == self._seeds else None
+
+    def save(self, listed: NodeList | None) -> None:
+        """Replace the remembered nodes atomically. None forgets them."""
+        partial = Path(f"{self._path}.{uuid.uuid4().hex}")
+        try:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            partial.write_bytes(msgspec.json.encode(_Content(1, self._seeds, listed)))
+            partial.replace(self._path)
+        except OSError as error:
+            _log.warning("cannot remember the nodes in %s: %s", self._path, error)
+        finally:
+            with suppress(OSError):
+                partial.unlink()
