@@ -1,4 +1,4 @@
-"""Control services that say and do what a test wants: moving replicas, and sites to switch."""
+"""Scriptable fake control services: replicas to audit, and two sites to switch between."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ class FakeNode(control_pb2_grpc.ControlServicer):
 
 @contextmanager
 def serving(*replicas: FakeReplica | FakeNode) -> Iterator[dict[str, Endpoint]]:
-    """Serve them; gives name to endpoint."""
+    """Serve the fakes over gRPC, and yield their endpoints by name."""
     servers = []
     endpoints: dict[str, Endpoint] = {}
     for replica in replicas:
@@ -181,7 +181,7 @@ def status(name: str, *, leads: bool = False, active: str = "a") -> pb.NodeStatu
 
 
 def fence(name: str, *, index: int) -> pb.FenceReply:
-    """A vow."""
+    """A reply that accepts the fence."""
     return pb.FenceReply(
         promised=True, last_epoch=5, last_index=index, commit_index=index, disk_id=f"d{name}"
     )
@@ -194,8 +194,8 @@ def record(index: int, outcome: int = 1, **more: object) -> str:
 
 
 @dataclass
-class Two:
-    """The nodes by name, the topology that names them, and what is said to the operator."""
+class FakeSites:
+    """Fake nodes by name, their topology, and the messages reported to the operator."""
 
     nodes: dict[str, FakeNode]
     topology: Topology
@@ -232,8 +232,8 @@ def two_sites(
     *,
     silent: tuple[str, ...] = (),
     standby: tuple[str, ...] = ("b1", "b2", "b3"),
-) -> Iterator[Two]:
-    """`silent` nodes are not there; `standby` are the replicas of site b that count."""
+) -> Iterator[FakeSites]:
+    """`silent` nodes are unreachable; `standby` lists the in-sync replicas of site b."""
     nodes = {name: make(name) for name in NAMES}
     # Fakes on a busy machine may take long to answer; nobody is to think that no leader is there.
     patience_s = 2.0 if silent else 60.0
@@ -268,4 +268,4 @@ def two_sites(
         )
         key = Keys(topology.cluster).configuration
         with_etcd(topology, lambda registry: registry.put(key, configuration.to_json()))
-        yield Two(nodes, topology)
+        yield FakeSites(nodes, topology)

@@ -66,7 +66,7 @@ def two_sites(cluster: str = "small") -> Topology:
 
 
 def status(name: str, role: str = "follower", **changed: Any) -> NodeStatus:
-    """What a node of a healthy cluster says of itself."""
+    """The status of a node in a healthy cluster."""
     said = NodeStatus(
         node=name,
         disk_id=f"d{name}",
@@ -113,7 +113,7 @@ def stub_cluster(
 def leading(
     cluster: ProcessCluster, met: Callable[[NodeStatus], bool] = lambda leader: True
 ) -> NodeStatus:
-    """What the leader says, as soon as one serves of which this is true."""
+    """Wait for a serving leader whose status satisfies `met`, and return that status."""
 
     def look() -> NodeStatus | None:
         leader = leader_of(cluster.statuses())

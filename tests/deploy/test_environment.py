@@ -40,7 +40,9 @@ def corporate(tmp_path):
         assert not select.select([proxy], [], [], 0)[0], "the proxy was used"
 
 
-def test_child_processes_inherit_none_of_it(corporate, tmp_path, monkeypatch):
+def test_child_processes_do_not_inherit_settings_meant_for_other_systems(
+    corporate, tmp_path, monkeypatch
+):
     # Not `setenv`: gRPC threads in this process would read it, and connect to the proxy.
     monkeypatch.setattr(os, "environ", {**os.environ, **corporate, "TZ": "Asia/Tokyo"})
     assert not environment(tmp_path).keys() & corporate.keys()
@@ -53,7 +55,7 @@ def test_child_processes_inherit_none_of_it(corporate, tmp_path, monkeypatch):
         cluster.kill(["e1"])
 
 
-def test_the_cli_connects_directly(corporate, etcd):
+def test_cli_ignores_proxy_variables(corporate, etcd):
     script = f"""
 import kessai
 kessai.main  # loading the CLI drops the gRPC variables
@@ -69,7 +71,7 @@ asyncio.run(main())
     assert done.returncode == 0
 
 
-def test_variables_can_be_passed_on_request(monkeypatch):
+def test_environment_variables_are_passed_to_children_on_request(monkeypatch):
     wanted = {"KESSAI_PASS_ENV": "GRPC_TRACE, GO*", "GRPC_TRACE": "api", "GOGC": "50"}
     monkeypatch.setattr(os, "environ", wanted | {"GRPC_OTHER": "1", "https_proxy": "for-pip"})
     assert child_environment() == wanted
@@ -79,7 +81,7 @@ def test_variables_can_be_passed_on_request(monkeypatch):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("kind", ["processes", "netns"])
-def test_a_drill_passes(corporate, tmp_path, kind):
+def test_drill_passes_with_proxy_variables_set(corporate, tmp_path, kind):
     """etcd exempts only loopback from its proxy, so `netns` is the stricter case."""
     drill = ["drill", "run", "follower-crash", "--topology", "one-site-3node", "--rate", "20"]
     leftover = {"HOME": str(tmp_path), "KESSAI_TLS": str(tmp_path / "another-cluster")}

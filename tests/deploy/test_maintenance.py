@@ -40,7 +40,7 @@ FAULTS = {Ability.DISK_FAULTS}
 
 
 @pytest.mark.parametrize("log", ["/dev/stderr", "/dev/full"])
-def test_a_standby_with_a_full_disk_waits_for_room_and_comes_back(tmp_path: Path, log: str) -> None:
+def test_standby_with_a_full_disk_rejoins_when_space_is_freed(tmp_path: Path, log: str) -> None:
     """Also where its log has no room either, in a partition of its own or on the same disk."""
 
     def command(settings: Path) -> Sequence[str]:
@@ -100,7 +100,7 @@ def finish(cluster: ProcessCluster) -> tuple[int, str]:
     return reply.log_format, reply.refused
 
 
-def test_E6_the_new_format_is_written_once_every_node_reads_it(
+def test_E6_new_log_format_is_written_once_every_node_can_read_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     newer: set[str] = set()
@@ -151,7 +151,7 @@ AWAY_S = 300.0
 OUT = grpc.StatusCode.UNAUTHENTICATED
 
 
-def test_without_etcd_payments_go_on_and_a_revoked_terminal_stays_out(tmp_path: Path) -> None:
+def test_payments_continue_and_revocations_hold_during_an_etcd_outage(tmp_path: Path) -> None:
     made_of = replace(small.topology("away"), tls="")
     kept = tmp_path / "certificates"
     etcd = [member.name for member in made_of.etcd]
@@ -210,7 +210,7 @@ for line in sys.stdin:
 """
 
 
-def test_the_wall_clock_moves_there_and_back_and_the_other_one_does_not(tmp_path: Path) -> None:
+def test_faketime_shifts_the_wall_clock_but_not_the_monotonic_clock(tmp_path: Path) -> None:
     clock = tmp_path / "clock"
     clock.write_bytes(faketime.moved_by(0))
     command = [*faketime.under(faketime.find(say=print), clock), sys.executable, "-c", TELLS]

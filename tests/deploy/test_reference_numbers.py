@@ -64,7 +64,7 @@ def force_failover(checkout, cluster, pay, old, new):
     pay(cluster)
 
 
-def test_N2_numbers_rise_through_an_etcd_restore_and_a_forced_failback(checkout, pay):
+def test_N2_reference_numbers_increase_across_an_etcd_restore_and_a_forced_failback(checkout, pay):
     checkout.shell("./kessai up")
     cluster, book = checkout.cluster(), Runbook("etcd-restored", (), checkout)
     book.run(1)
@@ -80,7 +80,9 @@ def test_N2_numbers_rise_through_an_etcd_restore_and_a_forced_failback(checkout,
     force_failover(checkout, cluster, pay, "b", "a")
 
 
-def test_N4_numbers_rise_through_restores_after_an_asynchronous_failover(checkout, pay):
+def test_N4_reference_numbers_increase_across_restores_after_an_asynchronous_failover(
+    checkout, pay
+):
     checkout.shell(
         "./kessai up -t legacy-2node && ./kessai backup keygen backup-key.txt > recipient.txt"
     )
@@ -96,7 +98,9 @@ def test_N4_numbers_rise_through_restores_after_an_asynchronous_failover(checkou
     checkout.shell("./kessai audit --full")
 
 
-def test_N4_numbers_rise_when_a_postgres_dump_is_restored_again(checkout, pay, tmp_path):
+def test_N4_reference_numbers_increase_when_a_postgres_dump_is_restored_again(
+    checkout, pay, tmp_path
+):
     one = (checkout.root / "deploy/topologies/one-site-3node.toml").read_text()
     with PostgresServer(tmp_path / "postgres") as server:
         (checkout.root / "database.toml").write_text(

@@ -40,7 +40,7 @@ def covers(page, *blocks):
     return lambda test: pytest.mark.soak(with_book(test))
 
 
-def test_every_command_block_has_a_test():
+def test_every_runbook_command_block_has_a_test():
     blocks = {
         page.stem: set(range(1, len(command_blocks(page.read_text())) + 1))
         for page in PAGES.glob("*.md")
@@ -95,17 +95,17 @@ def cluster(checkout):
 
 
 @covers("reading-status", 1)
-def test_reading_status(book, cluster):
+def test_status_runbook_shows_an_in_sync_cluster(book, cluster):
     assert '"mode": "in sync"' in book.run(1)
 
 
 @covers("audit", 1)
-def test_routine_and_full_audits(book, cluster):
+def test_audit_runbook_passes_routine_and_full_audits(book, cluster):
     assert book.run(1).count("all 6 agree") == 2
 
 
 @covers("switch-lost")
-def test_the_checks_after_a_network_switch_is_repaired(book, cluster):
+def test_network_switch_runbook_checks_pass_on_a_healthy_cluster(book, cluster):
     assert "alarm" not in book.inline("kessai status")
     assert "all 6 agree" in book.inline("kessai audit")
 
@@ -133,7 +133,7 @@ def test_payments_resume_after_the_write_quorum_was_lost(book, cluster):
 
 
 @covers("coordinator-lost", 1)
-def test_a_coordinator_is_restarted(book, cluster):
+def test_runbook_restarts_a_lost_coordinator(book, cluster):
     cluster.kill(["cw"])
     book.await_alarm(cluster, "has not reported for")
     book.run(1)
@@ -141,7 +141,7 @@ def test_a_coordinator_is_restarted(book, cluster):
 
 
 @covers("planned-switch", 1, 2)
-def test_switchover_and_back(book, cluster):
+def test_runbook_switches_to_the_standby_site_and_back(book, cluster):
     book.run(1)
     assert await_healthy(cluster).active_site == "b"
     book.run(2)
@@ -151,7 +151,7 @@ def test_switchover_and_back(book, cluster):
 
 
 @covers("active-site-lost", 1, 2, 3)
-def test_failover_to_the_standby_site(book, cluster):
+def test_runbook_fails_over_to_the_standby_site(book, cluster):
     cluster.kill(["site:a"])
     book.await_alarm(cluster, "proposed: ")
     book.run(3)
@@ -229,7 +229,7 @@ def test_a_node_resumes_when_its_disk_has_space(book, cluster, checkout):
 
 
 @covers("wrong-place", 1)
-def test_a_node_that_is_started_twice(book, cluster, checkout):
+def test_second_instance_of_a_running_node_is_refused(book, cluster, checkout):
     again = shlex.join([sys.executable, "-m", "node", str(Folder(cluster.root).settings("a2"))])
     assert "in use by another process" in checkout.shell(f"! {again}")
     assert await_healthy(cluster).statuses["a2"].replica in book.run(1)
@@ -261,7 +261,7 @@ def test_a_rolling_restart_replaces_every_process(book, cluster):
 
 
 @covers("promotion-with-loss", 1, 2, 3, 4)
-def test_a_forced_failover_and_the_return_of_the_old_site(book, cluster, checkout):
+def test_runbook_forces_a_failover_and_rejoins_the_old_site(book, cluster, checkout):
     cluster.kill(STANDBY)
     book.await_alarm(cluster, "degraded: standby site b is not in sync")
     checkout.shell(PAY)
@@ -276,7 +276,7 @@ def test_a_forced_failover_and_the_return_of_the_old_site(book, cluster, checkou
 
 
 @covers("etcd-away", 1, 2)
-def test_etcd_is_restarted(book, cluster):
+def test_runbook_restarts_etcd_after_all_members_died(book, cluster):
     cluster.kill(["e1", "e2", "e3"])
     book.await_alarm(cluster, "etcd is unreachable, so failover is impossible now")
     book.run(1)
@@ -335,14 +335,14 @@ def test_etcd_is_restored_from_an_outdated_backup(book, cluster, checkout):
 
 
 @covers("cutover", 1)
-def test_capacity_check_and_rehearsal(book, checkout):
+def test_cutover_runbook_runs_the_capacity_check_and_rehearsal(book, checkout):
     checkout.shell("./kessai down")
     book.run(1, keep_going=True)  # whether the capacity suffices depends on this machine
     assert (checkout.root / "capacity.html").exists()
 
 
 @covers("cutover", 2, 3, 5)
-def test_cutover_and_rollback(book, checkout):
+def test_runbook_performs_a_cutover_and_rolls_it_back(book, checkout):
     checkout.shell("./kessai down")
     checkout.shell("test -e .kessai/rehearsed.json || ./kessai cutover rehearse --rate 20")
     book.run(2)
@@ -371,7 +371,7 @@ def test_cutover_and_rollback(book, checkout):
 
 
 @covers("reconfigure", 1)
-def test_moving_a_node(book, tmp_path):
+def test_runbook_moves_a_node_to_a_new_address(book, tmp_path):
     with closing(Checkout(tmp_path)) as own:  # the shared cluster must keep its topology
         own.shell("./kessai up && ./kessai status --wait 5m")
         assert "move a3 to" in Runbook("reconfigure", (), own).run(1)

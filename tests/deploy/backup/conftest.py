@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.deploy.backup.replicas import Scene
+from tests.deploy.backup.replicas import BackupHarness
 
 
 @pytest.fixture(autouse=True)
@@ -15,6 +15,6 @@ def no_aws_settings(monkeypatch):
 
 
 @pytest.fixture
-def scene(tmp_path):
-    with closing(Scene(tmp_path)) as made:
+def harness(tmp_path):
+    with closing(BackupHarness(tmp_path)) as made:
         yield made

@@ -70,7 +70,7 @@ class Replica:
         return self.store.audit(0).result(WAIT_S).ledger_digest
 
 
-class Scene:
+class BackupHarness:
     """A leader `a1`, a follower `a2`, a key and a backup target."""
 
     def __init__(self, root, url=None):

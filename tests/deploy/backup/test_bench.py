@@ -10,7 +10,9 @@ from loadtest.bench import backup
 from loadtest.stress.closed_loop import BenchError
 
 
-def test_a_failed_measurement_is_reported_and_repeated_but_not_forever(tmp_path, monkeypatch):
+def test_failed_measurement_is_reported_and_retried_a_limited_number_of_times(
+    tmp_path, monkeypatch
+):
     failure, said = BenchError("not the leader"), []
     measure = AsyncMock(side_effect=[failure, Mock(rate=7.0), *[failure] * 5])
     monkeypatch.setattr(backup, "measure", measure)

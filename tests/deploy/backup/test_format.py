@@ -41,7 +41,7 @@ def restore(backup, *arguments, key=KEY):
     return kessai("backup", "restore", backup, "-i", key, *where, *arguments)
 
 
-def test_format_1_is_listed_verified_and_restored(backup):
+def test_backup_in_format_1_is_listed_verified_and_restored(backup):
     assert (FIXTURES / f"format-{layout.FORMAT}").is_dir()
     (timeline,) = json.loads(kessai("backup", "list", backup, "--json").stdout)["timelines"]
     assert (len(timeline["snapshots"]), timeline["segments"]) == (1, 3)
@@ -77,7 +77,7 @@ def test_another_clusters_backup_is_not_restored_to_the_default_cluster(backup, 
     assert "holds backups of test, but the default cluster is" in result.output
 
 
-def test_a_segment_under_another_name_is_detected(backup):
+def test_renamed_log_segment_is_detected_as_damage(backup):
     shutil.copy(backup / SEGMENTS[0], backup / SEGMENTS[1])
     assert f"{SEGMENTS[1]} is corrupt" in verify(backup).output
 
@@ -89,7 +89,7 @@ def test_skip_damaged_restores_up_to_the_gap(backup):
     assert SEGMENTS[1] in result.stderr
 
 
-def test_an_old_empty_or_newer_backup_fails(backup, monkeypatch):
+def test_verify_fails_on_a_stale_empty_or_newer_format_backup(backup, monkeypatch):
     monkeypatch.setattr("deploy.cli.backup.wall_ms", lambda: 2**43)
     results = {"more than 60 s ago": verify(backup, "--max-age", "1m")}
     shutil.rmtree(backup / "timelines")
@@ -141,7 +141,7 @@ def test_a_snapshot_file_is_restored(backup, tmp_path):
 
 
 @pytest.mark.parametrize("keys_set", [{}, {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": ""}])
-def test_s3_without_keys_needs_the_opt_in(keys_set, monkeypatch):
+def test_s3_target_without_access_keys_needs_an_explicit_opt_in(keys_set, monkeypatch):
     created = []
     monkeypatch.setattr("obstore.store.S3Store", lambda bucket, **options: created.append(bucket))
     for name, value in keys_set.items():
@@ -182,7 +182,7 @@ INDEX = st.integers(0, 16**9)
 
 @settings(derandomize=True, max_examples=50)
 @given(INDEX, INDEX, st.text(), st.binary())
-def test_names_and_records_round_trip_and_garbage_is_refused(first, last, text, content):
+def test_object_names_and_records_round_trip_and_garbage_is_refused(first, last, text, content):
     timeline = layout.Timeline(1, first, "c-1", 3, "0123abcd")
     assert layout.Timeline.parse(Path(timeline.path).name) == timeline
     for each in (

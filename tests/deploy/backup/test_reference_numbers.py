@@ -19,67 +19,73 @@ HOUR_MS = 3_600_000
 
 
 @pytest.fixture(autouse=True)
-def first_backup(scene, monkeypatch):
+def first_backup(harness, monkeypatch):
     monkeypatch.setattr("deploy.backup.source._STATUS_TIMEOUT_S", 120)
-    scene.pay()
-    scene.service().run_once()
+    harness.pay()
+    harness.service().run_once()
 
 
-def restored_serial(scene, *options):
-    status, result = scene.command("restore", *options)
+def restored_serial(harness, *options):
+    status, result = harness.command("restore", *options)
     assert status == 0, result
-    return highest_serial(scene.out / "a1")
+    return highest_serial(harness.out / "a1")
 
 
-def use_snapshot_file(scene):
-    _, content = scene.a1.store.open_snapshot().result(WAIT_S)
-    with content, (scene.root / "ledger.dump").open("wb") as file:
+def use_snapshot_file(harness):
+    _, content = harness.a1.store.open_snapshot().result(WAIT_S)
+    with content, (harness.root / "ledger.dump").open("wb") as file:
         shutil.copyfileobj(content, file)
-    scene.url = file.name
+    harness.url = file.name
 
 
 def set_clock(monkeypatch, now_ms):
     monkeypatch.setattr("deploy.backup.restore.wall_ms", lambda: now_ms)
 
 
-def test_N4_recorded_restores_get_separate_ranges_when_the_clock_goes_back(scene, monkeypatch):
-    first = restored_serial(scene)
+def test_N4_recorded_restores_get_separate_reference_number_ranges_when_the_clock_goes_back(
+    harness, monkeypatch
+):
+    first = restored_serial(harness)
     set_clock(monkeypatch, 1)
-    assert restored_serial(scene) == first + RESTORE_GAP
-    assert restored_serial(scene, "--until", format_time(wall_ms())) == first + 2 * RESTORE_GAP
+    assert restored_serial(harness) == first + RESTORE_GAP
+    assert restored_serial(harness, "--until", format_time(wall_ms())) == first + 2 * RESTORE_GAP
 
 
 @pytest.mark.parametrize("source", ["read-only target", "snapshot file"])
-def test_N4_unrecorded_restores_are_separated_by_the_time_between_them(scene, monkeypatch, source):
+def test_N4_unrecorded_restores_get_reference_number_ranges_separated_by_elapsed_time(
+    harness, monkeypatch, source
+):
     if source == "snapshot file":
-        use_snapshot_file(scene)
+        use_snapshot_file(harness)
     now_ms = wall_ms()
     set_clock(monkeypatch, now_ms)
-    first = restored_serial(scene, "--read-only")
+    first = restored_serial(harness, "--read-only")
     set_clock(monkeypatch, now_ms + HOUR_MS)
-    assert restored_serial(scene, "--read-only") == first + HOUR_MS
+    assert restored_serial(harness, "--read-only") == first + HOUR_MS
 
 
 @pytest.mark.parametrize("choice", ["newest", "--timeline", "--until"])
-def test_N4_restore_of_any_timeline_starts_above_forced_failovers(scene, choice):
+def test_N4_restore_of_any_timeline_starts_above_the_reference_numbers_of_forced_failovers(
+    harness, choice
+):
     before = format_time(wall_ms())
     discarded = [f"b1/{disk}" for disk in range(20)]
-    for replica in (scene.a1, scene.a2):
+    for replica in (harness.a1, harness.a2):
         replica.facts["given_up"] = discarded
-    scene.pay(at_ms=wall_ms() + 1)
-    scene.service().run_once()
+    harness.pay(at_ms=wall_ms() + 1)
+    harness.service().run_once()
     options = {"newest": [], "--timeline": [choice, "1"], "--until": [choice, before]}[choice]
-    assert restored_serial(scene, *options) >= 2 + len(discarded) * FAILOVER_GAP + RESTORE_GAP
+    assert restored_serial(harness, *options) >= 2 + len(discarded) * FAILOVER_GAP + RESTORE_GAP
 
 
-def test_N4_restore_starts_above_the_given_reference_number(scene):
-    assert restored_serial(scene, "--after-reference", "500000001a00") > 0x500000001 + RESTORE_GAP
-    status, result = scene.command("restore", "--after-reference", "FFFFFFFFF000")
+def test_N4_restore_starts_above_the_given_reference_number(harness):
+    assert restored_serial(harness, "--after-reference", "500000001a00") > 0x500000001 + RESTORE_GAP
+    status, result = harness.command("restore", "--after-reference", "FFFFFFFFF000")
     assert status == 1
     assert "reference numbers" in str(result)
 
 
-def test_highest_serial_has_the_offset_and_ignores_unreadable_disks(tmp_path):
+def test_highest_reference_serial_includes_the_offset_and_ignores_unreadable_disks(tmp_path):
     replica = Replica("a1", tmp_path / "old")
     with closing(replica.store):
         replica.commit(encode_batch(1, (sale(1),), reference_offset=FAILOVER_GAP))

@@ -21,24 +21,24 @@ NOW = datetime.now(UTC)
 
 
 @pytest.fixture(autouse=True)
-def first_backup(scene, monkeypatch):
+def first_backup(harness, monkeypatch):
     monkeypatch.setattr("deploy.backup.source._STATUS_TIMEOUT_S", 120)
-    scene.pay()
-    scene.service().run_once()
+    harness.pay()
+    harness.service().run_once()
 
 
 @pytest.fixture
-def local(scene, monkeypatch):
+def local(harness, monkeypatch):
     """A stopped local cluster, which a restore does not start."""
-    monkeypatch.setattr("deploy.cli.options.CLUSTERS", scene.root / "clusters")
+    monkeypatch.setattr("deploy.cli.options.CLUSTERS", harness.root / "clusters")
     monkeypatch.setattr("deploy.cli.backup_restore.record_action", lambda *arguments: None)
     monkeypatch.setattr(install, "_start", lambda *arguments: None)
-    data = scene.root / "clusters/one-site/data"
+    data = harness.root / "clusters/one-site/data"
     for node in ("a1", "a2"):
         (data / node).mkdir(parents=True)
 
-    def restore(*arguments, source=scene.url):
-        options = ("-i", scene.key, "--scratch", scene.root, "--json", "-t", "one-site-3node")
+    def restore(*arguments, source=harness.url):
+        options = ("-i", harness.key, "--scratch", harness.root, "--json", "-t", "one-site-3node")
         result = kessai("backup", "restore", source, *options, *arguments)
         return result.exit_code, json.loads(result.stdout)
 
@@ -54,53 +54,53 @@ def contents(folder):
     return {each: each.read_bytes() for each in folder.rglob("*") if each.is_file()}
 
 
-def test_preview_lists_the_same_payments_as_the_restore_and_changes_nothing(scene):
+def test_preview_lists_the_same_payments_as_the_restore_and_changes_nothing(harness):
     at_ms = wall_ms() + 60_000
     for offset_ms in range(3):
-        scene.pay(at_ms=at_ms + offset_ms)
-    scene.ship()
-    before, until = contents(scene.folder), ("--until", format_time(at_ms))
-    status, preview = scene.command("restore", *until, "--dry-run")
+        harness.pay(at_ms=at_ms + offset_ms)
+    harness.ship()
+    before, until = contents(harness.folder), ("--until", format_time(at_ms))
+    status, preview = harness.command("restore", *until, "--dry-run")
     assert (status, preview["records"], preview["unlisted"]) == (0, 2, [])
     assert listed(preview) == [("record", sale(3).key), ("record", sale(4).key)]
     assert preview["left_out"]["amounts_minor"] == {
         "JPY": sale(3).amount_minor + sale(4).amount_minor
     }
-    assert contents(scene.folder) == before
-    assert list(scene.out.iterdir()) == [Path(preview["left_out"]["path"])]
-    assert listed(scene.command("restore", *until)[1]) == listed(preview)
+    assert contents(harness.folder) == before
+    assert list(harness.out.iterdir()) == [Path(preview["left_out"]["path"])]
+    assert listed(harness.command("restore", *until)[1]) == listed(preview)
 
 
-def test_complete_restore_writes_no_list(scene):
-    result = scene.command("restore")[1]
+def test_complete_restore_writes_no_list_of_omitted_payments(harness):
+    result = harness.command("restore")[1]
     assert (result["left_out"]["count"], result["left_out"]["path"]) == (0, None)
-    assert not list(scene.out.glob("*.jsonl"))
+    assert not list(harness.out.glob("*.jsonl"))
 
 
-def test_list_includes_later_timelines(scene):
-    scene.a1.facts["given_up"] = scene.a2.facts["given_up"] = ["b1/d"]
-    scene.pay()
-    scene.service().run_once()
-    assert listed(scene.command("restore", "--timeline", "1")[1]) == [("record", sale(2).key)]
+def test_omitted_payments_list_includes_payments_of_later_timelines(harness):
+    harness.a1.facts["given_up"] = harness.a2.facts["given_up"] = ["b1/d"]
+    harness.pay()
+    harness.service().run_once()
+    assert listed(harness.command("restore", "--timeline", "1")[1]) == [("record", sale(2).key)]
 
 
-def test_requests_after_a_gap_in_the_log_are_listed_as_possible(scene):
+def test_requests_after_a_log_gap_are_listed_as_possibly_omitted(harness):
     for _ in range(2):
-        scene.pay()
-        timeline, _ = scene.ship()
-    lost = scene.repository.segments(timeline)[0]
-    (scene.folder / lost.path).unlink()
-    status, result = scene.command("restore", "--skip-damaged")
+        harness.pay()
+        timeline, _ = harness.ship()
+    lost = harness.repository.segments(timeline)[0]
+    (harness.folder / lost.path).unlink()
+    status, result = harness.command("restore", "--skip-damaged")
     assert (status, listed(result)) == (0, [("possible", sale(3).key)])
     assert lost.path in result["unlisted"][0]
 
 
-def test_replace_lists_payments_that_only_the_replaced_disks_have(scene, local):
-    scene.pay()
-    scene.pay(on=[scene.a2])
-    scene.stop("a1", "a2")
+def test_restore_with_replace_lists_payments_that_only_the_replaced_disks_have(harness, local):
+    harness.pay()
+    harness.pay(on=[harness.a2])
+    harness.stop("a1", "a2")
     for node in ("a1", "a2"):
-        shutil.copytree(scene.root / node, local.data / node, dirs_exist_ok=True)
+        shutil.copytree(harness.root / node, local.data / node, dirs_exist_ok=True)
     status, result = local.restore("--dry-run")
     assert (status, "--replace" in result["refusal"]) == (1, True)
     status, result = local.restore("--replace", "--dry-run")
@@ -113,15 +113,15 @@ def test_replace_lists_payments_that_only_the_replaced_disks_have(scene, local):
 
 
 @pytest.mark.parametrize("source", ["backup", "snapshot file"])
-def test_replace_keeps_the_revocations_of_every_node(scene, local, source):
-    (part,) = scene.folder.rglob("000000.gz.age")
-    (scene.root / "snapshot file").write_bytes(scene.decryptor.decrypt(part.read_bytes()))
+def test_restore_with_replace_keeps_the_revocations_of_every_node(harness, local, source):
+    (part,) = harness.folder.rglob("000000.gz.age")
+    (harness.root / "snapshot file").write_bytes(harness.decryptor.decrypt(part.read_bytes()))
     revoked = {"terminal/M1/T1": NOW, "terminal/M1/T2": NOW}
     save_revocations(local.data / "a1/revoked.json", {"terminal/M1/T1": NOW})
     save_revocations(
         local.data / "a2/revoked.json", revoked | {"terminal/M1/T1": NOW.replace(2020)}
     )
-    assert local.restore("--replace", source=scene.root / source)[1]["revocations"] == 2
+    assert local.restore("--replace", source=harness.root / source)[1]["revocations"] == 2
     assert read_revocations(local.data / "a3/revoked.json") == revoked
 
 
@@ -131,7 +131,7 @@ def test_restore_that_was_interrupted_after_archiving_keeps_the_revocations(loca
     assert local.restore("--replace")[1]["revocations"] == 1
 
 
-def test_replace_stops_only_if_no_revocation_list_is_readable(local):
+def test_restore_with_replace_aborts_only_if_no_revocation_list_is_readable(local):
     (local.data / "a1/revoked.json").write_text("{")
     status, result = local.restore("--replace")
     assert (status, "a1/revoked.json" in result["error"]["message"]) == (1, True)

@@ -18,7 +18,7 @@ from deploy.backup import BackupError, retention
 from deploy.backup.target import open_target
 from deploy.environment import child_environment
 from deploy.state import PROJECT
-from tests.deploy.backup.replicas import Scene
+from tests.deploy.backup.replicas import BackupHarness
 from tests.stock_tools import from_conda_forge
 from tests.waiting import LIMIT_S, until
 
@@ -32,7 +32,7 @@ SETTINGS = {
 
 
 @pytest.mark.soak
-def test_backup_outage_retention_and_restore_on_s3(tmp_path):
+def test_s3_backup_survives_an_outage_applies_retention_and_restores(tmp_path):
     weed = from_conda_forge("seaweedfs", "weed")
     isolated = ["unshare", "--map-root-user", "--net", "--pid", "--kill-child"]
     command = [*isolated, sys.executable, "-m", __name__, weed, tmp_path]
@@ -83,42 +83,42 @@ def accepts_writes():
     return False
 
 
-def scenario(weed, scene):
-    with seaweedfs(weed, scene.root):
-        scene.pay()
-        scene.revoke("terminal/M1/T1")
-        scene.service().run_once()
-    scene.pay()
+def scenario(weed, harness):
+    with seaweedfs(weed, harness.root):
+        harness.pay()
+        harness.revoke("terminal/M1/T1")
+        harness.service().run_once()
+    harness.pay()
     with pytest.raises(BackupError, match=f"cannot read {URL}/"):
-        scene.ship()
-    with seaweedfs(weed, scene.root):
-        timeline, _ = scene.ship()
-        assert scene.restored_digest() == scene.a1.digest()
-        assert len(scene.repository.restores()) == 1
+        harness.ship()
+    with seaweedfs(weed, harness.root):
+        timeline, _ = harness.ship()
+        assert harness.restored_digest() == harness.a1.digest()
+        assert len(harness.repository.restores()) == 1
 
-        scene.service().run_once()
-        scene.pay()
-        scene.ship()
-        assert len(retention.prune(scene.repository, 2 * wall_ms(), 1)) == 1
-        status, found = scene.command("verify")
+        harness.service().run_once()
+        harness.pay()
+        harness.ship()
+        assert len(retention.prune(harness.repository, 2 * wall_ms(), 1)) == 1
+        status, found = harness.command("verify")
         assert (status, found["snapshots"], found["records"], found["revocations"]) == (0, 1, 3, 1)
 
-        (segment,) = scene.repository.segments(timeline)
-        scene.repository.target.delete([segment.path])
-        assert scene.command("verify")[1]["problems"] == [f"{URL}/{segment.path} is missing"]
+        (segment,) = harness.repository.segments(timeline)
+        harness.repository.target.delete([segment.path])
+        assert harness.command("verify")[1]["problems"] == [f"{URL}/{segment.path} is missing"]
 
         large = os.urandom(17 << 20)
-        scene.repository.target.put("large", large)
-        assert scene.repository.target.get("large") == large
+        harness.repository.target.put("large", large)
+        assert harness.repository.target.get("large") == large
         with pytest.raises(BackupError, match="cannot write s3://no-such-bucket/"):
             open_target("s3://no-such-bucket").put("object", b"")
         os.environ["AWS_SECRET_ACCESS_KEY"] = "wrong"
-        message = scene.command("verify")[1]["error"]["message"]
+        message = harness.command("verify")[1]["error"]["message"]
         assert f"cannot read {URL}/" in message, message
         assert "403" in message, message
 
 
 if __name__ == "__main__":
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    with closing(Scene(Path(sys.argv[2]), URL)) as made:
+    with closing(BackupHarness(Path(sys.argv[2]), URL)) as made:
         scenario(sys.argv[1], made)

@@ -43,7 +43,7 @@ def test_sigterm_ends_the_service_while_the_target_hangs(tmp_path):
 
 @pytest.mark.parametrize("mode", ["run", "run_once"])
 @pytest.mark.parametrize("step", ["log", "verification"])
-def test_sigterm_cancels_a_slow_step_and_leaves_nothing_behind(scene, monkeypatch, mode, step):
+def test_sigterm_cancels_a_slow_step_and_leaves_nothing_behind(harness, monkeypatch, mode, step):
     released = threading.Event()
 
     def hang(*arguments):
@@ -51,19 +51,19 @@ def test_sigterm_cancels_a_slow_step_and_leaves_nothing_behind(scene, monkeypatc
         released.wait(LIMIT_S)
         return 0, ()
 
-    scene.pay()
+    harness.pay()
     if step == "log":
-        monkeypatch.setattr(scene.a2.store, "read_committed", hang)
+        monkeypatch.setattr(harness.a2.store, "read_committed", hang)
     else:
         monkeypatch.setattr("deploy.backup.snapshot_check.SnapshotCheck._read", hang)
     monkeypatch.setattr("deploy.backup.source._STATUS_TIMEOUT_S", LIMIT_S)
     monkeypatch.setattr(backup, "_STOP_GRACE_S", LIMIT_S / 2)
-    service = scene.service()
+    service = harness.service()
     try:
         with pytest.raises(KeyboardInterrupt):
             backup._call_until_signal(getattr(service, mode), service, lambda: pytest.fail("stuck"))
     finally:
         released.set()
-    assert not list(scene.folder.glob("timelines/*/snapshots/*"))
-    assert not list(scene.root.glob("snapshot-check-*"))
+    assert not list(harness.folder.glob("timelines/*/snapshots/*"))
+    assert not list(harness.root.glob("snapshot-check-*"))
     assert service.metrics.registry.get_sample_value("kessai_backup_errors_total") == 0

@@ -99,7 +99,7 @@ def test_s3_delete_falls_back_to_single_objects(s3, refused, methods):
     assert [method for method, _ in requests] == methods
 
 
-def test_s3_refusal_of_every_variant_is_an_error(s3):
+def test_s3_error_is_raised_when_every_request_variant_is_refused(s3):
     with s3(lambda request: True):
         target = open_target("s3://bucket")
         with pytest.raises(BackupError, match=r"cannot write s3://bucket/a: .*400"):
@@ -166,7 +166,9 @@ def test_s3_error_names_a_failed_name_lookup():
 
 
 @pytest.mark.parametrize("code", [errno.EINVAL, errno.EIO])
-def test_directory_sync_may_be_unsupported_but_must_not_fail(tmp_path, monkeypatch, code):
+def test_unsupported_directory_fsync_is_tolerated_but_a_failed_one_is_an_error(
+    tmp_path, monkeypatch, code
+):
     def sync_folder(folder):
         raise OSError(code, os.strerror(code))
 
@@ -180,15 +182,15 @@ def test_directory_sync_may_be_unsupported_but_must_not_fail(tmp_path, monkeypat
         assert target.get("a/b") == b"content"
 
 
-def test_target_that_forbids_deletion_holds_a_restorable_backup(scene, monkeypatch):
+def test_target_that_forbids_deletion_holds_a_restorable_backup(harness, monkeypatch):
     def denied(names):
         raise BackupError("cannot delete")
 
     for operation in ("delete", "delete_folder"):
-        monkeypatch.setattr(scene.repository.target, operation, denied)
-    scene.pay()
-    scene.service(keep_s=float("inf")).run_once()
+        monkeypatch.setattr(harness.repository.target, operation, denied)
+    harness.pay()
+    harness.service(keep_s=float("inf")).run_once()
     with pytest.raises(BackupError, match="cannot delete"):
-        scene.service(keep_s=0).run_once()
-    status, result = scene.command("verify")
+        harness.service(keep_s=0).run_once()
+    status, result = harness.command("verify")
     assert (status, result["snapshots"]) == (0, 2)

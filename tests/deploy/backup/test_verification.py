@@ -23,15 +23,15 @@ from deploy.cli.backup import parse_retention
 from deploy.inputs.values import InputError
 from node.storage import schema
 from tests.compatibility.command_line import kessai
-from tests.deploy.backup.replicas import DAY_S, Scene
+from tests.deploy.backup.replicas import DAY_S, BackupHarness
 from tests.deploy.backup.test_service import no_space, running
 from tests.waiting import until
 
 
 @pytest.fixture(autouse=True)
-def one_payment(scene, monkeypatch):
+def one_payment(harness, monkeypatch):
     monkeypatch.setattr("deploy.backup.source._STATUS_TIMEOUT_S", 120)
-    scene.pay()
+    harness.pay()
 
 
 def edited(content, edit, folder):
@@ -89,50 +89,52 @@ def damage_snapshots(replica, edit, folder, monkeypatch):
     monkeypatch.setattr(replica.store, "open_snapshot", open_snapshot)
 
 
-def stored(scene):
-    return [s for each in scene.repository.timelines() for s in scene.repository.snapshots(each)]
+def stored(harness):
+    return [
+        s for each in harness.repository.timelines() for s in harness.repository.snapshots(each)
+    ]
 
 
-def store_unverified(scene, snapshot, edit=None):
+def store_unverified(harness, snapshot, edit=None):
     """Rewrites a snapshot as release 0.2.0 would have stored it."""
-    repository = scene.repository
+    repository = harness.repository
     if edit:
         (digest,) = repository.manifest(snapshot).parts
-        content = repository.read_part(snapshot, 0, digest, scene.decryptor)
-        repository.put_snapshot(snapshot, [edited(content, edit, scene.root)], scene.encryptor)
+        content = repository.read_part(snapshot, 0, digest, harness.decryptor)
+        repository.put_snapshot(snapshot, [edited(content, edit, harness.root)], harness.encryptor)
     manifest = repository.manifest(snapshot)
     old = {name: getattr(manifest, name) for name in ("size_bytes", "stored_bytes", "parts")}
     repository.target.put(snapshot.manifest, layout.encode_record(old))
 
 
 @pytest.mark.parametrize("damage", DAMAGE)
-def test_damaged_snapshot_is_reported_and_taken_from_the_next_node(scene, monkeypatch, damage):
-    damage_snapshots(scene.a2, DAMAGE[damage], scene.root, monkeypatch)
-    service = scene.service()
+def test_damaged_snapshot_is_reported_and_taken_from_the_next_node(harness, monkeypatch, damage):
+    damage_snapshots(harness.a2, DAMAGE[damage], harness.root, monkeypatch)
+    service = harness.service()
     service.run_once()
-    assert scene.events[-2].startswith("damaged: a2 at ")
-    assert "from a1" in scene.events[-1]
+    assert harness.events[-2].startswith("damaged: a2 at ")
+    assert "from a1" in harness.events[-1]
     assert service.metrics.registry.get_sample_value("kessai_backup_errors_total") == 1
-    assert len(list(scene.folder.glob("timelines/*/snapshots/*"))) == 1
-    assert not list(scene.root.glob("snapshot-check-*"))
-    assert scene.restored_digest() == scene.a1.digest()
+    assert len(list(harness.folder.glob("timelines/*/snapshots/*"))) == 1
+    assert not list(harness.root.glob("snapshot-check-*"))
+    assert harness.restored_digest() == harness.a1.digest()
 
 
-def test_last_verified_snapshot_survives_damage_on_every_node(scene, monkeypatch):
-    scene.service().run_once()
-    before = stored(scene)
-    for replica in scene.replicas.values():
-        damage_snapshots(replica, DAMAGE["row"], scene.root, monkeypatch)
+def test_last_verified_snapshot_survives_damage_on_every_node(harness, monkeypatch):
+    harness.service().run_once()
+    before = stored(harness)
+    for replica in harness.replicas.values():
+        damage_snapshots(replica, DAMAGE["row"], harness.root, monkeypatch)
     with pytest.raises(BackupError, match=r"a2 at .* damaged.*a1 at .* damaged"):
-        scene.service(keep_s=0).run_once()
-    assert stored(scene) == before
+        harness.service(keep_s=0).run_once()
+    assert stored(harness) == before
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_flipped_bit_in_a_log_entry_is_reported_and_not_stored(scene, monkeypatch, seed):
-    scene.service().run_once()
-    scene.pay()
-    original, chance = scene.a2.store.read_committed, random.Random(seed)
+def test_flipped_bit_in_a_log_entry_is_reported_and_not_stored(harness, monkeypatch, seed):
+    harness.service().run_once()
+    harness.pay()
+    original, chance = harness.a2.store.read_committed, random.Random(seed)
 
     def read_committed(*arguments):
         committed, entries = original(*arguments)
@@ -142,54 +144,56 @@ def test_flipped_bit_in_a_log_entry_is_reported_and_not_stored(scene, monkeypatc
         last = msgspec.structs.replace(entries[-1], **{field: bytes(value)})
         return committed, (*entries[:-1], last)
 
-    monkeypatch.setattr(scene.a2.store, "read_committed", read_committed)
-    scene.events.clear()
-    scene.service().run_once()
-    assert {each.split(" at ")[0] for each in scene.events if "damaged" in each} == {"damaged: a2"}
-    assert len(scene.repository.timelines()) == 1
-    assert scene.command("verify")[0] == 0
+    monkeypatch.setattr(harness.a2.store, "read_committed", read_committed)
+    harness.events.clear()
+    harness.service().run_once()
+    assert {each.split(" at ")[0] for each in harness.events if "damaged" in each} == {
+        "damaged: a2"
+    }
+    assert len(harness.repository.timelines()) == 1
+    assert harness.command("verify")[0] == 0
 
 
-def test_retention_does_not_rely_on_an_unverified_snapshot(scene):
+def test_retention_does_not_rely_on_an_unverified_snapshot(harness):
     for _ in range(2):
-        scene.service().run_once()
-        scene.pay()
-    old = stored(scene)
-    store_unverified(scene, old[1], DAMAGE["row"])
-    assert retention.prune(scene.repository, 2 * wall_ms(), 1) == []
-    store_unverified(scene, old[0])
-    assert retention.prune(scene.repository, 2 * wall_ms(), 1) == []
-    with running(scene.service()) as metric:  # does not wait for --snapshot-every
+        harness.service().run_once()
+        harness.pay()
+    old = stored(harness)
+    store_unverified(harness, old[1], DAMAGE["row"])
+    assert retention.prune(harness.repository, 2 * wall_ms(), 1) == []
+    store_unverified(harness, old[0])
+    assert retention.prune(harness.repository, 2 * wall_ms(), 1) == []
+    with running(harness.service()) as metric:  # does not wait for --snapshot-every
         until(lambda: metric("last_snapshot_timestamp_seconds"))
-    assert retention.prune(scene.repository, 2 * wall_ms(), 1) == old
+    assert retention.prune(harness.repository, 2 * wall_ms(), 1) == old
 
 
-def test_retention_does_not_rely_on_a_snapshot_that_rotted_in_the_target(scene):
+def test_retention_does_not_rely_on_a_snapshot_that_rotted_in_the_target(harness):
     for _ in range(2):
-        scene.service().run_once()
-    (scene.folder / stored(scene)[1].part(0)).write_bytes(b"rotten")
-    assert retention.prune(scene.repository, 2 * wall_ms(), 1) == []
-    assert scene.restored_digest() == scene.a1.digest()
+        harness.service().run_once()
+    (harness.folder / stored(harness)[1].part(0)).write_bytes(b"rotten")
+    assert retention.prune(harness.repository, 2 * wall_ms(), 1) == []
+    assert harness.restored_digest() == harness.a1.digest()
 
 
 @pytest.mark.parametrize("damage", ["row", "key", "chain hash"])
-def test_verify_fails_on_damage_in_an_older_snapshot(scene, damage):
+def test_verify_fails_on_damage_in_an_older_snapshot(harness, damage):
     for _ in range(2):
-        scene.service().run_once()
-        scene.pay()
-    older = stored(scene)[0]
-    store_unverified(scene, older, DAMAGE[damage])
-    status, result = scene.command("verify")
+        harness.service().run_once()
+        harness.pay()
+    older = stored(harness)[0]
+    store_unverified(harness, older, DAMAGE[damage])
+    status, result = harness.command("verify")
     assert status == 1
     assert older.path in result["problems"][0]
 
 
-def test_snapshot_is_stored_unverified_when_scratch_is_full(scene, monkeypatch):
-    scene.service().run_once()
+def test_snapshot_is_stored_unverified_when_scratch_is_full(harness, monkeypatch):
+    harness.service().run_once()
     monkeypatch.setattr("deploy.backup.snapshot_check.check_room", lambda *_: no_space(0))
     with pytest.raises(BackupError, match=r"without verifying.*No space left.*--scratch"):
-        scene.service(keep_s=0).run_once()
-    (timeline,) = json.loads(kessai("backup", "list", scene.url, "--json").stdout)["timelines"]
+        harness.service(keep_s=0).run_once()
+    (timeline,) = json.loads(kessai("backup", "list", harness.url, "--json").stdout)["timelines"]
     assert [each["verified"] for each in timeline["snapshots"]] == [True, False]
 
 
@@ -203,30 +207,30 @@ def test_scratch_copy_of_a_killed_service_is_deleted_but_not_a_running_ones(tmp_
         assert list(tmp_path.glob("snapshot-check-*")) == [in_use]
 
 
-def test_backup_of_an_isolated_replica_has_the_time_of_its_last_entry(scene, monkeypatch):
+def test_backup_of_an_isolated_replica_has_the_time_of_its_last_entry(harness, monkeypatch):
     last_ms = wall_ms()
-    scene.pay(at_ms=last_ms)
-    scene.pay(on=[scene.a1])
-    scene.stop("a1")
+    harness.pay(at_ms=last_ms)
+    harness.pay(on=[harness.a1])
+    harness.stop("a1")
     for module in ("node.api.backup", "deploy.backup.service", "deploy.cli.backup"):
         monkeypatch.setattr(f"{module}.wall_ms", lambda: wall_ms() + DAY_S * 1000)
-    service = scene.service()
+    service = harness.service()
     service.run_once()
-    assert any(each.startswith("no-leader: ") for each in scene.events)
+    assert any(each.startswith("no-leader: ") for each in harness.events)
     metric = service.metrics.registry.get_sample_value
     assert metric("kessai_backup_last_snapshot_timestamp_seconds") == last_ms / 1000
-    (timeline,) = json.loads(kessai("backup", "list", scene.url, "--json").stdout)["timelines"]
+    (timeline,) = json.loads(kessai("backup", "list", harness.url, "--json").stdout)["timelines"]
     assert timeline["from_ms"] == timeline["until_ms"] == last_ms
-    assert scene.command("restore", "--until", format_time(last_ms))[1]["records"] == 2
+    assert harness.command("restore", "--until", format_time(last_ms))[1]["records"] == 2
     for _ in ("this release", "0.2.0"):
-        status, result = scene.command("verify", "--max-age", "1h")
+        status, result = harness.command("verify", "--max-age", "1h")
         assert (status, result["until_ms"]) == (1, last_ms)
-        store_unverified(scene, stored(scene)[0])
+        store_unverified(harness, stored(harness)[0])
 
 
 def test_backup_time_is_unknown_without_a_leader_or_a_payment(tmp_path):
     (root := tmp_path / "empty").mkdir()
-    with closing(Scene(root)) as empty:
+    with closing(BackupHarness(root)) as empty:
         empty.a2.commit(b"")
         empty.stop("a1")
         empty.service().run_once()
@@ -236,7 +240,7 @@ def test_backup_time_is_unknown_without_a_leader_or_a_payment(tmp_path):
 
 
 @pytest.mark.parametrize("text", ["6M", "6 M", "\uff16\uff2d", "1M15d"])
-def test_keep_refuses_a_capital_m(text):
+def test_retention_period_with_a_capital_m_is_refused_as_ambiguous(text):
     with pytest.raises(InputError, match="months or minutes"):
         parse_retention(text)
 
@@ -251,7 +255,7 @@ def test_keep_refuses_a_capital_m(text):
         ("6m30s", 390, False),
     ],
 )
-def test_keep_takes_the_longer_meaning_only_if_there_are_two(text, seconds, warns):
+def test_ambiguous_retention_period_takes_the_longer_meaning_with_a_warning(text, seconds, warns):
     warnings = []
     assert parse_retention(text, warnings.append) == seconds
     assert bool(warnings) == warns

@@ -73,7 +73,7 @@ def test_stop_and_restart_act_on_the_named_processes_only(shell):
     assert {name for name, pid in before.items() if cluster.pid(name) != pid} == {"cw", "b3"}
 
 
-def test_status(shell: Shell) -> None:
+def test_status_shows_the_leader_and_nodes_as_text_and_json(shell: Shell) -> None:
     result = shell.run("status")
     assert result.exit_code == 0
     assert re.match(r"renewed: ([ab])[123] leads epoch \d+ in site \1", result.output)
@@ -90,7 +90,7 @@ def test_up_prints_the_gateway_certificate(shell: Shell) -> None:
     assert folder in shell.run("up").output
 
 
-def test_up_again_and_init_again_change_nothing(shell: Shell) -> None:
+def test_repeated_up_and_init_change_nothing(shell: Shell) -> None:
     cluster = ProcessCluster(Folder(shell.root).topology(), shell.root)
     before = [cluster.pid(name) for name in cluster.running()]
     assert "renewed is up already, and nothing was started" in shell.run("up").output
@@ -100,7 +100,7 @@ def test_up_again_and_init_again_change_nothing(shell: Shell) -> None:
     assert [cluster.pid(name) for name in cluster.running()] == before
 
 
-def test_audit(shell: Shell) -> None:
+def test_audit_reports_that_all_replicas_agree(shell: Shell) -> None:
     result = shell.run("audit")
     assert result.exit_code == 0, result.output
     assert result.output.endswith("all 6 agree\n")
@@ -108,7 +108,7 @@ def test_audit(shell: Shell) -> None:
     assert as_json["ok"] is True
 
 
-def test_handover(shell: Shell) -> None:
+def test_handover_moves_leadership_to_the_target_and_rejects_invalid_targets(shell: Shell) -> None:
     for _ in range(10):
         leader = document(shell.run("status", "--json"))["leader"]
         target = "a2" if leader != "a2" else "a3"
@@ -126,7 +126,7 @@ def test_handover(shell: Shell) -> None:
     assert f"JST  {operator()}  handover-requested" in shell.run("events").output
 
 
-def test_a_pause_shows_in_status_until_it_is_resumed(shell):
+def test_failover_pause_shows_in_status_until_it_is_resumed(shell):
     assert document(shell.run("pause", "--reason", "cabling", "--json"))["changed"]
     assert document(shell.run("status", "--json"))["pause"]["reason"] == "cabling"
     assert "failover paused" in shell.run("status", "--wait").output.splitlines()[0]
@@ -135,7 +135,7 @@ def test_a_pause_shows_in_status_until_it_is_resumed(shell):
 
 
 def site(shell: Shell, *arguments: str) -> Result:
-    """One of the `kessai site` commands, tried again where a busy machine calls it off."""
+    """Run a `kessai site` command, retrying if a busy machine makes it abort."""
     for _ in range(10):
         words = ["site", arguments[0], "-t", str(shell.file), *arguments[1:]]
         result = CliRunner().invoke(main, words)
@@ -144,7 +144,7 @@ def site(shell: Shell, *arguments: str) -> Result:
     return result
 
 
-def test_a_switch_of_the_sites_there_and_back(shell: Shell) -> None:
+def test_site_switch_moves_the_active_site_to_the_standby_and_back(shell: Shell) -> None:
     assert site(shell, "switch", "--to", "c").exit_code == 1
     assert "dry run: site a -> site b" in site(shell, "switch", "--to", "b", "--dry-run").output
     there = site(shell, "switch", "--to", "b")
@@ -161,13 +161,13 @@ def test_a_switch_of_the_sites_there_and_back(shell: Shell) -> None:
     assert shell.run("audit").output.endswith("all 6 agree\n")
 
 
-def test_a_disk_that_counts_is_not_put_aside(shell: Shell) -> None:
+def test_new_disk_is_refused_for_an_in_sync_replica(shell: Shell) -> None:
     result = shell.run("new-disk", "b3")
     assert result.exit_code == 1
     assert "reinitialising b3 would remove an in-sync replica" in result.output
 
 
-def test_logs(shell: Shell) -> None:
+def test_logs_prints_the_requested_lines_and_rejects_an_unknown_process(shell: Shell) -> None:
     assert len(shell.run("logs", "a1", "-n", "1").output.splitlines()) == 1
     assert shell.run("logs", "a1", "-n", "0").output == ""
     unknown = shell.run("logs", "b9")

@@ -82,7 +82,7 @@ def test_second_initialisation_needs_the_new_ledger_option(cluster):
     assert "changed nothing" in cluster.run("up", "--new-ledger")
 
 
-def test_cluster_of_an_earlier_release_is_recorded_when_it_is_seen(cluster):
+def test_cluster_id_of_an_earlier_release_is_recorded_on_first_contact(cluster):
     cluster_id = cluster.record.read()
     for command in ("status", "up", "init", "down"):
         cluster.record.delete()

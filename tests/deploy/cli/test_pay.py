@@ -1,4 +1,4 @@
-"""pay and inquire as a person types them, against a centre in memory."""
+"""`kessai pay` and `kessai inquire` against an in-memory server."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from node.ledger.admission import Refusal, RefusalKind
 from tests.loadtest.fake_centre import FakeCentre, Shop
 
 
-def test_a_payment_prints_its_slip_and_is_remembered(shop: Shop) -> None:
+def test_approved_payment_prints_a_receipt_and_is_journaled(shop: Shop) -> None:
     done = shop.run("pay", "--amount", "1200", "--last4", "4242")
     assert done.exit_code == 0
     assert "APPROVED\n" in done.output
@@ -31,7 +31,7 @@ def test_a_payment_prints_its_slip_and_is_remembered(shop: Shop) -> None:
     assert list(shop.centre.ledger) == [told.intents[0].key]
 
 
-def test_every_payment_has_its_own_number_unless_it_is_repeated(shop: Shop) -> None:
+def test_each_payment_gets_an_unused_stan_unless_one_is_given(shop: Shop) -> None:
     """After the highest number come those that are free on that date."""
 
     def pays_anew(date: str, *stan: str) -> bool:
@@ -82,7 +82,7 @@ def test_every_payment_has_its_own_number_unless_it_is_repeated(shop: Shop) -> N
         (("--service", "e-money", "--type", "balance", "--lang=ja"), 0, "残高照会"),
     ],
 )
-def test_outcomes_have_their_exit_status(
+def test_each_payment_outcome_has_its_own_exit_code(
     shop: Shop, arguments: tuple[str, ...], status: int, words: str
 ) -> None:
     done = shop.run("pay", *arguments)
@@ -90,7 +90,7 @@ def test_outcomes_have_their_exit_status(
     assert words in done.output
 
 
-def test_no_answer_is_a_fault_slip_and_says_how_to_go_on(shop: Shop) -> None:
+def test_timeout_prints_a_fault_slip_with_retry_instructions(shop: Shop) -> None:
     shop.centre.leader = None
     done = shop.run("pay", "--deadline", "0.3")
     assert done.exit_code == 3
@@ -101,7 +101,7 @@ def test_no_answer_is_a_fault_slip_and_says_how_to_go_on(shop: Shop) -> None:
     assert shop.run("pay", "--stan", "1").exit_code == 0
 
 
-def test_who_has_paid_otherwise_is_not_charged_however_often_it_is_said(shop: Shop) -> None:
+def test_reversing_a_timed_out_payment_charges_nothing_and_is_idempotent(shop: Shop) -> None:
     shop.centre.leader = None
     told = shop.run("pay", "--amount", "12800", "--deadline", "0.3").output
     (key,) = re.findall("kessai reverse (.*)", told)
@@ -126,7 +126,7 @@ def test_an_inquiry_in_japanese_has_no_english(shop: Shop) -> None:
     assert not re.search("[a-z]{2}", found + absent)
 
 
-def test_inquiring_finds_what_was_settled_and_says_what_was_not(shop: Shop) -> None:
+def test_inquire_finds_a_settled_payment_and_reports_an_unknown_key(shop: Shop) -> None:
     paid = json.loads(shop.run("pay", "--json").output)
     found = shop.run("inquire", paid["key"] + " \r")
     assert found.exit_code == 0
@@ -137,7 +137,7 @@ def test_inquiring_finds_what_was_settled_and_says_what_was_not(shop: Shop) -> N
     assert "is not in the ledger" in absent.output
 
 
-def test_with_nobody_there_nothing_is_tried(tmp_path: Path) -> None:
+def test_pay_and_inquire_exit_with_2_when_no_node_is_reachable(tmp_path: Path) -> None:
     with FakeCentre() as gone:
         shop = Shop(gone, tmp_path)
     for command in (["pay"], ["inquire", "T0001.20261123.000001.0200"]):
@@ -192,7 +192,9 @@ def test_the_stan_of_a_reversed_payment_is_a_new_sale_on_the_next_day(shop, cloc
 
 
 @pytest.mark.parametrize(("resolved", "days"), [(True, 1), (False, 3)])
-def test_a_stan_that_may_be_a_new_sale_gets_no_earlier_approval(shop, clock, resolved, days):
+def test_reused_stan_that_may_be_a_new_sale_does_not_replay_an_earlier_approval(
+    shop, clock, resolved, days
+):
     time_out(shop)
     if resolved:
         assert shop.run("pay", "--stan", "1").exit_code == 0
@@ -245,13 +247,13 @@ def test_a_card_number_is_not_stored_sent_or_printed(shop, number):
 
 
 @pytest.mark.parametrize(("options", "service"), [((), 0), (("-s", "e-money"), pb.SERVICE_E_MONEY)])
-def test_a_close_covers_the_given_service_or_all(shop, options, service):
+def test_daily_close_covers_the_given_service_or_all_services(shop, options, service):
     shop.run("pay", "--close", *options)
     (sent,) = shop.centre.contents.values()
     assert pb.CloseRequest.FromString(sent).service == service
 
 
-def test_points_against_a_receipt_get_their_own_key(shop, clock):
+def test_points_earned_on_a_receipt_get_their_own_idempotency_key(shop, clock):
     receipt = json.loads(shop.run("pay", "--json").output)["key"]
     assert shop.run("pay", "-s", "point", "-y", "earn", "--original", receipt).exit_code == 0
     sent = shop.centre.contents["T0001.20261123.000002.0200"]

@@ -21,7 +21,7 @@ from deploy.clusters.node_client import Control
 from deploy.topology import PLAIN, Endpoint, Topology, find
 from kessai import main
 from kessai_wire.control_pb2 import MoveReply
-from tests.deploy.fakes import FakeReplica, Two, serving, two_sites
+from tests.deploy.fakes import FakeReplica, FakeSites, serving, two_sites
 from tests.deploy.operations.test_forced_promotion import node
 from tests.etcd_cluster import EtcdCluster
 
@@ -43,13 +43,13 @@ def known(topology: Topology) -> Iterator[list[str]]:
         patch.undo()
 
 
-def run(two: Two, *arguments: str, group: str = "site", typed: str | None = None) -> Result:
+def run(two: FakeSites, *arguments: str, group: str = "site", typed: str | None = None) -> Result:
     with known(two.topology) as option:
         words = [group, *arguments[:1], *option, *arguments[1:]] if group == "site" else []
         return CliRunner().invoke(main, words or [group, *option, *arguments], input=typed)
 
 
-def test_refusals_are_one_line(etcd: EtcdCluster) -> None:
+def test_rejected_site_switch_prints_a_one_line_error(etcd: EtcdCluster) -> None:
     with two_sites(etcd) as two:
         two.nodes["a1"].on_switch = lambda site: MoveReply(reason="site b is not in sync")
         degraded = run(two, "switch", "--to", "b")
@@ -58,7 +58,9 @@ def test_refusals_are_one_line(etcd: EtcdCluster) -> None:
         assert run(two, "switch").exit_code == 2
 
 
-def test_E6_an_upgrade_is_finished_or_the_reason_is_said(etcd: EtcdCluster) -> None:
+def test_E6_upgrade_finish_reports_the_new_log_format_or_the_reason_for_refusal(
+    etcd: EtcdCluster,
+) -> None:
     with two_sites(etcd) as two, known(two.topology) as option:
         finish = ["upgrade", "finish", *option]
         refused, done = (CliRunner().invoke(main, finish) for _ in range(2))
@@ -82,7 +84,7 @@ def test_E6_upgrade_is_not_finished_while_the_leader_runs_an_earlier_release(etc
     assert "log format 4" in refused.output
 
 
-def test_promotion_with_loss_asks_for_the_name(etcd: EtcdCluster, home: Path) -> None:
+def test_forced_failover_requires_typing_the_site_name(etcd: EtcdCluster, home: Path) -> None:
     with two_sites(etcd, node, standby=()) as two:
         refused = run(two, "switch", "--to", "b", "--allow-data-loss", typed="a\n")
         assert refused.exit_code == 1
@@ -105,7 +107,7 @@ def test_promotion_with_loss_asks_for_the_name(etcd: EtcdCluster, home: Path) ->
         assert list((home / two.topology.cluster / "given-up").iterdir())
 
 
-def test_events_are_listed(etcd: EtcdCluster) -> None:
+def test_events_command_lists_the_latest_events_as_text_and_json(etcd: EtcdCluster) -> None:
     with two_sites(etcd) as two:
         for number in (0, 1):
             event = EventRecord(1000 + number, "a1", "a", "evicted", 5, 40, f"no {number}")
@@ -129,7 +131,7 @@ def audited(endpoints: dict[str, Endpoint], *arguments: str) -> Result:
         patch.undo()
 
 
-def test_an_audit_that_goes_on() -> None:
+def test_repeated_audit_prints_each_round_and_a_summary() -> None:
     names = ("a1", "a2", "a3", "b1", "b2", "b3")
     with serving(*(FakeReplica(name) for name in names)) as endpoints:
         result = audited(endpoints, "--every", "0.1", "--for", "0.5")
@@ -139,7 +141,7 @@ def test_an_audit_that_goes_on() -> None:
     assert lines[-1] == f"{len(lines) - 1} of {len(lines) - 1} rounds: all replicas agree"
 
 
-def test_a_round_that_finds_another_history() -> None:
+def test_audit_exits_with_1_when_a_replica_has_diverged() -> None:
     with serving(FakeReplica("a1"), FakeReplica("b1", fork_at=30)) as endpoints:
         result = audited(endpoints, "--json")
     assert result.exit_code == 1

@@ -55,13 +55,13 @@ def systemd(tmp_path, monkeypatch):
     return subprocess.run
 
 
-def test_a_process_that_has_yet_to_act_on_its_pause_is_resumed(systemd):
+def test_process_with_a_pending_stop_signal_is_resumed(systemd):
     fault._interrupt(Manifest.installed("c"), "pause", ["a1"], 5)  # it may be inside fsync
     fault.repair(Manifest.installed("c"), [])
     assert systemd.ran("--signal=CONT kessai-node@a1")
 
 
-def test_a_failed_repair_keeps_its_timer_and_can_be_repeated(systemd):
+def test_failed_fault_repair_keeps_its_timer_and_can_be_repeated(systemd):
     manifest = Manifest.installed("c")
     fault._interrupt(manifest, "kill", ["a1"], 5)
     systemd.failing = "start"
@@ -73,7 +73,7 @@ def test_a_failed_repair_keeps_its_timer_and_can_be_repeated(systemd):
     assert systemd.ran("stop kessai-repair")
 
 
-def test_an_error_fits_on_the_one_line_that_the_operator_sees(systemd):
+def test_host_agent_error_is_printed_on_one_line(systemd):
     systemd.failing = "start"
     with pytest.raises(SystemExit, match=r"^systemctl failed: Job failed\. See the journal\.$"):
         system.print_result(lambda: system.systemctl("start", ["unit"]))

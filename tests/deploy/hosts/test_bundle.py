@@ -72,14 +72,14 @@ def files_of(loaded, host):
         ("tokyo-1:7101", "tokyo-1:0", "expected a port"),
     ],
 )
-def test_a_mistake_in_the_hosts_is_named(staging, old, new, expected):
+def test_invalid_hosts_table_is_rejected_with_the_cause(staging, old, new, expected):
     with pytest.raises(topology.TopologyError, match=expected):
         staging(old, new)
 
 
 @settings(max_examples=100, derandomize=True, deadline=None, database=None)
 @given(st.text("aZ09.-_:[]％ １", max_size=8))
-def test_an_address_is_rejected_or_has_a_stable_spelling(host):
+def test_host_address_is_rejected_or_normalised_idempotently(host):
     try:
         address = schema.convert(f"{host}:7101", Address)
     except InputError:
@@ -88,7 +88,7 @@ def test_an_address_is_rejected_or_has_a_stable_spelling(host):
     assert schema.convert(address, Address) == address
 
 
-def test_listen_changes_the_bound_address_only(staging, caplog):
+def test_listen_setting_changes_only_the_bound_address(staging, caplog):
     own = staging('"a1",', '"a1", listen = "198.18.0.5",').settings("a1", Path("data"))
     assert (own.terminals, own.bound(own.terminals)) == ("tokyo-1:7101", ("198.18.0.5:7101",))
     assert "is advertised" not in caplog.text
@@ -96,7 +96,7 @@ def test_listen_changes_the_bound_address_only(staging, caplog):
     assert "0.0.0.0:7101 is advertised" in caplog.text
 
 
-def test_unset_keys_are_hidden_from_earlier_releases():
+def test_unset_topology_keys_are_omitted_so_that_earlier_releases_can_read_it():
     local = topology.load(topology.DEFAULT)
     written = dump(local) + dump(local.settings("a1", Path("data")))
     assert not re.search(rb"listen|hosts|ssh_config|queue_delay_ms", written)
@@ -119,7 +119,7 @@ def test_a_host_receives_only_its_own_keys_and_paths(staging, tmp_path):
     assert b"ETCD_ADVERTISE_CLIENT_URLS=https://tokyo-3:7401\n" in files["e1/etcd.env"]
 
 
-def test_a_service_keeps_its_arguments_literally(staging, tmp_path):
+def test_service_unit_passes_its_arguments_literally(staging, tmp_path):
     loaded = staging(more=SERVICE)
     command = files_of(loaded, "nagoya-1")["extra/.command"].decode()
     assert shlex.split(command)[2:] == ["events", "a b", "$HOME %i"]

@@ -119,7 +119,7 @@ def test_start_succeeds_on_hosts_whose_package_keeps_no_cluster_id(hosts):
     assert not [each for each in messages if "warning" in each]
 
 
-def test_what_would_interrupt_a_change_is_found_before_it(hosts, tmp_path):
+def test_connect_detects_duplicate_machines_sudo_errors_and_missing_files(hosts, tmp_path):
     hosts.connect()
     hosts.machines["tokyo-2"] = "tokyo-1"
     with pytest.raises(ClusterError, match="tokyo-1 and tokyo-2 are the same machine"):
@@ -148,7 +148,7 @@ def test_a_broken_host_that_still_accepts_ssh_can_be_replaced(hosts):
     assert hosts.topology.host_of("a1").name == "new"
 
 
-def test_a_cutover_tells_the_services_of_the_new_site(hosts):
+def test_cutover_restarts_host_services_when_the_new_site_joins(hosts):
     CutoverRunner(hosts, "me", sell=list)._follow(Mock(topology=hosts.topology, new_site="b"))
     assert [each for each in hosts.calls if "extra" in each] == ["stop extra", "start extra"]
 
@@ -172,14 +172,16 @@ def test_up_and_down_name_a_broken_host_and_act_on_the_others(hosts, command, ac
     assert {f"{command} {name}" for name in others} <= set(hosts.calls)
 
 
-def test_a_drill_needs_every_host(hosts):
+def test_drill_is_refused_unless_every_host_allows_drills(hosts):
     hosts.errors["nagoya-1"] = "drills are not allowed"
     with pytest.raises(ClusterError, match="nagoya-1: drills"):
         hosts.require_drills_allowed()
 
 
 @pytest.mark.parametrize("etcd_error", [None, Unavailable("no quorum")])
-def test_a_restore_whose_start_fails_is_not_taken_for_a_failed_one(hosts, monkeypatch, etcd_error):
+def test_start_failure_after_a_restore_is_not_reported_as_a_failed_restore(
+    hosts, monkeypatch, etcd_error
+):
     hosts.crashes["extra"] = 0
     publish = Mock(side_effect=etcd_error)
     monkeypatch.setattr("deploy.backup.install.publish_revocations", publish)

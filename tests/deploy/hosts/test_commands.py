@@ -59,7 +59,7 @@ def error_of(done):
     return done.stderr
 
 
-def test_logs_come_from_the_hosts(lab):
+def test_logs_command_reads_logs_from_remote_hosts(lab):
     assert '"node":"a2","event":"started"' in lab.kessai("logs", "a2", "-n", "1000").stdout
     assert len(lab.kessai("logs", "a2", "-n", "1").stdout.splitlines()) == 1
     assert "expected one of" in error_of(lab.kessai("logs", "a9", check=False))
@@ -100,7 +100,7 @@ def test_new_disk_archives_the_data_and_the_node_rejoins(lab):
     lab.kessai("audit", "--full")  # runs a child process inside the sandbox
 
 
-def test_data_can_be_put_only_on_a_stopped_and_empty_node(lab):
+def test_data_can_be_installed_only_on_a_stopped_and_empty_node(lab):
     script = """
         import pytest
         folder = pathlib.Path("copy")
@@ -140,7 +140,7 @@ def test_an_etcd_member_gets_its_data_back_or_is_replaced(lab):
     lab.await_healthy()
 
 
-def test_another_ssh_user_does_not_retire_a_host(lab):
+def test_changing_the_ssh_user_does_not_retire_a_host(lab):
     (lab.folder / "root.toml").write_text(lab.topology_file.read_text().replace("admin@", "root@"))
     script = 'cluster.become(find("root.toml")); assert len(cluster.running()) == 7'
     control(lab, script, "topology.toml")

@@ -59,7 +59,7 @@ def test_a_topology_with_hosts_and_its_own_names_is_rehearsed_locally(tmp_path):
     assert not (tmp_path / "certificates").exists()
 
 
-def test_cutover_rollback_and_completion_on_hosts_under_load(tmp_path):
+def test_cutover_on_hosts_rolls_back_and_completes_under_load(tmp_path):
     old = system({"h1": "a1 ea", "h2": "a2 ew", "h3": "b1 eb"}, 1, "batch_every_ms = 1000")
     new = system({"h1": "a1 ea ca", "h2": "a2 ew cw", "h3": "eb cb", "h4": "b1"}, 2)
     now = datetime.now(UTC).replace(microsecond=0)

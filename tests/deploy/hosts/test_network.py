@@ -32,7 +32,7 @@ VALUES = st.none() | st.integers() | st.floats() | st.text("1.:/%; }\n", max_siz
         (Cut("e1", "e2"), [("osaka-3", each, [7501], ["tokyo-3"]) for each in ("dport", "sport")]),
     ],
 )
-def test_a_cut_spares_the_other_servers_on_a_host(fault, expected):
+def test_partition_rules_spare_the_other_servers_on_a_host(fault, expected):
     staging = topology.load(STAGING)
     rules = drop_rules(staging, {host: [host.name] for host in staging.hosts}, fault, 0)
     assert [(host.name, rule.field, rule.ports, rule.peers) for host, rule in rules] == expected
@@ -47,7 +47,7 @@ def test_only_the_ports_of_the_cluster_can_be_blocked():
 @settings(max_examples=150, derandomize=True, deadline=None, database=None)
 @given(st.sampled_from([*RULE, "invert", "share", "other"]), VALUES | st.lists(VALUES, max_size=2))
 @example("peers", ["::1%free text"])
-def test_a_request_is_refused_or_yields_plain_drop_rules(key, value):
+def test_firewall_request_is_refused_or_yields_plain_drop_rules(key, value):
     try:
         script = ruleset(json.dumps([RULE | {key: value}]).encode(), [7101])
     except AgentError:

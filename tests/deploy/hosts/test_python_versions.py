@@ -41,7 +41,7 @@ def interpreter(version):
 @pytest.mark.soak
 @pytest.mark.parametrize("certificates", ["a6be0eb", "current"])
 @pytest.mark.parametrize("version", ["3.11", "3.13"])
-def test_a_tls_cluster_settles(tmp_path, version, certificates):
+def test_tls_cluster_settles_a_payment_on_each_supported_python(tmp_path, version, certificates):
     text = re.sub(r"\[\[hosts\]\]\n(.+\n)+", "", one_site())
     text = text.replace("metrics =", 'replication = "h1:7601"\nmetrics =')
     text = re.sub(r"h\d:\d+", lambda _: free_addresses(1)[0], text)

@@ -11,7 +11,7 @@ from tests.deploy.hosts.payer import paying
 pytestmark = pytest.mark.soak
 
 
-def test_a6be0eb_is_upgraded_rolled_back_and_upgraded_under_load(tmp_path):
+def test_earlier_release_is_upgraded_rolled_back_and_upgraded_again_under_load(tmp_path):
     with Lab(tmp_path, ["h1", "h2", "h3"]) as lab:
         text = re.sub(r'"(h\d):', lambda name: f'"{lab.addresses[name[1]]}:', one_site())
         checkout = generate_files(tmp_path, re.sub(r"\[\[hosts\]\]\n(.+\n)+", "", text))

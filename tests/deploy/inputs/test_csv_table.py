@@ -23,7 +23,7 @@ def read(tmp_path, data):
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "cp932"])
 @pytest.mark.parametrize("separator", ",\t;|")
-def test_an_export_with_title_and_total_is_read(tmp_path, encoding, separator):
+def test_csv_export_with_title_and_total_rows_is_read(tmp_path, encoding, separator):
     text = '"売上" 一覧\r\n\r\n'
     text += '金額（円）@ ＮＡＭＥ@\r\n"￥1,080"@"髙\r\n表"@\r\n@@\r\n5@="01"\r\n合計@2'
     data = text.replace("@", separator).encode(encoding)
@@ -49,7 +49,7 @@ def test_cp932_is_detected_after_a_long_ascii_start(tmp_path):
         ("PK\x03\x04", "save it as CSV"),
     ],
 )
-def test_an_error_names_its_cause(tmp_path, text, message):
+def test_csv_error_names_its_cause(tmp_path, text, message):
     with pytest.raises(InputError, match=message):
         read(tmp_path, text.encode())
 

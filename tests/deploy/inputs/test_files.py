@@ -44,7 +44,7 @@ def load(tmp_path):
 @pytest.mark.parametrize(
     "encoding", ["utf-8-sig", "cp932", "utf-16", "utf-16-le", "utf-16-be", "utf-32"]
 )
-def test_every_encoding_gives_the_same_result(load, encoding):
+def test_toml_file_parses_the_same_in_every_encoding(load, encoding):
     assert load(TEXT.replace("\n", "\r\n").encode(encoding)) == PLAN
 
 
@@ -63,7 +63,7 @@ def test_every_encoding_gives_the_same_result(load, encoding):
         ("in sync", "IN-SYNC"),
     ],
 )
-def test_typed_and_pasted_variants_give_the_same_result(load, old, new):
+def test_look_alike_characters_in_toml_parse_like_their_ascii_forms(load, old, new):
     assert load(TEXT.replace(old, new)) == PLAN
 
 

@@ -46,7 +46,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("parse", "value", "valid", "invalid"), CASES)
-def test_spellings_are_accepted_or_refused_with_an_example(parse, value, valid, invalid):
+def test_value_spellings_are_accepted_or_refused_with_an_example(parse, value, valid, invalid):
     for text in valid.split("|"):
         assert parse(text) == parse(f"\u3000{text} \r") == value
     for text in ("", "9" * 5000, *invalid.split("|")):

@@ -1,4 +1,4 @@
-"""Stands on one host of a network: answers on TCP and UDP port 7000, and tries to reach others.
+"""A probe agent for one host: echoes TCP and UDP on port 7000, and probes other hosts.
 
 Reads one JSON line at a time, a list of probes `[how, address, patience_s]`, tries all of them at
 once and answers with a list of what came of them:

@@ -1,8 +1,8 @@
-"""Enters a network namespace, builds the network of a topology and does there what it is told.
+"""Builds a topology's network in a private namespace, and runs commands from the test.
 
 Told in JSON lines: `{"set": [[CLASS, ARGUMENT...], ...]}` for all that is to be wrong,
 `{"probe": [[FROM, HOW, TO, PATIENCE_S], ...], "switch": NUMBER}`, `{"run": [HOST, COMMAND...]}` for
-a command's output. Each is answered by one JSON line. `Inside`, below, is the other end.
+a command's output. Each is answered by one JSON line. `NetworkHarness` is the other end.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ AGENT = Path(__file__).with_name("netns_agent.py")
 Probe = tuple[str, str, str, float]
 
 
-class Inside:
+class NetworkHarness:
     """A process that runs `main`, as a context; `layout` is that of its network."""
 
     def __init__(self, topology: Path = DEFAULT) -> None:
@@ -42,7 +42,7 @@ class Inside:
             text=True,
         )
 
-    def __enter__(self) -> Inside:
+    def __enter__(self) -> NetworkHarness:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -53,7 +53,7 @@ class Inside:
             self.process.wait()
 
     def set(self, *wrong: Impairment) -> None:
-        """Have exactly this wrong."""
+        """Replace the active network faults with these."""
         self._tell({"set": [(type(each).__name__, *astuple(each)) for each in wrong]})
 
     def probe(self, *probes: Probe, switch: int = 0) -> list[str]:
@@ -105,7 +105,7 @@ def main() -> None:
 
 
 def do(network: Network, agents: dict[str, subprocess.Popen[str]], told: dict[str, Any]) -> Any:
-    """One line of what we are told."""
+    """Run one command from the test."""
     if "set" in told:
         network.set([getattr(interface, name)(*args) for name, *args in told["set"]])
         return None

@@ -1,4 +1,4 @@
-"""Clusters of real etcd members and stub nodes, started, hurt, stopped; which kind will do."""
+"""Starting, faulting and stopping local clusters of real etcd members and stub nodes."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ A_SITE = ("a1", "a2", "e1", "ca")
 ALL = ("e1", "e2", "e3", "a1", "a2", "b1", "b2", "ca", "cb", "cw")
 
 
-class Launched(ProcessCluster):
-    """Tells every program on which host it runs."""
+class HostTaggingCluster(ProcessCluster):
+    """Passes each process its host name in KESSAI_HOST."""
 
     def command_on(self, host: str, command: Sequence[str]) -> list[str]:
         return ["env", f"KESSAI_HOST={host}", *command]
@@ -51,21 +51,21 @@ class Launched(ProcessCluster):
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
     """Two sites and a witness, for all tests that put back what they break."""
     root = tmp_path_factory.mktemp("cluster")
-    with small.stub_cluster(root, small.two_sites(), kind=Launched) as made:
+    with small.stub_cluster(root, small.two_sites(), kind=HostTaggingCluster) as made:
         made.start()
         yield made
     assert made.running() == ()
 
 
-def etcd_gets_whole(cluster: ProcessCluster) -> None:
-    """Members that were away may first have to elect a leader."""
+def await_etcd_healthy(cluster: ProcessCluster) -> None:
+    """Wait for all etcd members; restarted ones may first have to elect a leader."""
     until(lambda: all(map(etcd_health.healthy, cluster.topology.etcd_endpoints)), "etcd is whole")
 
 
-def test_everything_runs_on_its_host_and_answers(cluster: ProcessCluster) -> None:
+def test_every_process_starts_on_its_host_and_responds(cluster: ProcessCluster) -> None:
     assert cluster.running() == ALL
     assert all(cluster.statuses().values())
-    etcd_gets_whole(cluster)
+    await_etcd_healthy(cluster)
     assert b"a2 serves" in cluster.read_log("a2")
     assert cluster.read_log("a2", from_byte=1) == cluster.read_log("a2")[1:]
     for name in ALL:
@@ -73,7 +73,9 @@ def test_everything_runs_on_its_host_and_answers(cluster: ProcessCluster) -> Non
         assert f"KESSAI_HOST={name}".encode() in environment
 
 
-def test_a_later_process_finds_it_and_may_not_start_or_stop_it(cluster: ProcessCluster) -> None:
+def test_second_handle_finds_a_locked_cluster_but_cannot_start_or_stop_it(
+    cluster: ProcessCluster,
+) -> None:
     later = ProcessCluster(Folder(cluster.root).topology(), cluster.root)
     assert later.topology == cluster.topology
     assert later.pid("a2") == cluster.pid("a2")
@@ -83,7 +85,9 @@ def test_a_later_process_finds_it_and_may_not_start_or_stop_it(cluster: ProcessC
     assert cluster.running() == ALL
 
 
-def test_a_site_is_killed_at_once_and_comes_back(cluster: ProcessCluster) -> None:
+def test_killing_a_site_ends_only_its_processes_and_start_restarts_them(
+    cluster: ProcessCluster,
+) -> None:
     before, kept = cluster.pid("a1"), cluster.pid("b1")
     cluster.kill(["site:a"])
     assert cluster.running() == tuple(name for name in ALL if name not in A_SITE)
@@ -95,17 +99,17 @@ def test_a_site_is_killed_at_once_and_comes_back(cluster: ProcessCluster) -> Non
     assert cluster.pid("a1") not in (None, before)
     assert cluster.pid("b1") == kept
     assert all(cluster.statuses().values())
-    etcd_gets_whole(cluster)
+    await_etcd_healthy(cluster)
 
 
-def test_pause_and_resume(cluster: ProcessCluster) -> None:
+def test_paused_processes_stop_responding_until_resumed(cluster: ProcessCluster) -> None:
     cluster.pause(["b1", "e1", "e2"])
     assert cluster.statuses(timeout_s=0.3)["b1"] is None
     assert cluster.running() == ALL
     assert not etcd_health.healthy(cluster.topology.etcd[2].client, timeout_s=3.0)
     cluster.resume(["b1", "e1", "e2"])
     assert cluster.statuses(timeout_s=10.0)["b1"] is not None
-    etcd_gets_whole(cluster)
+    await_etcd_healthy(cluster)
 
 
 def test_a_replaced_disk_is_empty_and_the_old_one_kept(cluster: ProcessCluster) -> None:
@@ -158,13 +162,13 @@ def test_an_etcd_start_timeout_names_the_connection_error(tmp_path, program):
         startup.start_quorum(lambda names: None)
 
 
-def test_unknown_names(cluster: ProcessCluster) -> None:
+def test_unknown_process_name_is_rejected_with_the_valid_names(cluster: ProcessCluster) -> None:
     for act in (cluster.kill, cluster.pause, cluster.start, cluster.stop):
         with pytest.raises(ClusterError, match=r"no 'site:c' here; expected one of e1, .*site:a"):
             act(["site:c"])
 
 
-def test_disks_and_clocks_are_harmed_only_where_that_was_asked_for(tmp_path: Path) -> None:
+def test_disk_clock_and_network_faults_need_the_matching_ability(tmp_path: Path) -> None:
     with pytest.raises(ClusterError, match="not both"):
         ProcessCluster(small.topology(), tmp_path, needs={Ability.DISK_FAULTS, Ability.CLOCK})
     plain = ProcessCluster(small.topology(), tmp_path)
@@ -180,7 +184,7 @@ def test_disks_and_clocks_are_harmed_only_where_that_was_asked_for(tmp_path: Pat
     assert Folder(tmp_path).clock("a1").read_bytes() == b"-3600\n"
 
 
-def test_a_node_that_does_not_start_shows_why_and_leaves_nothing(tmp_path: Path) -> None:
+def test_failed_node_start_shows_the_log_and_leaves_no_process(tmp_path: Path) -> None:
     cluster = small.stub_cluster(tmp_path, owned=False)
     (tmp_path / "data" / "a2").mkdir(parents=True)
     (tmp_path / "data" / "a2" / "refuse").touch()
@@ -199,7 +203,7 @@ def test_a_busy_port_is_named_with_its_holder(tmp_path: Path) -> None:
     check_free([("metrics of a2", address)])
 
 
-def test_another_topology_while_one_runs(tmp_path: Path) -> None:
+def test_start_is_refused_while_the_cluster_runs_with_another_topology(tmp_path: Path) -> None:
     first = small.stub_cluster(tmp_path, owned=False)
     changed = msgspec.structs.replace(first.topology, copies_min=1)
     other = small.stub_cluster(tmp_path, changed, owned=False)
@@ -241,7 +245,7 @@ def test_an_owned_cluster_ends_with_its_killed_owner(tmp_path: Path) -> None:
 # --- members of etcd, and which kind of cluster will do -------------------------------------------
 
 
-def test_the_leader_is_known_and_so_is_its_successor(tmp_path: Path) -> None:
+def test_etcd_leader_is_found_before_and_after_an_election(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path) as cluster:
         members = cluster.members
         first = until(lambda: leader(members))
@@ -251,7 +255,7 @@ def test_the_leader_is_known_and_so_is_its_successor(tmp_path: Path) -> None:
         until(lambda: not leader(members), "one of three leads nobody")
 
 
-def test_a_member_listens_for_clients_at_every_address_of_its_host() -> None:
+def test_etcd_member_listens_for_clients_at_every_address_of_its_host() -> None:
     topology = small.topology()
     plain = topology.etcd[0]
     both = msgspec.structs.replace(plain, client="127.0.0.1:7301", paths=("127.0.0.2", "127.0.0.3"))
@@ -266,19 +270,19 @@ def test_a_member_listens_for_clients_at_every_address_of_its_host() -> None:
 # --- which kind of cluster will do ----------------------------------------------------------------
 
 
-def test_the_first_kind_that_can_do_all_of_it() -> None:
+def test_first_cluster_kind_with_all_required_abilities_is_chosen() -> None:
     assert choose("x", {Ability.KILL, Ability.CLOCK}) is Kind.PROCESSES
     assert choose("x", {Ability.KILL, Ability.SWITCHES}) is Kind.NETNS
     assert choose("x", {Ability.KILL}, Kind.NETNS) is Kind.NETNS
 
 
-def test_what_is_lacking_is_said() -> None:
+def test_cluster_kind_without_a_required_ability_is_rejected_naming_it() -> None:
     words = "switch-down needs switches, which processes does not have"
     with pytest.raises(NotAble, match=words):
         choose("switch-down", {Ability.KILL, Ability.SWITCHES}, Kind.PROCESSES)
 
 
-def test_a_kernel_that_drops_no_packets_is_told_before_anything_starts(
+def test_missing_nftables_support_is_reported_before_anything_starts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     nft = tmp_path / "nft"
@@ -294,7 +298,7 @@ def test_a_kernel_that_drops_no_packets_is_told_before_anything_starts(
 # --- only what we started is ever signalled, and it is found again later --------------------------
 
 SLEEPER = [sys.executable, "-c", "import time; print('here', flush=True); time.sleep(600)"]
-STUBBORN = [
+IGNORES_SIGTERM = [
     sys.executable,
     "-c",
     "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN);"
@@ -324,8 +328,8 @@ def start(program: Program, command: list[str]) -> int:
     return pid
 
 
-def test_a_stubborn_one_is_killed(program: Program) -> None:
-    start(program, STUBBORN)
+def test_process_that_ignores_sigterm_can_be_killed(program: Program) -> None:
+    start(program, IGNORES_SIGTERM)
     program.terminate()
     assert not program.wait(0.1)
     assert program.kill()
@@ -351,7 +355,7 @@ def test_a_refused_signal_is_not_taken_for_an_exit(program, monkeypatch):
             program.kill()
 
 
-def test_one_whose_last_thread_has_not_ended_still_runs(program: Program) -> None:
+def test_process_counts_as_running_until_its_last_thread_exits(program: Program) -> None:
     stat = Path(f"/proc/{start(program, HEADLESS)}/stat")
     while ") Z " not in stat.read_text():
         assert program.running()
@@ -360,7 +364,7 @@ def test_one_whose_last_thread_has_not_ended_still_runs(program: Program) -> Non
     assert not program.running()
 
 
-def test_a_paused_one_is_running_and_can_be_stopped(program: Program) -> None:
+def test_paused_process_counts_as_running_and_can_be_terminated(program: Program) -> None:
     start(program, SLEEPER)
     assert program.signal(signal.SIGSTOP)
     assert program.running()
@@ -368,7 +372,7 @@ def test_a_paused_one_is_running_and_can_be_stopped(program: Program) -> None:
     assert program.wait(30.0)
 
 
-def test_a_process_that_only_has_our_number_is_left_alone(tmp_path: Path) -> None:
+def test_unrelated_process_with_a_reused_pid_is_not_signalled(tmp_path: Path) -> None:
     stranger = subprocess.Popen(SLEEPER, stdout=subprocess.DEVNULL)
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
@@ -394,7 +398,7 @@ def started(pid: int) -> int:
     return int(stat[stat.rindex(")") + 2 :].split()[19])
 
 
-def test_an_interrupt_while_starting_leaves_no_unknown_process(tmp_path: Path) -> None:
+def test_interrupt_during_start_leaves_no_untracked_process(tmp_path: Path) -> None:
     # The child interrupts its parent at once, so the signal comes while start() is at work or
     # just after; in both cases there must be a record by which to end it.
     program = Program("sleeper", tmp_path)

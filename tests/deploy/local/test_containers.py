@@ -27,7 +27,7 @@ from tests.waiting import until
 KESSAI = [sys.executable, "kessai.py"]
 
 
-def test_a_compose_file_has_every_program_and_shows_each_only_what_is_its_own(
+def test_compose_file_has_every_process_and_mounts_only_its_own_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deploy.cli.docker, "CLUSTERS", tmp_path)
@@ -56,7 +56,7 @@ def test_a_compose_file_has_every_program_and_shows_each_only_what_is_its_own(
     assert settings["tls"] == str(root / "certificates" / "a1")
 
 
-def test_compose_refuses_a_topology_before_it_starts_docker(
+def test_compose_refuses_an_unsupported_topology_before_starting_docker(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(engine, "running", lambda _: pytest.fail("Docker was started"))
@@ -65,7 +65,7 @@ def test_compose_refuses_a_topology_before_it_starts_docker(
     assert "only the embedded engine" in result.output
 
 
-def test_a_program_cannot_make_root_give_it_a_file(
+def test_compose_does_not_follow_symlinks_when_changing_file_owners(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deploy.cli.docker, "CLUSTERS", tmp_path)
@@ -94,7 +94,7 @@ def docker() -> Iterator[engine.Engine]:
 
 
 @pytest.mark.soak
-def test_of_a_killed_drill_the_containers_end_and_its_network_can_be_removed(
+def test_containers_of_a_killed_drill_exit_and_its_network_can_be_removed(
     docker: engine.Engine,
 ) -> None:
     root = STATE / "runs" / "drill"
@@ -124,7 +124,7 @@ def test_of_a_killed_drill_the_containers_end_and_its_network_can_be_removed(
 
 
 @pytest.mark.soak
-def test_a_container_that_is_cut_off_is_so_after_a_restart(
+def test_network_partition_persists_across_a_container_restart(
     docker: engine.Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     environment = {**docker.environment, IMAGE: image.build(docker.client, print)}

@@ -132,7 +132,9 @@ def only(found, expected):
 
 @pytest.mark.soak
 @pytest.mark.parametrize(("release", "at"), [(FIRST, "one-site"), (SECOND, "clusters/one-site")])
-def test_a_cluster_of_a_release_starts_and_gives_every_answer(tmp_path, monkeypatch, release, at):
+def test_cluster_stored_by_a_release_starts_and_replays_every_response(
+    tmp_path, monkeypatch, release, at
+):
     monkeypatch.setattr(options, "CLUSTERS", tmp_path / "clusters")
     checks = unpack(release, tmp_path / at, whole=True)
     file = tmp_path / at / "topology.toml"

@@ -1,4 +1,4 @@
-"""deploy/local/network: who reaches whom on a real network, while equipment fails."""
+"""Connectivity in the network namespaces under partitions, switch failures and loss."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from deploy.local.network.network import Network
 from deploy.state import PROJECT
 from deploy.topology import DEFAULT, FOLDER, Topology, check, load
 from deploy.topology.rules import NAMESPACES, split
-from tests.deploy.local.netns_inside import Inside
+from tests.deploy.local.netns_inside import NetworkHarness
 from tests.waiting import until
 
 # Whoever must answer is waited for; whoever must not is given this long to be heard after all.
@@ -35,25 +35,25 @@ APART = Cut("site:a", "site:b"), Cut("site:b", "site:a")
 
 
 @pytest.fixture(scope="module")
-def built() -> Iterator[Inside]:
-    with Inside() as made:
+def built() -> Iterator[NetworkHarness]:
+    with NetworkHarness() as made:
         yield made
 
 
 @pytest.fixture
-def net(built: Inside) -> Iterator[Inside]:
+def net(built: NetworkHarness) -> Iterator[NetworkHarness]:
     yield built
     built.set()
     assert reach(built) == ["ok"] * len(PAIRS)
 
 
-def reach(net: Inside, patience_s: float = PATIENCE_S) -> list[str]:
-    """What comes of trying each of `PAIRS`, with datagrams."""
+def reach(net: NetworkHarness, patience_s: float = PATIENCE_S) -> list[str]:
+    """The result of a UDP probe for each of `PAIRS`."""
     return net.probe(*((here, "udp", there, patience_s) for here, there in PAIRS))
 
 
 def counted(
-    net: Inside, here: str, there: str, count: int = MANY, switch: int = 0
+    net: NetworkHarness, here: str, there: str, count: int = MANY, switch: int = 0
 ) -> tuple[int, float]:
     (found,) = net.probe((here, "count", there, count), switch=switch)
     answered, median_ms = found.split()
@@ -61,9 +61,9 @@ def counted(
 
 
 @pytest.mark.parametrize("path", sorted(FOLDER.glob("*.toml")), ids=lambda path: path.stem)
-def test_everybody_reaches_everybody(path: Path) -> None:
+def test_hosts_reach_each_other_in_every_built_in_topology(path: Path) -> None:
     """Also where a site has one switch, or there is only one site."""
-    with Inside(path) as net:
+    with NetworkHarness(path) as net:
         hosts = [name for name, host in net.layout.hosts.items() if not host.forwards]
         third = set(net.layout.places.get("witness", ()))  # has no link to the terminals
         pairs = [
@@ -77,14 +77,16 @@ def test_everybody_reaches_everybody(path: Path) -> None:
             assert net.probe((each, "tcp", "terminals", PATIENCE_S)) == ["unreachable"]
 
 
-def test_a_cut_is_silent_and_the_room_sees_into_both_sides(net: Inside) -> None:
+def test_site_partition_drops_packets_but_the_management_host_reaches_both_sides(
+    net: NetworkHarness,
+) -> None:
     net.set(*APART)
     assert reach(net, SILENCE_S) == ["ok", "silent", "silent", "ok", "ok"]
     assert net.probe(("a1", "tcp", "b1", SILENCE_S)) == ["silent"]
     assert net.probe(("room", "tcp", "a1", 20.0), ("b1", "tcp", "room", 20.0)) == ["ok", "ok"]
 
 
-def test_a_connection_outlives_a_cut(net: Inside) -> None:
+def test_tcp_connection_survives_a_temporary_partition(net: NetworkHarness) -> None:
     assert net.probe(("a1", "hold", "b1", PATIENCE_S)) == ["ok"]
     net.set(*APART)
     assert net.probe(("a1", "talk", "b1", SILENCE_S)) == ["silent"]
@@ -93,7 +95,9 @@ def test_a_connection_outlives_a_cut(net: Inside) -> None:
 
 
 @pytest.mark.parametrize(("wrong", "hears"), [(APART[0], 0), (APART[1], 30)])
-def test_one_direction_only(net: Inside, wrong: Cut, hears: int) -> None:
+def test_one_way_partition_drops_packets_in_that_direction_only(
+    net: NetworkHarness, wrong: Cut, hears: int
+) -> None:
     # b1 counts what comes to it from a1, whether or not its answers get back.
     before = counter(net, "b1", "Udp", "InDatagrams")
     net.set(wrong)
@@ -101,14 +105,14 @@ def test_one_direction_only(net: Inside, wrong: Cut, hears: int) -> None:
     assert counter(net, "b1", "Udp", "InDatagrams") - before == hears
 
 
-def counter(net: Inside, host: str, protocol: str, name: str) -> int:
+def counter(net: NetworkHarness, host: str, protocol: str, name: str) -> int:
     """What a host's kernel has counted."""
     text = net.run(host, "cat", "/proc/net/snmp")
     names, values = (line.split() for line in text.splitlines() if line.startswith(f"{protocol}:"))
     return int(values[names.index(name)])
 
 
-def test_a_host_apart_from_some_is_silent_to_them_whichever_way(net: Inside) -> None:
+def test_partition_between_two_hosts_applies_on_every_switch(net: NetworkHarness) -> None:
     net.set(Cut("a1", "a2"), Cut("a2", "a1"))
     for switch in (0, 1, 2):
         assert counted(net, "a1", "a2", 20, switch)[0] == 0
@@ -116,7 +120,9 @@ def test_a_host_apart_from_some_is_silent_to_them_whichever_way(net: Inside) -> 
 
 
 @pytest.mark.parametrize("number", [1, 2])
-def test_one_switch_down_and_everything_goes_on_at_once(net: Inside, number: int) -> None:
+def test_traffic_continues_without_loss_when_one_switch_is_down(
+    net: NetworkHarness, number: int
+) -> None:
     assert net.probe(("a1", "hold", "a2", PATIENCE_S)) == ["ok"]
     net.set(SwitchDown(f"switch:a/{number}"))
     assert net.probe(("a1", "talk", "a2", PATIENCE_S)) == ["ok"]
@@ -126,7 +132,9 @@ def test_one_switch_down_and_everything_goes_on_at_once(net: Inside, number: int
     assert counted(net, "a1", "a2", 200)[0] == 200
 
 
-def test_both_switches_down_and_a_site_is_unreachable_but_for_the_room(net: Inside) -> None:
+def test_site_with_both_switches_down_is_reachable_only_from_the_management_host(
+    net: NetworkHarness,
+) -> None:
     net.set(SwitchDown("switch:a/1"), SwitchDown("switch:a/2"))
     assert reach(net) == ["unreachable"] * len(PAIRS)
     assert net.probe(("room", "tcp", "a1", 20.0), ("b1", "tcp", "b2", 20.0)) == ["ok", "ok"]
@@ -134,7 +142,7 @@ def test_both_switches_down_and_a_site_is_unreachable_but_for_the_room(net: Insi
     assert reach(net) == ["ok"] * len(PAIRS)
 
 
-def test_a_port_down_and_the_host_is_reached_by_the_other_one(net: Inside) -> None:
+def test_host_with_one_port_down_is_reached_through_the_other_switch(net: NetworkHarness) -> None:
     one, other = SwitchDown("switch:a/1", "a1"), SwitchDown("switch:a/2", "a2")
     net.set(one)
     assert counted(net, "a2", "a1", 200)[0] == 200
@@ -146,7 +154,7 @@ def test_a_port_down_and_the_host_is_reached_by_the_other_one(net: Inside) -> No
         assert counter(net, switch, "Icmp", "OutTimeExcds") == 0
 
 
-def test_a_lossy_switch_loses_its_share_and_nothing_moves(net: Inside) -> None:
+def test_lossy_switch_drops_its_share_of_packets_without_rerouting(net: NetworkHarness) -> None:
     net.set(SwitchLoss("switch:a/1", 0.4))
     expected = MANY * 0.6**2  # there and back
     assert counted(net, "a1", "a2")[0] == pytest.approx(expected, abs=MANY * 0.1)
@@ -156,7 +164,7 @@ def test_a_lossy_switch_loses_its_share_and_nothing_moves(net: Inside) -> None:
     assert counted(net, "a1", "a2", 200)[0] == 200
 
 
-def test_a_slow_and_lossy_way_between_the_sites(net: Inside) -> None:
+def test_delay_and_loss_apply_to_the_link_between_sites(net: NetworkHarness) -> None:
     ways = ("site:a", "site:b"), ("site:b", "site:a")
     net.set(*(Delay(*way, 30) for way in ways), *(Loss(*way, 0.3) for way in ways))
     answered, median_ms = counted(net, "a1", "b1")
@@ -169,7 +177,7 @@ def test_a_slow_and_lossy_way_between_the_sites(net: Inside) -> None:
     assert net.probe(("a1", "tcp", "b1", PATIENCE_S)) == ["ok"]
 
 
-def test_names_that_are_not_there_change_nothing(net: Inside) -> None:
+def test_network_fault_with_an_unknown_target_is_rejected(net: NetworkHarness) -> None:
     with pytest.raises(AssertionError, match="no 'b9' here; expected one of site:a"):
         net.set(*APART, Cut("a1", "b9"))
     for wrong in (SwitchDown("switch:a/3"), SwitchDown("switch:a/1", "b1")):
@@ -183,13 +191,13 @@ TOPOLOGIES = sorted(FOLDER.glob("*.toml"))
 
 
 def addresses(topology: Topology) -> dict[str, str]:
-    """Every address of a topology by whose it is, in words that end with the host's name."""
+    """Every address of a topology, keyed by a description that ends with the host's name."""
     found = [pair for node in topology.nodes for pair in node.addresses()]
     return dict([*found, *(pair for member in topology.etcd for pair in member.addresses())])
 
 
 @pytest.mark.parametrize("path", TOPOLOGIES, ids=lambda path: path.stem)
-def test_addresses_are_unique_and_all_that_changes(path: Path) -> None:
+def test_network_layout_assigns_unique_addresses_and_changes_nothing_else(path: Path) -> None:
     asked = load(path)
     made = Layout(asked)
     given = [each for host in made.hosts.values() for each in host.addresses]
@@ -211,7 +219,7 @@ def test_addresses_are_unique_and_all_that_changes(path: Path) -> None:
         ({"place": "terminals"}, "a place cannot be called 'terminals'"),
     ],
 )
-def test_a_name_that_is_taken_is_refused(changed: dict[str, str], words: str) -> None:
+def test_reserved_host_or_place_name_is_refused(changed: dict[str, str], words: str) -> None:
     topology = load(DEFAULT)
     first, *others = topology.etcd
     renamed = msgspec.structs.replace(first, **changed)
@@ -223,7 +231,7 @@ def test_a_name_that_is_taken_is_refused(changed: dict[str, str], words: str) ->
 
 
 def machine() -> tuple[str, list[str], list[str]]:
-    """What anybody on this machine can see: mounts, named namespaces, interfaces."""
+    """The mounts, named namespaces and interfaces that are visible on this machine."""
     names = Path("/run/netns")
     return (
         Path("/proc/self/mountinfo").read_text(),
@@ -243,9 +251,11 @@ def users_of(namespaces: set[str]) -> list[str]:
 
 
 @pytest.mark.parametrize("number", [None, signal.SIGKILL])
-def test_nothing_is_left_behind(number: signal.Signals | None) -> None:
+def test_network_leaves_no_process_or_namespace_after_exit_or_sigkill(
+    number: signal.Signals | None,
+) -> None:
     before = machine()
-    with Inside() as made:
+    with NetworkHarness() as made:
         hosts = [name for name, host in made.layout.hosts.items() if not host.forwards]
         mine = {made.run(host, "readlink", "/proc/self/ns/net").strip() for host in hosts}
         assert len(mine) == len(hosts)
@@ -259,7 +269,7 @@ def test_nothing_is_left_behind(number: signal.Signals | None) -> None:
     assert machine() == before
 
 
-def test_the_command_line_begins_anew_once_and_a_second_network_follows_the_first() -> None:
+def test_entering_namespaces_re_executes_once_and_networks_can_be_rebuilt() -> None:
     code = (
         "import sys; from deploy.local.network.namespaces import enter, inside\n"
         "print('begun', inside(), sys.argv[1:], flush=True)\n"
@@ -281,7 +291,7 @@ def test_the_command_line_begins_anew_once_and_a_second_network_follows_the_firs
     assert first.startswith("False")
 
 
-def test_nothing_is_built_on_the_machine_itself() -> None:
+def test_network_refuses_to_build_outside_a_private_namespace() -> None:
     before = machine()
     with pytest.raises(ClusterError, match="call `enter` first"), Network(load(DEFAULT)):
         pass

@@ -1,4 +1,4 @@
-"""Which cluster is up."""
+"""How commands select the running cluster."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def clusters(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def put(clusters: Path, name: str) -> Path:
+def mark_cluster_up(clusters: Path, name: str) -> Path:
     """A cluster as `up` leaves it, without its programs."""
     root = clusters / name
     Folder(root).prepare(small.topology(name), in_use=False)
@@ -37,8 +37,8 @@ def put(clusters: Path, name: str) -> Path:
     return root
 
 
-def asked(option: Option = topology_option, *arguments: str) -> Result:
-    """What a command with this option is given."""
+def selected_cluster(option: Option = topology_option, *arguments: str) -> Result:
+    """Run a command that prints the name of the cluster that `option` selects."""
 
     @click.command()
     @option
@@ -48,36 +48,38 @@ def asked(option: Option = topology_option, *arguments: str) -> Result:
     return CliRunner().invoke(command, arguments)
 
 
-def test_the_cluster_that_is_up_is_meant(clusters: Path) -> None:
-    put(clusters, "mine")
-    assert asked().output == "mine\n"
-    assert asked(topology_or_default).output == "mine\n"
-    assert asked(topology_or_default, "-t", "one-site-3node").output == "one-site\n"
-    never = asked(topology_option, "-t", "one-site-3node")
+def test_commands_default_to_the_running_cluster(clusters: Path) -> None:
+    mark_cluster_up(clusters, "mine")
+    assert selected_cluster().output == "mine\n"
+    assert selected_cluster(topology_or_default).output == "mine\n"
+    assert selected_cluster(topology_or_default, "-t", "one-site-3node").output == "one-site\n"
+    never = selected_cluster(topology_option, "-t", "one-site-3node")
     assert never.exit_code == 2
     assert "one-site is not up: `kessai up` with the same option starts it" in never.output
 
 
-def test_with_none_up_commands_say_so_and_up_takes_the_default(clusters: Path) -> None:
-    nothing = asked()
+def test_commands_fail_without_a_running_cluster_and_up_uses_the_default_topology(
+    clusters: Path,
+) -> None:
+    nothing = selected_cluster()
     assert nothing.exit_code == 2
     assert nothing.output == "Error: no cluster is up: `kessai up` starts one\n"
-    assert asked(topology_or_default).output == "renewed\n"
+    assert selected_cluster(topology_or_default).output == "renewed\n"
     down = CliRunner().invoke(main, ["down"])
     assert (down.exit_code, down.output) == (0, "no cluster is up\n")
 
 
-def test_with_several_up_one_has_to_be_named_and_its_name_will_do(clusters: Path) -> None:
-    put(clusters, "mine")
-    put(clusters, "yours")
-    unclear = asked()
+def test_cluster_must_be_selected_by_name_when_several_are_up(clusters: Path) -> None:
+    mark_cluster_up(clusters, "mine")
+    mark_cluster_up(clusters, "yours")
+    unclear = selected_cluster()
     assert unclear.exit_code == 1
     assert "2 clusters are up: mine, yours; select one, as in --topology mine" in unclear.output
-    assert asked(topology_option, "--topology", "yours").output == "yours\n"
+    assert selected_cluster(topology_option, "--topology", "yours").output == "yours\n"
 
 
-def test_a_cluster_that_died_is_up_until_another_is_started(clusters: Path) -> None:
-    dead, alive = put(clusters, "dead"), put(clusters, "alive")
+def test_dead_cluster_stays_marked_up_until_another_is_started(clusters: Path) -> None:
+    dead, alive = mark_cluster_up(clusters, "dead"), mark_cluster_up(clusters, "alive")
     program = Program("a1", alive)
     program.start(SLEEP, clusters, {})
     try:
@@ -88,8 +90,8 @@ def test_a_cluster_that_died_is_up_until_another_is_started(clusters: Path) -> N
         program.kill()
 
 
-def test_what_a_cutover_has_changed_is_not_started_as_it_was(clusters: Path) -> None:
-    root = put(clusters, "one-site")
+def test_up_refuses_the_old_topology_after_a_cutover(clusters: Path) -> None:
+    root = mark_cluster_up(clusters, "one-site")
     (root / started.CUT_OVER).touch()
     refused = CliRunner().invoke(main, ["up", "-t", "one-site-3node"])
     assert refused.exit_code == 1

@@ -1,4 +1,4 @@
-"""Nothing of a test run or of a command is left, whatever signal ended whichever process."""
+"""A test run or command leaves nothing behind, whichever process a signal ends."""
 
 from __future__ import annotations
 
@@ -44,20 +44,20 @@ def test_that_does_not_end(tmp_path):
 """
 
 
-def caller(number: signal.Signals) -> Callable[[int, int], None]:
+def signal_caller(number: signal.Signals) -> Callable[[int, int], None]:
     return lambda called, tests: os.kill(called, number)
 
 
-def group(number: signal.Signals) -> Callable[[int, int], None]:
+def signal_group(number: signal.Signals) -> Callable[[int, int], None]:
     return lambda called, tests: os.killpg(called, number)
 
 
-def second(called: int, tests: int) -> None:
+def kill_supervisor_child(called: int, tests: int) -> None:
     (child,) = psutil.Process(called).children()
     child.kill()
 
 
-def of_the_run(folder: Path) -> list[str]:
+def processes_using(folder: Path) -> list[str]:
     """The processes that were given a path below `folder`, as an argument or in a variable."""
     found = []
     for process in Path("/proc").glob("[0-9]*"):
@@ -68,8 +68,8 @@ def of_the_run(folder: Path) -> list[str]:
     return found
 
 
-def told(run: subprocess.Popen[bytes], file: Path) -> tuple[int, str]:
-    """The tests' process and the namespace, once everything runs."""
+def await_inner_test(run: subprocess.Popen[bytes], file: Path) -> tuple[int, str]:
+    """Wait for the inner test to start, and return its pid and network namespace."""
     until(lambda: file.exists() or run.poll() is not None, "the tests begin")
     tests, namespace = file.read_text().split()
     return int(tests), namespace
@@ -78,11 +78,13 @@ def told(run: subprocess.Popen[bytes], file: Path) -> tuple[int, str]:
 @pytest.mark.parametrize(
     ("end", "in_order"),
     [
-        pytest.param(caller(signal.SIGTERM), True, id="terminated"),
-        pytest.param(group(signal.SIGINT), True, id="ctrl-c"),
-        pytest.param(caller(signal.SIGHUP), False, id="terminal-closed", marks=pytest.mark.soak),
-        pytest.param(group(signal.SIGKILL), True, id="killed"),
-        pytest.param(second, False, id="second-killed", marks=pytest.mark.soak),
+        pytest.param(signal_caller(signal.SIGTERM), True, id="terminated"),
+        pytest.param(signal_group(signal.SIGINT), True, id="ctrl-c"),
+        pytest.param(
+            signal_caller(signal.SIGHUP), False, id="terminal-closed", marks=pytest.mark.soak
+        ),
+        pytest.param(signal_group(signal.SIGKILL), True, id="killed"),
+        pytest.param(kill_supervisor_child, False, id="second-killed", marks=pytest.mark.soak),
         pytest.param(
             lambda called, tests: os.kill(tests, signal.SIGKILL),
             False,
@@ -91,7 +93,9 @@ def told(run: subprocess.Popen[bytes], file: Path) -> tuple[int, str]:
         ),
     ],
 )
-def test_nothing_is_left(tmp_path: Path, end: Callable[[int, int], None], in_order: bool) -> None:
+def test_signalled_test_run_leaves_no_process_namespace_or_file(
+    tmp_path: Path, end: Callable[[int, int], None], in_order: bool
+) -> None:
     before = machine()
     file = tmp_path / "test_endless.py"
     file.write_text(TEST)
@@ -103,22 +107,24 @@ def test_nothing_is_left(tmp_path: Path, end: Callable[[int, int], None], in_ord
         command, env={**os.environ, "TMPDIR": str(folder)}, start_new_session=True
     ) as run:
         try:
-            tests, namespace = told(run, tmp_path / "runs")
-            assert any("etcd" in each for each in of_the_run(folder))
-            assert any("-m node" in each for each in of_the_run(folder))
+            tests, namespace = await_inner_test(run, tmp_path / "runs")
+            assert any("etcd" in each for each in processes_using(folder))
+            assert any("-m node" in each for each in processes_using(folder))
             assert users_of({namespace})
             end(run.pid, tests)
             assert run.wait(LIMIT_S) != 0
         finally:
             run.terminate()
-    until(lambda: not of_the_run(folder), "all are gone: a killed caller does not wait for them")
+    until(
+        lambda: not processes_using(folder), "all are gone: a killed caller does not wait for them"
+    )
     assert users_of({namespace}) == []
     assert list(folder.iterdir()) == []
     assert machine() == before
     assert (tmp_path / "teardown").exists() or not in_order
 
 
-def test_the_commands_status_is_ours() -> None:
+def test_supervisor_exits_with_the_status_of_its_command() -> None:
     assert subprocess.run([*SUPERVISOR, "sh", "-c", "exit 7"], check=False).returncode == 7
     killed = [*SUPERVISOR, "sh", "-c", "kill -KILL $$"]
     assert subprocess.run(killed, check=False).returncode == 128 + 9
@@ -126,7 +132,7 @@ def test_the_commands_status_is_ours() -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGINT, signal.SIGTERM])
-def test_what_the_caller_ignores_the_command_does_not(number: signal.Signals) -> None:
+def test_supervised_command_does_not_inherit_ignored_signals(number: signal.Signals) -> None:
     ignoring = ["sh", "-c", "trap '' HUP INT TERM; exec \"$@\"", "sh", *SUPERVISOR]
     command = [*ignoring, "sh", "-c", f"kill -{int(number)} $$"]
     assert subprocess.run(command, check=False).returncode == 128 + number
@@ -161,7 +167,7 @@ kessai.main(["hold"])
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_command_whose_caller_ignores_signals_ends_what_it_started(
+def test_command_stops_its_children_on_a_signal_that_its_caller_ignores(
     number: signal.Signals,
 ) -> None:
     command = ["sh", "-c", 'trap \'\' INT TERM; exec "$0" -c "$1"', sys.executable, CODE]

@@ -1,4 +1,4 @@
-"""Which etcd or libfaketime is taken, and what is fetched where there is none."""
+"""Finding etcd and libfaketime, and downloading them when they are not installed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from loadtest.model import spin
 PATH = os.environ["PATH"]
 
 
-def fake(folder: Path, words: str) -> Path:
+def fake_etcd(folder: Path, words: str) -> Path:
     """A program named etcd that answers `--version` with `words`."""
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / "etcd"
@@ -27,15 +27,15 @@ def fake(folder: Path, words: str) -> Path:
 
 
 @pytest.fixture(autouse=True)
-def nothing_here(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """A machine without any."""
+def no_installed_etcd(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Hide every installed etcd."""
     monkeypatch.setenv("PATH", str(tmp_path / "bin"))
     monkeypatch.delenv("KESSAI_ETCD", raising=False)
 
 
 @pytest.fixture
 def fetched(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """apt has an etcd 3.5.16 as often as it is asked; the list has one item each time."""
+    """Fake the apt download of etcd 3.5.16, and record each requested package."""
     asked: list[str] = []
 
     def fetch(
@@ -47,43 +47,41 @@ def fetched(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     ) -> None:
         assert "bookworm" in too_old
         asked.extend(packages)
-        fake(root / "usr" / "bin", "etcd Version: 3.5.16")
+        fake_etcd(root / "usr" / "bin", "etcd Version: 3.5.16")
 
     monkeypatch.setattr(apt, "fetch", fetch)
     return asked
 
 
-def test_an_older_one_and_what_is_no_etcd_are_refused(tmp_path: Path) -> None:
-    check(fake(tmp_path, "etcd Version: 3.5.16"))
+def test_outdated_or_invalid_etcd_binary_is_refused(tmp_path: Path) -> None:
+    check(fake_etcd(tmp_path, "etcd Version: 3.5.16"))
     for version in ("3.4.23", "3.5.15", "2.3.8"):
-        path = fake(tmp_path, f"etcd Version: {version}")
+        path = fake_etcd(tmp_path, f"etcd Version: {version}")
         words = f"{path} is etcd {version}, .* needs 3.5.16 or later"
         with pytest.raises(ToolMissing, match=words):
             check(path)
     with pytest.raises(ToolMissing, match="does not report an etcd version"):
-        check(fake(tmp_path, "hello"))
+        check(fake_etcd(tmp_path, "hello"))
     with pytest.raises(ToolMissing, match="cannot be run"):
         check(tmp_path / "nothing")
 
 
-def test_a_good_one_of_the_machine_is_taken_and_an_old_one_passed_over(
-    tmp_path: Path, fetched: list[str]
-) -> None:
+def test_installed_etcd_is_used_unless_it_is_too_old(tmp_path: Path, fetched: list[str]) -> None:
     tools, system = tmp_path / "tools", tmp_path / "system"
-    good = fake(system / "usr" / "bin", "etcd Version: 3.5.16")
-    fake(tmp_path / "bin", "etcd Version: 3.4.23")
+    good = fake_etcd(system / "usr" / "bin", "etcd Version: 3.5.16")
+    fake_etcd(tmp_path / "bin", "etcd Version: 3.4.23")
     said: list[str] = []
     assert find(tools, said.append, system) == good
     assert "is etcd 3.4.23, which is too old" in said[0]
-    fake(tmp_path / "bin", "etcd Version: 3.5.17")
+    fake_etcd(tmp_path / "bin", "etcd Version: 3.5.17")
     assert find(tools, system=system) == tmp_path / "bin" / "etcd"
     assert fetched == []
 
 
-def test_it_is_fetched_once_also_by_several_at_once(tmp_path: Path, fetched: list[str]) -> None:
+def test_etcd_is_downloaded_once_by_concurrent_callers(tmp_path: Path, fetched: list[str]) -> None:
     tools, found = tmp_path / "tools", list[Path]()
     # What an interrupted installation left is not used.
-    fake(tools / ".x" / "root" / "usr" / "bin", "etcd Version: 3.5.99")
+    fake_etcd(tools / ".x" / "root" / "usr" / "bin", "etcd Version: 3.5.99")
     (tools / "etcd-3.5.30" / "usr" / "bin").mkdir(parents=True)
     threads = [
         threading.Thread(target=lambda: found.append(find(tools, system=tmp_path)))
@@ -97,7 +95,7 @@ def test_it_is_fetched_once_also_by_several_at_once(tmp_path: Path, fetched: lis
     assert fetched == ["etcd-server"]
 
 
-def test_when_apt_has_none_it_is_said_what_was_tried_and_what_helps(
+def test_failed_etcd_download_reports_the_cause_and_the_remedy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fetch(*_: object, **__: object) -> None:
@@ -111,7 +109,7 @@ def test_when_apt_has_none_it_is_said_what_was_tried_and_what_helps(
     assert list((tmp_path / "tools").iterdir()) == [tmp_path / "tools" / ".lock"]
 
 
-def test_a_library_that_moves_no_clock_is_refused(tmp_path: Path) -> None:
+def test_faketime_library_that_does_not_shift_the_clock_is_refused(tmp_path: Path) -> None:
     library = tmp_path / "libfaketimeMT.so.1"
     with pytest.raises(ToolMissing, match=r"cannot be used|does not move"):
         faketime.check(library)
@@ -120,9 +118,9 @@ def test_a_library_that_moves_no_clock_is_refused(tmp_path: Path) -> None:
         faketime.check(library)
 
 
-def test_a_variable_overrides_the_search(tmp_path, monkeypatch):
-    fake(tmp_path / "bin", "etcd Version: 3.5.17")
-    chosen = fake(tmp_path / "mine", "etcd Version: 3.5.30")
+def test_environment_variable_overrides_the_etcd_search(tmp_path, monkeypatch):
+    fake_etcd(tmp_path / "bin", "etcd Version: 3.5.17")
+    chosen = fake_etcd(tmp_path / "mine", "etcd Version: 3.5.30")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("KESSAI_ETCD", "mine/etcd")
     assert find(tmp_path / "tools") == chosen
@@ -132,7 +130,7 @@ def test_a_variable_overrides_the_search(tmp_path, monkeypatch):
     ("variable", "search"),
     [("KESSAI_ETCD", find), ("KESSAI_FAKETIME", faketime.find), ("KESSAI_SPIN", spin.find)],
 )
-def test_an_unusable_override_is_an_error(tmp_path, monkeypatch, variable, search):
+def test_unusable_tool_path_in_the_environment_is_an_error(tmp_path, monkeypatch, variable, search):
     monkeypatch.setenv(variable, str(tmp_path / "missing"))
     with pytest.raises(ToolMissing, match=f"^{variable}: .*missing"):
         search(tmp_path / "tools")
@@ -141,7 +139,9 @@ def test_an_unusable_override_is_an_error(tmp_path, monkeypatch, variable, searc
 # --- apt ------------------------------------------------------------------------------------------
 
 
-def test_the_mirrors_are_those_of_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_apt_mirrors_are_read_from_the_system_configuration(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("PATH", PATH)
     found = apt.mirrors(apt.release()[1])
     assert found
@@ -164,7 +164,7 @@ def test_the_mirrors_are_those_of_this_machine(monkeypatch: pytest.MonkeyPatch) 
         ),
     ],
 )
-def test_the_distribution(
+def test_distribution_is_detected_from_os_release(
     monkeypatch: pytest.MonkeyPatch, said: dict[str, str], found: tuple[str, str]
 ) -> None:
     monkeypatch.setattr("platform.freedesktop_os_release", lambda: said)
@@ -176,7 +176,7 @@ def test_the_distribution(
 
 
 @pytest.mark.parametrize("suite", ["bookworm", "stable"])
-def test_mirrors_are_found_before_the_first_update(tmp_path, monkeypatch, suite):
+def test_apt_mirrors_are_found_before_the_first_apt_update(tmp_path, monkeypatch, suite):
     (tmp_path / "empty").mkdir()
     (tmp_path / "sources.list").write_text(f"deb file:{tmp_path}/mirror {suite} main\n")
     (tmp_path / "apt.conf").write_text(

@@ -17,7 +17,7 @@ from tests.node.postgres.nodes import serving
 from tests.waiting import LIMIT_S
 
 
-class Centre:
+class NodeHarness:
     def __init__(self, engine, topology):
         self.engine, self.topology = engine, topology
         self.leader = LeaderConnection(lambda: topology.control_endpoints)
@@ -33,10 +33,10 @@ async def served(engine):
     server = build_server([control.handler(engine)], services=[], health=None, message_bytes=65536)
     listen(server, topology.nodes[0].peers)
     await server.start()
-    centre = Centre(engine, topology)
+    harness = NodeHarness(engine, topology)
     try:
-        with closing(centre.leader):
-            yield centre
+        with closing(harness.leader):
+            yield harness
     finally:
         await server.stop(None)
 
@@ -49,7 +49,7 @@ def starting(request, tmp_path):
 
 
 @pytest.fixture
-async def centre(starting):
+async def harness(starting):
     async with starting as engine, served(engine) as made:
         yield made
 

@@ -8,7 +8,7 @@ from deploy.merchants import EXAMPLE, registry_file
 from deploy.operations import service_windows
 from loadtest.drills.renewal.receiver import LocalReceiver
 
-TOWN = registry_file.read(EXAMPLE / "merchants.csv")
+EXAMPLE_REGISTRY = registry_file.read(EXAMPLE / "merchants.csv")
 SCHEDULE = service_windows.read(EXAMPLE / "windows.toml", 1)
 FIRST, SECOND = SCHEDULE.windows
 HOUR_MS = 3_600_000

@@ -31,7 +31,14 @@ from deploy.merchants.notices.signing import signature
 from loadtest.drills.renewal.expectations import missing_notices
 from node.ledger.registry import Channel, Contact, Contract, Merchant
 from tests.compatibility.command_line import kessai
-from tests.deploy.merchants.samples import FIRST, HOUR_MS, SCHEDULE, SECOND, TOWN, FaultyReceiver
+from tests.deploy.merchants.samples import (
+    EXAMPLE_REGISTRY,
+    FIRST,
+    HOUR_MS,
+    SCHEDULE,
+    SECOND,
+    FaultyReceiver,
+)
 from tests.node.postgres.nodes import eventually
 
 KINDS = [Kind.STARTED, Kind.ENDED]
@@ -60,10 +67,10 @@ async def dispatching(outbox, channels):
         task.cancel()
 
 
-async def test_everyone_else_is_reached_in_order_while_dead_recipients_hang(tmp_path):
+async def test_hanging_recipients_do_not_block_ordered_delivery_to_the_others(tmp_path):
     name = "=?utf-8?q?=0ABcc:_x@y.example?= <b>"
     flaky = ("flaky@shop.example", "https://flaky.example/")
-    alive = {"FLAKY": merchant(*flaky, name=name), **TOWN.merchants}
+    alive = {"FLAKY": merchant(*flaky, name=name), **EXAMPLE_REGISTRY.merchants}
     # More hanging webhooks than connections, and first in the queue.
     hooks = [f"https://dead.example/{number}" for number in range(6)]
     dead = {"DEAD": merchant("dead@shop.example", "gone@shop.example", *hooks)}
@@ -121,7 +128,7 @@ async def test_a_webhook_host_whose_name_server_hangs_delays_no_other(
             released.set()
 
 
-async def test_a_message_is_given_up_and_can_be_retried(tmp_path, receiver):
+async def test_undeliverable_message_is_abandoned_and_can_be_retried(tmp_path, receiver):
     channels = receiver.channels()
     working, channels.settings = channels.settings, replace(channels.settings, smtp=None)
     with open_outbox(tmp_path, sender_of="c") as outbox:
@@ -189,7 +196,7 @@ def test_a_corrected_contact_gets_the_last_notice_that_its_predecessor_missed(
         assert list(attempt(outbox, State.DELIVERED)) == [("right@x", last)] * resent
 
 
-def test_a_start_is_not_retried_after_its_end_was_delivered(tmp_path):
+def test_window_start_notice_is_not_retried_after_the_end_notice_was_delivered(tmp_path):
     other = Event(Kind.ANNOUNCED, 0, 1, SECOND)
     with open_outbox(tmp_path, sender_of="c") as outbox:
         for events, state in (([other, EVENTS[0]], State.FAILED), (EVENTS[1:], State.DELIVERED)):
@@ -221,7 +228,7 @@ async def test_a_mail_does_not_wait_for_a_scan_of_the_webhooks(tmp_path, monkeyp
 
 
 @pytest.mark.parametrize("name", ["", "Sample Co., Ltd. <Desk>" * 4, "見本決済 Co., Ltd." * 6])
-def test_a_long_sender_name_stays_one_name(name):
+def test_long_sender_name_is_not_split_in_the_mail_header(name):
     smtp = Smtp("localhost", "from@centre.example", name)
     mail = message_from_bytes(Channels(Settings())._compose(MAIL, smtp, "a@shop.example"))
     [(shown, address)] = getaddresses(["".join(mail["From"].splitlines())])

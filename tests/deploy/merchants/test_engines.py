@@ -26,7 +26,7 @@ from loadtest.drills.renewal.probes import TerminalProbe
 from node.ledger.commands import Service, Type
 from node.ledger.registry import decode_part
 from node.ledger.windows import Windows
-from tests.deploy.merchants.samples import FIRST, HOUR_MS, SECOND, TOWN
+from tests.deploy.merchants.samples import EXAMPLE_REGISTRY, FIRST, HOUR_MS, SECOND
 from tests.node.ledger.desk import Desk
 from tests.node.postgres.nodes import eventually
 from tests.waiting import LIMIT_S, until
@@ -37,8 +37,10 @@ def no_pauses(monkeypatch):
     monkeypatch.setattr(registry, "_MAX_PAUSE_S", 0)
 
 
-async def test_a_registry_is_previewed_applied_exported_and_enforced(centre, tmp_path, monkeypatch):
-    monkeypatch.setattr("deploy.local.started.default_topology", lambda _: centre.topology)
+async def test_a_registry_is_previewed_applied_exported_and_enforced(
+    harness, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("deploy.local.started.default_topology", lambda _: harness.topology)
     monkeypatch.setattr("deploy.cli.merchants.record_action", lambda *_: None)
     monkeypatch.setattr("deploy.cli.merchants._READ_TIMEOUT_S", LIMIT_S)
     desk = Desk()
@@ -50,7 +52,7 @@ async def test_a_registry_is_previewed_applied_exported_and_enforced(centre, tmp
 
     async def pay():
         sale = desk.command(Service.CREDIT, Type.SALE, merchant="HOTEL", terminal="KIOSK-01")
-        return (await centre.engine.submit(sale)).response_code
+        return (await harness.engine.submit(sale)).response_code
 
     preview = await run("apply", EXAMPLE / "merchants.csv", "--dry-run")
     assert "add 3 merchants, add 4 terminals" in preview.stderr
@@ -69,74 +71,82 @@ async def test_a_registry_is_previewed_applied_exported_and_enforced(centre, tmp
     ]
     assert await pay() == "00"
     with pytest.raises(ClusterError, match="changed concurrently"):
-        await asyncio.to_thread(registry.upload, centre.leader, registry.split(TOWN, Registry(), 1))
+        await asyncio.to_thread(
+            registry.upload, harness.leader, registry.split(EXAMPLE_REGISTRY, Registry(), 1)
+        )
 
 
-async def test_a_sender_that_was_down_finds_every_event(centre, tmp_path):
+async def test_notice_sender_finds_every_event_after_downtime(harness, tmp_path):
     async def order(*windows):
-        await centre.call(partial(service_windows.order, change=lambda *_: windows))
+        await harness.call(partial(service_windows.order, change=lambda *_: windows))
 
     feed, planned = Feed(), compress(SECOND, wall_ms() + 24 * HOUR_MS, HOUR_MS)
     await order(planned)
-    assert await centre.call(partial(feed.poll, Cursor())) == (Cursor(), [])
+    assert await harness.call(partial(feed.poll, Cursor())) == (Cursor(), [])
     await asyncio.to_thread(
-        registry.upload, centre.leader, registry.split(Registry(), TOWN, 0, 500)
+        registry.upload, harness.leader, registry.split(Registry(), EXAMPLE_REGISTRY, 0, 500)
     )
-    cursor, announced = await centre.call(partial(feed.poll, Cursor()))
+    cursor, announced = await harness.call(partial(feed.poll, Cursor()))
     assert [each.kind for each in announced] == ["announced"]
-    assert feed.merchants == TOWN.merchants
+    assert feed.merchants == EXAMPLE_REGISTRY.merchants
 
     now = compress(FIRST, wall_ms() - 60_000, 1)
     for end_ms in (now.end_ms, now.end_ms + 1, now.start_ms + 1):
         await order(planned, replace(now, end_ms=end_ms))
     await order(planned)
-    cursor, missed = await centre.call(partial(feed.poll, cursor))
+    cursor, missed = await harness.call(partial(feed.poll, cursor))
     assert [each.kind for each in missed] == ["started", "extended", "ended"]
-    assert (await centre.call(partial(feed.poll, cursor)))[1] == []
-    assert (await centre.call(partial(feed.poll, Cursor())))[1] == announced + missed
+    assert (await harness.call(partial(feed.poll, cursor)))[1] == []
+    assert (await harness.call(partial(feed.poll, Cursor())))[1] == announced + missed
 
     before_restore = replace(cursor, schedule=Windows(99, (planned, now)))
-    _, corrections = await centre.call(partial(feed.poll, before_restore))
+    _, corrections = await harness.call(partial(feed.poll, before_restore))
     assert [each.kind for each in corrections] == ["ended"]
 
-    with closing(Monitor(lambda: centre.topology, tmp_path, print)) as monitor:
+    with closing(Monitor(lambda: harness.topology, tmp_path, print)) as monitor:
         await asyncio.to_thread(until, lambda: monitor.poll() or monitor.snapshot.at_ms)
-    assert Monitor(lambda: centre.topology, tmp_path, print).snapshot.schedule.windows == (planned,)
+    assert Monitor(lambda: harness.topology, tmp_path, print).snapshot.schedule.windows == (
+        planned,
+    )
 
 
 @pytest.mark.soak
-async def test_a_merchant_registered_after_the_announcement_receives_it(centre, receiver, tmp_path):
+async def test_a_merchant_registered_after_the_announcement_receives_it(
+    harness, receiver, tmp_path
+):
     planned = compress(SECOND, wall_ms() + 24 * HOUR_MS, HOUR_MS)
-    await centre.call(partial(service_windows.order, change=lambda *_: (planned,)))
+    await harness.call(partial(service_windows.order, change=lambda *_: (planned,)))
 
     async def register(old, new, base):
-        await asyncio.to_thread(registry.upload, centre.leader, registry.split(old, new, base))
+        await asyncio.to_thread(registry.upload, harness.leader, registry.split(old, new, base))
         expected = (new.merchants, planned.id, ["announced"])
         await eventually(lambda: not any(missing_notices(receiver.received, *expected)))
 
-    first = Registry({"KIOSK": TOWN.merchants["KIOSK"]})
-    leader = LeaderConnection(lambda: centre.topology.control_endpoints)
+    first = Registry({"KIOSK": EXAMPLE_REGISTRY.merchants["KIOSK"]})
+    leader = LeaderConnection(lambda: harness.topology.control_endpoints)
     with closing(leader), open_outbox(tmp_path, sender_of="c") as outbox:
         async with asyncio.TaskGroup() as tasks:
             sending = tasks.create_task(sender.run(leader, outbox, receiver.channels(), print))
             await register(Registry(), first, 0)
-            await register(first, TOWN, 1)
+            await register(first, EXAMPLE_REGISTRY, 1)
             sending.cancel()
 
 
 def test_a_merchant_too_large_for_one_message_is_named():
     with pytest.raises(ClusterError, match=r"storing [A-Z]+ needs `limits\.message_bytes`"):
-        registry.split(Registry(), TOWN, 0, message_bytes=300)
+        registry.split(Registry(), EXAMPLE_REGISTRY, 0, message_bytes=300)
 
 
-def test_a_mass_removal_is_split_although_it_is_small():
-    old = Registry(TOWN.merchants, {f"T{number}": "KIOSK" for number in range(2000)})
+def test_mass_terminal_removal_is_split_into_bounded_parts():
+    old = Registry(EXAMPLE_REGISTRY.merchants, {f"T{number}": "KIOSK" for number in range(2000)})
     parts = map(decode_part, registry.split(old, Registry(), 1))
     assert max(len(each.merchants) + len(each.terminals) for each in parts) == 256
 
 
 @pytest.mark.parametrize("terminals", [["TEST-1"], ["TEST-1", "TILL-1"]])
 def test_the_rehearsal_expects_no_refusal_at_an_exempt_terminal(terminals, tmp_path):
-    probe = TerminalProbe(None, TOWN.merchants, {"HOTEL": terminals}, 20170612, tmp_path)
+    probe = TerminalProbe(
+        None, EXAMPLE_REGISTRY.merchants, {"HOTEL": terminals}, 20170612, tmp_path
+    )
     [used] = {request.terminal for request, _ in probe._requests("HOTEL", SECOND.stops)}
     assert not used.startswith(compress(SECOND, 0, 1).passes)

@@ -33,7 +33,7 @@ MUCH_LATER = END + 1000 * HOUR_MS
         (END + 1, Windows(2, (postponed(FIRST),)), "started ended announced started ended"),
     ],
 )
-def test_the_events_do_not_depend_on_when_the_sender_ran(at_ms, schedule, kinds):
+def test_notice_events_do_not_depend_on_when_the_sender_ran(at_ms, schedule, kinds):
     history = [ANNOUNCED, Revision(at_ms, schedule)]
     _, at_once = advance(Cursor(), history, MUCH_LATER)
     assert [each.kind for each in at_once] == ["announced", *kinds.split()]

@@ -88,7 +88,7 @@ def sender(cluster, receiver, folder):
 
 
 @pytest.mark.parametrize("cluster", ["embedded", "postgres"], indirect=True)
-def test_every_contact_gets_the_start_and_the_end_when_the_leader_is_killed(
+def test_every_contact_gets_the_start_and_end_notices_when_the_leader_is_killed(
     cluster, leader, tmp_path
 ):
     receiver = FaultyReceiver(tmp_path)
@@ -160,7 +160,7 @@ def test_100000_terminals_are_imported_atomically_across_a_failover(
         assert found.ok, found
 
 
-def test_the_rehearsal_covers_both_nights():
+def test_cutover_rehearsal_covers_both_maintenance_windows():
     command = [*KESSAI, "cutover", "rehearse", "--rate", "20", "--phase", "20"]
     done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

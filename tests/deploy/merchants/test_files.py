@@ -16,7 +16,7 @@ from deploy.merchants.notices.settings import load
 from deploy.merchants.registry import Registry
 from node.ledger.registry import Channel, Contact, Contract, Merchant
 from tests.compatibility.command_line import kessai
-from tests.deploy.merchants.samples import SECOND, TOWN
+from tests.deploy.merchants.samples import EXAMPLE_REGISTRY, SECOND
 
 SEEDED = settings(derandomize=True, max_examples=40, database=None)
 HEADER = "merchant,terminal,contracts,email,fax,webhook\n"
@@ -59,7 +59,7 @@ def test_excel_csv_and_toml_give_the_same_registry(tmp_path):
         ("A,T1,credit,,,https://me:secret@shop.example/", "without a user name"),
     ],
 )
-def test_a_mistake_is_reported_with_its_place(tmp_path, rows, error):
+def test_merchant_file_error_is_reported_with_its_location(tmp_path, rows, error):
     (tmp_path / "m.csv").write_text(HEADER + rows)
     with pytest.raises(InputError, match=error):
         registry_file.read(tmp_path / "m.csv")
@@ -82,7 +82,7 @@ def test_spellings_of_a_name_that_look_the_same_do_not_conflict(tmp_path):
         ("A,T1,credit\nB,T2,credit", ""),
     ],
 )
-def test_a_likely_mistake_gets_a_warning(tmp_path, rows, warning):
+def test_likely_mistake_in_a_merchant_file_gets_a_warning(tmp_path, rows, warning):
     (tmp_path / "m.csv").write_text(HEADER + rows)
     registry_file.read(tmp_path / "m.csv", (warnings := []).append)
     assert [warning in each for each in warnings] == [True] * bool(warning)
@@ -105,8 +105,8 @@ def test_an_export_keeps_a_spreadsheet_from_converting_ids_and_fax_numbers(tmp_p
 
 def test_one_edit_of_an_export_replaces_a_contact_of_a_merchant_with_several_terminals(tmp_path):
     with (path := tmp_path / "m.csv").open("w", newline="") as file:
-        registry_file.write_csv(TOWN, file)
-    assert registry_file.read(path) == TOWN
+        registry_file.write_csv(EXAMPLE_REGISTRY, file)
+    assert registry_file.read(path) == EXAMPLE_REGISTRY
     path.write_text(path.read_text().replace("night@", "day@", 1))
     contacts = registry_file.read(path).merchants["MARKET"].contacts
     assert [each.address[:4] for each in contacts] == ["day@", "offi", "0300"]
@@ -131,7 +131,7 @@ PIECES = ["a@b.example", "https://a.example", "0300000001", "credit", *"\r\n\0\x
 
 @SEEDED
 @given(st.lists(st.sampled_from(PIECES), max_size=4).map("".join))
-def test_fields_are_rejected_or_safe_in_a_header(text):
+def test_contact_fields_are_rejected_or_safe_in_a_mail_header(text):
     for channel in Channel:
         with suppress(InputError):
             joined = "".join(fields.parse_addresses(channel, text))
@@ -151,13 +151,13 @@ def test_fields_are_rejected_or_safe_in_a_header(text):
         ('"10m"', "0", "more than 0"),
     ],
 )
-def test_invalid_settings_are_rejected(tmp_path, old, new, error):
+def test_invalid_notice_settings_are_rejected(tmp_path, old, new, error):
     (tmp_path / "n.toml").write_text((EXAMPLE / "notices.toml").read_text().replace(old, new))
     with pytest.raises(InputError, match=error):
         load(tmp_path / "n.toml")
 
 
-def test_validate_recognises_the_example():
+def test_validate_recognises_the_example_merchant_file():
     result = kessai("validate", *sorted(EXAMPLE.iterdir()), "--json")
     assert result.exit_code == 0
     assert [each["kind"] for each in json.loads(result.stdout)] == [
@@ -167,7 +167,7 @@ def test_validate_recognises_the_example():
     ]
 
 
-def test_the_preview_of_the_second_night_says_when_payments_stop():
+def test_window_preview_shows_when_payments_stop():
     assert line(SECOND, 0).endswith(
         "stops WEB; PAY CLOSE INTERIM of all services from 2017-06-12 01:30 JST"
     )
@@ -210,7 +210,7 @@ def test_ambiguous_or_impossible_value_is_refused(tmp_path, rows, error):
         ("TOTAL,1,\nTOTAL,2,credit\n合計,2,\nTotal,2,1", ["1", "2"], ""),
     ],
 )
-def test_terminals_are_read_with_a_warning_if_in_doubt(tmp_path, rows, terminals, warning):
+def test_ambiguous_terminal_list_is_read_with_a_warning(tmp_path, rows, terminals, warning):
     registry, warnings = read_rows(tmp_path, rows)
     assert list(registry.terminals) == terminals
     assert [warning in each for each in warnings] == [True] * bool(warning)
@@ -226,7 +226,7 @@ def test_name_that_an_encoding_may_have_changed_gets_a_warning(tmp_path, name, w
 
 
 @pytest.mark.parametrize("separator", ["; ", "、", "・", "･", "／", " / ", "｜", "，", "\n"])
-def test_every_list_takes_the_same_separators(tmp_path, separator):
+def test_every_list_field_accepts_the_same_separators(tmp_path, separator):
     lists = [
         ["T1", "T2"],
         ["credit", "電子マネー"],

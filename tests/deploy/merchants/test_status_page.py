@@ -12,7 +12,7 @@ from node.ledger.commands import Service
 from node.ledger.windows import encode_windows
 from tests.deploy import small
 from tests.deploy.merchants.samples import FIRST, HOUR_MS, SCHEDULE, SECOND
-from tests.deploy.web.pages import LONG_MS, browser, can_be_used_by_all, says
+from tests.deploy.web.pages import LONG_MS, assert_accessible, browser, expect_text
 from tests.waiting import LIMIT_S
 
 EVERYTHING = {*Service.__members__, "CLOSE", "INTERIM", "WEB"}
@@ -42,14 +42,16 @@ def monitor(tmp_path):
         (SECOND.end_ms, set()),
     ],
 )
-def test_states_follow_the_schedule_and_stale_data_is_never_available(now_ms, stopped):
+def test_service_states_follow_the_schedule_and_stale_data_never_shows_as_available(
+    now_ms, stopped
+):
     for age_ms, others in ((0, "available"), (60_000, "unknown")):
         snapshot = Snapshot(at_ms=now_ms - age_ms, schedule=SCHEDULE)
         assert having("maintenance", snapshot, now_ms) == stopped
         assert having(others, snapshot, now_ms) == EVERYTHING - stopped
 
 
-def test_outages_and_services_that_the_site_lacks_are_unavailable():
+def test_services_show_as_unavailable_in_an_outage_or_if_the_site_lacks_them():
     assert having("unknown", Snapshot(), NIGHT_MS) == EVERYTHING
     assert having("unavailable", Snapshot(outage_ms=NIGHT_MS), NIGHT_MS) == EVERYTHING - {"WEB"}
     limited = Snapshot(at_ms=NIGHT_MS, services=("CREDIT",))
@@ -73,7 +75,7 @@ def test_the_page_is_served_with_its_age_while_the_cluster_is_down(monitor):
 
 
 @pytest.mark.soak
-def test_every_state_is_accessible_and_an_open_page_keeps_up(monitor, tmp_path):
+def test_status_page_is_accessible_in_every_state_and_updates_while_open(monitor, tmp_path):
     snapshots = {
         "Maintenance is in progress": monitor.snapshot,
         "All services are available": Snapshot(at_ms=NIGHT_MS),
@@ -90,12 +92,12 @@ def test_every_state_is_accessible_and_an_open_page_keeps_up(monitor, tmp_path):
                 monitor.snapshot = snapshot
                 for language, theme, width in (("en", "light", 1280), ("ja", "dark", 390)):
                     page.goto(f"{url}/?lang={language}&theme={theme}")
-                    says(page, "summary", headline)
-                    can_be_used_by_all(page)
+                    expect_text(page, "summary", headline)
+                    assert_accessible(page)
                     page.set_viewport_size({"width": width, "height": 800})
                     page.screenshot(path=tmp_path / f"{number}-{language}.png", full_page=True)
             monitor.snapshot = Snapshot(at_ms=NIGHT_MS)
             page.clock.fast_forward(15_000)
-            says(page, "summary", "All services are available")
+            expect_text(page, "summary", "All services are available")
         page.clock.fast_forward(15_000)
         expect(page.locator("#offline")).to_be_visible(timeout=LONG_MS)

@@ -54,7 +54,7 @@ def real_metrics():
     }
 
 
-def test_the_reference_lists_exactly_the_real_metrics():
+def test_metrics_reference_lists_exactly_the_exported_metrics():
     page = (PROJECT / "docs/operations/metrics.md").read_text()
     assert dict(re.findall(r"^\| `(kessai_\w+)\S*` \| (\w+) \|", page, re.M)) == real_metrics()
 
@@ -76,7 +76,7 @@ def test_every_alert_has_a_firing_and_a_quiet_case():
 
 
 @pytest.mark.soak
-def test_the_cases_pass():
+def test_alert_rule_test_cases_pass_in_promtool():
     subprocess.run([tools.find("promtool"), "test", "rules", CASES], check=True)
 
 
@@ -104,7 +104,7 @@ def test_alarms_are_exported_and_a_failed_query_is_not_reported_as_healthy():
         scrape()
 
 
-def test_a_busy_port_is_named(monkeypatch):
+def test_exporter_reports_a_busy_port(monkeypatch):
     monkeypatch.setattr(exporter, "fetch_status", lambda *_: ClusterStatus(ONE, HEALTHY))
     with socket.create_server(("127.0.0.1", 0)) as busy:
         address = f"127.0.0.1:{busy.getsockname()[1]}"

@@ -1,4 +1,4 @@
-"""What nodes answer to an operator: their status, evidence, and an audit at one index."""
+"""Auditing replicas at a common index, and the node client's status and export calls."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.deploy.fakes import FakeNode, FakeReplica, serving, status
 from tests.ports import free_addresses
 
 
-def test_a_quiet_cluster_is_audited_where_it_stands() -> None:
+def test_idle_cluster_is_audited_at_its_current_index() -> None:
     with serving(*(FakeReplica(name) for name in ("a1", "a2", "a3"))) as endpoints:
         found = audit(endpoints)
     assert found.ok
@@ -26,7 +26,7 @@ def test_a_quiet_cluster_is_audited_where_it_stands() -> None:
     assert all(each.index == 40 for each in found.replicas)
 
 
-def test_a_busy_cluster_is_audited_a_little_ahead() -> None:
+def test_busy_cluster_is_audited_at_a_future_index() -> None:
     moving = [FakeReplica(name, applied=100, rate=300) for name in ("a1", "a2", "a3")]
     with serving(*moving) as endpoints:
         found = audit(endpoints)
@@ -35,7 +35,7 @@ def test_a_busy_cluster_is_audited_a_little_ahead() -> None:
     assert len({each.chain_hash for each in found.replicas}) == 1
 
 
-def test_a_cluster_that_falls_quiet_meanwhile_is_asked_again() -> None:
+def test_audit_retries_when_the_cluster_goes_idle_before_the_chosen_index() -> None:
     # Moving while the index is chosen, it stops before it gets there.
     slowing = [FakeReplica(name, applied=0, rate=200, stop_at=80) for name in ("a1", "a2")]
     with serving(*slowing) as endpoints:
@@ -51,7 +51,7 @@ def test_a_cluster_that_falls_quiet_meanwhile_is_asked_again() -> None:
         ({"problem": "7 is not 8"}, ["a2: 7 is not 8"]),
     ],
 )
-def test_another_history_and_what_a_replica_finds_wrong_in_itself_is_told(
+def test_audit_reports_diverged_replicas_and_local_inconsistencies(
     second: dict[str, Any], problems: list[str]
 ) -> None:
     with serving(FakeReplica("a1"), FakeReplica("a2", **second)) as endpoints:
@@ -72,7 +72,7 @@ def test_another_history_and_what_a_replica_finds_wrong_in_itself_is_told(
         (None, ""),
     ],
 )
-def test_one_that_cannot_be_compared_is_named_and_the_others_are_no_proof(
+def test_audit_fails_and_names_a_replica_that_cannot_be_compared(
     third: dict[str, Any] | None, why: str
 ) -> None:
     replicas = [FakeReplica("a1"), FakeReplica("a2")]
@@ -105,7 +105,7 @@ def test_a_routine_audit_becomes_a_full_one_while_a_node_runs_an_earlier_release
         (("--rederive",), "full audit"),
     ],
 )
-def test_the_command_is_routine_unless_asked_for_a_full_audit(flags, scope):
+def test_audit_command_is_incremental_unless_a_full_audit_is_requested(flags, scope):
     with serving(FakeReplica("a1")) as endpoints:
         result = audited(endpoints, *flags)
     assert (result.exit_code, scope in result.output) == (0, True)
@@ -154,14 +154,14 @@ def test_an_audit_has_no_deadline_and_an_interrupt_cancels_it_on_the_node():
 # --- one node -------------------------------------------------------------------------------------
 
 
-def test_evidence_may_be_of_any_size() -> None:
+def test_exported_records_may_exceed_the_grpc_message_limit() -> None:
     # One entry of a busy log, and many of them in one message: gRPC's own limit is 4 MiB.
     lines = tuple(json.dumps({"index": index, "keys": "k" * 3_000_000}) for index in (1, 2, 3))
     with serving(FakeNode(status("a1"), holds=lines)) as endpoints, Control(endpoints["a1"]) as a1:
         assert tuple(a1.since(0)) == lines
 
 
-def test_nodes_are_asked_again_and_again_over_one_connection() -> None:
+def test_status_poll_returns_the_status_and_none_once_the_node_stops() -> None:
     with serving(FakeNode(status("a1"))) as endpoints:
         poll = StatusPoll(endpoints)
         found = poll.ask(5.0)["a1"]

@@ -1,4 +1,4 @@
-"""Service windows and the cutover: when a step may be taken, and what a killed command leaves."""
+"""Service windows and the cutover: step preconditions, rollback and resumption."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def utc(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="minutes")[:16]
 
 
-def test_the_renewals_two_nights(tmp_path: Path) -> None:
+def test_documented_service_windows_are_parsed_and_can_be_postponed(tmp_path: Path) -> None:
     first, second = read(written(tmp_path, EXAMPLE), 1).windows
     assert (utc(first.start_ms), utc(first.end_ms)) == ("2017-05-28T18:00", "2017-05-28T19:40")
     assert first.stops[0].services == (Service.E_MONEY,)
@@ -71,7 +71,7 @@ def night(tmp_path: Path) -> Window:
     return read(written(tmp_path, EXAMPLE), 1).windows[1]
 
 
-def standing(night: Window, before: Step, **changed: object) -> Cutover:
+def cutover_before(night: Window, before: Step, **changed: object) -> Cutover:
     """A cutover whose next step is this one; it took ten minutes to go back in the rehearsal."""
     taken = tuple(
         StepRecord(each, "mori", night.start_ms, 0, "") for each in STEPS[: STEPS.index(before)]
@@ -81,9 +81,9 @@ def standing(night: Window, before: Step, **changed: object) -> Cutover:
     return replace(plan, **changed)
 
 
-def test_the_way_back_has_its_time(night: Window) -> None:
+def test_switch_and_verify_are_refused_after_the_rollback_deadline(night: Window) -> None:
     """It must begin by 04:10: 04:30 less twice ten minutes."""
-    switch, verify = standing(night, Step.SWITCH), standing(night, Step.VERIFY)
+    switch, verify = cutover_before(night, Step.SWITCH), cutover_before(night, Step.VERIFY)
     assert local(switch.back_by_ms) == "2017-06-12 04:10 JST"
     assert "it begins at 2017-06-12 00:00" in switch.refusal(night.start_ms - 1)
     for each in (switch, verify):
@@ -92,15 +92,17 @@ def test_the_way_back_has_its_time(night: Window) -> None:
         assert late.startswith("it is past 2017-06-12 04:10"), "04:11, and not verified"
 
 
-def test_it_is_rehearsed_first_and_tried_for_two_weeks_last(night: Window) -> None:
-    announce = standing(night, Step.ANNOUNCE, way_back_ms=0)
+def test_cutover_needs_a_rehearsal_to_announce_and_a_two_week_trial_to_complete(
+    night: Window,
+) -> None:
+    announce = cutover_before(night, Step.ANNOUNCE, way_back_ms=0)
     assert "kessai cutover rehearse" in announce.refusal(night.start_ms)
-    complete = standing(night, Step.COMPLETE)
+    complete = cutover_before(night, Step.COMPLETE)
     assert "until 2017-06-26 00:00" in complete.refusal(night.end_ms)
     assert complete.refusal(night.start_ms + cutover.TRIAL_MS) == ""
 
 
-def test_the_notice_says_what_shops_do_in_both_languages(tmp_path: Path) -> None:
+def test_window_notice_gives_merchant_instructions_in_both_languages(tmp_path: Path) -> None:
     words = notice(read(written(tmp_path, EXAMPLE), 1).windows[0])
     assert (
         "2017-05-29 03:00 JST – 2017-05-29 04:40 JST  電子マネー: 決済・日計・中間計は停止します。"
@@ -110,24 +112,24 @@ def test_the_notice_says_what_shops_do_in_both_languages(tmp_path: Path) -> None
     assert "予備日: 2017-06-10 03:00" in words
 
 
-class Desk(CutoverRunner):
-    """Takes steps on paper, which is etcd's."""
+class InMemoryRunner(CutoverRunner):
+    """A runner with no-op steps, which stores its records in a list instead of etcd."""
 
-    def __init__(self, paper: list[Cutover], by: str, now_ms: int) -> None:
-        self.paper, self.by, self.now_ms = paper, by, now_ms
+    def __init__(self, records: list[Cutover], by: str, now_ms: int) -> None:
+        self.records, self.by, self.now_ms = records, by, now_ms
         self.say = lambda line: None
         self.cluster = Mock(topology=find("legacy-2node"))
         self.reconfiguring = False
-        self.ordered = [paper[-1].window]
+        self.ordered = [records[-1].window]
 
     def _read(self) -> tuple[Cutover | None, int]:
-        return self.paper[-1], len(self.paper)
+        return self.records[-1], len(self.records)
 
     def _write(self, cutover: Cutover, revision: int) -> int:
-        if revision != len(self.paper):
+        if revision != len(self.records):
             raise ClusterError("somebody else")
-        self.paper.append(cutover)
-        return len(self.paper)
+        self.records.append(cutover)
+        return len(self.records)
 
     def _clock(self) -> tuple[int, Windows]:
         return self.now_ms, Windows(1, tuple(self.ordered))
@@ -155,54 +157,58 @@ class Desk(CutoverRunner):
         self.ordered = [*change(self._clock()[1], self.now_ms)]
 
 
-def test_a_killed_command_goes_on_and_another_person_has_to_say_so(night: Window) -> None:
-    paper = [standing(night, Step.COPY)]
+def test_interrupted_step_is_resumed_by_another_operator_only_with_an_override(
+    night: Window,
+) -> None:
+    records = [cutover_before(night, Step.COPY)]
     with pytest.raises(KeyboardInterrupt):
-        Desk(paper, "killed", night.start_ms).next()
-    assert (paper[-1].begun, paper[-1].taken) == ("killed", ())
-    other = Desk(paper, "mori", night.start_ms)
+        InMemoryRunner(records, "killed", night.start_ms).next()
+    assert (records[-1].begun, records[-1].taken) == ("killed", ())
+    other = InMemoryRunner(records, "mori", night.start_ms)
     with pytest.raises(ClusterError, match="killed is running the step copy"):
         other.next()
     assert other.next(instead=True).step is Step.COPY
-    assert (paper[-1].begun, paper[-1].next) == ("", Step.FOLLOW)
+    assert (records[-1].begun, records[-1].next) == ("", Step.FOLLOW)
 
 
-def test_two_people_replace_the_old_servers(night: Window) -> None:
-    paper = [standing(night, Step.COMPLETE, trial_ms=0)]
+def test_completing_a_cutover_needs_a_second_operator(night: Window) -> None:
+    records = [cutover_before(night, Step.COMPLETE, trial_ms=0)]
     for _ in range(2):
         with pytest.raises(ClusterError, match="a second operator must run this step"):
-            Desk(paper, "mori", night.end_ms).next()
-    assert Desk(paper, "hayashi", night.end_ms).next().step is Step.COMPLETE
+            InMemoryRunner(records, "mori", night.end_ms).next()
+    assert InMemoryRunner(records, "hayashi", night.end_ms).next().step is Step.COMPLETE
     with pytest.raises(ClusterError, match="no way back"):
-        Desk(paper, "mori", night.end_ms).back()
+        InMemoryRunner(records, "mori", night.end_ms).back()
 
 
-def test_back_ends_the_window_and_the_reserve_date_stands(night: Window) -> None:
-    paper = [standing(night, Step.VERIFY)]
-    desk = Desk(paper, "mori", night.end_ms - 19 * MINUTE)
-    assert desk.back() == "site a settles; rescheduled for 2017-06-26 00:00 JST"
-    assert desk.rolled_back == night
-    assert [local(each.end_ms) for each in desk.ordered] == ["2017-06-12 04:11 JST"]
-    assert local(paper[-1].window.start_ms) == "2017-06-26 00:00 JST"
-    assert paper[-1].next is Step.COMPARE
+def test_rollback_ends_the_window_and_reschedules_to_the_reserve_date(night: Window) -> None:
+    records = [cutover_before(night, Step.VERIFY)]
+    runner = InMemoryRunner(records, "mori", night.end_ms - 19 * MINUTE)
+    assert runner.back() == "site a settles; rescheduled for 2017-06-26 00:00 JST"
+    assert runner.rolled_back == night
+    assert [local(each.end_ms) for each in runner.ordered] == ["2017-06-12 04:11 JST"]
+    assert local(records[-1].window.start_ms) == "2017-06-26 00:00 JST"
+    assert records[-1].next is Step.COMPARE
 
 
-def test_a_window_that_was_extended_leaves_more_time(night: Window) -> None:
-    desk = Desk([standing(night, Step.VERIFY)], "mori", night.end_ms - 19 * MINUTE)
+def test_extending_the_window_postpones_the_rollback_deadline(night: Window) -> None:
+    runner = InMemoryRunner(
+        [cutover_before(night, Step.VERIFY)], "mori", night.end_ms - 19 * MINUTE
+    )
     with pytest.raises(ClusterError, match="it is past 2017-06-12 04:10"):
-        desk.next()
-    desk.ordered = [replace(night, end_ms=night.end_ms + 30 * MINUTE)]
-    assert desk.next().step is Step.VERIFY
+        runner.next()
+    runner.ordered = [replace(night, end_ms=night.end_ms + 30 * MINUTE)]
+    assert runner.next().step is Step.VERIFY
 
 
-def test_who_goes_back_keeps_others_from_going_on(night: Window) -> None:
-    paper = [standing(night, Step.VERIFY, begun="mori", returning=True)]
+def test_rollback_in_progress_blocks_other_cutover_commands(night: Window) -> None:
+    records = [cutover_before(night, Step.VERIFY, begun="mori", returning=True)]
     with pytest.raises(ClusterError, match="a rollback is in progress"):
-        Desk(paper, "mori", night.start_ms).next()
+        InMemoryRunner(records, "mori", night.start_ms).next()
     with pytest.raises(ClusterError, match="mori is rolling back"):
-        Desk(paper, "hayashi", night.start_ms).back()
-    Desk(paper, "hayashi", night.start_ms).back(instead=True)
-    assert (paper[-1].begun, paper[-1].returning) == ("", False)
+        InMemoryRunner(records, "hayashi", night.start_ms).back()
+    InMemoryRunner(records, "hayashi", night.start_ms).back(instead=True)
+    assert (records[-1].begun, records[-1].returning) == ("", False)
 
 
 @pytest.mark.parametrize(
@@ -216,17 +222,17 @@ def test_who_goes_back_keeps_others_from_going_on(night: Window) -> None:
         (Step.VERIFY, "b", ""),
     ],
 )
-def test_a_site_that_took_over_meanwhile_is_noticed(
+def test_cutover_step_is_refused_when_the_wrong_site_is_active(
     night: Window, step: Step, active: str, refused: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     operator = CutoverRunner(Mock(), by="mori", sell=lambda at_ms: ())
     leads = status("x", "leader", active_site=active, mode="degraded")
     monkeypatch.setattr(operator, "_leader", lambda: leads)
-    assert operator._wrong_site(standing(night, step)).startswith(refused)
-    assert bool(refused) is bool(operator._wrong_site(standing(night, step)))
+    assert operator._wrong_site(cutover_before(night, step)).startswith(refused)
+    assert bool(refused) is bool(operator._wrong_site(cutover_before(night, step)))
 
 
-def test_what_a_system_cannot_become_is_said_before_anything_starts() -> None:
+def test_incompatible_target_topology_is_rejected_before_the_cutover() -> None:
     new, old = find("renewed-3node"), find("legacy-2node")
     cutover.check(old, new, "a")
     for wrong, why in (
@@ -244,18 +250,18 @@ def test_what_a_system_cannot_become_is_said_before_anything_starts() -> None:
 
 
 def test_a_plan_that_a_reconfiguration_has_outdated_is_not_started(night):
-    desk = Desk([standing(night, Step.COPY)], "mori", 0)
-    desk.cluster.topology = replace(desk.cluster.topology, etcd=())
+    runner = InMemoryRunner([cutover_before(night, Step.COPY)], "mori", 0)
+    runner.cluster.topology = replace(runner.cluster.topology, etcd=())
     with pytest.raises(ClusterError, match="other etcd members"):
-        desk.next()
-    desk.reconfiguring = True
+        runner.next()
+    runner.reconfiguring = True
     with pytest.raises(ClusterError, match="finish `kessai reconfigure`"):
-        desk.next()
-    assert len(desk.paper) == 1
+        runner.next()
+    assert len(runner.records) == 1
 
 
 @pytest.mark.parametrize("active", ["east", "west"])
-def test_a_system_with_any_names_can_be_rehearsed(active, tmp_path):
+def test_cutover_rehearsal_accepts_any_site_and_node_names(active, tmp_path):
     text = (PROJECT / "deploy/hosts/staging.toml").read_text()
     (tmp_path / "t.toml").write_text(text.replace('"a', '"east').replace('"b', '"west'))
     new = replace(find(str(tmp_path / "t.toml")), active_site=active, hosts=())
@@ -268,17 +274,17 @@ def test_a_system_with_any_names_can_be_rehearsed(active, tmp_path):
 
 
 def planned(old, new, window):
-    desk = Desk([standing(window, Step.COPY)], "mori", 0)
-    desk.cluster = Mock(topology=old)
-    desk._leader = lambda: status("a1", "leader", active_site="a", in_sync=("a1/d", "a2/d"))
-    return desk.plan(new, window, way_back_ms=1000)
+    runner = InMemoryRunner([cutover_before(window, Step.COPY)], "mori", 0)
+    runner.cluster = Mock(topology=old)
+    runner._leader = lambda: status("a1", "leader", active_site="a", in_sync=("a1/d", "a2/d"))
+    return runner.plan(new, window, way_back_ms=1000)
 
 
 EAST = Gateway("east", ("M42/EAST-*",))
 
 
 @pytest.mark.parametrize("added", [(), (Gateway("west", ("M42/WEST-*",)),)])
-def test_plan_carries_gateways_over(night, tmp_path, added):
+def test_cutover_plan_keeps_existing_gateways(night, tmp_path, added):
     old = replace(find("legacy-2node"), gateways=(EAST,))
     plan = planned(old, replace(find("renewed-3node"), gateways=added), night)
     assert plan.topology.settings("a1", tmp_path).gateways == (EAST, *added)
@@ -316,7 +322,7 @@ print(CutoverRunner(cluster, by=sys.argv[2], sell=lambda at_ms: ()).next().step)
 
 
 @pytest.mark.soak
-def test_a_command_killed_at_any_step_goes_on_when_it_is_given_again(tmp_path: Path) -> None:
+def test_cutover_resumes_after_its_command_is_killed_at_any_step(tmp_path: Path) -> None:
     new = two_sites("cut")
     old = old_system_within(new, _old(new))
     with ProcessCluster(old, tmp_path, owned=True) as cluster:
@@ -333,15 +339,15 @@ def test_a_command_killed_at_any_step_goes_on_when_it_is_given_again(tmp_path: P
             if step is Step.COMPLETE:
                 assert "a second operator" in command(tmp_path, "one").communicate()[1]
             killed = command(tmp_path, who)
-            while not _paper(tmp_path).begun and killed.poll() is None:
+            while not _stored_cutover(tmp_path).begun and killed.poll() is None:
                 cluster.sleep(0.01)
             killed.kill()
             killed.communicate()
-            if _paper(tmp_path).next is step:  # else it was quicker
+            if _stored_cutover(tmp_path).next is step:  # else it was quicker
                 said, why = command(tmp_path, who).communicate()
                 assert said.strip() == step, why
-            assert len(_paper(tmp_path).taken) == STEPS.index(step) + 1
-        now = ProcessCluster(_paper(tmp_path).topology, tmp_path)
+            assert len(_stored_cutover(tmp_path).taken) == STEPS.index(step) + 1
+        now = ProcessCluster(_stored_cutover(tmp_path).topology, tmp_path)
         assert all(now.statuses().values())
 
 
@@ -351,7 +357,7 @@ def command(root: Path, who: str) -> subprocess.Popen[str]:
     return subprocess.Popen(line, cwd=PROJECT, stdout=pipe, stderr=pipe, text=True)
 
 
-def _paper(root: Path) -> Cutover:
+def _stored_cutover(root: Path) -> Cutover:
     return CutoverRunner(
         ProcessCluster(Folder(root).topology(), root), by="", sell=lambda at_ms: ()
     ).read()

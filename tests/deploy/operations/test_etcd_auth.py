@@ -92,7 +92,7 @@ def test_each_role_reads_the_cluster_and_writes_only_its_keys(topology, holder, 
     assert allowed(topology, holder, Delete(KEYS.leader)) == bool(writable)
 
 
-def test_health_and_leadership_can_still_be_queried(topology):
+def test_etcd_health_and_leader_can_be_queried_with_authentication_on(topology):
     assert etcd_health.healthy(topology.etcd[0].client, topology.credentials(Role.WATCHER), 60)
     assert etcd_health.leader(topology.etcd, topology.credentials(), 60) == "e1"
 

@@ -1,4 +1,4 @@
-"""Promotion with loss shows, asks, fences, promotes, and writes it all down."""
+"""Forced promotion: loss preview, confirmation, fencing and the loss report."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from deploy.operations.promotion_rules import (
 )
 from kessai_wire.control_pb2 import FenceReply
 from node.ledger.references import FAILOVER_GAP
-from tests.deploy.fakes import FakeNode, Two, fence, record, status, two_sites
+from tests.deploy.fakes import FakeNode, FakeSites, fence, record, status, two_sites
 from tests.etcd_cluster import EtcdCluster
 
 BY = "kumi@counter"
 OLD = ("a1", "a2", "a3")
 
 
-class Says:
+class ScriptedOperator:
     """A person who types the names of these sites, and remembers which were asked for."""
 
     def __init__(self, *names: str) -> None:
@@ -54,7 +54,7 @@ def node(name: str) -> FakeNode:
     return FakeNode(says, fenced=reply)
 
 
-def promote(two: Two, person: Says, keep: Path) -> PromotionResult:
+def promote(two: FakeSites, person: ScriptedOperator, keep: Path) -> PromotionResult:
     return Promotion(two.topology, "b", BY, person, keep, say=two.said.append).run()
 
 
@@ -69,8 +69,10 @@ def lost(done: PromotionResult) -> list[str]:
     return keys(done.lost.path)
 
 
-def test_it_shows_asks_fences_and_promotes(etcd: EtcdCluster, tmp_path: Path) -> None:
-    person = Says("b")
+def test_forced_promotion_previews_the_loss_confirms_fences_and_promotes(
+    etcd: EtcdCluster, tmp_path: Path
+) -> None:
+    person = ScriptedOperator("b")
     with two_sites(etcd, node, standby=()) as two:
         done = promote(two, person, tmp_path)
         assert person.asked == ["b"]
@@ -103,27 +105,25 @@ def test_it_shows_asks_fences_and_promotes(etcd: EtcdCluster, tmp_path: Path) ->
         assert found.leader is None
 
 
-def test_a_leader_elected_in_between_makes_it_begin_again(
-    etcd: EtcdCluster, tmp_path: Path
-) -> None:
+def test_promotion_retries_after_a_concurrent_election(etcd: EtcdCluster, tmp_path: Path) -> None:
     with two_sites(etcd, node, standby=()) as two:
 
         def elected_again(count: int) -> None:
-            if count == 1:  # after the first vow a leader of site a wins, and settles one more
+            if count == 1:  # after the first fence a leader of site a wins, and settles one more
                 two.take_key("a3")
                 two.nodes["a3"].says.commit_index = 46
                 two.nodes["a3"].fenced = fence("a3", index=46)
                 two.nodes["a3"].holds = (*two.nodes["a3"].holds, record(46))
 
         two.nodes["a3"].on_fence = elected_again
-        done = promote(two, Says("b"), tmp_path)
+        done = promote(two, ScriptedOperator("b"), tmp_path)
         assert any(line.startswith("retrying: another leader was elected") for line in two.said)
         assert lost(done) == ["k43", "k44", "k45", "k46"]
         assert len(two.nodes["a3"].asked) == 2
         assert [event.kind for event in two.events()] == ["promotion-with-loss", "given-up"]
 
 
-def test_the_list_does_not_come_from_another_disk_than_the_one_that_vowed(
+def test_loss_report_skips_a_node_whose_disk_changed_after_fencing(
     etcd: EtcdCluster, tmp_path: Path
 ) -> None:
     with two_sites(etcd, node, standby=()) as two:
@@ -135,16 +135,14 @@ def test_the_list_does_not_come_from_another_disk_than_the_one_that_vowed(
         two.nodes["a3"].fenced = fence("a3", index=46)
         two.nodes["a3"].on_fence = back_with_a_new_disk
         two.nodes["a3"].holds = (record(50),)
-        done = promote(two, Says("b"), tmp_path)
+        done = promote(two, ScriptedOperator("b"), tmp_path)
         assert lost(done) == ["k43", "k44", "k45"]
         assert "a3, which may have more, gave no report (its disk was replaced" in (
             two.events()[1].why
         )
 
 
-def test_what_was_shown_before_is_not_taken_for_the_final_list(
-    etcd: EtcdCluster, tmp_path: Path
-) -> None:
+def test_loss_preview_is_not_used_as_the_final_report(etcd: EtcdCluster, tmp_path: Path) -> None:
     with two_sites(etcd, node, standby=()) as two:
 
         def back_with_new_disks(count: int) -> None:
@@ -152,14 +150,14 @@ def test_what_was_shown_before_is_not_taken_for_the_final_list(
                 two.nodes[name].says.disk_id = "another"
 
         two.nodes["a1"].on_fence = back_with_new_disks
-        done = promote(two, Says("b"), tmp_path)
+        done = promote(two, ScriptedOperator("b"), tmp_path)
         assert done.lost is None
     (shown,) = tmp_path.iterdir()
     assert shown.name.endswith("-preview.jsonl")
     assert len(keys(shown)) == 5
 
 
-def test_a_list_that_cannot_be_written_is_told_and_the_promotion_stands(
+def test_promotion_completes_when_the_loss_report_cannot_be_written(
     etcd: EtcdCluster, tmp_path: Path
 ) -> None:
     with two_sites(etcd, node, standby=()) as two:
@@ -172,14 +170,16 @@ def test_a_list_that_cannot_be_written_is_told_and_the_promotion_stands(
             keep.write_text("a file where the folder was")
 
         two.nodes["a1"].on_fence = no_folder
-        done = promote(two, Says("b"), tmp_path / "keep")
+        done = promote(two, ScriptedOperator("b"), tmp_path / "keep")
         assert done.lost is None
         assert "gave no report" in two.events()[1].why
 
 
-def test_a_silent_site_needs_a_person_who_vouches(etcd: EtcdCluster, tmp_path: Path) -> None:
+def test_unreachable_site_must_be_confirmed_off_by_the_operator(
+    etcd: EtcdCluster, tmp_path: Path
+) -> None:
     with two_sites(etcd, node, standby=(), silent=OLD) as two:
-        person = Says("b")
+        person = ScriptedOperator("b")
         with pytest.raises(SwitchRefused, match="not confirmed that site a is off"):
             promote(two, person, tmp_path)
         assert person.asked == ["b", "a"]
@@ -188,7 +188,7 @@ def test_a_silent_site_needs_a_person_who_vouches(etcd: EtcdCluster, tmp_path: P
             "site a is unreachable: what site b lacks cannot be listed. "
             "Site b is at index 40; the commit index of site a is unknown"
         )
-        done = promote(two, Says("b", "a"), tmp_path)
+        done = promote(two, ScriptedOperator("b", "a"), tmp_path)
         assert not done.fenced
         assert done.lost is None
         promoted, given_up = two.events()
@@ -200,7 +200,7 @@ def test_a_silent_site_needs_a_person_who_vouches(etcd: EtcdCluster, tmp_path: P
 # --- the list, kept for the books -----------------------------------------------------------------
 
 
-def test_it_is_added_up_and_kept(tmp_path: Path) -> None:
+def test_loss_report_is_totalled_and_saved_with_its_checksum(tmp_path: Path) -> None:
     lines = [record(1), record(2), record(3, outcome=2), record(4, currency="USD")]
     path = tmp_path / "given-up" / "a-to-b.jsonl"
     found = forced_promotion.write(7, iter(lines), path)
@@ -214,7 +214,7 @@ def test_it_is_added_up_and_kept(tmp_path: Path) -> None:
     )
 
 
-def test_a_list_that_breaks_off_is_none(tmp_path: Path) -> None:
+def test_interrupted_loss_report_leaves_the_previous_file_intact(tmp_path: Path) -> None:
     def breaks() -> Iterator[str]:
         yield record(1)
         raise RuntimeError("gone")
@@ -226,7 +226,7 @@ def test_a_list_that_breaks_off_is_none(tmp_path: Path) -> None:
     assert path.read_text() == "of earlier"
 
 
-# --- what is decided once both sites were asked for a vow -----------------------------------------
+# --- what is decided once both sites were sent a fence --------------------------------------------
 
 SITES = {name: name[0] for name in ("a1", "a2", "a3", "b1", "b2", "b3")}
 
@@ -239,7 +239,7 @@ def replicas(*names: str) -> frozenset[ReplicaId]:
 DEGRADED = Configuration("id", "a", {"a": replicas("a1", "a2", "a3"), "b": frozenset()}, 2)
 
 
-def vow(node: str, epoch: int = 5, index: int = 10, commit: int = 9) -> FenceReply:
+def promise(node: str, epoch: int = 5, index: int = 10, commit: int = 9) -> FenceReply:
     return FenceReply(
         promised=True, disk_id=f"d{node}", last_epoch=epoch, last_index=index, commit_index=commit
     )
@@ -248,33 +248,37 @@ def vow(node: str, epoch: int = 5, index: int = 10, commit: int = 9) -> FenceRep
 @pytest.mark.parametrize(
     ("names", "holds"), [("a1 a2 b1", True), ("a2 b1", False), ("b1 b2 b3", False)]
 )
-def test_two_of_three_vows_hold_the_old_site(names: str, holds: bool) -> None:
-    found = {name: vow(name) for name in names.split()}
+def test_old_site_is_fenced_by_promises_from_two_of_three_members(names: str, holds: bool) -> None:
+    found = {name: promise(name) for name in names.split()}
     assert split_by_site(found, SITES, "b").holds(DEGRADED) is holds
     for each in found.values():
         each.disk_id = "another"
     assert not split_by_site(found, SITES, "b").holds(DEGRADED)
 
 
-def test_a_later_vow_means_that_somebody_was_elected_in_between() -> None:
+def test_refused_fence_is_reported_as_a_concurrent_election() -> None:
     later = FenceReply(promised=False)
     with pytest.raises(ConcurrentChange, match="a later epoch"):
-        split_by_site({"a1": vow("a1"), "a2": later}, SITES, "b")
+        split_by_site({"a1": promise("a1"), "a2": later}, SITES, "b")
 
 
-def test_the_list_is_asked_of_the_log_that_a_takeover_would_choose() -> None:
-    found = {"a1": vow("a1", 5, 40, 39), "a2": vow("a2", 6, 12, 8), "a3": vow("a3", 6, 12, 11)}
+def test_loss_report_sources_are_ordered_by_most_recent_log() -> None:
+    found = {
+        "a1": promise("a1", 5, 40, 39),
+        "a2": promise("a2", 6, 12, 8),
+        "a3": promise("a3", 6, 12, 11),
+    }
     donors = split_by_site(found, SITES, "b").donors()
     assert [node for node, _ in donors] == ["a3", "a2", "a1"]
 
 
-def test_whoever_goes_on_is_the_new_set_and_the_old_disks_are_given_up() -> None:
-    fencing = split_by_site({name: vow(name) for name in ("a1", "a2", "b1", "b2")}, SITES, "b")
+def test_promotion_makes_survivors_the_active_set_and_discards_the_old_disks() -> None:
+    fencing = split_by_site({name: promise(name) for name in ("a1", "a2", "b1", "b2")}, SITES, "b")
     ends, configuration = plan_promotion(DEGRADED, "b", fencing, replicas("a3"))
     assert ends.survivors == configuration.active_set == replicas("b1", "b2")
     assert configuration.given_up == replicas("a1", "a2", "a3")
     with pytest.raises(SwitchRefused, match="no replica of site b answers: start its nodes first"):
-        plan_promotion(DEGRADED, "b", split_by_site({"a1": vow("a1")}, SITES, "b"), frozenset())
+        plan_promotion(DEGRADED, "b", split_by_site({"a1": promise("a1")}, SITES, "b"), frozenset())
 
 
 @pytest.mark.parametrize(
@@ -285,7 +289,7 @@ def test_whoever_goes_on_is_the_new_set_and_the_old_disks_are_given_up() -> None
         (DEGRADED.with_set("b", replicas("b1", "b2")), "b", "nothing would be lost"),
     ],
 )
-def test_a_promotion_that_may_not_be_is_refused(
+def test_forced_promotion_is_refused_when_impossible_or_unnecessary(
     configuration: Configuration | None, to: str, words: str
 ) -> None:
     with pytest.raises(SwitchRefused, match=words):
@@ -311,10 +315,10 @@ def test_a_promotion_that_may_not_be_is_refused(
         ([], "", 0),
     ],
 )
-def test_who_survives_and_what_surely_stays(
+def test_survivors_and_their_guaranteed_index_follow_from_the_fence_replies(
     ends: list[tuple[str, int, int, int]], survivors: str, index: int
 ) -> None:
-    found = choose_survivors({each[0]: vow(*each) for each in ends}, replicas("a3"))
+    found = choose_survivors({each[0]: promise(*each) for each in ends}, replicas("a3"))
     if not survivors:
         assert found is None
         return
@@ -323,11 +327,13 @@ def test_who_survives_and_what_surely_stays(
     assert found.index == index
 
 
-def test_up_to_where_the_logs_of_both_sites_are_the_same() -> None:
-    ends = choose_survivors({"b1": vow("b1", 5, 10, 8), "b2": vow("b2", 5, 10, 8)}, frozenset())
+def test_common_log_prefix_of_both_sites_follows_from_the_fence_replies() -> None:
+    ends = choose_survivors(
+        {"b1": promise("b1", 5, 10, 8), "b2": promise("b2", 5, 10, 8)}, frozenset()
+    )
     assert ends is not None
     # Another leader wrote the end of the third: perhaps over what these have uncommitted.
-    others = (vow("a1", 5, 40, 39), vow("a1", 5, 9, 9), vow("a1", 7, 40, 39))
+    others = (promise("a1", 5, 40, 39), promise("a1", 5, 9, 9), promise("a1", 7, 40, 39))
     assert [ends.shared_with(other) for other in others] == [10, 9, 8]
 
 

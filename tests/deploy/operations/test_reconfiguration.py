@@ -70,7 +70,7 @@ ROLL = "restart a2, restart a3, restart a1"
         (topology(members="e1 e2 e3 e4 e5"), "", f"configure, join e4, configure, join e5, {ROLL}"),
     ],
 )
-def test_the_steps_keep_a_quorum_and_end_at_the_new_topology(new, down, steps):
+def test_reconfiguration_steps_keep_a_quorum_and_end_at_the_new_topology(new, down, steps):
     plan = make_plan(status(down=down), new, "me")
     assert text(plan) == steps
     assert replace(plan, done=len(plan.steps)).current == new
@@ -92,7 +92,7 @@ def test_the_steps_keep_a_quorum_and_end_at_the_new_topology(new, down, steps):
         (topology(cluster="other"), "", "`cluster` differs"),
     ],
 )
-def test_an_unsafe_change_is_refused(new, down, why):
+def test_unsafe_reconfiguration_is_refused(new, down, why):
     with pytest.raises(ClusterError, match=why):
         make_plan(status(down=down), new, "me")
 
@@ -114,7 +114,7 @@ def test_postgres_needs_only_one_serving_node():
     assert text(make_plan(status(old), new, "me")) == "stop a2, configure, start a2, restart a1"
 
 
-def test_a_successor_and_its_predecessor_both_have_their_hosts():
+def test_replacement_node_and_replaced_node_both_keep_their_hosts_during_the_change():
     def hosted(last):
         hosts = (Host("h", "", ("a1", "a2", "e1", "e2", "e3")), Host(f"h{last}", "", (last,)))
         return topology(f"a1 a2 {last}", hosts=hosts, tls="/tls")
@@ -123,14 +123,14 @@ def test_a_successor_and_its_predecessor_both_have_their_hosts():
     assert [both.host_of(name).name for name in ("a3", "a4")] == ["ha3", "ha4"]
 
 
-def test_a_new_login_is_not_taken_for_a_new_machine():
+def test_changed_ssh_login_is_not_treated_as_a_new_machine():
     old, new = (topology(hosts=(Host("h", ssh, ("a3",)),)) for ssh in ("me@h", "you@h"))
     with pytest.raises(ClusterError, match="`ssh` of h differs"):
         make_plan(status(old), new, "me")
 
 
 @pytest.mark.parametrize("done", [1, 2])
-def test_an_abandoned_move_is_undone(done):
+def test_abandoned_node_move_is_undone(done):
     abandoned = replace(make_plan(status(), topology("a1 a2 a3'"), "me"), done=done)
     back = make_plan(status(abandoned.current, "a3"), topology(), "me", abandoned=abandoned)
     assert text(back) == "stop a3, configure, start a3"
@@ -157,7 +157,7 @@ def test_a_change_resumes_at_the_interrupted_step_and_fences_its_first_command(e
     assert Reconfiguration(own).unfinished is None
 
 
-def test_a_change_waits_for_a_drill_and_a_cutover_for_the_change(etcd):
+def test_reconfiguration_is_blocked_by_a_drill_and_blocks_a_cutover(etcd):
     own = topology(cluster=f"c{secrets.token_hex(4)}", etcd=etcd.members)
     plan = Plan(own, own, (Step(Action.RESTART, "a1"),), "me")
     DrillLock(own).acquire("site-loss", 600)
@@ -168,7 +168,7 @@ def test_a_change_waits_for_a_drill_and_a_cutover_for_the_change(etcd):
     assert (during, cutover._is_reconfiguring()) == ([True], False)
 
 
-def test_a_record_of_format_1_is_read():
+def test_reconfiguration_record_in_format_1_is_read():
     stored = Path(__file__).with_name("reconfiguration-1.json").read_bytes()
     plan = msgspec.json.decode(stored, type=Plan)
     expected = topology("a1 a2 a3'", limits=Limits(batches_under_way=4))  # the default at that time

@@ -73,7 +73,7 @@ def test_other_spellings_give_the_same_window(file, old, new):
         ("[[window]]", f"{TEXT}[[window]]", "night: two windows have this id"),
     ],
 )
-def test_a_mistake_is_refused_when_the_file_is_read(file, old, new, message):
+def test_invalid_window_file_is_refused_when_read(file, old, new, message):
     file.write_text(TEXT.replace(old, new))
     with pytest.raises(ClusterError, match=rf"windows\.toml: .*{re.escape(message)}"):
         read(file, 1)
@@ -128,7 +128,7 @@ def test_a_dry_run_warns_of_a_window_that_starts_at_once(file, leader, capsys):
     assert leader.stored == Windows()
 
 
-def test_a_terminal_is_asked_first(leader, monkeypatch):
+def test_window_apply_asks_for_confirmation_on_a_tty(leader, monkeypatch):
     monkeypatch.setattr("deploy.cli.actions.is_interactive", lambda: True)
     monkeypatch.setattr("click.termui.visible_prompt_func", lambda _: "n")
     with pytest.raises(click.Abort):
@@ -146,7 +146,7 @@ def test_a_change_during_the_prompt_is_not_overwritten(leader, monkeypatch):
         cli.end.callback(None, "night")
 
 
-def test_end_closes_an_active_window_now(leader):
+def test_window_end_closes_an_active_window_immediately(leader):
     leader.now_ms = START + MINUTE
     cli.end.callback(None, "night")
     assert leader.stored.windows == (replace(NIGHT, end_ms=START + MINUTE),)

@@ -10,7 +10,7 @@ import pytest
 from coordinator.configuration import SwitchRefused
 from deploy.operations import site_switch
 from kessai_wire import control_pb2 as pb
-from tests.deploy.fakes import FakeNode, Two, status, two_sites
+from tests.deploy.fakes import FakeNode, FakeSites, status, two_sites
 from tests.etcd_cluster import EtcdCluster
 
 BY = "kumi@counter"
@@ -18,7 +18,7 @@ A_SITE = ("a1", "a2", "a3")
 
 
 def led(on_switch: Callable[[str], pb.MoveReply], reason: str = "") -> Callable[[str], FakeNode]:
-    """Nodes of which a1 leads, and does this when it is told to switch."""
+    """A node factory in which a1 leads and handles SwitchSite with `on_switch`."""
 
     def make(name: str) -> FakeNode:
         says = status(name, leads=name == "a1")
@@ -34,7 +34,7 @@ def following(name: str) -> FakeNode:
 
 @pytest.mark.parametrize("dies", [False, True])
 def test_a_planned_switch_goes_through_the_leader(etcd: EtcdCluster, dies: bool) -> None:
-    box: list[Two] = []
+    box: list[FakeSites] = []
 
     def switched(site: str) -> pb.MoveReply:
         box[0].leads("b2", 9)
@@ -67,7 +67,7 @@ def test_a_planned_switch_goes_through_the_leader(etcd: EtcdCluster, dies: bool)
         (True, "called off: b1 did not catch up", "aborted, a1 still leads in site a: called off"),
     ],
 )
-def test_what_the_leader_refuses_or_calls_off_is_told(
+def test_switchover_rejected_or_aborted_by_the_leader_reports_the_reason(
     etcd: EtcdCluster, started: bool, reason: str, words: str
 ) -> None:
     reply = pb.MoveReply(started=started, reason=reason, target="b1")
@@ -78,14 +78,14 @@ def test_what_the_leader_refuses_or_calls_off_is_told(
         site_switch.switch(two.topology, "b", by=BY)
 
 
-def test_an_only_site_has_none_to_switch_to(etcd: EtcdCluster) -> None:
+def test_switchover_is_refused_with_only_one_site(etcd: EtcdCluster) -> None:
     with two_sites(etcd) as two:
         alone = msgspec.structs.replace(two.topology, sites=two.topology.sites[:1])
         with pytest.raises(SwitchRefused, match="a is the only site"):
             site_switch.switch(alone, "a", by=BY)
 
 
-def test_without_a_leader_it_goes_to_etcd(etcd: EtcdCluster) -> None:
+def test_switchover_is_written_directly_to_etcd_without_a_leader(etcd: EtcdCluster) -> None:
     with two_sites(etcd, following, silent=A_SITE) as two:
 
         def say(line: str) -> None:
@@ -101,14 +101,14 @@ def test_without_a_leader_it_goes_to_etcd(etcd: EtcdCluster) -> None:
         assert [event.kind for event in two.events()] == ["site-switch"]
 
 
-def test_without_a_leader_and_without_a_standby_in_sync(etcd: EtcdCluster) -> None:
+def test_direct_switchover_is_refused_when_the_standby_is_not_in_sync(etcd: EtcdCluster) -> None:
     with two_sites(etcd, following, silent=A_SITE, standby=("b1",)) as two:
         with pytest.raises(SwitchRefused, match="site b is not in sync"):
             site_switch.switch(two.topology, "b", by=BY)
         assert two.active_site() == "a"
 
 
-def test_nobody_comes_to_lead(etcd: EtcdCluster) -> None:
+def test_switchover_times_out_when_no_leader_is_elected(etcd: EtcdCluster) -> None:
     with (
         two_sites(etcd, following, silent=A_SITE) as two,
         pytest.raises(SwitchRefused, match="after 1 s no node serves there; there is no leader"),

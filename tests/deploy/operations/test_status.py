@@ -1,4 +1,4 @@
-"""What is shown of a cluster, and what an operator is told of it."""
+"""The output of `kessai status`, and the alarms that each cluster state raises."""
 
 from __future__ import annotations
 
@@ -111,7 +111,9 @@ BEHIND = PeerStatus("a3", "da3", True, 1000, 3)
         ),
     ],
 )
-def test_the_alarms_of_one_site(changed: dict[str, NodeStatus | None], raised: list[str]) -> None:
+def test_each_fault_of_a_single_site_cluster_raises_its_alarm(
+    changed: dict[str, NodeStatus | None], raised: list[str]
+) -> None:
     assert alarms(seen({**cluster(), **changed}, topology=ONE)) == raised
 
 
@@ -137,14 +139,14 @@ def text(part: Table) -> list[list[str]]:
     return [line.split() for line in out.getvalue().splitlines()[1:]]
 
 
-def test_the_leader_serves_and_is_of_the_latest_epoch() -> None:
+def test_reported_leader_is_the_serving_node_with_the_highest_epoch() -> None:
     assert leader_of({**cluster(), "a1": status("a1", "leader", serving=False)}) is None
     leader = leader_of({**cluster(), "a2": status("a2", "leader", epoch=6)})
     assert leader is not None
     assert leader.node == "a2"
 
 
-def test_two_sites_at_a_glance() -> None:
+def test_status_of_a_healthy_two_site_cluster_lists_sites_nodes_and_coordinators() -> None:
     sight = seen(both())
     assert alarms(sight) == []
     assert view.headline(sight) == "renewed: a1 leads epoch 5 in site a, in sync"
@@ -160,7 +162,7 @@ def test_two_sites_at_a_glance() -> None:
     )
 
 
-def test_people_read_names_not_disks_and_programs_read_everything() -> None:
+def test_text_status_omits_disk_ids_and_json_status_keeps_them() -> None:
     change = f"evict b1/{'0a' * 16} b2/{'1b' * 16} (configuration 108)"
     sight = seen(both(last_set_change=change))
     assert list(view.reasons(sight)) == ["last membership change  evict b1 b2 (configuration 108)"]
@@ -171,7 +173,7 @@ def test_people_read_names_not_disks_and_programs_read_everything() -> None:
     assert found["etcd"] == {"e1": True, "e2": True, "e3": True}
 
 
-def test_degraded() -> None:
+def test_out_of_sync_standby_site_raises_degraded_alarms() -> None:
     statuses = both(last_set_change="site b dropped: silent for 1500 ms")
     assert statuses["a1"] is not None
     statuses["a1"] = replace(statuses["a1"], standby_in_sync=(), mode="degraded")
@@ -193,7 +195,7 @@ def test_degraded() -> None:
     ]
 
 
-def test_what_one_more_loss_would_do() -> None:
+def test_redundancy_alarms_state_the_effect_of_one_more_failure() -> None:
     statuses = both()
     leader = statuses["a1"]
     assert leader is not None
@@ -220,7 +222,7 @@ def test_what_one_more_loss_would_do() -> None:
     assert with_sets(2, 0) == ["one more failure stops payments: 2 in sync, copies_min 2"]
 
 
-def test_coordinators_that_are_silent_or_propose() -> None:
+def test_silent_coordinators_and_failover_proposals_raise_alarms() -> None:
     reports = (
         report("a", at_ms=NOW_MS - 12_000, proposal="switch to c"),
         report("b", proposal="switch to b: site a has served nobody for 1300 ms"),
@@ -234,7 +236,7 @@ def test_coordinators_that_are_silent_or_propose() -> None:
     assert text(view.coordinators(sight))[2] == ["cw", "witness", "never"]
 
 
-def test_etcd_members_away() -> None:
+def test_unreachable_etcd_members_raise_alarms() -> None:
     assert alarms(seen(both(), etcd=(True, False, True))) == [
         "etcd member down: e2; another failure loses quorum and disables failover"
     ]
@@ -258,7 +260,7 @@ def test_a_full_etcd_is_not_reported_as_members_down():
         assert second == "etcd member down: e2"
 
 
-def test_a_disk_that_was_given_up_needs_a_person() -> None:
+def test_discarded_disk_raises_an_alarm_that_advises_new_disk() -> None:
     configuration = Configuration(
         "c1",
         "b",
@@ -273,7 +275,7 @@ def test_a_disk_that_was_given_up_needs_a_person() -> None:
     ]
 
 
-def test_without_a_leader_etcd_says_who_counts() -> None:
+def test_status_reads_membership_from_etcd_without_a_leader() -> None:
     configuration = Configuration(
         "c1", "b", {"a": frozenset(), "b": frozenset([ReplicaId("b1", "db1")])}, 1
     )
@@ -291,14 +293,14 @@ def test_without_a_leader_etcd_says_who_counts() -> None:
 
 
 def legacy(**changed: object) -> dict[str, NodeStatus | None]:
-    """Two in the active site, and one that is fed in batches; `changed` in what a1 says."""
+    """Two active nodes and an asynchronous standby; `changed` overrides the status of a1."""
     b1 = PeerStatus("b1", "db1", True, 1200, 3, "b", "in batches")
     said: dict[str, object] = {"mode": "batches", "copies_min": 1, "peers": (b1,), **changed}
     leader = status("a1", "leader", in_sync=("a1/da1", "a2/da2"), **said)
     return {"a1": leader, "a2": status("a2"), "b1": status("b1")}
 
 
-def test_a_standby_that_is_fed_in_batches_is_no_alarm_and_said_in_words() -> None:
+def test_asynchronous_standby_is_shown_as_such_and_its_batch_lag_raises_no_alarm() -> None:
     sight = seen(legacy(), topology=LEGACY)
     assert alarms(sight) == []
     assert alarms(seen({**legacy(), "b1": None}, topology=LEGACY)) == ["b1 is unreachable"]
@@ -309,7 +311,7 @@ def test_a_standby_that_is_fed_in_batches_is_no_alarm_and_said_in_words() -> Non
     assert text(view.table(sight))[2][:5] == ["b1", "b", "follower", "5", "never"]
 
 
-def test_what_the_site_that_settles_does_not_offer() -> None:
+def test_services_missing_at_the_active_site_raise_an_alarm() -> None:
     leader = replace(
         status("b1", "leader"), active_site="b", in_sync=("b1/db1",), copies_min=1, mode="degraded"
     )
@@ -345,18 +347,20 @@ def run_status(monkeypatch):
 @pytest.mark.parametrize(
     ("state", "plain", "check"), [(HEALTHY, 0, 0), (DEGRADED, 0, 1), (DOWN, 1, 2)]
 )
-def test_check_tells_healthy_from_degraded_and_down(run_status, state, plain, check):
+def test_status_check_exit_code_distinguishes_healthy_degraded_and_down(
+    run_status, state, plain, check
+):
     assert run_status([state]).exit_code == plain
     assert run_status([state], "--check").exit_code == check
     assert run_status([state], "--wait", "0").exit_code == check
 
 
-def test_wait_returns_when_the_cluster_has_recovered(run_status):
+def test_status_wait_returns_when_the_cluster_has_recovered(run_status):
     result = run_status([DOWN, DEGRADED, HEALTHY], "--wait", "--json")
     assert (result.exit_code, json.loads(result.stdout)["health"]) == (0, "healthy")
 
 
-def test_an_open_window_is_on_the_first_line(run_status):
+def test_open_service_window_is_shown_in_the_status_headline(run_status):
     result = run_status([HEALTHY], "--check", windows=[Window("night", 0, 3_600_000, ())])
     assert result.exit_code == 1
     assert result.output.splitlines()[0].endswith("window night until 1970-01-01 10:00 JST")
@@ -380,7 +384,7 @@ def test_alarms_have_codes_and_a_japanese_summary(run_status):
 @pytest.mark.parametrize(
     ("reach", "code"), [(Reach.SILENT, "standby-down"), (Reach.ANSWERS, "standby-out-of-sync")]
 )
-def test_a_lost_standby_site_is_told_from_a_lost_link(reach, code):
+def test_lost_standby_site_is_distinguished_from_a_lost_link(reach, code):
     statuses = both() | dict.fromkeys(("b1", "b2", "b3"))
     statuses["a1"] = replace(statuses["a1"], standby_in_sync=(), mode="degraded")
     witness = report("witness", nodes=(NodeObservation("b1", "b", reach, 9000),))

@@ -58,7 +58,7 @@ def test_a_dsn_with_a_password_or_bad_syntax_is_refused_without_being_quoted(tmp
         ("[postgres]", "[postgres.patroni]\nretry_timeout_s = 10", "expected ttl_s"),
     ],
 )
-def test_an_impossible_database_is_refused(tmp_path, old, new, message):
+def test_invalid_postgres_table_is_refused(tmp_path, old, new, message):
     with pytest.raises(TopologyError, match=message):
         load(edited(tmp_path, new, old))
 
@@ -70,14 +70,14 @@ def test_any_path_survives_in_a_generated_dsn(path):
     assert conninfo_to_dict(format_dsn(options)) == options
 
 
-def test_only_a_postgres_topology_stores_the_table(tmp_path):
+def test_postgres_table_is_stored_only_for_a_postgres_topology(tmp_path):
     topology = with_certificates(find("postgres-3node"), tmp_path)
     assert decode(dump(topology)) == topology
     embedded = find("renewed-3node")
     assert b"postgres" not in dump(embedded) + dump(embedded.settings("a1", Path()))
 
 
-def test_two_sites_wait_for_more_standbys_than_one_site_has():
+def test_two_sites_require_more_synchronous_standbys_than_one_site_has():
     assert synchronous_count(find("postgres-3node")) == 1
     assert synchronous_count(find("postgres-two-sites")) == 3
 
@@ -111,7 +111,7 @@ def test_a_host_receives_the_files_that_the_dsn_names(tmp_path):
         ("cutover next", "kessai database import"),
     ],
 )
-def test_a_command_of_the_embedded_engine_names_the_database_tool(tmp_path, command, tool):
+def test_embedded_only_command_on_postgres_names_the_database_tool_to_use(tmp_path, command, tool):
     result = kessai(*command.split(), "-t", str(edited(tmp_path, "")))
     assert result.exit_code != 0
     assert tool in result.output

@@ -1,10 +1,10 @@
 import pytest
 
-from tests.deploy.sales.shop import open_shop
+from tests.deploy.sales.harness import open_harness
 
 
 @pytest.fixture(params=["embedded", "postgres"])
-def shop(request, tmp_path):
+def harness(request, tmp_path):
     dsn = request.getfixturevalue("database") if request.param == "postgres" else ""
-    with open_shop(tmp_path, dsn) as opened:
+    with open_harness(tmp_path, dsn) as opened:
         yield opened

@@ -4,7 +4,7 @@ import pytest
 
 from deploy.sales.certificates import browser_bundle, enrol
 from tests.deploy.sales.test_site import net
-from tests.deploy.web.pages import LONG_MS, browser, can_be_used_by_all
+from tests.deploy.web.pages import LONG_MS, assert_accessible, browser
 
 pytestmark = pytest.mark.soak
 
@@ -13,32 +13,32 @@ def yen(text):
     return int(re.sub("[¥,]", "", text))
 
 
-def test_10001_sales_are_listed_once_each_while_more_arrive(shop):
+def test_10001_sales_are_listed_once_each_while_more_arrive(harness):
     terminals, sold = ("T1", "T2", "T3"), {}
 
     def sell(numbers):
-        commands = [shop.command(100 + n, terminal_id=terminals[n % 3]) for n in numbers]
+        commands = [harness.command(100 + n, terminal_id=terminals[n % 3]) for n in numbers]
         return {
-            r.rrn: c.amount_minor for r, c in zip(shop.submit(*commands), commands, strict=True)
+            r.rrn: c.amount_minor for r, c in zip(harness.submit(*commands), commands, strict=True)
         }
 
     for first in range(0, 10_001, 137):
         sold |= sell(range(first, first + 137))
         if first == 40 * 137:
-            closed = sum(net(shop.close(terminal=each).totals) for each in terminals[:2])
-    still_open = sum(net(shop.run(shop.engine.interim(each, 0)).totals) for each in terminals)
-    foreign = shop.pay(1, merchant_id="M2", terminal_id="X1")
-    bundle = browser_bundle(enrol(shop.topology, "M0001"), "secret")
+            closed = sum(net(harness.close(terminal=each).totals) for each in terminals[:2])
+    still_open = sum(net(harness.run(harness.engine.interim(each, 0)).totals) for each in terminals)
+    foreign = harness.pay(1, merchant_id="M2", terminal_id="X1")
+    bundle = browser_bundle(enrol(harness.topology, "M0001"), "secret")
     with browser() as started:
         page = started.new_page(
-            client_certificates=[{"origin": shop.url, "pfx": bundle, "passphrase": "secret"}],
+            client_certificates=[{"origin": harness.url, "pfx": bundle, "passphrase": "secret"}],
             ignore_https_errors=True,
         )
         page.set_default_timeout(LONG_MS)
-        page.goto(shop.url)
+        page.goto(harness.url)
         shown = [yen(page.inner_text(f"#{name}")) for name in ("net", "closed", "open")]
         assert shown == [closed + still_open, closed, still_open]
-        can_be_used_by_all(page)
+        assert_accessible(page)
         listed = []
         while True:
             rows = (row.split("\t") for row in page.inner_text("#transactions tbody").splitlines())
@@ -57,5 +57,5 @@ def test_10001_sales_are_listed_once_each_while_more_arrive(shop):
             ("/week?lang=ja&theme=dark", 200),
             ("/?day=2020-01-01", 200),
         ):
-            assert page.goto(shop.url + path).status == status
-            can_be_used_by_all(page)
+            assert page.goto(harness.url + path).status == status
+            assert_accessible(page)

@@ -10,7 +10,7 @@ from deploy.sales.certificates import client_context
 from deploy.sales.server import serving
 from deploy.topology import find
 from kessai import Client
-from tests.deploy.sales.shop import DAY, csv_rows
+from tests.deploy.sales.harness import DAY, csv_rows
 from tests.deploy.small import leading
 from tests.waiting import LIMIT_S, until
 
@@ -26,7 +26,7 @@ def relies_on(node, site):
 @pytest.mark.soak
 @pytest.mark.parametrize("name", ["renewed-3node", "postgres-two-sites"])
 @pytest.mark.parametrize(("fault", "lost"), [("kill", "a"), ("kill", "b"), ("pause", "b")])
-def test_the_site_survives_the_loss_of_either_site(tmp_path, name, fault, lost):
+def test_sales_site_survives_the_loss_of_either_cluster_site(tmp_path, name, fault, lost):
     with opened(Kind.PROCESSES, find(name), tmp_path / "cluster") as cluster:
         cluster.start(wait_s=LIMIT_S)
         leading(cluster, spans_both_sites)

@@ -10,7 +10,7 @@ from node.postgres import move, schema
 from node.postgres.sales import open_day
 from node.storage import sales
 from tests.deploy.local.test_migrations import FIRST, SECOND, unpack
-from tests.deploy.sales.shop import open_shop
+from tests.deploy.sales.harness import open_harness
 from tests.node.driver import alone
 from tests.node.driver.test_windows import put
 from tests.node.postgres.nodes import CLUSTER
@@ -26,18 +26,18 @@ def discovery(request, monkeypatch):
     monkeypatch.setattr(sales, "_BATCH_ROWS", 2)
 
 
-def test_terminals_are_found_as_they_appear_and_change_hands(tmp_path, discovery):
-    with open_shop(tmp_path) as shop:
-        assert shop.rows() == []
-        assert shop.run(put(shop.engine)) == ""  # a record without a terminal
-        keys = [shop.pay(1, terminal_id=name).key for name in ("T", "T-1", "T0", "-")]
-        assert {row["key"].lstrip("'") for row in shop.rows()} == set(keys)
+def test_merchant_terminals_are_discovered_as_they_appear_or_change_owner(tmp_path, discovery):
+    with open_harness(tmp_path) as harness:
+        assert harness.rows() == []
+        assert harness.run(put(harness.engine)) == ""  # a record without a terminal
+        keys = [harness.pay(1, terminal_id=name).key for name in ("T", "T-1", "T0", "-")]
+        assert {row["key"].lstrip("'") for row in harness.rows()} == set(keys)
         for merchant in ("M2", "M3", "M4"):
-            shop.pay(1, merchant_id=merchant)
-            shop.close(merchant)
-        shop.submit(*(shop.command(1, terminal_id="T") for _ in range(600)))
-        assert len(shop.rows(merchant="M3")) == 1
-        assert len(shop.rows()) == 604
+            harness.pay(1, merchant_id=merchant)
+            harness.close(merchant)
+        harness.submit(*(harness.command(1, terminal_id="T") for _ in range(600)))
+        assert len(harness.rows(merchant="M3")) == 1
+        assert len(harness.rows()) == 604
 
 
 def booked_by(release, folder):
@@ -49,32 +49,36 @@ def booked_by(release, folder):
     return recovered.meta.cluster_id, [each for each in records if each.close_number]
 
 
-def assert_shown(shop, booked):
+def assert_shown(harness, booked):
     shown = {
         row["key"]: int(row["amount"])
         for merchant, day in {(r.merchant, business_date_of(r.receipt.key)) for r in booked}
-        for row in shop.rows(f"day={day}", merchant)
+        for row in harness.rows(f"day={day}", merchant)
     }
     assert len(booked) >= 20
     assert [shown[each.receipt.key] for each in booked] == [each.amount_minor for each in booked]
 
 
 @pytest.mark.parametrize("release", [FIRST, SECOND])
-def test_the_sales_of_a_release_appear_on_the_site(tmp_path, monkeypatch, discovery, release):
+def test_sales_stored_by_an_earlier_release_appear_on_the_sales_site(
+    tmp_path, monkeypatch, discovery, release
+):
     cluster_id, booked = booked_by(release, tmp_path)
     monkeypatch.setattr(alone, "CLUSTER", cluster_id)
-    with open_shop(tmp_path / "data") as shop:
-        assert_shown(shop, booked)
+    with open_harness(tmp_path / "data") as harness:
+        assert_shown(harness, booked)
 
 
-def test_the_sales_of_a_release_appear_after_a_move_to_postgres(tmp_path, empty_database):
+def test_sales_stored_by_an_earlier_release_appear_after_a_move_to_postgres(
+    tmp_path, empty_database
+):
     _, booked = booked_by(SECOND, tmp_path)
     move.import_ledger(*replicas(tmp_path / "data"), empty_database, CLUSTER)
-    with open_shop(tmp_path, empty_database) as shop:
-        assert_shown(shop, booked)
+    with open_harness(tmp_path, empty_database) as harness:
+        assert_shown(harness, booked)
 
 
-def test_a_replica_that_installs_a_snapshot_is_as_of_that_snapshot(tmp_path):
+def test_replica_reports_the_snapshot_time_as_its_freshness_after_installing_it(tmp_path):
     ahead, _, _ = settled_and_flushed(tmp_path / "ahead", 3)
     behind, listener, _ = settled_and_flushed(tmp_path / "behind", 1)
     with closing(ahead), closing(behind):
@@ -85,7 +89,7 @@ def test_a_replica_that_installs_a_snapshot_is_as_of_that_snapshot(tmp_path):
 
 
 @pytest.mark.soak
-def test_a_disconnected_postgres_standby_is_read_only_without_a_primary(tmp_path):
+def test_disconnected_postgres_standby_is_queried_only_when_there_is_no_primary(tmp_path):
     with PostgresServer(tmp_path) as primary:
         schema.initialise(primary.dsn(), CLUSTER)
         primary.execute(

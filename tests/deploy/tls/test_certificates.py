@@ -43,7 +43,7 @@ def run(*arguments: str) -> Result:
     return CliRunner().invoke(main, ["certificates", *arguments])
 
 
-def test_what_is_made_is_good_until_it_is_another_ones(tmp_path: Path) -> None:
+def test_check_accepts_new_certificates_and_reports_swapped_or_missing_ones(tmp_path: Path) -> None:
     options = ("-t", "one-site-3node", "--folder", str(tmp_path))
     assert run("create", *options).exit_code == 0
     assert run("check", *options).exit_code == 0
@@ -65,7 +65,7 @@ def test_a_renewal_keeps_the_host_names_of_the_sales_site(tmp_path: Path) -> Non
     assert "unchanged" not in created.output
 
 
-def test_nobody_gets_the_place_of_another_holder(tmp_path: Path) -> None:
+def test_issuing_a_certificate_never_overwrites_that_of_another_holder(tmp_path: Path) -> None:
     options = ("-t", "one-site-3node", "--folder", str(tmp_path))
     assert run("create", *options).exit_code == 0
     for holder in ("watcher/a1", "gateway/operator", "terminal/a1/a2", "operator/e1"):
@@ -75,13 +75,13 @@ def test_nobody_gets_the_place_of_another_holder(tmp_path: Path) -> None:
     assert run("check", *options).exit_code == 0
 
 
-def test_only_what_can_be_somebodys_name_is_revoked() -> None:
+def test_revoke_rejects_a_malformed_holder_name() -> None:
     """Else it would be said that a terminal is shut out which is not."""
     for holder in ("terminal/M42", "terminal/T7/M42/", "till/M42/T7", "node"):
         assert run("revoke", holder, "-t", "one-site-3node").exit_code == 2
 
 
-def test_the_page_says_who_may_call_what() -> None:
+def test_documented_permission_table_matches_the_code() -> None:
     page = (ROOT / "docs" / "operations" / "certificates.md").read_text()
     assert table() in page
 
@@ -169,7 +169,7 @@ def test_revoke_warns_of_its_limits_and_renewal_skips_what_it_revoked(cli, tmp_p
     assert pki.snapshot(stolen) == before
 
 
-def test_off_and_tilde_are_not_directory_names(tmp_path, monkeypatch):
+def test_tls_setting_off_and_tilde_are_not_taken_as_literal_directory_names(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     sample = (ROOT / "deploy/topologies/one-site-3node.toml").read_text()
@@ -181,7 +181,7 @@ def test_off_and_tilde_are_not_directory_names(tmp_path, monkeypatch):
 
 
 @given(st.sampled_from(Role), st.text("aZ7-/.*# ", max_size=8))
-def test_an_accepted_holder_round_trips_and_stays_in_the_directory(role, name):
+def test_accepted_holder_name_round_trips_and_cannot_escape_the_directory(role, name):
     with suppress(InputError):
         holder = parse_holder(f"{role.upper()}/{name}")
         assert parse_holder(str(holder)) == holder
@@ -204,7 +204,7 @@ def sale(shop: str, terminal: str, stan: int) -> pb.SettleRequest:
     return front.sale(merchant_id=shop, terminal_id=terminal, stan=stan)
 
 
-def test_a_gateway_speaks_for_its_terminals_and_not_more_often_than_it_may(tmp_path: Path) -> None:
+def test_gateway_is_limited_to_its_own_terminals_and_its_call_rate(tmp_path: Path) -> None:
     made_of = small.topology("gates")
     made_of = replace(
         made_of,

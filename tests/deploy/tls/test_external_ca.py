@@ -48,7 +48,9 @@ def prepare(folder):
     Folder(folder.parent / "root").prepare(replace(ONE_SITE, tls=str(folder)), in_use=False)
 
 
-def test_a_cluster_takes_a_payment_on_rsa_intermediates_and_writes_nothing(company, tmp_path):
+def test_cluster_settles_with_external_rsa_intermediates_and_writes_no_certificate(
+    company, tmp_path
+):
     before = pki.snapshot(company)
     topology = replace(small.topology("one-site"), tls=str(company))
     topology = replace(topology, etcd=topology.etcd[:1])
@@ -111,7 +113,7 @@ def test_a_cluster_bundle_that_admits_terminals_to_etcd_is_refused(issued, compa
         (("a1.key", "cluster-ca.pem", "a1.pem"), "expected one URI SAN"),
     ],
 )
-def test_up_explains_a_wrongly_assembled_file(issued, company, parts, message):
+def test_up_explains_a_wrongly_assembled_certificate_file(issued, company, parts, message):
     content = b"".join((issued / "pki" / name).read_bytes() for name in parts)
     (company / "a1/certificate.pem").write_bytes(content)
     with pytest.raises(CertificateError, match=f"node/a1: .*{message}"):
@@ -129,7 +131,7 @@ def test_a_node_does_not_start_with_a_shared_root(issued, company, tmp_path):
     assert "terminals could write to etcd" in done.stderr
 
 
-def test_up_explains_a_missing_address_or_usage(tmp_path):
+def test_up_explains_a_certificate_without_the_required_address_or_key_usage(tmp_path):
     holders = [
         each._replace(hosts=()) if each.name == "a1" else each
         for each in certificates.holders(ONE_SITE)
@@ -140,7 +142,9 @@ def test_up_explains_a_missing_address_or_usage(tmp_path):
 
 
 @pytest.mark.parametrize("exists", [False, True])
-def test_up_fills_a_missing_or_empty_directory_but_not_a_lost_one(tmp_path, exists):
+def test_up_creates_certificates_in_a_new_directory_but_does_not_replace_lost_ones(
+    tmp_path, exists
+):
     folder = tmp_path / "tls"
     if exists:
         folder.mkdir()
@@ -225,7 +229,7 @@ kessai.main()
 
 
 @pytest.mark.soak
-def test_the_runbook_works_as_written(tmp_path):
+def test_certificate_runbook_works_as_written(tmp_path):
     """Only the ports and the state directory differ."""
     sample = "deploy/topologies/one-site-3node.toml"
     topology = small.on_free_ports(pki.ROOT / sample)

@@ -42,12 +42,12 @@ def test_urls_and_relative_paths_reach_the_nodes_in_canonical_form(tmp_path):
         (f"{LOCAL}[[etcd]]{MEMBERS}", "not both"),
     ],
 )
-def test_a_mistake_is_named(tmp_path, table, message):
+def test_invalid_external_etcd_table_is_rejected_with_the_cause(tmp_path, table, message):
     with pytest.raises(TopologyError, match=message):
         loaded(tmp_path, table)
 
 
-def test_the_key_is_omitted_from_generated_files_when_unset():
+def test_external_etcd_key_is_omitted_from_generated_files_when_unset():
     made = find("renewed-3node")
     for each in (made, made.settings("a1", Path()), made.coordinator_settings("ca")):
         assert b"external_etcd" not in dump(each)
@@ -55,7 +55,7 @@ def test_the_key_is_omitted_from_generated_files_when_unset():
 
 @settings(derandomize=True, max_examples=60)
 @given(st.sampled_from(["", "https://", "x://"]), st.text("a1.:[]/Ａ ", max_size=5), st.text("/aé"))
-def test_any_value_is_refused_or_normalised_for_good(scheme, host, prefix):
+def test_any_external_etcd_value_is_refused_or_normalised_idempotently(scheme, host, prefix):
     with suppress(InputError):
         once = normalise(ExternalEtcd((f"{scheme}{host}:2379",), prefix, "ca"), Path("/a"))
         assert normalise(once, Path("/b")) == once

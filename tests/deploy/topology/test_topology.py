@@ -29,7 +29,7 @@ def mine(tmp_path: Path) -> Path:
     return tmp_path / "mine.toml"
 
 
-def test_the_default_is_what_the_documents_say() -> None:
+def test_default_topology_has_the_documented_nodes_and_settings() -> None:
     loaded = topology.load(topology.DEFAULT)
     assert [node.name for node in loaded.nodes] == ["a1", "a2", "a3", "b1", "b2", "b3"]
     assert loaded.nodes[0].terminals == "127.0.0.1:7101"
@@ -40,7 +40,7 @@ def test_the_default_is_what_the_documents_say() -> None:
     assert loaded.switching == Switching()
 
 
-def test_what_stands_at_a_place() -> None:
+def test_processes_are_listed_by_failure_domain() -> None:
     loaded = topology.load(topology.DEFAULT)
     assert {place: " ".join(loaded.at(place)) for place in loaded.places()} == {
         "a": "a1 a2 a3 e1 ca",
@@ -50,7 +50,7 @@ def test_what_stands_at_a_place() -> None:
     assert topology.load(ONE_SITE).places() == ("a",)
 
 
-def test_programs_read_the_settings_that_were_made_for_them(tmp_path: Path) -> None:
+def test_generated_node_and_coordinator_settings_load_unchanged(tmp_path: Path) -> None:
     loaded = topology.load(topology.DEFAULT)
     file = tmp_path / "settings.json"
     made = loaded.coordinator_settings("cw")
@@ -153,7 +153,7 @@ MISTAKES = {
     ("file", "old", "new", "words"),
     [(file, *mistake) for file, mistakes in MISTAKES.items() for mistake in mistakes],
 )
-def test_a_mistake_is_named_with_its_file(
+def test_topology_error_names_the_file_and_the_cause(
     mine: Path, file: Path, old: str, new: str, words: str
 ) -> None:
     text = file.read_text()
@@ -164,7 +164,7 @@ def test_a_mistake_is_named_with_its_file(
     assert str(caught.value).startswith(f"{mine}: {words}")
 
 
-def test_a_file_that_is_not_there_and_an_even_number_of_etcd_members(mine: Path) -> None:
+def test_missing_file_and_even_etcd_member_count_are_rejected(mine: Path) -> None:
     with pytest.raises(topology.TopologyError, match=r"mine\.toml: cannot be read: No such file"):
         topology.load(mine)
     text = ONE_SITE.read_text()
@@ -173,7 +173,7 @@ def test_a_file_that_is_not_there_and_an_even_number_of_etcd_members(mine: Path)
         topology.load(mine)
 
 
-def test_two_sites_may_do_without_coordinators_and_differ_in_switches(mine: Path) -> None:
+def test_two_site_topology_may_omit_coordinators_and_vary_switch_counts(mine: Path) -> None:
     text = topology.DEFAULT.read_text()
     text = text[: text.index("[[coordinators]]")]
     text = text.replace("switches = 2\n", "", 1).replace("switches = 2", "switches = 1")
@@ -186,7 +186,7 @@ def test_two_sites_may_do_without_coordinators_and_differ_in_switches(mine: Path
     assert loaded.nodes[0].terminals == "198.18.1.11:7101"
 
 
-def test_the_old_system_differs_in_servers_switches_and_standby_alone() -> None:
+def test_legacy_topology_differs_from_the_default_only_in_redundancy() -> None:
     old, new = topology.load(LEGACY), topology.load(topology.DEFAULT)
     assert old.timings == new.timings
     assert old.limits == new.limits
@@ -201,7 +201,7 @@ def test_the_old_system_differs_in_servers_switches_and_standby_alone() -> None:
     assert not old.operators.network_failures
 
 
-def test_programs_are_told_how_the_standby_is_fed_what_is_offered_and_the_paths(
+def test_generated_settings_carry_batch_interval_services_and_network_paths(
     mine: Path, tmp_path: Path
 ) -> None:
     text = LEGACY.read_text().replace(

@@ -39,7 +39,7 @@ def browser() -> Iterator[Browser]:
             started.close()
 
 
-class Served:
+class ConsoleServer:
     """The console of a cluster, at `url`, until it is `stop`ped."""
 
     def __init__(self, cluster: ProcessCluster | None) -> None:
@@ -48,7 +48,7 @@ class Served:
         self._server = server_of(application(cluster.topology if cluster else None), port)
         self._thread = threading.Thread(target=self._server.run)
 
-    def __enter__(self) -> Served:
+    def __enter__(self) -> ConsoleServer:
         self._thread.start()
         while not self._server.started:
             time.sleep(0.01)
@@ -64,7 +64,7 @@ class Served:
 
 @contextmanager
 def paying(cluster: ProcessCluster, rate: float = 60.0) -> Iterator[None]:
-    """Terminals pay at it."""
+    """Generate payment load during the block."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         plan = LoadPlan(
@@ -86,13 +86,13 @@ def paying(cluster: ProcessCluster, rate: float = 60.0) -> Iterator[None]:
             generator.stop()
 
 
-def says(page: Page, part: str, words: str) -> None:
-    """Wait until a part of the page does."""
+def expect_text(page: Page, part: str, words: str) -> None:
+    """Wait until the element with the id `part` contains `words`."""
     expect(page.locator(f"#{part}")).to_contain_text(words, timeout=LONG_MS)
 
 
-def can_be_used_by_all(page: Page) -> None:
-    """axe finds nothing, on a laptop and on a phone, where nothing sticks out."""
+def assert_accessible(page: Page) -> None:
+    """Assert no axe violations and no horizontal overflow, at laptop and phone widths."""
     for width in (1440, 390):
         page.set_viewport_size({"width": width, "height": 900})
         wide = page.evaluate("document.documentElement.scrollWidth")

@@ -38,7 +38,7 @@ def test_idle_time_is_not_downtime(later):
 
 
 @pytest.mark.parametrize("from_ms", [3500, 10_000, 22_000])
-def test_failover_is_not_downtime_while_nobody_pays(from_ms):
+def test_failover_without_traffic_is_not_downtime(from_ms):
     assert observe([*traffic((0, 3000)), 23_000], failover(from_ms, from_ms + 900)) is None
 
 

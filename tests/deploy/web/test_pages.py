@@ -1,4 +1,4 @@
-"""What people see in a browser while something happens to the centre, or to the page itself."""
+"""The console in a real browser, during cluster failures and when its server stops."""
 
 from __future__ import annotations
 
@@ -20,65 +20,72 @@ from deploy.state import PROJECT, STATE
 from deploy.topology import DEFAULT, load
 from deploy.web import observer
 from tests.deploy.small import leading, two_sites
-from tests.deploy.web.pages import LONG_MS, Served, browser, can_be_used_by_all, paying, says
+from tests.deploy.web.pages import (
+    LONG_MS,
+    ConsoleServer,
+    assert_accessible,
+    browser,
+    expect_text,
+    paying,
+)
 
 
-def test_the_console_goes_on_without_the_leader_and_says_when_it_hears_nothing(
+def test_console_survives_leader_loss_and_warns_when_its_updates_stop(
     tmp_path: Path,
 ) -> None:
     with ProcessCluster(two_sites("pages"), tmp_path, owned=True) as cluster:
         cluster.start()
-        with browser() as started, Served(cluster) as served:
+        with browser() as started, ConsoleServer(cluster) as served:
             page = started.new_page(reduced_motion="reduce")
             page.goto(served.url)
-            says(page, "answer", "Serving")
-            can_be_used_by_all(page)
+            expect_text(page, "answer", "Serving")
+            assert_accessible(page)
             before = leading(cluster).node
             cluster.kill([before])
-            says(page, "alarms", f"{before} is unreachable")
-            says(page, "answer", "leader")
+            expect_text(page, "alarms", f"{before} is unreachable")
+            expect_text(page, "answer", "leader")
             expect(page.locator("#map .leader")).not_to_contain_text(before, timeout=LONG_MS)
             # With the keyboard alone: the first key leads past the head, the language is a link.
             page.keyboard.press("Tab")
             expect(page.locator(".skip")).to_be_focused()
             page.get_by_role("link", name="日本語").focus()
             page.keyboard.press("Enter")
-            says(page, "answer", "稼働中")
-            can_be_used_by_all(page)
+            expect_text(page, "answer", "稼働中")
+            assert_accessible(page)
             served.stop()
             expect(page.locator("#no-news")).to_be_visible(timeout=LONG_MS)
 
 
 @pytest.mark.soak
-def test_a_lost_site_and_its_gap_are_seen_and_fifty_pages_cost_the_nodes_no_more(
+def test_console_shows_a_site_outage_and_extra_viewers_add_no_node_polls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(observer, "StatusPoll", Counting)
+    monkeypatch.setattr(observer, "StatusPoll", CountingPoll)
     with ProcessCluster(load(DEFAULT), tmp_path, owned=True) as cluster:
         cluster.start()
-        with browser() as started, Served(cluster) as served, paying(cluster):
+        with browser() as started, ConsoleServer(cluster) as served, paying(cluster):
             page = started.new_page()
             page.goto(served.url)
-            says(page, "answer", "a whole site")
-            asked, since_s = Counting.asked, time.monotonic()
+            expect_text(page, "answer", "a whole site")
+            asked, since_s = CountingPoll.asked, time.monotonic()
             for _ in range(50):
                 threading.Thread(target=_listen, args=(served.url,), daemon=True).start()
             expect(page.locator("#figures")).not_to_contain_text(" 0/s", timeout=LONG_MS)
             cluster.kill([f"site:{leading(cluster).site}"])
-            says(page, "map", "unreachable")
+            expect_text(page, "map", "unreachable")
             expect(page.locator("#course .gone")).to_be_visible(timeout=LONG_MS)
-            says(page, "answer", "one node")
+            expect_text(page, "answer", "one node")
             # Once a second, as for a single page.
-            assert 0 < Counting.asked - asked <= time.monotonic() - since_s + 2
+            assert 0 < CountingPoll.asked - asked <= time.monotonic() - since_s + 2
 
 
-class Counting(StatusPoll):
+class CountingPoll(StatusPoll):
     """Counts how often all nodes are asked."""
 
     asked = 0
 
     def ask(self, timeout_s: float, names: Iterable[str] = ()) -> dict[str, NodeStatus | None]:
-        Counting.asked += 1
+        CountingPoll.asked += 1
         return super().ask(timeout_s, names)
 
 
@@ -92,7 +99,7 @@ def _listen(url: str) -> None:
 
 
 @pytest.mark.soak
-def test_a_drill_is_watched_and_stopped_by_its_button() -> None:
+def test_drill_page_shows_a_live_drill_and_its_button_stops_it() -> None:
     command = [sys.executable, str(PROJECT / "kessai.py")]
     command += ["drill", "run", "leader-crash", "--on", "processes", "--watch"]
     before = set((STATE / "evidence").glob("*"))
@@ -104,8 +111,8 @@ def test_a_drill_is_watched_and_stopped_by_its_button() -> None:
                 break
         page = started.new_page()
         page.goto(f"http://127.0.0.1:{PORT}/drill")
-        says(page, "whole", "live")
-        can_be_used_by_all(page)
+        expect_text(page, "whole", "live")
+        assert_accessible(page)
         page.get_by_role("button", name="Stop and recover").click()
         assert drill.wait() == 130, "interrupted, and healed"
     (folder,) = set((STATE / "evidence").glob("*")) - before

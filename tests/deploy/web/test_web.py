@@ -1,4 +1,4 @@
-"""What the console draws and says, without a cluster or a browser."""
+"""The console's charts and texts, without a cluster or a browser."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NOW_MS = 1_800_000_000_000
 NODES = ("a1", "a2", "a3", "b1", "b2", "b3")
 
 
-def course(*busy: tuple[float, float], rate: int = 100) -> TrafficHistory:
+def traffic_history(*busy: tuple[float, float], rate: int = 100) -> TrafficHistory:
     """Entries of two payments each between these times, in seconds before now."""
     made = TrafficHistory()
     index = 0
@@ -32,8 +32,8 @@ def course(*busy: tuple[float, float], rate: int = 100) -> TrafficHistory:
     return made
 
 
-def test_the_course_has_a_value_for_each_second_and_waits_from_counts() -> None:
-    made = course((10, 0))
+def test_traffic_history_gives_per_second_rates_and_latency_percentiles() -> None:
+    made = traffic_history((10, 0))
     made.sample_latency(NOW_MS - 1000, "a1", [0] * 13)
     made.sample_latency(NOW_MS, "a1", [0, 0, 90, 0, 0, 0, 10, 0, 0, 0, 0, 0, 0])
     assert made.latency(NOW_MS) == (5.0, 100.0)
@@ -41,22 +41,22 @@ def test_the_course_has_a_value_for_each_second_and_waits_from_counts() -> None:
     assert made.plots(NOW_MS, None)["rate"].count("H") == SECONDS
 
 
-def seen(*away: str) -> ConsoleSnapshot:
-    """Site a settles; who is `away` neither answers nor counts."""
-    in_sync = [f"{name}/d{name}" for name in NODES if name not in away]
+def snapshot_without(*down: str) -> ConsoleSnapshot:
+    """A snapshot with site a active, in which the named processes are down."""
+    in_sync = [f"{name}/d{name}" for name in NODES if name not in down]
     active, standby = (tuple(r for r in in_sync if r[0] == site) for site in "ab")
     leads = status(
         "a1", "leader", active_site="a", in_sync=active, standby_in_sync=standby, copies_min=2
     )
     leads = replace(leads, mode="in sync" if standby else "degraded")
-    statuses: dict[str, Any] = {name: None if name in away else status(name) for name in NODES}
-    statuses["a1"] = None if "a1" in away else leads
+    statuses: dict[str, Any] = {name: None if name in down else status(name) for name in NODES}
+    statuses["a1"] = None if "a1" in down else leads
     reports = tuple(
         ReportRecord(1, "a", 0, False, -1, (), place, who, NOW_MS, "automatic", "")
         for place, who in (("a", "ca"), ("b", "cb"), ("witness", "cw"))
-        if who not in away
+        if who not in down
     )
-    etcd = {name: name not in away for name in ("e1", "e2", "e3")}
+    etcd = {name: name not in down for name in ("e1", "e2", "e3")}
     written = EtcdRecords(None, 0, None, (), reports)
     return ConsoleSnapshot(
         ClusterStatus(find("renewed-3node"), statuses, written, etcd, at_ms=NOW_MS)
@@ -64,7 +64,7 @@ def seen(*away: str) -> ConsoleSnapshot:
 
 
 @pytest.mark.parametrize(
-    ("away", "level", "left", "alarm"),
+    ("down", "level", "left", "alarm"),
     [
         ((), "good", "a whole site", ""),
         (("a3",), "good", "a whole site", "a3 が応答しません"),
@@ -75,10 +75,10 @@ def seen(*away: str) -> ConsoleSnapshot:
         (("a1",), "bad", "nothing", "決済停止"),
     ],
 )
-def test_the_first_line_says_what_money_risks(
-    away: tuple[str, ...], level: str, left: str, alarm: str
+def test_console_headline_shows_severity_and_remaining_fault_tolerance(
+    down: tuple[str, ...], level: str, left: str, alarm: str
 ) -> None:
-    told = page(seen(*away), TrafficHistory())
+    told = page(snapshot_without(*down), TrafficHistory())
     assert told["answer"]["level"] == level
     assert told["answer"]["facts"][2][1][0] == left
     assert [each["what"][1] for each in told["alarms"]][:1] == ([alarm] if alarm else [])
@@ -98,7 +98,7 @@ def event(kind, site, index, why=""):
     ],
 )
 def test_entries_at_risk_are_counted_from_the_last_one_in_the_standby(lags, events, note):
-    snapshot = seen("b1", "b2", "b3")
+    snapshot = snapshot_without("b1", "b2", "b3")
     peers = tuple(PeerStatus(f"b{n}", "", False, lag, 9, "b") for n, lag in enumerate(lags, 1))
     leader = replace(snapshot.cluster.leader, peers=peers, last_index=1080)
     cluster = replace(snapshot.cluster, statuses={**snapshot.cluster.statuses, "a1": leader})

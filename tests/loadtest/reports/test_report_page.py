@@ -21,7 +21,7 @@ from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import before_after, compare
 from loadtest.reports.model import Comparison, DowntimeEnd, DrillReport
-from tests.deploy.web.pages import browser, can_be_used_by_all
+from tests.deploy.web.pages import assert_accessible, browser
 from tests.loadtest.told_drill import add_unheard, play, seal
 
 pytestmark = pytest.mark.soak
@@ -161,6 +161,6 @@ def test_report_page_works_offline_in_both_languages_in_a_browser(
         for part in ("table", "svg", ".place .nodes"):
             expect(shown.locator(part).first).to_be_visible()
         expect(body.locator(f"[lang={other}]:visible")).to_have_count(0)
-        can_be_used_by_all(shown)
+        assert_accessible(shown)
     assert (complaints, asked) == ([], [pages[name].as_uri()])
     shown.close()

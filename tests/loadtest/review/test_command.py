@@ -21,7 +21,7 @@ from loadtest.drills.verify import verify
 from loadtest.review.scenarios import LEADER, STEADY
 from loadtest.review.store import RESULTS, ReviewStore
 from loadtest.review.summary import summarise
-from tests.deploy.web.pages import browser, can_be_used_by_all
+from tests.deploy.web.pages import assert_accessible, browser
 from tests.loadtest.review.results import IMPACT, completed, plan_of, stored
 
 ODD_NAME = '東京 <i>"#1" 50%'
@@ -242,12 +242,12 @@ def test_the_page_is_accessible_and_its_links_work(page):
     with browser() as chromium:
         tab = chromium.new_page()
         tab.goto(page.as_uri())
-        can_be_used_by_all(tab)
+        assert_accessible(tab)
         tab.locator("#failures td.chosen a").first.click()
         assert "Leader fails" in tab.locator(":target").inner_text()
         tab.click("[data-set-lang=ja]")
         tab.emulate_media(color_scheme="dark")
-        can_be_used_by_all(tab)
+        assert_accessible(tab)
 
 
 @pytest.mark.soak

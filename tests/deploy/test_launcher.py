@@ -1,4 +1,4 @@
-"""The script `kessai`: when it installs, what, and that a later run does nothing of it.
+"""The `kessai` launcher script: when it installs, and what it rebuilds.
 
 A stand-in for Python on PATH writes down how it was called, so that no test needs the network.
 """
@@ -107,13 +107,13 @@ def checkout(tmp_path: Path) -> Checkout:
 
 @pytest.fixture
 def installed(checkout: Checkout) -> Checkout:
-    """One in which a command has run before."""
+    """A checkout in which the launcher has already installed everything."""
     checkout.run()
     checkout.calls()
     return checkout
 
 
-def test_the_first_run_installs_and_hands_over(checkout: Checkout) -> None:
+def test_launcher_installs_on_first_run_then_runs_the_command(checkout: Checkout) -> None:
     status, out, err = checkout.run("status", "--json", "two words")
     assert (status, out) == (0, "ran: status --json two words\n")
     assert [line.partition(" (")[0] for line in err.splitlines()] == [
@@ -125,7 +125,7 @@ def test_the_first_run_installs_and_hands_over(checkout: Checkout) -> None:
     assert "--require-hashes" in checkout.calls()
 
 
-def test_a_later_run_only_hands_over(installed: Checkout) -> None:
+def test_launcher_skips_installation_on_later_runs(installed: Checkout) -> None:
     assert installed.run("pay") == (0, "ran: pay\n", "")
     assert "pip" not in installed.calls()
 
@@ -141,7 +141,7 @@ def test_a_later_run_only_hands_over(installed: Checkout) -> None:
         ("proto/build_hook.py", False),
     ],
 )
-def test_what_is_made_anew_is_what_was_made_from_something_that_has_changed(
+def test_launcher_rebuilds_only_the_parts_whose_inputs_changed(
     installed: Checkout, changed: str, everything: bool
 ) -> None:
     """Packages and stubs, or the stubs alone."""
@@ -158,7 +158,9 @@ def test_what_is_made_anew_is_what_was_made_from_something_that_has_changed(
     assert ("--require-hashes" in calls) is everything
 
 
-def test_a_failed_step_shows_its_output_and_is_done_again(checkout: Checkout) -> None:
+def test_failed_install_step_shows_its_output_and_is_retried_on_the_next_run(
+    checkout: Checkout,
+) -> None:
     (checkout.fake / "broken-network").touch()
     status, out, err = checkout.run("up")
     assert (status, out) == (1, "")
@@ -172,7 +174,9 @@ def test_a_failed_step_shows_its_output_and_is_done_again(checkout: Checkout) ->
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
-def test_an_interrupted_install_is_done_again(checkout: Checkout, number: signal.Signals) -> None:
+def test_interrupted_install_is_repeated_on_the_next_run(
+    checkout: Checkout, number: signal.Signals
+) -> None:
     hold = checkout.hold()
     process = checkout.start("up")
     checkout.await_pip()
@@ -183,7 +187,7 @@ def test_an_interrupted_install_is_done_again(checkout: Checkout, number: signal
     assert checkout.calls().count("--require-hashes") == 2
 
 
-def test_two_at_once_install_once(checkout: Checkout) -> None:
+def test_concurrent_launchers_install_only_once(checkout: Checkout) -> None:
     hold = checkout.hold()
     first = checkout.start("first")
     checkout.await_pip()
@@ -205,7 +209,7 @@ def test_a_python_without_ensurepip_needs_neither_root_nor_sudo(checkout):
     assert "python3-pip-whl" in calls
 
 
-def test_kessai_python_rebuilds_the_environment_once(installed):
+def test_changing_the_python_override_rebuilds_the_virtualenv_once(installed):
     installed.program("other python", PYTHON + "# another build\n")
     installed.env["KESSAI_PYTHON"] = str(installed.fake / "bin" / "other python")
     assert installed.run()[0] == installed.run()[0] == 0
@@ -213,7 +217,7 @@ def test_kessai_python_rebuilds_the_environment_once(installed):
     assert "another build" in (installed.root / ".venv" / "bin" / "python").read_text()
 
 
-def test_a_wrong_kessai_python_keeps_the_environment(installed):
+def test_invalid_python_override_is_refused_and_keeps_the_virtualenv(installed):
     installed.env["KESSAI_PYTHON"] = "pyhton"
     status, _, err = installed.run()
     assert (status, err) == (1, "kessai: KESSAI_PYTHON=pyhton is not Python 3.11, 3.12 or 3.13\n")
@@ -240,7 +244,7 @@ def test_the_chromium_snap_is_not_installed_on_ubuntu(installed):
     assert "pytest" in installed.calls()
 
 
-def test_without_a_good_python_it_says_which_are(checkout: Checkout) -> None:
+def test_launcher_lists_the_supported_pythons_when_none_is_found(checkout: Checkout) -> None:
     (checkout.fake / "too-old").touch()
     status, out, err = checkout.run()
     assert (status, out) == (1, "")
@@ -249,7 +253,7 @@ def test_without_a_good_python_it_says_which_are(checkout: Checkout) -> None:
     )
 
 
-def test_every_check_runs_and_one_that_finds_something_fails_them_all(installed: Checkout) -> None:
+def test_check_runs_every_linter_and_fails_if_any_fails(installed: Checkout) -> None:
     for tool in ("ruff", "mypy", "lint-imports"):
         path = installed.root / ".venv" / "bin" / tool
         path.write_text(f'#!/bin/sh\necho "{tool} $*"\ntest "$1" != format\n')

@@ -33,7 +33,7 @@ DAY = "2026-11-23"
 NOON_MS = 1_795_402_800_000
 
 
-class Shop:
+class SalesHarness:
     """`now_ms` is the clock of the site and of the embedded engine."""
 
     def __init__(self, folder, loop, now_ms):
@@ -100,19 +100,19 @@ def csv_rows(response):
 
 
 @contextmanager
-def open_shop(folder, dsn="", now_ms=NOON_MS):
+def open_harness(folder, dsn="", now_ms=NOON_MS):
     loop, stack = asyncio.new_event_loop(), AsyncExitStack()
-    shop, thread = (
-        Shop(folder, loop, now_ms),
+    harness, thread = (
+        SalesHarness(folder, loop, now_ms),
         threading.Thread(target=loop.run_forever, daemon=True),
     )
     thread.start()
     try:
-        shop.run(shop.start(stack, dsn))
-        with serving(lambda: shop.topology, now_ms=lambda: shop.now_ms) as shop.url:
-            yield shop
+        harness.run(harness.start(stack, dsn))
+        with serving(lambda: harness.topology, now_ms=lambda: harness.now_ms) as harness.url:
+            yield harness
     finally:
-        shop.run(stack.aclose())
+        harness.run(stack.aclose())
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()
