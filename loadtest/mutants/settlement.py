@@ -79,7 +79,7 @@ def repeat_answered_early(engine: ReplicatedLedger, command: Command) -> asyncio
     for index, batch in engine.batcher._placed.items():
         keys = [pending.command.key for pending in batch.pending]
         if command.key in keys and not answer.done():
-            rows = cast(SimStore, engine._store).picture().rows
+            rows = cast(SimStore, engine._store).copy_contents().rows
             answer.set_result(apply_payload(rows, index, batch.payload)[keys.index(command.key)])
     return answer
 

@@ -65,15 +65,17 @@ class SimulatedCluster(Cluster):
         if topology.external_etcd:
             raise ClusterError("the simulator needs [[etcd]] members, not [external_etcd]")
         self.topology = topology
-        self.world = world = World(seed, _setup(topology, terminals, rate))
+        self.world = world = World(seed, _setup_from_topology(topology, terminals, rate))
         self._programs: dict[str, SimNode | SimCoordinator] = dict(world.nodes)
-        self._programs |= {each.name: world.watches[each.place] for each in topology.coordinators}
+        self._programs |= {
+            each.name: world.coordinators[each.place] for each in topology.coordinators
+        }
         self._etcd = [member.name for member in topology.etcd]
         self._etcd_up = set(self._etcd)
         self._etcd_paused: set[str] = set()
         self._etcd_leader = self._etcd[0]
         self._commits_before: dict[str, int] = {}
-        self._wrong: tuple[Impairment, ...] = ()
+        self._impairments: tuple[Impairment, ...] = ()
         self._cut: set[tuple[str, str]] = set()
         """Blocked (source, destination) pairs of topology hosts."""
 
@@ -85,18 +87,20 @@ class SimulatedCluster(Cluster):
     def sleep(self, seconds: float) -> None:
         self.world.run(self.world.timeline.now + seconds * 1000)
 
-    def _await(self, what: str, there: Callable[[], object], within_s: float) -> None:
-        if not self.wait(there, within_s, _POLL_S):
+    def _wait_for(self, what: str, condition: Callable[[], object], within_s: float) -> None:
+        """Advance time until `condition` holds. Raises `ClusterError` on timeout."""
+        if not self.wait(condition, within_s, _POLL_S):
             raise ClusterError(f"timed out after {within_s:g} s waiting for {what}")
 
     # Starting and stopping ----------------------------------------------------------------------
 
     def start(self, names: Sequence[str] = (), *, wait_s: float = 60.0) -> None:
+        """Start the named processes, or the whole cluster, and wait until they respond."""
         if not names:
             self.world.begin()
-            self._await("a leader", lambda: leader_of(self.statuses()), wait_s)
+            self._wait_for("a leader", lambda: leader_of(self.statuses()), wait_s)
             return
-        chosen = self._chosen(names)
+        chosen = self._resolve_names(names)
         self._etcd_up |= chosen & set(self._etcd)
         self._update_etcd()
         programs = [self._programs[name] for name in sorted(chosen - set(self._etcd))]
@@ -104,22 +108,25 @@ class SimulatedCluster(Cluster):
             program.start()
         nodes = [each.name for each in programs if isinstance(each, SimNode)]
         if wait_s:
-            self._await(", ".join(nodes), lambda: all(map(self._status, nodes)), wait_s)
+            self._wait_for(", ".join(nodes), lambda: all(map(self._node_status, nodes)), wait_s)
 
     def stop(self, names: Sequence[str] = (), *, grace_s: float = 10.0) -> None:
+        """Stop the named processes gracefully, or end the whole simulation."""
         if not names:
             self.world.close()
             return
-        nodes = [self.world.nodes[name] for name in self._chosen(names) & set(self.world.nodes)]
+        nodes = [
+            self.world.nodes[name] for name in self._resolve_names(names) & set(self.world.nodes)
+        ]
         for node in nodes:
             node.stop()
         self.wait(lambda: not any(node.up for node in nodes), grace_s, _POLL_S)
-        self._end(self._chosen(names))
+        self._kill_processes(self._resolve_names(names))
 
     def kill(self, names: Iterable[str]) -> None:
-        self._end(self._running(names))
+        self._kill_processes(self._resolve_running(names))
 
-    def _end(self, names: Collection[str]) -> None:
+    def _kill_processes(self, names: Collection[str]) -> None:
         for name in sorted(names):
             if name in self._programs:
                 self._programs[name].crash()
@@ -128,7 +135,7 @@ class SimulatedCluster(Cluster):
         self._update_etcd()
 
     def pause(self, names: Iterable[str]) -> None:
-        for name in sorted(self._running(names)):
+        for name in sorted(self._resolve_running(names)):
             if name in self._programs:
                 self._programs[name].pause()
             else:
@@ -136,17 +143,18 @@ class SimulatedCluster(Cluster):
         self._update_etcd()
 
     def resume(self, names: Iterable[str]) -> None:
-        for name in sorted(self._running(names)):
+        for name in sorted(self._resolve_running(names)):
             if name in self._programs:
                 self._programs[name].wake()
-        self._etcd_paused -= self._chosen(names)
+        self._etcd_paused -= self._resolve_names(names)
         self._update_etcd()
 
     def running(self) -> tuple[str, ...]:
+        """Return the names of the running etcd members, nodes and coordinators."""
         programs = (name for name, program in self._programs.items() if program.up)
         return (*sorted(self._etcd_up), *programs)
 
-    def _chosen(self, names: Iterable[str]) -> set[str]:
+    def _resolve_names(self, names: Iterable[str]) -> set[str]:
         """Resolve process names; "site:a" expands to every process in that site."""
         found: set[str] = set()
         for name in names:
@@ -159,8 +167,9 @@ class SimulatedCluster(Cluster):
                 raise ClusterError(f"unknown process or site {name!r}")
         return found
 
-    def _running(self, names: Iterable[str]) -> set[str]:
-        found = self._chosen(names) & set(self.running())
+    def _resolve_running(self, names: Iterable[str]) -> set[str]:
+        """Resolve names to the processes that are running. Raises `ClusterError` if none is."""
+        found = self._resolve_names(names) & set(self.running())
         if not found:
             raise ClusterError(f"not running: {', '.join(names)}")
         return found
@@ -168,21 +177,23 @@ class SimulatedCluster(Cluster):
     # Inspection, bypassing the simulated network --------------------------------------------------
 
     def statuses(self, timeout_s: float = 1.0) -> dict[str, NodeStatus | None]:
-        return {name: self._status(name) for name in self.world.nodes}
+        return {name: self._node_status(name) for name in self.world.nodes}
 
-    def _status(self, node: str) -> NodeStatus | None:
+    def _node_status(self, node: str) -> NodeStatus | None:
+        """Return a node's status, or None if it is down or paused."""
         found: list[NodeStatus] = []
-        loop, life = self.world.nodes[node].loop, self.world.nodes[node].running
-        if loop is not None and life is not None and not loop.paused:
-            loop.enter(lambda: found.append(node_status(life.engine.status())))
+        loop, process = self.world.nodes[node].loop, self.world.nodes[node].running
+        if loop is not None and process is not None and not loop.paused:
+            loop.enter(lambda: found.append(node_status(process.engine.status())))
         return found[0] if found else None
 
     def view(self) -> ClusterStatus:
+        """Return the cluster's status, as reported by the nodes and stored in etcd."""
         world, written, problem = self.world, None, ""
         loop = world.operator.loop
-        registry = world.registry(world.operator.name, loop)
+        etcd = world.etcd_client(world.operator.name, loop)
         try:
-            written = self._ask(loop, lambda: read_records(registry, CLUSTER))
+            written = self._run_in_process(loop, lambda: read_records(etcd, CLUSTER))
         except EtcdRequestError as caught:
             problem = str(caught)
         healthy = {name: name in self._healthy_members() for name in self._etcd}
@@ -201,27 +212,30 @@ class SimulatedCluster(Cluster):
         return b"".join(msgspec.json.encode(entry) + b"\n" for entry in entries)[from_byte:]
 
     def handover(self, leader: str) -> MoveReply:
-        return self._move(leader, lambda life: life.engine.handover(""))
+        return self._request_move(leader, lambda process: process.engine.handover(""))
 
     def switch_site(self, leader: str, site: str) -> MoveReply:
-        return self._move(leader, lambda life: life.engine.switch_site(site))
+        return self._request_move(leader, lambda process: process.engine.switch_site(site))
 
-    def _move(self, node: str, ask: Callable[[NodeIncarnation], Awaitable[MoveReply]]) -> MoveReply:
-        loop, life = self.world.nodes[node].loop, self.world.nodes[node].running
-        if loop is None or life is None:
+    def _request_move(
+        self, node: str, request: Callable[[NodeIncarnation], Awaitable[MoveReply]]
+    ) -> MoveReply:
+        """Ask `node` for a handover or switchover, and return its reply."""
+        loop, process = self.world.nodes[node].loop, self.world.nodes[node].running
+        if loop is None or process is None:
             raise ClusterError(f"{node} is not running")
-        return self._ask(loop, lambda: ask(life))
+        return self._run_in_process(loop, lambda: request(process))
 
-    def _ask(self, loop: VirtualLoop, question: Callable[[], Awaitable[T]]) -> T:
-        """Run `question` on a process's loop and advance time until it returns."""
-        asked: list[asyncio.Task[T]] = []
+    def _run_in_process(self, loop: VirtualLoop, work: Callable[[], Awaitable[T]]) -> T:
+        """Run `work` on a process's loop and advance time until it returns."""
+        tasks: list[asyncio.Task[T]] = []
 
-        async def ask() -> T:
-            return await question()
+        async def run() -> T:
+            return await work()
 
-        loop.enter(lambda: asked.append(loop.create_task(ask())))
-        self._await("a response", lambda: asked and asked[0].done(), _RESPONSE_TIMEOUT_S)
-        return asked[0].result()
+        loop.enter(lambda: tasks.append(loop.create_task(run())))
+        self._wait_for("a response", lambda: tasks and tasks[0].done(), _RESPONSE_TIMEOUT_S)
+        return tasks[0].result()
 
     # Machines -----------------------------------------------------------------------------------
 
@@ -255,6 +269,7 @@ class SimulatedCluster(Cluster):
         return not self.world.nodes[node].disk.entries
 
     def disk_fault_hit(self, node: str) -> bool:
+        """Whether the node has tried to sync since its disk became full or slow."""
         disk = self.world.nodes[node].disk
         return (disk.is_full or disk.slow_ms > 0) and disk.commits > self._commits_before[node]
 
@@ -268,35 +283,36 @@ class SimulatedCluster(Cluster):
         for each in wrong:
             if each.needs not in self.abilities or isinstance(each, SwitchLoss):
                 self._lacks(Ability.LOSS)
-        self._wrong = tuple(wrong)
+        self._impairments = tuple(wrong)
         self._cut = {
             pair
             for each in wrong
             if isinstance(each, Cut)
-            for pair in product(self._at(each.src), self._at(each.dst))
+            for pair in product(self._hosts_at(each.src), self._hosts_at(each.dst))
         }
-        everybody = {TERMINALS, *self._etcd, *self._programs}
-        for host in filter(self._is_unplugged, everybody):
-            self._cut |= {pair for each in everybody for pair in ((host, each), (each, host))}
+        all_hosts = {TERMINALS, *self._etcd, *self._programs}
+        for host in filter(self._is_unplugged, all_hosts):
+            self._cut |= {pair for each in all_hosts for pair in ((host, each), (each, host))}
         self._update_etcd()
         network = self.world.network
         network.recover()
         for each in wrong:
             if isinstance(each, Delay):
-                links = self._links(product(self._at(each.src), self._at(each.dst)))
+                links = self._links(product(self._hosts_at(each.src), self._hosts_at(each.dst)))
                 network.degrade(links, min_ms=each.delay_ms, max_ms=each.delay_ms + 2)
 
     def impairment_hit(self, impairment: Impairment) -> bool | None:
-        """Switches and the links to single etcd members are not simulated, so cannot be seen."""
+        """Whether a link cut or delay is in effect; None if the simulator cannot tell."""
         if not isinstance(impairment, Cut | Delay):
             return None
-        links = self._links(product(self._at(impairment.src), self._at(impairment.dst)))
+        links = self._links(product(self._hosts_at(impairment.src), self._hosts_at(impairment.dst)))
         network = self.world.network
         impaired = network.cut if isinstance(impairment, Cut) else set(network.special)
         return links <= impaired if links else None
 
-    def _at(self, name: str) -> Collection[str]:
-        return (name,) if name == TERMINALS else self._chosen([name])
+    def _hosts_at(self, name: str) -> Collection[str]:
+        """Resolve one end of an impairment to host names."""
+        return (name,) if name == TERMINALS else self._resolve_names([name])
 
     def _is_unplugged(self, host: str) -> bool:
         """Is every switch of its site down, or the cable to it?"""
@@ -304,7 +320,8 @@ class SimulatedCluster(Cluster):
             if host in self.topology.at(site.name):
                 switches = [f"{SWITCH}{site.name}/{n}" for n in range(1, site.switches + 1)]
                 return all(
-                    SwitchDown(each) in self._wrong or SwitchDown(each, host) in self._wrong
+                    SwitchDown(each) in self._impairments
+                    or SwitchDown(each, host) in self._impairments
                     for each in switches
                 )
         return False
@@ -321,44 +338,51 @@ class SimulatedCluster(Cluster):
             if link[0] != link[1]
         }
 
-    def _hear(self, one: str, other: str) -> bool:
+    def _can_communicate(self, one: str, other: str) -> bool:
+        """Whether neither direction between two hosts is cut."""
         return not {(one, other), (other, one)} & self._cut
 
     def _healthy_members(self) -> list[str]:
         """The etcd members that have a majority."""
-        there = [name for name in self._etcd if name in self._etcd_up - self._etcd_paused]
+        running = [name for name in self._etcd if name in self._etcd_up - self._etcd_paused]
         return [
             name
-            for name in there
-            if sum(name == each or self._hear(name, each) for each in there)
+            for name in running
+            if sum(name == each or self._can_communicate(name, each) for each in running)
             >= majority(len(self._etcd))
         ]
 
     def _update_etcd(self) -> None:
         """Recompute etcd's leader and reachability. Call after any process or network change."""
-        well, etcd, network = self._healthy_members(), self.world.etcd, self.world.network
-        if self._etcd_leader not in well:
+        healthy_members, etcd, network = (
+            self._healthy_members(),
+            self.world.etcd,
+            self.world.network,
+        )
+        if self._etcd_leader not in healthy_members:
             self._etcd_leader = ""
-            etcd.away(refusing=not self._etcd_up, electing=bool(well))
-            if well:
-                self.world.timeline.after(_ELECTION_MS, self._elect)
+            etcd.begin_outage(refusing=not self._etcd_up, electing=bool(healthy_members))
+            if healthy_members:
+                self.world.timeline.after(_ELECTION_MS, self._elect_etcd_leader)
         cut = self._links(self._cut)
         for name, program in self._programs.items():
-            if well and not any(self._hear(name, member) for member in well):
+            if healthy_members and not any(
+                self._can_communicate(name, member) for member in healthy_members
+            ):
                 cut |= {(program.name, ETCD), (ETCD, program.name)}
         if gone := network.cut - cut:
             network.restore_links(gone, "the network")
         if new := cut - network.cut:
             network.cut_links(new, "the network")
 
-    def _elect(self) -> None:
-        well = self._healthy_members()
-        if well and not self._etcd_leader:
-            self._etcd_leader = well[0]
-            self.world.etcd.back()
+    def _elect_etcd_leader(self) -> None:
+        healthy_members = self._healthy_members()
+        if healthy_members and not self._etcd_leader:
+            self._etcd_leader = healthy_members[0]
+            self.world.etcd.end_outage()
 
 
-def _setup(topology: Topology, terminals: int, rate: float) -> Setup:
+def _setup_from_topology(topology: Topology, terminals: int, rate: float) -> Setup:
     """Convert a topology to a `Setup` without background network, disk or etcd faults."""
     if any(site.batch_every_ms or site.services for site in topology.sites):
         raise NotAble(

@@ -31,7 +31,7 @@ class SimContext:
     rngs: SeededRandom
     listeners: Sequence[Listener]
     timeline: Timeline = field(default_factory=Timeline)
-    witness: InvariantChecker = field(default_factory=InvariantChecker)
+    invariants: InvariantChecker = field(default_factory=InvariantChecker)
     disks: dict[str, list[SimDisk]] = field(default_factory=dict)  # by node, the current one last
     violation: Violation | None = None
     promoted_ms: float = -1.0  # when a site was last promoted with loss
@@ -63,7 +63,7 @@ class SimContext:
         """Return the Unix time on a wall clock that is off by `error_ms`."""
         return UNIX_AT_ZERO_MS + int(self.timeline.now + error_ms)
 
-    def registry(self, host: str, loop: VirtualLoop) -> SimEtcdClient:
+    def etcd_client(self, host: str, loop: VirtualLoop) -> SimEtcdClient:
         """Create an etcd client for the process of `host` that runs on `loop`."""
         deadline_ms = self.setup.timings.etcd_deadline_ms
         return SimEtcdClient(self.etcd, self.network, host, loop, deadline_ms)

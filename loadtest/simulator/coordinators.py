@@ -39,11 +39,12 @@ class SimCoordinator(RestartableHost):
         """Start a fresh process, unless one is running."""
         if self.up:
             return
-        loop = self._live()
-        self._sim.emit(EventKind.RESTART, self.name, f"incarnation {self.life}")
-        loop.enter(partial(self._begin, loop))
+        loop = self._new_incarnation_loop()
+        self._sim.emit(EventKind.RESTART, self.name, f"incarnation {self.incarnation}")
+        loop.enter(partial(self._start_tasks, loop))
 
-    def _begin(self, loop: VirtualLoop) -> None:
+    def _start_tasks(self, loop: VirtualLoop) -> None:
+        """Start the coordinator's monitor and event recorder on `loop`."""
         sim, setup = self._sim, self._sim.setup
         settings = CoordinatorSettings(
             cluster=CLUSTER,
@@ -54,18 +55,18 @@ class SimCoordinator(RestartableHost):
             switching=setup.switching,
             etcd_deadline_ms=setup.timings.etcd_deadline_ms,
         )
-        registry = sim.registry(self.name, loop)
-        recorder = EventRecorder(registry, Keys(CLUSTER), self.name, self.site, self.wall_ms)
+        etcd = sim.etcd_client(self.name, loop)
+        recorder = EventRecorder(etcd, Keys(CLUSTER), self.name, self.site, self.wall_ms)
         dial = partial(SimProbeChannel, sim, self.name)
-        monitor = Monitor(settings, registry, recorder, self.say, dial, self._stamp)
+        monitor = Monitor(settings, etcd, recorder, self.log, dial, self._next_event_stamp)
         for work in (recorder.run(), monitor.run()):
             loop.create_task(work).add_done_callback(raise_if_failed)
 
-    def say(self, kind: str, detail: str, facts: Mapping[str, int | str] = NO_FACTS) -> None:
+    def log(self, kind: str, detail: str, facts: Mapping[str, int | str] = NO_FACTS) -> None:
         """Emit one of the coordinator's log lines as an event."""
         self._sim.emit(EventKind.SAID, self.name, f"{kind}: {detail}")
 
-    def _stamp(self) -> EventStamp:
+    def _next_event_stamp(self) -> EventStamp:
         self._stamps += 1
         return EventStamp(self.wall_ms(), f"{self._stamps:08d}")
 
@@ -82,25 +83,25 @@ class SimProbeChannel:
     async def inquire(self, key: str, within_s: float) -> ProbeResult:
         """Send an inquiry to the node's real API handler."""
         loop = asyncio.get_running_loop()
-        heard: asyncio.Future[ProbeResult] = loop.create_future()
-        self._waiting[heard] = None
+        response: asyncio.Future[ProbeResult] = loop.create_future()
+        self._waiting[response] = None
 
-        def hear(told: Told) -> None:
-            if not heard.done():
-                heard.set_result(_meaning(told))
+        def on_response(result: Told) -> None:
+            if not response.done():
+                response.set_result(_to_probe_result(result))
 
-        question = settlement_pb2.InquireRequest(idempotency_key=key).SerializeToString()
+        request = settlement_pb2.InquireRequest(idempotency_key=key).SerializeToString()
         path = METHODS[Call.INQUIRE].path
         attempt: Attempt[NodeIncarnation] = Attempt(
-            self._caller, settlement(path, question), within_s * 1000, hear
+            self._caller, settlement(path, request), within_s * 1000, on_response
         )
-        self._sim.nodes[self._node].front.call(attempt, "probe")
-        timer = loop.call_later(within_s, hear, NO_LISTENER)
+        self._sim.nodes[self._node].rpc_server.call(attempt, "probe")
+        timer = loop.call_later(within_s, on_response, NO_LISTENER)
         try:
-            return await heard
+            return await response
         finally:
             timer.cancel()
-            del self._waiting[heard]
+            del self._waiting[response]
 
     async def is_there(self, within_s: float) -> bool:
         """Whether a TCP connect would succeed, as it does even for a paused process."""
@@ -111,15 +112,15 @@ class SimProbeChannel:
         return self._sim.nodes[self._node].loop is not None
 
     async def anew(self) -> None:
-        for heard in list(self._waiting):
-            if not heard.done():
-                heard.set_result(UNREACHABLE)
+        for response in list(self._waiting):
+            if not response.done():
+                response.set_result(UNREACHABLE)
 
     async def close(self) -> None:
         await self.anew()
 
 
-def _meaning(told: Told) -> ProbeResult:
-    if isinstance(told, Status):
-        return classify_failure(told.code, told.details)
+def _to_probe_result(result: Told) -> ProbeResult:
+    if isinstance(result, Status):
+        return classify_failure(result.code, result.details)
     return ProbeResult(Reach.SERVES)

@@ -40,6 +40,7 @@ class PagedRows(MemoryStorage):
     damaged_page: tuple[Table, int] | None = None
 
     def get(self, table: Table, keys: Collection[str]) -> dict[str, bytes]:
+        """Return the rows for `keys`. Raises `StoreDamaged` if one is on the damaged page."""
         if self.damaged_page is not None and any(
             (table, zlib.crc32(key.encode()) % _PAGES_PER_TABLE) == self.damaged_page
             for key in keys
@@ -98,9 +99,9 @@ class SimDisk:
         self.slow_ms = 0.0
         """How much longer each sync takes."""
         self._hanging = False
-        self.lied = False
+        self.ignored_fsync = False
         """Whether this disk has ever ignored fsync."""
-        self.asked = 0
+        self.last_requested = 0
         """The number of the last requested write. Writes up to `landed` are on disk, and those up
         to `vouched` are covered by the high-water record."""
         self.landed = self.vouched = 0
@@ -110,7 +111,7 @@ class SimDisk:
         self._syncing: Callable[[], None] | None = None
         self._failing = False
         self._unreadable = False
-        self._calm = False
+        self._stalls_disabled = False
         self._before: tuple[Meta, list[Entry], PagedRows, dict[Path, SnapshotContents]] | None = (
             None
         )
@@ -131,6 +132,7 @@ class SimDisk:
         return self.entries[index - 1] if index else BEGINNING
 
     def log_after(self, index: int) -> Iterator[Entry]:
+        """Return the unpruned entries after `index` as the node reads them, corrupt or not."""
         # Hide pruned entries from the node.
         entries = self.entries[max(index, self.meta.prune_index) :]
         return iter([self.flipped.get(entry.index, entry) for entry in entries])
@@ -145,15 +147,15 @@ class SimDisk:
         """Raises `OSError` (EIO) where the disk cannot be read."""
         if self._unreadable:
             self._unreadable = False
-            raise self._error()
+            raise self._io_error()
 
     # -- writes ------------------------------------------------------------------------------------
 
-    def begin(self, effect: Callable[[], None], profile: DiskProfile) -> float:
+    def begin_sync(self, effect: Callable[[], None], profile: DiskProfile) -> float:
         """Start a sync that will apply `effect`, and return its duration in seconds."""
         self._syncing = effect
         rng = self._rng
-        if rng.random() < profile.stall and not self._calm:
+        if rng.random() < profile.stall and not self._stalls_disabled:
             ms = rng.uniform(profile.max_ms, profile.stall_ms)
         else:
             ms = rng.uniform(profile.min_ms, profile.max_ms)
@@ -162,7 +164,7 @@ class SimDisk:
         self.commit_seconds += seconds
         return seconds
 
-    def finish(self) -> None:
+    def finish_sync(self) -> None:
         """Complete the sync. Raises `OSError`, after which the write may or may not be durable."""
         effect, self._syncing = self._syncing, None
         assert effect is not None, "something was begun"
@@ -175,10 +177,12 @@ class SimDisk:
         effect()
 
     def cover(self, promised: int, index: int, chain: bytes) -> None:
+        """Write the high-water record: the promised epoch and the end of the log."""
         self.mark = Mark(self.disk_id, promised, index, chain)
         self.vouched = self.landed
 
     def commit(self, plan: TransactionPlan) -> None:
+        """Apply one write transaction: truncate the log, append entries and update metadata."""
         if plan.cut is not None:
             del self.entries[plan.cut.index :]
             self._drop_flips_after(plan.cut.index)
@@ -187,14 +191,17 @@ class SimDisk:
         self.landed = plan.number or self.landed
 
     def flush(self, applied: int, changes: Changes) -> None:
+        """Write the changed ledger rows and the applied index."""
         for table, changed in changes.items():
             self.rows.put(table, list(changed.items()))
         self.meta = msgspec.structs.replace(self.meta, applied_index=applied)
 
     def prune(self, to: int) -> None:
+        """Mark the log as pruned up to index `to`."""
         self.meta = self.meta.pruned(self.entry_at(to), self.stamp_at(to))
 
     def install(self, install: Install, file: Path) -> None:
+        """Replace the log and ledger with a downloaded snapshot."""
         contents = self.parts.get(file)
         if contents is None:
             raise StoreDamaged(f"the snapshot fetched for index {install.offer.index} is not there")
@@ -216,7 +223,7 @@ class SimDisk:
     def crash(self) -> None:
         """Simulate power loss: the write being synced is either lost or applied in full.
 
-        All writes since `lie` are lost.
+        All writes since `ignore_fsync` are lost.
         """
         effect, self._syncing = self._syncing, None
         if self._before is not None:
@@ -227,18 +234,18 @@ class SimDisk:
             self._emit(EventKind.VANISHED, self.name, "writes whose fsync was ignored")
         elif effect is not None and self._rng.random() < 0.5:
             effect()
-        asked, landed = self.asked - self.vouched, self.landed - self.vouched
-        if asked and not landed:
-            self._emit(EventKind.VANISHED, self.name, f"{asked} writes")
-        elif landed < asked or not self._covered():
-            self._emit(EventKind.TORN, self.name, f"{landed} of {asked} writes survived")
-        self.asked = self.landed = self.vouched = 0
+        requested, landed = self.last_requested - self.vouched, self.landed - self.vouched
+        if requested and not landed:
+            self._emit(EventKind.VANISHED, self.name, f"{requested} writes")
+        elif landed < requested or not self._is_mark_current():
+            self._emit(EventKind.TORN, self.name, f"{landed} of {requested} writes survived")
+        self.last_requested = self.landed = self.vouched = 0
 
-    def fail(self) -> None:
+    def fail_next_sync(self) -> None:
         """Fail the next sync with EIO."""
         self._failing = True
 
-    def unreadable(self) -> None:
+    def fail_next_read(self) -> None:
         """Fail the next log read with EIO."""
         self._unreadable = True
 
@@ -263,6 +270,7 @@ class SimDisk:
         self._emit(EventKind.DISK_CORRUPTED, self.name, where)
 
     def _drop_flips_after(self, index: int) -> None:
+        """Forget the injected bit flips in entries after `index`."""
         self.flipped = {at: entry for at, entry in self.flipped.items() if at <= index}
 
     def fill(self, full: bool) -> None:
@@ -293,16 +301,16 @@ class SimDisk:
         """Whether a sync is in progress and blocked."""
         return self._hanging and self.is_syncing
 
-    def lie(self) -> None:
+    def ignore_fsync(self) -> None:
         """Ignore fsync until the next crash, except for the high-water record."""
         if self._before is None:
-            self.lied = True
+            self.ignored_fsync = True
             rows = PagedRows(self.rows)
             self._before = self.meta, list(self.entries), rows, dict(self.parts)
 
     def repair(self) -> None:
         """Clear all faults, stop random stalls and make all acknowledged writes durable."""
-        self._calm = True
+        self._stalls_disabled = True
         self.is_full = self._failing = self._unreadable = self._hanging = False
         self.slow_ms = 0.0
         self._before = None
@@ -312,11 +320,13 @@ class SimDisk:
             raise OSError(errno.ENOSPC, "no space left on device", self.name)
         if self._failing:
             self._failing = False
-            raise self._error()
+            raise self._io_error()
 
-    def _covered(self) -> bool:
+    def _is_mark_current(self) -> bool:
+        """Whether the high-water record covers the whole log and the promised epoch."""
         return self.mark.index >= len(self.entries) and self.mark.promised >= self.promised
 
-    def _error(self) -> OSError:
+    def _io_error(self) -> OSError:
+        """Emit a disk failure event and return the EIO error to raise."""
         self._emit(EventKind.DISK_FAILED, self.name, "")
         return OSError(errno.EIO, "input/output error", self.name)

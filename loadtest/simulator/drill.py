@@ -43,17 +43,19 @@ def play_drill(drill: Drill, seed: int, keep: Path) -> tuple[DrillVerdict, Event
         cluster.start()
         log = EventLog(clock=cluster.now_ms)
         load = LoadControl(cluster, _RATE, _TERMINALS, BUSINESS_DATE, log, fitted=True)
-        shops = load.generator = SimLoadGenerator(cluster, load)
+        generator = load.generator = SimLoadGenerator(cluster, load)
         observer = ClusterObserver(cluster, log)
         nemesis = Nemesis(cluster, observer, log)
         operators = ScriptedOperator(cluster, observer, log, keep)
-        stage = StepContext(cluster, observer, nemesis, load, operators, log, shops.survey)
+        stage = StepContext(cluster, observer, nemesis, load, operators, log, generator.survey)
         run_steps(drill.steps, stage, drill.longest_s, lambda doing: None)
-        shops.close()
-        course = summarise_events(log.events)
+        generator.close()
+        summary = summarise_events(log.events)
         offered = [len(each.offered) for each in log.events if isinstance(each, ServicesProbed)]
-        course = replace(course, services=min(offered, default=None))
-        return judge_evidence(drill.thresholds, course, final_checks.evidence(cluster.world)), log
+        summary = replace(summary, services=min(offered, default=None))
+        return judge_evidence(
+            drill.thresholds, summary, final_checks.collect_evidence(cluster.world)
+        ), log
 
 
 class SimLoadGenerator:
@@ -63,10 +65,10 @@ class SimLoadGenerator:
         self._cluster = cluster
         self._world = cluster.world
         self._load = load
-        self._heard = 0
+        self._records_seen = 0
         self._rounds = 0
-        self._mark("load began")
-        self._look_later()
+        self._record_marker("load began")
+        self._schedule_progress_report()
 
     def check(self) -> None:
         """Do nothing: simulated terminals cannot exit unexpectedly."""
@@ -77,7 +79,7 @@ class SimLoadGenerator:
             raise ClusterError("simulated terminals have one rate")
 
     def roll_over(self) -> None:
-        """Raises `ClusterError`."""
+        """Raise `ClusterError`: simulated terminals cannot change their business date."""
         raise ClusterError("simulated terminals have one business date")
 
     def survey(self, within_s: float) -> ServicesProbed:
@@ -85,47 +87,49 @@ class SimLoadGenerator:
         self._rounds += 1
         requests = one_of_each(self._rounds, BUSINESS_DATE)
         for terminal, request in zip(self._world.terminals, requests, strict=False):
-            terminal.ask(request)
+            terminal.enqueue(request)
         keys = {request.key for request in requests}
 
-        def heard() -> list[ResultRecord]:
+        def responses() -> list[ResultRecord]:
             return [each for each in self._world.history.heard if each.key in keys]
 
-        self._cluster.wait(lambda: len(heard()) == len(keys), within_s, 0.1)
-        return surveyed(requests, heard())
+        self._cluster.wait(lambda: len(responses()) == len(keys), within_s, 0.1)
+        return surveyed(requests, responses())
 
     def close(self) -> None:
         """Stop arrivals, then wait for terminals to drain and replicas to converge."""
-        self._mark("arrivals stopped")
+        self._record_marker("arrivals stopped")
         for terminal in self._world.terminals:
             terminal.stop()
-        self._cluster.wait(self._at_rest, _DRAIN_TIMEOUT_S, 0.25)
+        self._cluster.wait(self._is_drained, _DRAIN_TIMEOUT_S, 0.25)
 
-    def _at_rest(self) -> bool:
+    def _is_drained(self) -> bool:
+        """Whether all terminals are idle and all replicas have converged."""
         idle = all(terminal.idle for terminal in self._world.terminals)
         return idle and not final_checks.why_not_converged(self._world)
 
-    def _mark(self, name: str) -> None:
+    def _record_marker(self, name: str) -> None:
+        """Add a timestamped marker to the history."""
         self._world.lines.append(Mark(name, self._cluster.now_ms()))
 
-    def _look_later(self) -> None:
-        self._world.timeline.after(1_000.0, self._look)
+    def _schedule_progress_report(self) -> None:
+        self._world.timeline.after(1_000.0, self._report_progress)
 
-    def _look(self) -> None:
+    def _report_progress(self) -> None:
         """Report the last second's progress, as the real load generator does."""
-        self._look_later()
-        lines, self._heard = self._world.lines[self._heard :], len(self._world.lines)
-        heard = [each for each in lines if isinstance(each, ResultRecord)]
-        served = [each for each in heard if each.result not in (Result.UNKNOWN, Result.REFUSED)]
+        self._schedule_progress_report()
+        lines, self._records_seen = self._world.lines[self._records_seen :], len(self._world.lines)
+        responses = [each for each in lines if isinstance(each, ResultRecord)]
+        served = [each for each in responses if each.result not in (Result.UNKNOWN, Result.REFUSED)]
         waits = [each.heard_ms - each.intended_ms for each in served]
         self._load.hear(
             Progress(
                 at_s=self._cluster.now_ms() / 1000,
                 rate=len(served),
-                refused=sum(each.result is Result.REFUSED for each in heard),
+                refused=sum(each.result is Result.REFUSED for each in responses),
                 p50_ms=quantile(waits, 0.50),
                 p99_ms=quantile(waits, 0.99),
-                heard=len(heard),
+                heard=len(responses),
                 unknown=0,
                 waiting=sum(not terminal.idle for terminal in self._world.terminals),
             )

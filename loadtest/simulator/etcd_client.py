@@ -30,14 +30,14 @@ T = TypeVar("T")
 class SimLeaseKeepAlive:
     """Renews one lease on the simulated etcd."""
 
-    def __init__(self, registry: SimEtcdClient, lease: int) -> None:
-        self._registry = registry
+    def __init__(self, client: SimEtcdClient, lease: int) -> None:
+        self._client = client
         self._lease = lease
 
     async def renew(self, within_s: float) -> float:
-        renew = partial(self._registry.etcd.leases.renew, self._lease)
+        renew = partial(self._client.etcd.leases.renew, self._lease)
         try:
-            return await self._registry.request("renewal", renew, within_s)
+            return await self._client.request("renewal", renew, within_s)
         except TimeoutError:
             raise Unavailable("etcd: no answer to a renewal in time") from None
 
@@ -52,72 +52,77 @@ class SimWatchStream:
     """
 
     def __init__(
-        self, registry: SimEtcdClient, prefix: str, start: int, ended: Callable[[], object]
+        self, client: SimEtcdClient, prefix: str, start: int, ended: Callable[[], object]
     ) -> None:
-        self._registry = registry
+        self._client = client
         self._ended = ended
-        self._watches = registry.etcd.watches
-        self._have = start - 1
-        self._watch = Watch(registry.host, prefix, self._have, self._deliver)
+        self._watches = client.etcd.watches
+        self._last_revision = start - 1
+        self._watch = Watch(client.host, prefix, self._last_revision, self._deliver)
         self._changes: tuple[Changed, ...] = ()
-        self._sign = False
+        self._has_response = False
         self._error: EtcdRequestError | None = None
-        self._news: asyncio.Future[None] | None = None
+        self._response_ready: asyncio.Future[None] | None = None
         self._closed = False
-        registry.send("watch", lambda: self._watches.follow(self._watch))
+        client.send("watch", lambda: self._watches.follow(self._watch))
 
     async def read(self, within_s: float) -> tuple[Changed, ...] | None:
-        if not (self._sign or self._error):
-            self._news = self._registry.loop.create_future()
-            await asyncio.wait({self._news}, timeout=within_s)
-        if self._sign:
-            changes, self._changes, self._sign = self._changes, (), False
+        """Return the changes received, or None if no response arrives within `within_s`."""
+        if not (self._has_response or self._error):
+            self._response_ready = self._client.loop.create_future()
+            await asyncio.wait({self._response_ready}, timeout=within_s)
+        if self._has_response:
+            changes, self._changes, self._has_response = self._changes, (), False
             return changes
         if self._error is not None:
             raise self._error
         return None
 
     async def ask_progress(self, within_s: float) -> None:
-        self._ask()
+        self._request_progress()
 
     def silent(self) -> None:
-        self._registry.doubt()
+        self._client.drop_connection()
 
     def close(self) -> None:
         if not self._closed:
             self._closed = True
             self._ended()
             # A dead process must not send while it is garbage-collected.
-            if self._registry.loop.alive:
-                self._forget()
+            if self._client.loop.alive:
+                self._cancel_on_server()
 
-    def _deliver(self, news: WatchResponse) -> None:
+    def _deliver(self, response: WatchResponse) -> None:
         """Send a response from etcd to this client."""
-        self._registry.send_back("watched changes", lambda: self._hear(news))
+        self._client.send_back("watched changes", lambda: self._on_response(response))
 
-    def _hear(self, news: WatchResponse) -> None:
+    def _on_response(self, response: WatchResponse) -> None:
         """Handle a response. If the process has since restarted, cancel the watch."""
-        if self._closed or not self._registry.loop.alive:
-            self._forget()
+        if self._closed or not self._client.loop.alive:
+            self._cancel_on_server()
             return
-        if news.error is not None:
-            self._error = news.error
-        elif news.after > self._have:
-            self._ask()  # an earlier response was lost or reordered
+        if response.error is not None:
+            self._error = response.error
+        elif response.after > self._last_revision:
+            self._request_progress()  # an earlier response was lost or reordered
             return
         else:
-            self._changes += tuple(c for c in news.changes if c.mod_revision > self._have)
-            self._have = max(self._have, news.upto)
-            self._sign = True
-        if self._news is not None and not self._news.done():
-            self._news.set_result(None)
+            self._changes += tuple(
+                c for c in response.changes if c.mod_revision > self._last_revision
+            )
+            self._last_revision = max(self._last_revision, response.upto)
+            self._has_response = True
+        if self._response_ready is not None and not self._response_ready.done():
+            self._response_ready.set_result(None)
 
-    def _ask(self) -> None:
-        have = self._have
-        self._registry.send("progress", lambda: self._watches.progress(self._watch, have))
+    def _request_progress(self) -> None:
+        """Ask etcd to resend the changes after the last revision received."""
+        have = self._last_revision
+        self._client.send("progress", lambda: self._watches.progress(self._watch, have))
 
-    def _forget(self) -> None:
-        self._registry.send("end of a watch", lambda: self._watches.forget(self._watch))
+    def _cancel_on_server(self) -> None:
+        """Ask etcd to drop this watch."""
+        self._client.send("end of a watch", lambda: self._watches.forget(self._watch))
 
 
 _CONNECT_SHARE: Final = 1 / 3
@@ -165,8 +170,8 @@ class SimEtcdClient:
         otherwise: Sequence[Operation] = (),
     ) -> Outcome:
         changed = [each.key for each in (*then, *otherwise) if not isinstance(each, Get)]
-        return await self._ask(
-            f"write of {self._words(changed)}" if changed else "read",
+        return await self._call(
+            f"write of {self._describe_keys(changed)}" if changed else "read",
             lambda: self.etcd.transact(self.host, guards, then, otherwise),
             write=bool(changed),
         )
@@ -175,15 +180,15 @@ class SimEtcdClient:
         return (await self.transact((), (Put(key, value, lease),))).revision
 
     async def list(self, prefix: str) -> Listing:
-        return await self._ask("listing", lambda: self.etcd.keyspace.list(prefix))
+        return await self._call("listing", lambda: self.etcd.keyspace.list(prefix))
 
     async def grant(self, ttl_s: int) -> tuple[int, int]:
         grant = partial(self.etcd.leases.grant, self.host, ttl_s)
-        return await self._ask("grant of a lease", grant, write=True), ttl_s
+        return await self._call("grant of a lease", grant, write=True), ttl_s
 
     async def revoke(self, lease: int) -> None:
         revoke = partial(self.etcd.revoke, self.host, lease)
-        await self._ask("revocation of a lease", revoke, write=True)
+        await self._call("revocation of a lease", revoke, write=True)
 
     async def watch(self, prefix: str, start: int) -> SimWatchStream:
         await self._connect()
@@ -200,7 +205,7 @@ class SimEtcdClient:
         for watching in list(self._open):
             watching.close()
 
-    def _words(self, keys: Sequence[str]) -> str:
+    def _describe_keys(self, keys: Sequence[str]) -> str:
         """Describe the kinds of key written, for the run log."""
         prefix = self.etcd.keys.prefix
         kinds = dict.fromkeys(key.removeprefix(prefix).partition("/")[0] for key in keys)
@@ -216,7 +221,7 @@ class SimEtcdClient:
         """Send a message from etcd to whichever process the host runs when it arrives."""
         self._network.send(self.etcd.name, self.host, receive, what, stream=True)
 
-    def doubt(self) -> None:
+    def drop_connection(self) -> None:
         """Drop the connection, so that the next request reconnects."""
         self._connected = False
 
@@ -229,7 +234,8 @@ class SimEtcdClient:
             raise Unavailable("etcd does not take connections") from None
         self._connected = True
 
-    async def _ask(self, what: str, work: Callable[[], T], *, write: bool = False) -> T:
+    async def _call(self, what: str, work: Callable[[], T], *, write: bool = False) -> T:
+        """Connect if needed and send a request. A write that times out raises `OutcomeUnknown`."""
         await self._connect()
         try:
             return await self.request(what, work, self._deadline_s, write=write)
@@ -244,14 +250,14 @@ class SimEtcdClient:
 
         Raises `TimeoutError` without a response and `Unavailable` if the connection is refused.
         """
-        answer: asyncio.Future[T | EtcdRequestError] = self.loop.create_future()
+        response: asyncio.Future[T | EtcdRequestError] = self.loop.create_future()
 
-        def heard(result: T | EtcdRequestError) -> None:
-            if not answer.done():
-                answer.set_result(result)
+        def on_response(result: T | EtcdRequestError) -> None:
+            if not response.done():
+                response.set_result(result)
 
         def reply(result: T | EtcdRequestError) -> None:
-            self.send_back(f"answer to a {what}", partial(heard, result))
+            self.send_back(f"answer to a {what}", partial(on_response, result))
 
         self._network.send(
             self.host,
@@ -259,16 +265,16 @@ class SimEtcdClient:
             lambda: self.etcd.serve(self.host, what, work, reply, write=write),
             what,
             stream=True,
-            refused=lambda: heard(Unavailable("etcd: connection refused")),
+            refused=lambda: on_response(Unavailable("etcd: connection refused")),
         )
-        await asyncio.wait({answer}, timeout=within_s)
-        if not answer.done():
-            answer.cancel()
-            self.doubt()
+        await asyncio.wait({response}, timeout=within_s)
+        if not response.done():
+            response.cancel()
+            self.drop_connection()
             raise TimeoutError
-        result = answer.result()
+        result = response.result()
         if isinstance(result, Unavailable):
-            self.doubt()
+            self.drop_connection()
         if isinstance(result, EtcdRequestError):
             raise result
         return result

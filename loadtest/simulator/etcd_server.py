@@ -50,8 +50,8 @@ class _Request:
     what: str
     write: bool
     perform: Callable[[], Callable[[], None]]
-    fate: float
-    spare: float
+    outcome_draw: float
+    delay_draw: float
 
 
 class SimEtcd:
@@ -71,8 +71,8 @@ class SimEtcd:
         self.name = ETCD
         self.profile = profile
         self.keys = Keys(CLUSTER)
-        self.present = True
-        """False during an outage, between `away` and `back`."""
+        self.available = True
+        """False during an outage, between `begin_outage` and `end_outage`."""
         self._timeline = timeline
         self._rngs = rngs
         self._rng = rngs.of("etcd")
@@ -80,7 +80,7 @@ class SimEtcd:
         self._process = VirtualLoop(self.name, timeline, self._rng)
         self.loop: VirtualLoop | None = self._process
         self.leases = Lessor(
-            timeline, rngs.of("leases"), lambda: self.profile.slack_ms, self._ended
+            timeline, rngs.of("leases"), lambda: self.profile.slack_ms, self._on_lease_expired
         )
         self.keyspace = Keyspace(self.leases)
         self.watches = Watches(timeline, rngs, self.keyspace, lambda: self.profile.watch_ms)
@@ -88,44 +88,44 @@ class SimEtcd:
         self.configuration: Configuration | None = None
         self.leader: LeaderRecord | None = None
         self.revision = self.epoch = 0
-        self._compact_later()
+        self._schedule_compaction()
 
     # -- faults ------------------------------------------------------------------------------------
 
-    def away(self, *, refusing: bool | None = None, electing: bool = False) -> None:
-        """Start an outage that lasts until `back`.
+    def begin_outage(self, *, refusing: bool | None = None, electing: bool = False) -> None:
+        """Start an outage that lasts until `end_outage`.
 
         `refusing` selects refused connections over timeouts; None chooses at random. With
         `electing`, the watches stay open, as they do while etcd replaces its own leader.
         """
         if not electing:
-            self.watches.end()
-        if not self.present:
+            self.watches.suspend()
+        if not self.available:
             return
-        by_lot = self._rng.random() < _REFUSING
-        self.present = False
-        self.leases.rest()
-        if by_lot if refusing is None else refusing:
+        refuses_at_random = self._rng.random() < _REFUSING
+        self.available = False
+        self.leases.suspend()
+        if refuses_at_random if refusing is None else refusing:
             self.loop = None
         self._emit(EventKind.ETCD_AWAY, ETCD, "silent" if self.loop else "refuses connections")
 
-    def back(self) -> None:
+    def end_outage(self) -> None:
         """End the outage: reset every lease's TTL and apply some delayed writes."""
-        if self.present:
+        if self.available:
             return
-        self.present = True
+        self.available = True
         self.loop = self._process
-        self.watches.begin()
+        self.watches.resume()
         self.leases.resume()
         stranded, self._stranded = self._stranded, []
         for request in stranded:
             wait = self._rng.uniform(0, self.profile.late_ms)
-            self._later(wait, request, late=True)
+            self._schedule_request(wait, request, late=True)
         self._emit(EventKind.ETCD_BACK, ETCD, "")
 
     def expire(self, owner: str) -> None:
         """Expire the leases of host `owner` now, as if its renewals had been delayed."""
-        if self.present:
+        if self.available:
             self.leases.expire(lambda lease: lease.owner == owner)
 
     # -- requests --------------------------------------------------------------------------------
@@ -155,10 +155,10 @@ class SimEtcd:
             return lambda: reply(result)
 
         request = _Request(who, what, write, perform, rng.random(), rng.random())
-        late = write and request.fate < profile.late
+        late = write and request.outcome_draw < profile.late
         if late:
-            soon += request.spare * profile.late_ms
-        self._later(soon, request, late=late)
+            soon += request.delay_draw * profile.late_ms
+        self._schedule_request(soon, request, late=late)
 
     def transact(
         self,
@@ -171,44 +171,46 @@ class SimEtcd:
         before = self.keyspace.revision
         outcome = self.keyspace.transact(guards, then, otherwise)
         if outcome.revision > before:
-            self._changed(who, self.keyspace.last)
+            self._on_keys_changed(who, self.keyspace.last)
         return outcome
 
     def revoke(self, who: str, number: int) -> None:
         """End a lease and its keys. Raises `LeaseGone`."""
         self.leases.revoke(number)
-        self._unbind(who, number)
+        self._delete_lease_keys(who, number)
 
     # -- request execution -------------------------------------------------------------------------
 
-    def _later(self, ms: float, request: _Request, *, late: bool) -> None:
-        self._timeline.after(ms, lambda: self._do(request, late=late))
+    def _schedule_request(self, ms: float, request: _Request, *, late: bool) -> None:
+        self._timeline.after(ms, lambda: self._apply_request(request, late=late))
 
-    def _do(self, request: _Request, *, late: bool) -> None:
+    def _apply_request(self, request: _Request, *, late: bool) -> None:
         """Apply a request. `late` means that its client has already timed out."""
-        if not self.present:
-            if request.write and request.spare < _STRANDED:
+        if not self.available:
+            if request.write and request.delay_draw < _STRANDED:
                 self._stranded.append(request)
             return
         before = self.keyspace.revision
         reply = request.perform()
-        if not late and request.fate >= self.profile.late + self.profile.answer_lost:
+        if not late and request.outcome_draw >= self.profile.late + self.profile.answer_lost:
             reply()
         elif self.keyspace.revision > before:
             self._emit(EventKind.LATE if late else EventKind.ANSWER_LOST, request.who, request.what)
 
     # -- change tracking ---------------------------------------------------------------------------
 
-    def _changed(self, who: str, changes: tuple[Changed, ...]) -> None:
+    def _on_keys_changed(self, who: str, changes: tuple[Changed, ...]) -> None:
+        """Track the configuration and leader key, and notify watchers."""
         for change in changes:
             match seen_in_change(self.keys, change):
                 case ConfigurationSeen(configuration, revision):
-                    self._configured(who, configuration, revision)
+                    self._on_configuration(who, configuration, revision)
                 case LeaderChanged(_, epoch, leader):
                     self.leader, self.epoch = leader, epoch
         self.watches.changed(changes)
 
-    def _configured(self, who: str, now: Configuration, revision: int) -> None:
+    def _on_configuration(self, who: str, now: Configuration, revision: int) -> None:
+        """Record a new configuration, and emit an event if the active site changed."""
         former = self.configuration
         self.configuration, self.revision = now, revision
         if former is not None and former.active_site != now.active_site:
@@ -216,18 +218,18 @@ class SimEtcd:
             what = f"site {now.active_site} instead of {former.active_site}, revision {revision}"
             self._emit(EventKind.PROMOTED if lossy else EventKind.SITE_SWITCHED, who, what)
 
-    def _ended(self, number: int, lease: Lease) -> None:
-        self._unbind(lease.owner, number)
+    def _on_lease_expired(self, number: int, lease: Lease) -> None:
+        self._delete_lease_keys(lease.owner, number)
         self._emit(EventKind.LEASE_EXPIRED, lease.owner, f"lease {number}")
 
-    def _unbind(self, who: str, number: int) -> None:
-        self.transact(who, (), [Delete(key) for key in self.keyspace.bound(number)])
+    def _delete_lease_keys(self, who: str, number: int) -> None:
+        self.transact(who, (), [Delete(key) for key in self.keyspace.keys_of_lease(number)])
 
     # -- compaction --------------------------------------------------------------------------------
 
-    def _compact_later(self) -> None:
-        def now() -> None:
+    def _schedule_compaction(self) -> None:
+        def compact() -> None:
             self.keyspace.compact()
-            self._compact_later()
+            self._schedule_compaction()
 
-        self._timeline.after(self._rng.uniform(*_COMPACTING_MS), now)
+        self._timeline.after(self._rng.uniform(*_COMPACTING_MS), compact)

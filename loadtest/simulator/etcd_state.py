@@ -50,7 +50,7 @@ class Keyspace:
         keys = sorted(key for key in self._pairs if key.startswith(prefix))
         return Listing(self.revision, tuple(self._pairs[key] for key in keys))
 
-    def bound(self, lease: int) -> Sequence[str]:
+    def keys_of_lease(self, lease: int) -> Sequence[str]:
         """Return the keys attached to `lease`, in deletion order."""
         return sorted(key for key, pair in self._pairs.items() if pair.lease == lease)
 
@@ -61,7 +61,7 @@ class Keyspace:
         otherwise: Sequence[Operation] = (),
     ) -> Outcome:
         """Apply a transaction. Raises `LeaseGone`, changing nothing, for an unknown lease."""
-        holds = all(self._unchanged(guard) for guard in guards)
+        holds = all(self._guard_holds(guard) for guard in guards)
         chosen = then if holds else otherwise
         for operation in chosen:
             if (
@@ -105,7 +105,8 @@ class Keyspace:
         self.compacted = self.revision
         del self._history[:-1]
 
-    def _unchanged(self, guard: Unchanged) -> bool:
+    def _guard_holds(self, guard: Unchanged) -> bool:
+        """Whether the key still has the revision that a transaction's guard expects."""
         pair = self._pairs.get(guard.key)
         return (pair.mod_revision if pair else 0) == guard.mod_revision
 
@@ -146,7 +147,7 @@ class Lessor:
         """Create a lease and return its ID."""
         self._last += 1
         lease = self._leases[self._last] = Lease(owner, ttl_s * 1000.0)
-        self._extend(self._last, lease)
+        self._schedule_expiry(self._last, lease)
         return self._last
 
     def renew(self, number: int) -> float:
@@ -154,44 +155,44 @@ class Lessor:
         lease = self._leases.get(number)
         if lease is None:
             return 0.0
-        self._extend(number, lease)
+        self._schedule_expiry(number, lease)
         return lease.ttl_ms / 1000
 
     def revoke(self, number: int) -> None:
         """Remove a lease without calling `ended`. Raises `LeaseGone`."""
         if number not in self._leases:
             raise LeaseGone("etcdserver: requested lease not found")
-        self._stop(self._leases.pop(number))
+        self._cancel_expiry(self._leases.pop(number))
 
     def expire(self, which: Callable[[Lease], bool]) -> None:
         """Expire every lease that matches `which`."""
         for number, lease in list(self._leases.items()):
             # An expiry callback may remove another lease.
             if number in self._leases and which(lease):
-                self._end(number)
+                self._expire_lease(number)
 
-    def rest(self) -> None:
+    def suspend(self) -> None:
         """Suspend expiry during an outage."""
         for lease in self._leases.values():
-            self._stop(lease)
+            self._cancel_expiry(lease)
 
     def resume(self) -> None:
         """Reset every lease's TTL, as a new etcd leader does."""
         for number, lease in self._leases.items():
-            self._extend(number, lease)
+            self._schedule_expiry(number, lease)
 
-    def _extend(self, number: int, lease: Lease) -> None:
-        self._stop(lease)
+    def _schedule_expiry(self, number: int, lease: Lease) -> None:
+        self._cancel_expiry(lease)
         lasts = lease.ttl_ms + self._rng.uniform(0, self._slack_ms())
-        lease.end = self._timeline.after(lasts, lambda: self._end(number))
+        lease.end = self._timeline.after(lasts, lambda: self._expire_lease(number))
 
-    def _end(self, number: int) -> None:
+    def _expire_lease(self, number: int) -> None:
         lease = self._leases.pop(number)
-        self._stop(lease)
+        self._cancel_expiry(lease)
         self._ended(number, lease)
 
     @staticmethod
-    def _stop(lease: Lease) -> None:
+    def _cancel_expiry(lease: Lease) -> None:
         if lease.end is not None:
             lease.end.cancel()
 
@@ -234,23 +235,23 @@ class Watches:
         self._rngs = rngs
         self._keyspace = keyspace
         self._lag_ms = lag_ms
-        self._present = True
+        self._available = True
         # An insertion-ordered set, for determinism.
         self._watches: dict[Watch, None] = {}
 
     def follow(self, watch: Watch) -> None:
         """Register `watch` and send the changes that it has missed."""
-        if self._present:
+        if self._available:
             self._watches[watch] = None
-            self._pump(watch)
+            self._send_changes(watch)
 
     def progress(self, watch: Watch, have: int) -> None:
         """Resend the changes after revision `have`, or an empty response if there are none."""
-        if not self._present:
+        if not self._available:
             return
         if watch in self._watches:
             watch.sent = have
-            self._pump(watch)
+            self._send_changes(watch)
         else:
             watch.deliver(WatchResponse(have, have, error=Unavailable("etcd knows no such watch")))
 
@@ -264,18 +265,19 @@ class Watches:
             if not watch.due and any(change.key.startswith(watch.prefix) for change in changes):
                 watch.due = True
                 lag = self._rngs.of(f"etcd tells {watch.who}").uniform(0, self._lag_ms())
-                self._timeline.after(lag, partial(self._pump, watch))
+                self._timeline.after(lag, partial(self._send_changes, watch))
 
-    def end(self) -> None:
+    def suspend(self) -> None:
         """Drop all watches and reject new ones, as an etcd member without a leader does."""
-        self._present = False
+        self._available = False
         self._watches.clear()
 
-    def begin(self) -> None:
+    def resume(self) -> None:
         """Accept watches again."""
-        self._present = True
+        self._available = True
 
-    def _pump(self, watch: Watch) -> None:
+    def _send_changes(self, watch: Watch) -> None:
+        """Send a watch its pending changes, or end it if they were compacted."""
         watch.due = False
         if watch not in self._watches:
             return

@@ -156,7 +156,7 @@ class Step:
 
     at_ms: float
     node: str
-    life: int
+    incarnation: int
     input: Input
     before: ReplicaSummary
     after: ReplicaSummary
@@ -251,7 +251,7 @@ def _input_points(step: Step, found: list[ProtocolPoint]) -> None:
     match step.input:
         case Proposed() if step.output.persist:
             found.append(ProtocolPoint.PLACED)
-        case Inquired() if step.after.phase is ProtocolPoint.SERVING and not _is_answered(
+        case Inquired() if step.after.phase is ProtocolPoint.SERVING and not _has_read_response(
             step.output
         ):
             found.append(ProtocolPoint.READING)
@@ -261,7 +261,7 @@ def _input_points(step: Step, found: list[ProtocolPoint]) -> None:
             found.append(ProtocolPoint.FENCING)
 
 
-def _is_answered(output: Output) -> bool:
+def _has_read_response(output: Output) -> bool:
     return any(isinstance(answer, ReadReady) for answer in output.answer)
 
 

@@ -31,26 +31,26 @@ Settlement = tuple[str, int, int]
 """Identifies one settlement: key, log index and leader timestamp in milliseconds."""
 
 
-def evidence(world: World) -> Evidence:
+def collect_evidence(world: World) -> Evidence:
     """Collect the history, every running replica's ledger and every in-sync replica's audit."""
     configuration = world.etcd.configuration
     counted = configuration.members if configuration else frozenset[ReplicaId]()
     given_up = configuration.given_up if configuration else frozenset[ReplicaId]()
-    lives = [node.running for node in world.nodes.values() if node.running is not None]
-    pictures = {life.me: life.store.picture() for life in lives}
-    in_sync = {replica.node for replica in pictures if replica in counted}
+    incarnations = [node.running for node in world.nodes.values() if node.running is not None]
+    contents_by_replica = {process.me: process.store.copy_contents() for process in incarnations}
+    in_sync = {replica.node for replica in contents_by_replica if replica in counted}
     return Evidence(
-        history=without(world.history, settlements(world.witness.given_up.values())),
+        history=without_settlements(world.history, settlements(world.invariants.given_up.values())),
         ledgers=tuple(
             to_ledger(lines(picture, replica.node), in_sync, str(replica))
-            for replica, picture in pictures.items()
+            for replica, picture in contents_by_replica.items()
         ),
         audits=tuple(
             _audit(replica.node, picture)
-            for replica, picture in pictures.items()
+            for replica, picture in contents_by_replica.items()
             if replica in counted
         ),
-        missing=tuple(str(replica) for replica in sorted(counted - pictures.keys())),
+        missing=tuple(str(replica) for replica in sorted(counted - contents_by_replica.keys())),
         given_up=frozenset(map(str, given_up)),
     )
 
@@ -60,7 +60,7 @@ def window_violation(world: World) -> str:
     for name, node in world.nodes.items():
         if node.running is None:
             continue
-        rows = node.running.store.picture().rows
+        rows = node.running.store.copy_contents().rows
         records = [decode_record(row) for _, row in rows.scan(Table.RECORD)]
         ordered = {record.receipt.key: record.receipt.index for record in records}
         for window in stored(rows).windows:
@@ -112,7 +112,7 @@ def why_not_converged(world: World) -> str:
 
 
 def settlements(entries: Iterable[Entry]) -> frozenset[Settlement]:
-    """Everything that these entries may have settled."""
+    """Return the key, index and timestamp of every payment that these log entries may hold."""
 
     def found() -> Iterator[Settlement]:
         for entry in entries:
@@ -126,12 +126,15 @@ def settlements(entries: Iterable[Entry]) -> frozenset[Settlement]:
     return frozenset(found())
 
 
-def without(history: History, lost: Collection[Settlement]) -> History:
+def without_settlements(history: History, lost: Collection[Settlement]) -> History:
     """Return the history without the responses for `lost` settlements."""
-    return replace(history, heard=tuple(line for line in history.heard if _of(line) not in lost))
+    return replace(
+        history, heard=tuple(line for line in history.heard if _settlement_of(line) not in lost)
+    )
 
 
-def _of(line: ResultRecord) -> Settlement | None:
+def _settlement_of(line: ResultRecord) -> Settlement | None:
+    """The key, log index and timestamp in a response; None if there was no reply."""
     reply = line.reply
     return (reply.key, reply.index, reply.settled_at_ms) if reply is not None else None
 

@@ -203,32 +203,32 @@ def generate_plan(seed: int) -> Plan:
     faults: list[Fault] = []
     now = _FIRST_MS + rng.uniform(0, 800)
     for point in points:
-        faults += _scenario(rng, timings, point, round(now))
+        faults += _scenario_faults(rng, timings, point, round(now))
         slow = point in (*_PROMOTION, ProtocolPoint.OVERTAKEN, ProtocolPoint.LEASE_GONE)
         now += rng.uniform(1_200, 2_000) + 1.5 * timings.eviction_ms + 3_000 * slow
     end = now if points else now + 3_000
     for _ in range(rng.randint(profile.max_random_faults // 2, profile.max_random_faults)):
         faults.append(random_fault(rng, timings, At(round(rng.uniform(_FIRST_MS, end)))))
     if seed % 3 == 0:
-        faults += _windows(rng, end)
-    sites = _sites(rng, points)
-    setup = _setup(rng, sites, timings, stressed, round(end + _LAST_MS))
+        faults += _service_window_faults(rng, end)
+    sites = _random_sites(rng, points)
+    setup = _random_setup(rng, sites, timings, stressed, round(end + _LAST_MS))
     # Corruption is drawn last, so that the rest of a plan does not depend on it.
     if seed % 7 == 0:
         target = rng.choice((Target.LEADER, Target.FOLLOWER, Target.STANDBY))
-        faults.append(_corruption(rng, end, target))
+        faults.append(_corruption_fault(rng, end, target))
     elif seed % 7 == 6:
         faults += _corruption_before_catch_up(rng, timings, end)
         setup = replace(setup, limits=msgspec.structs.replace(setup.limits, entries_in_memory=4))
     return Plan(seed, profile.name, setup, tuple(in_order(faults)))
 
 
-def _scenario(
+def _scenario_faults(
     rng: random.Random, timings: Timings, point: ProtocolPoint, from_ms: float
 ) -> Iterable[Fault]:
     """Yield faults that lead to `point`, one triggered there, and sometimes a follow-up."""
     yield from rng.choice(scenarios(point))(rng, timings, from_ms)
-    yield random_fault(rng, timings, _trigger(rng, point, from_ms))
+    yield random_fault(rng, timings, _random_trigger(rng, point, from_ms))
     if rng.random() < 0.35:
         later = (
             point,
@@ -237,10 +237,10 @@ def _scenario(
             ProtocolPoint.SERVING,
             ProtocolPoint.DEPOSED,
         )
-        yield random_fault(rng, timings, _trigger(rng, rng.choice(later), from_ms))
+        yield random_fault(rng, timings, _random_trigger(rng, rng.choice(later), from_ms))
 
 
-def _trigger(rng: random.Random, point: ProtocolPoint, from_ms: float) -> Trigger:
+def _random_trigger(rng: random.Random, point: ProtocolPoint, from_ms: float) -> Trigger:
     """Trigger at `point` or shortly after, when an fsync or message may have completed."""
     after = rng.choice((0.0, 0.0, 0.0, *(rng.uniform(0, most) for most in (3, 30, 300))))
     often = point in (
@@ -268,14 +268,14 @@ def random_fault(rng: random.Random, timings: Timings, when: When) -> Fault:
     )
 
 
-def _windows(rng: random.Random, end_ms: float) -> Iterable[Fault]:
+def _service_window_faults(rng: random.Random, end_ms: float) -> Iterable[Fault]:
     """Yield one to three service windows, which may overlap."""
     for _ in range(rng.randint(1, 3)):
         at, lasts = round(rng.uniform(_FIRST_MS, end_ms)), round(rng.uniform(100, 2_500))
         yield Fault(At(at), FaultKind.WINDOW, Target.EVERYTHING, lasts)
 
 
-def _corruption(rng: random.Random, end_ms: float, target: Target) -> Fault:
+def _corruption_fault(rng: random.Random, end_ms: float, target: Target) -> Fault:
     """Choose damage to the log or the ledger of `target`."""
     at = At(round(rng.uniform(_FIRST_MS, end_ms)))
     if rng.random() < 0.5:
@@ -287,7 +287,7 @@ def _corruption_before_catch_up(
     rng: random.Random, timings: Timings, end_ms: float
 ) -> Iterable[Fault]:
     """Yield damage to the leader's disk, and a follower that returns just then to catch up."""
-    damage = _corruption(rng, end_ms, Target.LEADER)
+    damage = _corruption_fault(rng, end_ms, Target.LEADER)
     at = earliest(damage.when)
     crash_ms = max(_FIRST_MS, at - 3 * timings.eviction_ms)
     yield Fault(At(crash_ms), FaultKind.CRASH, Target.FOLLOWER, at - crash_ms + 1)
@@ -297,7 +297,9 @@ def _corruption_before_catch_up(
 # -- the cluster -----------------------------------------------------------------------------------
 
 
-def _sites(rng: random.Random, points: Iterable[ProtocolPoint]) -> Mapping[str, tuple[str, ...]]:
+def _random_sites(
+    rng: random.Random, points: Iterable[ProtocolPoint]
+) -> Mapping[str, tuple[str, ...]]:
     """Choose the site sizes. If a point needs two sites, both are large enough to be active."""
     sizes: list[tuple[int, ...]] = [(3, 3), (3, 3), (3, 3), (2, 2)]
     if not {ProtocolPoint.COVERING, *_SWITCHING, *_PROMOTION} & set(points):
@@ -308,13 +310,14 @@ def _sites(rng: random.Random, points: Iterable[ProtocolPoint]) -> Mapping[str, 
     }
 
 
-def _setup(
+def _random_setup(
     rng: random.Random,
     sites: Mapping[str, tuple[str, ...]],
     timings: Timings,
     stressed: Iterable[str],
     safety_ms: float,
 ) -> Setup:
+    """Choose a run's limits, load and latencies, with harsher values for `stressed` parts."""
     links, disk, etcd = (
         LinkProfile(loss=0.01, repeat=0.02),
         DiskProfile(install_ms=3_000),

@@ -64,20 +64,21 @@ Answer = bytes | Status
 class Attempt(Generic[P]):
     """One in-flight simulated RPC.
 
-    `work` runs in the server's process. `hear` receives the response or a `Status` in the caller's.
+    `work` runs in the server's process.
+    `on_response` receives the response or a `Status` in the caller's process.
     """
 
     caller: str
     work: Callable[[P, _Context], Awaitable[Any]]
     timeout_ms: float
-    hear: Callable[[Any], None]
+    on_response: Callable[[Any], None]
 
 
 def settlement(path: str, data: bytes) -> Callable[[SettlementProcess, _Context], Awaitable[bytes]]:
     """Return the server-side work for a serialised request to the settlement service."""
 
-    async def work(life: SettlementProcess, context: _Context) -> bytes:
-        method = cast("Any", life.service.service(_CallDetails(path)))
+    async def work(process: SettlementProcess, context: _Context) -> bytes:
+        method = cast("Any", process.service.service(_CallDetails(path)))
         reply = await method.unary_unary(method.request_deserializer(data), context)
         return cast("bytes", method.response_serializer(reply))
 
@@ -103,52 +104,54 @@ class SimRpcServer(Generic[P]):
         self._network.send(
             attempt.caller,
             self._node.name,
-            partial(self._take, attempt),
+            partial(self._accept_call, attempt),
             what,
             stream=True,
-            refused=partial(attempt.hear, NO_LISTENER),
+            refused=partial(attempt.on_response, NO_LISTENER),
         )
 
-    def _take(self, attempt: Attempt[P]) -> None:
+    def _accept_call(self, attempt: Attempt[P]) -> None:
+        """Start handling a call, or refuse it if the process is down."""
         running, loop = self._node.running, self._node.loop
         if running is None or loop is None:
-            self._answer(attempt, NO_LISTENER)
+            self._send_response(attempt, NO_LISTENER)
             return
         self._calls += 1
         self._open[self._calls] = attempt
-        task = loop.create_task(self._serve(loop, running, attempt))
-        task.add_done_callback(partial(self._over, self._calls))
+        task = loop.create_task(self._handle_call(loop, running, attempt))
+        task.add_done_callback(partial(self._on_call_done, self._calls))
 
     def reset(self) -> None:
         """Fail all open calls with a connection reset after the process exits."""
         waiting, self._open = self._open, {}
         for attempt in waiting.values():
-            self._answer(attempt, RESET)
+            self._send_response(attempt, RESET)
 
-    async def _serve(self, loop: VirtualLoop, life: P, attempt: Attempt[P]) -> None:
+    async def _handle_call(self, loop: VirtualLoop, process: P, attempt: Attempt[P]) -> None:
+        """Run a call's handler until its deadline, and send the response or error status."""
         context = _Context(loop, loop.time() + attempt.timeout_ms / 1000)
         try:
             # Like gRPC, cancel the handler at the deadline and send nothing.
             async with asyncio.timeout_at(context.deadline_s):
-                answer = await attempt.work(life, context)
+                response = await attempt.work(process, context)
         except TimeoutError:
             return
         except _Aborted as aborted:
-            answer = aborted.status
+            response = aborted.status
         except (EngineError, CallFailed) as problem:
-            answer = Status(grpc.StatusCode.UNKNOWN, str(problem))
-        self._answer(attempt, answer)
+            response = Status(grpc.StatusCode.UNKNOWN, str(problem))
+        self._send_response(attempt, response)
 
-    def _over(self, number: int, task: asyncio.Task[None]) -> None:
+    def _on_call_done(self, number: int, task: asyncio.Task[None]) -> None:
         self._open.pop(number, None)
         task.result()  # an unexpected exception fails the run
 
-    def _answer(self, attempt: Attempt[P], answer: object) -> None:
+    def _send_response(self, attempt: Attempt[P], response: object) -> None:
         self._network.send(
             self._node.name,
             attempt.caller,
-            lambda: attempt.hear(answer),
-            answer.code.name if isinstance(answer, Status) else "answer",
+            lambda: attempt.on_response(response),
+            response.code.name if isinstance(response, Status) else "answer",
             stream=True,
         )
 
@@ -191,7 +194,7 @@ class _Observer:
     """A metrics observer that records nothing, and fails the run on an unexpected API error."""
 
     def settled(self, service: int, outcome: int, seconds: float) -> None:
-        """See `node.api.settlement.Observer`."""
+        """Ignore a settled payment: the simulator keeps no metrics."""
 
     def refused(self, reason: str) -> None:
         """Raises `UnhandledError` if the service could not classify the error."""

@@ -39,17 +39,23 @@ def resolve_target(world: World, target: Target, pick: int, triggering: str = ""
         case Target.STANDBY_SITE:
             return world.setup.sites.get(standby, ())
         case Target.COORDINATOR:
-            return _one([watch.name for watch in world.watches.values()], pick)
+            return _pick_one(
+                [coordinator.name for coordinator in world.coordinators.values()], pick
+            )
         case Target.TERMINAL:
-            return _one([terminal.name for terminal in world.terminals], pick)
+            return _pick_one([terminal.name for terminal in world.terminals], pick)
         case Target.LEADER:
-            return _first(world, leader) or _one(_running(world, active))
+            return _first_node(world, leader) or _pick_one(_running_nodes(world, active))
         case Target.CUED:
-            return _first(world, triggering, leader) or _one(_running(world, active))
+            return _first_node(world, triggering, leader) or _pick_one(
+                _running_nodes(world, active)
+            )
         case Target.FOLLOWER:
-            return _one(_running(world, active, leader, triggering), pick)
+            return _pick_one(_running_nodes(world, active, leader, triggering), pick)
         case Target.STANDBY:
-            return _one(_running(world, standby, triggering) or _running(world, standby), pick)
+            return _pick_one(
+                _running_nodes(world, standby, triggering) or _running_nodes(world, standby), pick
+            )
 
 
 def sites(world: World) -> tuple[str, str]:
@@ -60,18 +66,19 @@ def sites(world: World) -> tuple[str, str]:
     return active, next((site for site in every if site != active), "")
 
 
-def _first(world: World, *names: str) -> Names:
+def _first_node(world: World, *names: str) -> Names:
     """Return the first name that is a node; the others may be etcd or the operator."""
     return tuple(name for name in names if name in world.nodes)[:1]
 
 
-def _running(world: World, site: str, *but: str) -> Names:
+def _running_nodes(world: World, site: str, *but: str) -> Names:
     """Return the site's running nodes except `but`, or its stopped ones if none is running."""
     others = tuple(name for name in world.setup.sites.get(site, ()) if name not in but)
     return tuple(name for name in others if world.nodes[name].up) or others
 
 
-def _one(names: Sequence[str], pick: int = 0) -> Names:
+def _pick_one(names: Sequence[str], pick: int = 0) -> Names:
+    """Choose the name at position `pick`, wrapping around; empty if there are none."""
     return (names[pick % len(names)],) if names else ()
 
 
@@ -96,24 +103,25 @@ class FaultInjector:
         """Set when the liveness phase starts, to stop recurring faults."""
         self._world = world
         self._cuts: Counter[tuple[str, str]] = Counter()
-        self._aways = 0
+        self._outages = 0
 
     def inject(self, fault: Fault, names: Names) -> Callable[[], None]:
         """Apply `fault` to the named hosts and return a function that reverts it."""
         injections = list(self._injections(fault, names))
 
-        def go_on() -> None:
+        def advance_injections() -> None:
             for injection in injections:
                 next(injection, None)
 
-        go_on()
-        return go_on
+        advance_injections()
+        return advance_injections
 
     def _injections(self, fault: Fault, names: Names) -> Iterator[Injection]:
+        """Yield the apply-and-revert generators that make up a fault."""
         world = self._world
         match fault.what:
             case FaultKind.ETCD_AWAY:
-                yield self._send_etcd_away()
+                yield self._etcd_outage()
             case FaultKind.UNHEARD:
                 yield self._silence_etcd()
             case FaultKind.HANDOVER:
@@ -129,37 +137,38 @@ class FaultInjector:
             case FaultKind.SWITCH_OFF:
                 for terminal in world.terminals:
                     if terminal.name in names:
-                        yield self._switch_off(terminal)
+                        yield self._power_off_terminal(terminal)
             case FaultKind.LOSSY | FaultKind.LAGGING | FaultKind.REPEATING:
-                yield self._worsen(fault, names)
+                yield self._degrade_links(fault, names)
             case FaultKind.BUSY:
-                watches = [watch.name for watch in world.watches.values()]
-                together = (*names, *watches) if fault.target is Target.EVERYTHING else names
-                yield self._keep_busy(together, fault.magnitude)
+                coordinators = [coordinator.name for coordinator in world.coordinators.values()]
+                together = (*names, *coordinators) if fault.target is Target.EVERYTHING else names
+                yield self._starve_cpu(together, fault.magnitude)
             case FaultKind.CRASH | FaultKind.PAUSE | FaultKind.STOP:
                 for number, name in enumerate(names):
-                    yield self._process(fault, name, number)
+                    yield self._process_fault(fault, name, number)
             case _:
                 if links := self.links(fault.what, names):
-                    yield self._cut(links, f"{' '.join(names)} {fault.what}")
+                    yield self._cut_links(links, f"{' '.join(names)} {fault.what}")
                 else:
                     for name in names:
                         if name in world.nodes:
-                            yield self._node(fault, world.nodes[name])
+                            yield self._node_fault(fault, world.nodes[name])
 
     # -- processes -------------------------------------------------------------------------------
 
-    def _process(self, fault: Fault, name: str, number: int) -> Injection:
-        host, timeline = self._host(name), self._world.timeline
+    def _process_fault(self, fault: Fault, name: str, number: int) -> Injection:
+        """Pause, stop or kill a process, and resume or restart it when the fault ends."""
+        host, timeline = self._find_host(name), self._world.timeline
         if fault.what is FaultKind.PAUSE:
             host.pause()
             yield
             host.wake()
         elif fault.what is FaultKind.STOP and isinstance(host, SimNode):
-            life = host.life
+            incarnation = host.incarnation
             host.stop()
             yield
-            self._start_when_ended(host, life)
+            self._restart_after_exit(host, incarnation)
         else:
             host.crash()
             yield
@@ -169,52 +178,56 @@ class FaultInjector:
             else:
                 host.start()
 
-    def _start_when_ended(self, node: SimNode, life: int) -> None:
-        if node.up and node.life == life:
-            again = partial(self._start_when_ended, node, life)
+    def _restart_after_exit(self, node: SimNode, incarnation: int) -> None:
+        if node.up and node.incarnation == incarnation:
+            again = partial(self._restart_after_exit, node, incarnation)
             self._world.timeline.after(_POLL_MS, again)
         else:
             node.start()
 
-    def _keep_busy(self, names: Iterable[str], longest_ms: float) -> Injection:
+    def _starve_cpu(self, names: Iterable[str], longest_ms: float) -> Injection:
         """Simulate CPU starvation by pausing the hosts together for half of the time."""
-        hosts = [self._host(name) for name in names]
+        hosts = [self._find_host(name) for name in names]
         rng, timeline = self._world.rngs.of("processor"), self._world.timeline
         over = False
 
-        def take() -> None:
+        def pause_hosts() -> None:
             if over or self.over:
                 return
             for host in hosts:
                 host.pause()
             # Log-uniform, like scheduling delays on an overloaded machine.
             for_ms = _MIN_STALL_MS * (longest_ms / _MIN_STALL_MS) ** rng.random()
-            timeline.after(for_ms, give)
-            timeline.after(2 * for_ms, take)
+            timeline.after(for_ms, resume_hosts)
+            timeline.after(2 * for_ms, pause_hosts)
 
-        def give() -> None:
+        def resume_hosts() -> None:
             for host in hosts:
                 host.wake()
 
-        take()
+        pause_hosts()
         yield
         over = True
-        give()
+        resume_hosts()
 
-    def _host(self, name: str) -> SimNode | SimCoordinator:
+    def _find_host(self, name: str) -> SimNode | SimCoordinator:
         node = self._world.nodes.get(name)
         if node is not None:
             return node
-        return next(watch for watch in self._world.watches.values() if watch.name == name)
+        return next(
+            coordinator
+            for coordinator in self._world.coordinators.values()
+            if coordinator.name == name
+        )
 
-    def _switch_off(self, terminal: SimTerminal) -> Injection:
+    def _power_off_terminal(self, terminal: SimTerminal) -> Injection:
         terminal.switch_off()
         yield
         terminal.switch_on()
 
     # -- one node --------------------------------------------------------------------------------
 
-    def _node(self, fault: Fault, node: SimNode) -> Injection:
+    def _node_fault(self, fault: Fault, node: SimNode) -> Injection:
         """Inject a disk, lease or clock fault."""
         disk, magnitude = node.disk, fault.magnitude
         match fault.what:
@@ -223,13 +236,13 @@ class FaultInjector:
                 yield
                 node.start()
             case FaultKind.LIE:
-                disk.lie()
+                disk.ignore_fsync()
                 yield
                 # Power loss discards the writes whose fsync was ignored.
                 node.crash("power loss with fsync ignored")
                 node.start()
             case FaultKind.DISK_ERROR:
-                disk.fail()
+                disk.fail_next_sync()
             case FaultKind.DISK_FULL:
                 disk.fill(True)
                 yield
@@ -243,15 +256,15 @@ class FaultInjector:
                 yield
                 disk.hang(False)
             case FaultKind.UNREADABLE:
-                disk.unreadable()
+                disk.fail_next_read()
             case FaultKind.CORRUPT_LOG | FaultKind.CORRUPT_LEDGER:
-                self._corrupt(fault, node)
+                self._corrupt_disk(fault, node)
             case FaultKind.LEASE_ENDS:
                 self._world.etcd.expire(node.name)
             case FaultKind.CLOCK_JUMP:
-                self._turn_clock(node, magnitude)
+                self._shift_wall_clock(node, magnitude)
                 yield
-                self._turn_clock(node, -magnitude)
+                self._shift_wall_clock(node, -magnitude)
             case FaultKind.CLOCK_DRIFT:
                 node.clock_rate = 1.0 + magnitude
                 words = f"rate {node.clock_rate:g} after the next restart"
@@ -261,7 +274,7 @@ class FaultInjector:
                 yield
                 node.clock_rate = 1.0
 
-    def _corrupt(self, fault: Fault, node: SimNode) -> None:
+    def _corrupt_disk(self, fault: Fault, node: SimNode) -> None:
         rng = self._world.rngs.of("corruption")
         if fault.what is FaultKind.CORRUPT_LOG:
             node.disk.corrupt_log(round(fault.magnitude), rng)
@@ -270,7 +283,7 @@ class FaultInjector:
         if node.running is not None:
             node.running.store.schedule_scan()
 
-    def _turn_clock(self, node: SimNode, ms: float) -> None:
+    def _shift_wall_clock(self, node: SimNode, ms: float) -> None:
         node.clock_error_ms += ms
         self._world.emit(EventKind.CLOCK, node.name, f"wall clock set by {ms:+.0f} ms")
 
@@ -280,7 +293,7 @@ class FaultInjector:
         """Return the links that this kind of fault cuts, if any."""
         world, between = self._world, self._world.network.between
         nodes = [name for name in world.nodes if name not in mine]
-        outside = [watch.name for watch in world.watches.values()]
+        outside = [coordinator.name for coordinator in world.coordinators.values()]
         outside += [terminal.name for terminal in world.terminals]
         match what:
             case FaultKind.DEAF:
@@ -300,22 +313,23 @@ class FaultInjector:
                 return between(mine, outside) | between(outside, mine)
             case FaultKind.ISOLATE:
                 inside = set(mine)
-                for site, watch in world.watches.items():
+                for site, coordinator in world.coordinators.items():
                     if inside >= set(world.setup.sites.get(site, (site,))):
-                        inside.add(watch.name)  # its whole site is isolated
+                        inside.add(coordinator.name)  # its whole site is isolated
                 others = [name for name in world.network.hosts if name not in inside]
                 return between(inside, others) | between(others, inside)
             case _:
                 return set()
 
-    def _cut(self, links: Links, why: str) -> Injection:
+    def _cut_links(self, links: Links, why: str) -> Injection:
+        """Cut links until the fault ends, keeping those that another fault also cuts."""
         self._cuts.update(links)
         self._world.network.cut_links(links, why)
         yield
         self._cuts.subtract(links)
         self._world.network.restore_links([each for each in links if self._cuts[each] <= 0], why)
 
-    def _worsen(self, fault: Fault, names: tuple[str, ...]) -> Injection:
+    def _degrade_links(self, fault: Fault, names: tuple[str, ...]) -> Injection:
         """Add latency, loss or duplication to the hosts' links.
 
         Loss and duplication apply only between nodes, because etcd and terminal connections are
@@ -337,13 +351,14 @@ class FaultInjector:
 
     # -- etcd ------------------------------------------------------------------------------------
 
-    def _send_etcd_away(self) -> Injection:
-        self._aways += 1
-        self._world.etcd.away()
+    def _etcd_outage(self) -> Injection:
+        """Make etcd unavailable until the last overlapping outage ends."""
+        self._outages += 1
+        self._world.etcd.begin_outage()
         yield
-        self._aways -= 1
-        if not self._aways:
-            self._world.etcd.back()
+        self._outages -= 1
+        if not self._outages:
+            self._world.etcd.end_outage()
 
     def _silence_etcd(self) -> Injection:
         """Drop etcd's responses. Requests still take effect and watches still deliver."""

@@ -79,6 +79,7 @@ def check_integrity(replica: ReplicaId, output: Output, corrupt: Collection[Entr
 
 
 def _require(condition: bool, what: str) -> None:
+    """Raise `Violation` with the message `what` unless `condition` holds."""
     if not condition:
         raise Violation("replica", what)
 
@@ -110,7 +111,7 @@ class InvariantChecker:
         self.sent_hashes: dict[int, dict[int, bytes]] = {}
         self.changes: dict[int, ChangeConfiguration] = {}  # each epoch's last set change
         self.reads: dict[tuple[str, int, int], int] = {}
-        self.questions: dict[tuple[str, int, int], int] = {}  # each read's sequence number
+        self.read_numbers: dict[tuple[str, int, int], int] = {}  # each read's sequence number
         self.acks: dict[int, dict[ReplicaId, int]] = {}  # by epoch: reads seen at the last Ack
         self.given_up: dict[bytes, Entry] = {}  # entries listed as lost by promotions, by hash
         self.promoted_at = 0
@@ -121,30 +122,30 @@ class InvariantChecker:
         """The highest index any leader has committed."""
         return max(self.committed, default=0)
 
-    def asked(self, name: str, life: int, read: int) -> None:
+    def record_read(self, name: str, incarnation: int, read: int) -> None:
         """Record a read. It must see all earlier commits and wait for later Acks (R1)."""
-        self.reads[name, life, read] = self.last_committed
-        self.questions[name, life, read] = len(self.questions) + 1
+        self.reads[name, incarnation, read] = self.last_committed
+        self.read_numbers[name, incarnation, read] = len(self.read_numbers) + 1
 
-    def told(self, terminal: str, index: int) -> None:
+    def check_response(self, terminal: str, index: int) -> None:
         """Check that a response received by `terminal` refers to a committed entry (C1)."""
         if index > self.highest:
             raise Violation(
                 "C1", f"{terminal} got a response for {index}; commit index is {self.highest}"
             )
 
-    def sent(
+    def check_message(
         self, sender: ReplicaId, message: Message, promised: int, entries: Sequence[Entry]
     ) -> None:
         """Check an outgoing message against the sender's durable promise and log (D2, D3)."""
         match message:
             case Append():
-                self._fed(sender, message)
+                self._check_append(sender, message)
             case Promise():
-                self._promised(sender, message, promised, entries)
+                self._check_promised_log(sender, message, promised, entries)
             case Ack(epoch, _, index):
                 self._check_promise(sender, epoch, promised)
-                self.acks.setdefault(epoch, {})[sender] = len(self.questions)
+                self.acks.setdefault(epoch, {})[sender] = len(self.read_numbers)
                 if index > len(entries):
                     raise Violation("D2", f"{sender} acknowledged {index}, on disk: {len(entries)}")
                 if index and self.sent_hashes.get(epoch, {}).get(index) != entries[index - 1].hash:
@@ -154,23 +155,23 @@ class InvariantChecker:
             case _:
                 pass
 
-    def _fed(self, sender: ReplicaId, append: Append) -> None:
+    def _check_append(self, sender: ReplicaId, append: Append) -> None:
         """Check that a leader sends only its own log's entry for each index (M3)."""
         began_with = self.start_logs.get(append.epoch, {})
         sent = self.sent_hashes.setdefault(append.epoch, {})
-        told = [(append.prev_index, append.prev_hash)]
-        for index, chain in told + [(entry.index, entry.hash) for entry in append.entries]:
+        previous = [(append.prev_index, append.prev_hash)]
+        for index, chain in previous + [(entry.index, entry.hash) for entry in append.entries]:
             if sent.setdefault(index, began_with.get(index, chain)) != chain:
                 raise Violation("M3", f"{sender} sends another entry {index} than its log has")
 
-    def fenced(
+    def check_fence(
         self, sender: ReplicaId, fenced: Fenced, promised: int, entries: Sequence[Entry]
     ) -> None:
         """Check a promotion's fence response like any other promise (X4)."""
         if isinstance(fenced.promise, Promise):
-            self._promised(sender, fenced.promise, promised, entries)
+            self._check_promised_log(sender, fenced.promise, promised, entries)
 
-    def pruned(self, replica: ReplicaId, index: int, members: Disks) -> None:
+    def check_prune(self, replica: ReplicaId, index: int, members: Disks) -> None:
         """Check that `index` is committed and on every in-sync disk before it is pruned."""
         for member, entries in members.items():
             if index not in self.committed:
@@ -178,35 +179,39 @@ class InvariantChecker:
             if len(entries) < index or entries[index - 1].hash != self.committed[index].hash:
                 raise Violation("pruning", f"{replica} prunes {index}, {member} does not have it")
 
-    def counted(self, leader: str, index: int, configuration: Configuration, disks: Disks) -> None:
+    def check_commit_quorum(
+        self, leader: str, index: int, configuration: Configuration, disks: Disks
+    ) -> None:
         """Check that a committed entry is on a write quorum (S1, S4, D4).
 
         `leader` must hold the leader key, so that no other node can have changed `configuration`.
         """
-        self._on_write_quorum(f"{leader} commits", index, configuration, disks)
+        self._check_write_quorum(f"{leader} commits", index, configuration, disks)
 
-    def won(
+    def check_takeover_quorum(
         self, name: str, epoch: int, configuration: Configuration, promised: Mapping[ReplicaId, int]
     ) -> None:
         """Check that a takeover quorum durably promised the new leader's epoch (T4)."""
-        vowed = [replica for replica, vow in promised.items() if vow >= epoch]
-        if not is_takeover_quorum(configuration, configuration.active_site, vowed):
+        promisers = [
+            replica for replica, promised_epoch in promised.items() if promised_epoch >= epoch
+        ]
+        if not is_takeover_quorum(configuration, configuration.active_site, promisers):
             raise Violation(
-                "T4", f"{name} leads {epoch}, promised on {_format_replicas(vowed)} only"
+                "T4", f"{name} leads {epoch}, promised on {_format_replicas(promisers)} only"
             )
 
-    def changing(
+    def check_change_request(
         self, leader: str, cover: int, chain: bytes, change: ChangeConfiguration, disks: Disks
     ) -> None:
         """Check that entry `cover`, with hash `chain`, is on a write quorum of new sets (S2)."""
-        there = _holders(cover, chain, disks)
-        if cover and not is_write_quorum(change.configuration, there):
+        holders = _holders(cover, chain, disks)
+        if cover and not is_write_quorum(change.configuration, holders):
             raise Violation(
                 "S2",
-                f"{leader} asks for new sets, and has {cover} on {_format_replicas(there)} only",
+                f"{leader} asks for new sets, and has {cover} on {_format_replicas(holders)} only",
             )
 
-    def changed(self, held: int, revision: int, configuration: Configuration) -> None:
+    def check_change_author(self, held: int, revision: int, configuration: Configuration) -> None:
         """Check that a change made during epoch `held` was requested by its leader (E4)."""
         change = self.changes.get(held)
         if change is None or change.configuration != configuration:
@@ -214,21 +219,24 @@ class InvariantChecker:
                 "E4", f"the sets changed at {revision} without a request from leader {held}"
             )
 
-    def configured(self, configuration: Configuration, disks: Disks) -> None:
+    def check_configuration(self, configuration: Configuration, disks: Disks) -> None:
         """Check that all committed entries are on a write quorum of a new configuration (S2)."""
         if self.committed:
-            self._on_write_quorum("the sets change at", self.last_committed, configuration, disks)
-
-    def _on_write_quorum(
-        self, what: str, index: int, configuration: Configuration, disks: Disks
-    ) -> None:
-        there = _holders(index, self.committed[index].hash, disks)
-        if not is_write_quorum(configuration, there):
-            raise Violation(
-                "write quorum", f"{what} {index}, which is on {_format_replicas(there)} only"
+            self._check_write_quorum(
+                "the sets change at", self.last_committed, configuration, disks
             )
 
-    def installing(
+    def _check_write_quorum(
+        self, what: str, index: int, configuration: Configuration, disks: Disks
+    ) -> None:
+        """Raise `Violation` unless the committed entry at `index` is on a write quorum."""
+        holders = _holders(index, self.committed[index].hash, disks)
+        if not is_write_quorum(configuration, holders):
+            raise Violation(
+                "write quorum", f"{what} {index}, which is on {_format_replicas(holders)} only"
+            )
+
+    def check_snapshot_install(
         self, replica: ReplicaId, promised: int, offer: Offer, disk: DurableState
     ) -> None:
         """Check that a snapshot is committed and discards no promise or committed entry (M4)."""
@@ -244,7 +252,7 @@ class InvariantChecker:
             if committed is not None and committed.hash == entry.hash:
                 raise Violation("M4", f"{replica} would drop {entry.index}, which is committed")
 
-    def promoted(self, kept: Set[bytes], listed: Iterable[Entry], revision: int) -> None:
+    def check_promotion(self, kept: Set[bytes], listed: Iterable[Entry], revision: int) -> None:
         """Check that a promotion with loss `listed` every committed entry not `kept` (X4)."""
         gone = {entry.hash: entry for entry in listed}
         lost = [index for index, entry in self.committed.items() if entry.hash not in kept]
@@ -256,10 +264,10 @@ class InvariantChecker:
         self.promoted_at = revision
         self.reads = {read: min(at, self.last_committed) for read, at in self.reads.items()}
 
-    def stepped(
+    def check_step(
         self,
         name: str,
-        life: int,
+        incarnation: int,
         replica: Replica,
         disk: Sequence[Entry],
         output: Output,
@@ -267,13 +275,13 @@ class InvariantChecker:
     ) -> None:
         """Record and check one replica step. `promised` and `disk` are its durable state."""
         role = replica.role
-        for ask in output.ask_registry:
-            if isinstance(ask, ChangeConfiguration) and not ask.switches:
-                self.changes[ask.epoch] = ask
+        for request in output.ask_registry:
+            if isinstance(request, ChangeConfiguration) and not request.switches:
+                self.changes[request.epoch] = request
         if isinstance(role, Leader):
-            if self.leaders.get(role.epoch) != (name, life):
-                self._begun(name, life, role, replica, disk)
-            self._joint(name, role)
+            if self.leaders.get(role.epoch) != (name, incarnation):
+                self._check_new_leader(name, incarnation, role, replica, disk)
+            self._check_pending_change(name, role)
         if isinstance(role, Leader) and output.apply and output.apply[-1].epoch != role.epoch:
             last = output.apply[-1]
             raise Violation(
@@ -288,23 +296,24 @@ class InvariantChecker:
             if known is not None and known.hash != entry.hash:
                 raise Violation("agreement", f"{name} applies another entry {entry.index}")
             if isinstance(role, Leader):
-                self._commit(role.epoch, entry)
+                self._record_commit(role.epoch, entry)
             elif known is None:
                 raise Violation("M1", f"{name} applies {entry.index}, which no leader committed")
         for answer in output.answer:
             if isinstance(answer, ReadReady):
-                self._read(name, life, answer.read, replica)
+                self._check_read(name, incarnation, answer.read, replica)
             elif isinstance(answer, Fenced):
-                self.fenced(replica.state.me, answer, promised, disk)
+                self.check_fence(replica.state.me, answer, promised, disk)
 
-    def _read(self, name: str, life: int, read: int, replica: Replica) -> None:
-        asked_at, applied = self.reads[name, life, read], replica.state.applied
+    def _check_read(self, name: str, incarnation: int, read: int, replica: Replica) -> None:
+        """Check that a read saw all earlier commits and was confirmed by a quorum (R1)."""
+        asked_at, applied = self.reads[name, incarnation, read], replica.state.applied
         if applied < asked_at:
             raise Violation(
                 "R1",
                 f"{name} answers a read at {applied}; {asked_at} was committed when it was asked",
             )
-        role, number = replica.role, self.questions[name, life, read]
+        role, number = replica.role, self.read_numbers[name, incarnation, read]
         if isinstance(role, Leader):
             acks = self.acks.get(role.epoch, {})
             proven = {peer for peer, asked in acks.items() if asked >= number} | {replica.state.me}
@@ -315,15 +324,16 @@ class InvariantChecker:
                     f"{_format_replicas(proven)} only",
                 )
 
-    def _begun(
-        self, name: str, life: int, role: Leader, replica: Replica, disk: Sequence[Entry]
+    def _check_new_leader(
+        self, name: str, incarnation: int, role: Leader, replica: Replica, disk: Sequence[Entry]
     ) -> None:
-        other, its_life = self.leaders.setdefault(role.epoch, (name, life))
-        if (other, its_life) != (name, life):
+        """Check that a new leader is its epoch's only one and has every committed entry."""
+        other, other_incarnation = self.leaders.setdefault(role.epoch, (name, incarnation))
+        if (other, other_incarnation) != (name, incarnation):
             raise Violation(
                 "one leader an epoch",
-                f"{name} (incarnation {life}) leads {role.epoch}, which {other} led in incarnation "
-                f"{its_life}",
+                f"{name} (incarnation {incarnation}) leads {role.epoch}, "
+                f"which {other} led in incarnation {other_incarnation}",
             )
         log = replica.state.log
         hashes = {entry.index: entry.hash for entry in disk[: log.base_index]}
@@ -334,7 +344,7 @@ class InvariantChecker:
             if self.committed_by[index] < role.epoch and hashes.get(index) != entry.hash:
                 raise Violation("durability", f"{name} leads epoch {role.epoch} without {index}")
 
-    def _joint(self, name: str, role: Leader) -> None:
+    def _check_pending_change(self, name: str, role: Leader) -> None:
         """Check that a leader keeps a sent set change until etcd's outcome is known (S4)."""
         sent, change = self.changes.get(role.epoch), role.change
         if sent is None or role.revision != sent.revision:
@@ -342,7 +352,8 @@ class InvariantChecker:
         if change is None or change.target != sent.configuration:
             raise Violation("S4", f"{name} abandoned a set change that it sent to etcd")
 
-    def _commit(self, epoch: int, entry: Entry) -> None:
+    def _record_commit(self, epoch: int, entry: Entry) -> None:
+        """Record a committed entry, and check that the leaders of later epochs have it."""
         if epoch >= self.committed_by.get(entry.index, epoch + 1):
             return
         self.committed[entry.index] = entry
@@ -355,9 +366,10 @@ class InvariantChecker:
                     f"epoch {epoch} commits {entry.index}, the leader of {later} is without it",
                 )
 
-    def _promised(
+    def _check_promised_log(
         self, sender: ReplicaId, promise: Promise, promised: int, entries: Sequence[Entry]
     ) -> None:
+        """Check that a promise and the log end that it reports are both on disk (D3)."""
         self._check_promise(sender, promise.epoch, promised)
         disk = (entries[-1].epoch, entries[-1].index) if entries else (0, 0)
         end = promise.last_epoch, promise.last_index
@@ -365,6 +377,7 @@ class InvariantChecker:
             raise Violation("D3", f"{sender} promised a log up to {end}, its disk ends at {disk}")
 
     def _check_promise(self, sender: ReplicaId, epoch: int, promised: int) -> None:
+        """Check that a replica's promise of `epoch` is on disk (D3)."""
         if promised < epoch:
             raise Violation("D3", f"{sender} promised {epoch}, its disk says {promised}")
 

@@ -105,7 +105,7 @@ class Timeline:
 
     @property
     def trace(self) -> str:
-        """The hash of everything so far, in hexadecimal."""
+        """The hash of all events so far, in hexadecimal. Identical runs have equal hashes."""
         return self._trace.hexdigest()
 
 
@@ -121,7 +121,7 @@ class SeededRandom:
         self._streams: dict[str, random.Random] = {}
 
     def of(self, purpose: str) -> random.Random:
-        """The generator for `purpose`; the same one each time."""
+        """Return the random number generator for `purpose`, creating it on first use."""
         stream = self._streams.get(purpose)
         if stream is None:
             stream = self._streams[purpose] = random.Random(f"{self.seed}/{purpose}")
@@ -199,10 +199,10 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def call_soon(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.Handle:
-        """See asyncio: after everything that is due now."""
+        """Schedule `callback` after everything that is already due."""
         handle = asyncio.Handle(callback, args, self, context)
         if self.alive:
-            self._timeline.after(0.0, partial(self._due, handle))
+            self._timeline.after(0.0, partial(self._run_handle, handle))
         return handle
 
     call_soon_threadsafe = call_soon
@@ -214,7 +214,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         *args: *Ts,
         context: Context | None = None,
     ) -> asyncio.TimerHandle:
-        """See asyncio: in `delay` seconds of this process's clock."""
+        """Schedule `callback` in `delay` seconds of this process's clock."""
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
     def call_at(
@@ -224,23 +224,24 @@ class VirtualLoop(asyncio.BaseEventLoop):
         *args: *Ts,
         context: Context | None = None,
     ) -> asyncio.TimerHandle:
-        """See asyncio: when this process's clock shows `when`."""
+        """Schedule `callback` for when this process's clock shows `when`."""
         timer = _Timer(when, callback, args, self, context)
         if self.alive:
             at_ms = self._began_ms + (when - self._zero_s) * 1000 / self._rate
-            timer.event = self._timeline.at(at_ms, partial(self._due, timer))
+            timer.event = self._timeline.at(at_ms, partial(self._run_handle, timer))
         return timer
 
-    def _due(self, handle: asyncio.Handle) -> None:
+    def _run_handle(self, handle: asyncio.Handle) -> None:
+        """Run a due callback, or hold it back while the process is paused."""
         if handle.cancelled():
             return
         if self.paused:
-            self._held.append(partial(self._due, handle))  # it may be cancelled meanwhile
+            self._held.append(partial(self._run_handle, handle))  # it may be cancelled meanwhile
         else:
             self.enter(handle._run)
 
     def create_future(self) -> asyncio.Future[Any]:
-        """See asyncio."""
+        """Create a future attached to this loop."""
         return asyncio.Future(loop=self)
 
     def create_task(
@@ -293,7 +294,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self._timeline.fail(defect)
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """See asyncio."""
+        """Cancel the timeline event of a cancelled asyncio timer."""
         if self.alive and isinstance(handle, _Timer):
             handle.event.cancel()
 
@@ -313,7 +314,7 @@ class _VirtualExecutor(Executor):
         self._rng = rng
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """See `concurrent.futures`."""
+        """Schedule `fn` on the virtual loop, and return a future for its result."""
         future: Future[T] = Future()
 
         def work() -> None:

@@ -69,10 +69,10 @@ class FaultScheduler:
         for fault in faults:
             when = fault.when
             if isinstance(when, At):
-                self._expect(when.ms, fault)
+                self._schedule_fault(when.ms, fault)
             else:
                 self._waiting.append(_PendingFault(fault, when, when.nth))
-        world.listeners = (*world.listeners, self.hear)
+        world.listeners = (*world.listeners, self.on_observation)
 
     @property
     def met(self) -> Counter[CoveragePair]:
@@ -83,7 +83,7 @@ class FaultScheduler:
             if each.names and isinstance(each.fault.when, Trigger)
         )
 
-    def hear(self, observed: Observation) -> None:
+    def on_observation(self, observed: Observation) -> None:
         """Fire matching triggers, or stop injecting when the liveness phase starts."""
         if isinstance(observed, SimEvent) and observed.kind is EventKind.PHASE:
             self._over = self._injector.over = True
@@ -93,9 +93,9 @@ class FaultScheduler:
             each.left -= now >= each.trigger.since_ms
             if not each.left:
                 self._waiting.remove(each)
-                self._expect(now + each.trigger.after_ms, each.fault, host_of(observed))
+                self._schedule_fault(now + each.trigger.after_ms, each.fault, host_of(observed))
 
-    def _expect(self, at_ms: float, fault: Fault, triggering: str = "") -> None:
+    def _schedule_fault(self, at_ms: float, fault: Fault, triggering: str = "") -> None:
         def inject() -> None:
             if not self._over:
                 self._inject(fault, triggering)
@@ -103,6 +103,7 @@ class FaultScheduler:
         self._world.timeline.at(at_ms, inject)
 
     def _inject(self, fault: Fault, triggering: str) -> None:
+        """Resolve a fault's target, apply the fault and schedule its end."""
         world, timeline = self._world, self._world.timeline
         names = resolve_target(world, fault.target, fault.pick, triggering)
         if fault.what in _DESTRUCTIVE and self._is_fatal(names):
@@ -112,19 +113,19 @@ class FaultScheduler:
             return
         heal = self._injector.inject(fault, names)
 
-        def over() -> None:
+        def revert() -> None:
             if not self._over:
                 heal()
 
         if fault.for_ms:
-            timeline.after(fault.for_ms, over)
+            timeline.after(fault.for_ms, revert)
 
     def _is_fatal(self, names: Collection[str]) -> bool:
         """Whether losing these disks would make recovery impossible and waste the run."""
         configuration = self._world.etcd.configuration
-        there = {
+        surviving = {
             disk
             for disk in disks(self._world)
-            if disk.node not in names and not self._world.nodes[disk.node].disk.lied
+            if disk.node not in names and not self._world.nodes[disk.node].disk.ignored_fsync
         }
-        return configuration is not None and bool(why_unavailable(configuration, there))
+        return configuration is not None and bool(why_unavailable(configuration, surviving))

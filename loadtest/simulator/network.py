@@ -19,7 +19,7 @@ class Host(Protocol):
 
     @property
     def name(self) -> str:
-        """Its address."""
+        """The host's name, which is also its network address."""
         ...
 
     @property
@@ -93,8 +93,8 @@ class Network:
         profile = self.special.get(link, self.profile)
         # Always draw, so that cutting a link does not shift its random sequence.
         lost, late, repeated = rng.random(), rng.random(), rng.random()
-        delay = self._delay(rng.random(), late, profile)
-        arrive = self._arrival(source, target, receive, refused)
+        delay = self._latency_ms(rng.random(), late, profile)
+        arrive = self._make_delivery(source, target, receive, refused)
         if link in self.cut:
             if (
                 not stream
@@ -108,18 +108,19 @@ class Network:
             return
         self.timeline.after(delay, arrive)
         if not stream and repeated < profile.repeat:
-            again = self._delay(rng.random(), late, profile)
+            again = self._latency_ms(rng.random(), late, profile)
             self.emit(EventKind.REPEATED, f"{source}>{target}", what)
             self.timeline.after(delay + again, arrive)
 
-    def _arrival(
+    def _make_delivery(
         self,
         source: str,
         target: str,
         receive: Callable[[], None],
         refused: Callable[[], None] | None,
     ) -> Callable[[], None]:
-        asking = self.hosts[source].loop
+        """Return a callback that delivers a message, or reports a refused connection."""
+        sender_loop = self.hosts[source].loop
 
         def arrive() -> None:
             if (source, target) in self.cut:
@@ -128,11 +129,11 @@ class Network:
             if loop is not None:
                 loop.enter(receive)
             elif refused is not None and (target, source) not in self.cut:
-                self.timeline.after(self.profile.min_ms, back)
+                self.timeline.after(self.profile.min_ms, report_refusal)
 
-        def back() -> None:
+        def report_refusal() -> None:
             sender = self.hosts[source].loop
-            if sender is not asking or sender is None or refused is None:
+            if sender is not sender_loop or sender is None or refused is None:
                 return  # the sender has exited, and its connection with it
             if self.hosts[target].loop is None:
                 sender.enter(refused)
@@ -140,7 +141,8 @@ class Network:
         return arrive
 
     @staticmethod
-    def _delay(share: float, late: float, profile: LinkProfile) -> float:
+    def _latency_ms(share: float, late: float, profile: LinkProfile) -> float:
+        """Turn two random numbers into a message's latency on a link."""
         most = profile.late_ms if late < profile.late else profile.max_ms
         return profile.min_ms + share * (most - profile.min_ms)
 
@@ -160,9 +162,9 @@ class Network:
         self, links: Iterable[tuple[str, str]] | None = None, why: str = "all"
     ) -> None:
         """Unblock these links (default: all) and deliver their buffered messages."""
-        mended = sorted(self.cut if links is None else self.cut.intersection(links))
-        self.cut.difference_update(mended)
-        for link in mended:
+        restored = sorted(self.cut if links is None else self.cut.intersection(links))
+        self.cut.difference_update(restored)
+        for link in restored:
             for arrive in self.held.pop(link, ()):
                 self.timeline.after(self.profile.max_ms, arrive)
         self.emit(EventKind.MENDED, why, "")

@@ -69,14 +69,14 @@ class ObservedReplica(Replica):
 class RestartableHost:
     """A simulated host whose process can be paused, killed and restarted.
 
-    `life` is the incarnation number and `loop` the current incarnation's event loop.
+    `incarnation` is the incarnation number and `loop` the current incarnation's event loop.
     """
 
     def __init__(self, name: str, site: str, sim: ClusterContext) -> None:
         self.name = name
         self.site = site
         self.loop: VirtualLoop | None = None
-        self.life = 0
+        self.incarnation = 0
         self.clock_error_ms = 0.0
         """The offset of its wall clock from true time."""
         self._sim = sim
@@ -100,12 +100,12 @@ class RestartableHost:
             self._sim.emit(EventKind.WAKE, self.name)
             self.loop.wake()
 
-    def _live(self, rate: float = 1.0) -> VirtualLoop:
+    def _new_incarnation_loop(self, rate: float = 1.0) -> VirtualLoop:
         """Create the next incarnation's event loop, with its clock running at `rate`."""
-        self.life += 1
+        self.incarnation += 1
         sim = self._sim
         rng = sim.rngs.of(f"loop {self.name}")
-        self.loop = VirtualLoop(f"{self.name}.{self.life}", sim.timeline, rng, rate=rate)
+        self.loop = VirtualLoop(f"{self.name}.{self.incarnation}", sim.timeline, rng, rate=rate)
         return self.loop
 
     def crash(self, why: str = "killed") -> None:
@@ -149,7 +149,7 @@ class NodeIncarnation:
             settings,
             disk,
             loop.time() * 1000,
-            life=f"{node.name}.{node.life}",
+            life=f"{node.name}.{node.incarnation}",
             random=self._rng.random,
             build=partial(ObservedReplica, on_step=self._on_step),
         )
@@ -172,7 +172,7 @@ class NodeIncarnation:
         self.service = service(self.engine)
         self.driver = self.engine.driver
         self.session = Session(
-            sim.registry(node.name, loop),
+            sim.etcd_client(node.name, loop),
             CLUSTER,
             NodeRecord(
                 node.name,
@@ -187,7 +187,7 @@ class NodeIncarnation:
             settings.timings.lease_ms,
             settings.timings.etcd_deadline_ms,
             self._on_election,
-            life=f"{node.name}.{node.life}",
+            life=f"{node.name}.{node.incarnation}",
             clock_ms=node.wall_ms,
         )
         self.session.on_clock = self.engine.batcher.stamps.told
@@ -195,16 +195,15 @@ class NodeIncarnation:
         store.start(self.driver)
         self.driver.start()
         self.engine.health.start()
-        loop.create_task(self._stand()).add_done_callback(raise_if_failed)
+        loop.create_task(self._run_session()).add_done_callback(raise_if_failed)
 
-    async def _stand(self) -> None:
+    async def _run_session(self) -> None:
         """Run the etcd session until it stops, re-raising session and driver errors."""
         await self.session.start()
         await self.session.wait()
 
-    # -- peers -----------------------------------------------------------------------------------
-
     def _send(self, target: str, message: PeerMessage) -> None:
+        """Send a replication message to a peer over the simulated network."""
         node, me = self._sim.nodes[target], self.me
 
         def receive() -> None:
@@ -224,24 +223,24 @@ class NodeIncarnation:
         network, me = self._sim.network, self._node.name
         wanted: asyncio.Future[SnapshotFile | None] = self._loop.create_future()
 
-        def give() -> None:
-            there = self._sim.nodes[source].running
-            file = there.store.snapshot_file(offer.index, offer.hash) if there else None
-            network.send(source, me, lambda: take(file), "snapshot", stream=True)
+        def serve_snapshot() -> None:
+            peer = self._sim.nodes[source].running
+            file = peer.store.snapshot_file(offer.index, offer.hash) if peer else None
+            network.send(source, me, lambda: receive_snapshot(file), "snapshot", stream=True)
 
-        def take(file: SnapshotFile | None) -> None:
+        def receive_snapshot(file: SnapshotFile | None) -> None:
             if not wanted.done():
                 wanted.set_result(file)
 
-        network.send(me, source, give, "snapshot wanted", stream=True)
+        network.send(me, source, serve_snapshot, "snapshot wanted", stream=True)
         try:
             async with asyncio.timeout(_FETCH_S):
                 file = await wanted
                 await asyncio.sleep(self._rng.uniform(*_TRANSFER_S))
         except TimeoutError:
             raise ConnectionError("the peer does not answer") from None
-        there = self._sim.nodes[source].running
-        if file is None or there is None or (source, me) in network.cut:
+        peer = self._sim.nodes[source].running
+        if file is None or peer is None or (source, me) in network.cut:
             raise ConnectionError("transfer interrupted")
         self.store.keep_part(part, file)
         progress(1, 1)
@@ -255,17 +254,15 @@ class NodeIncarnation:
             if name != me
         }
 
-    # -- etcd ------------------------------------------------------------------------------------
-
     def _on_election(self, event: ElectionEvent) -> None:
+        """Pass an election event to the engine. A store that refuses it violates E1."""
         try:
             self.engine.on_election(event)
         except StoreRefused as problem:
             self._sim.report_violation("E1", f"{self.me}: {problem}")
 
-    # -- observation -------------------------------------------------------------------------------
-
     def _on_event(self, event: Event) -> None:
+        """Log a replica event, and report a violation for an unexplained halt or rollback."""
         self._node.log.append((self._node.wall_ms(), event))
         if event.kind in RECORDED:
             state = self.replica.state
@@ -282,7 +279,7 @@ class NodeIncarnation:
             self._sim.report_violation("M2", event.detail)
         elif event.kind == "rolled-back":
             accused = ReplicaId.parse(event.detail.partition(" ")[0])
-            if not self._sim.nodes[accused.node].has_lied(accused.disk):
+            if not self._sim.nodes[accused.node].has_ignored_fsync(accused.disk):
                 self._sim.report_violation(
                     "D5", f"{self._node.name} suspects a healthy disk: {event.detail}"
                 )
@@ -310,21 +307,20 @@ class NodeIncarnation:
         after: ReplicaSummary,
         output: Output,
     ) -> None:
+        """Check the invariants after a replica step, and pass the step to the listeners."""
         sim, node = self._sim, self._node
         if node.loop is not self._loop:
             sim.report_violation("fault in the simulator", f"{self.me} took a step after it exited")
-        check_step(sim, self.me, node.life, replica, input, output)
+        check_step(sim, self.me, node.incarnation, replica, input, output)
         sim.timeline.note(
             f"{after.role} {after.promised} {after.commit} {after.applied} {after.last} "
             f"{len(output.send)} {len(output.persist)} {replica.state.log.last.hash.hex()}"
         )
-        step = Step(sim.timeline.now, node.name, node.life, input, before, after, output)
+        step = Step(sim.timeline.now, node.name, node.incarnation, input, before, after, output)
         for listener in sim.listeners:
             listener(step)
 
-    # -- shutdown ----------------------------------------------------------------------------------
-
-    async def leave(self) -> None:
+    async def shut_down(self) -> None:
         """A planned stop: hand over first, as node/process.py does (H1)."""
         await hand_over(self.driver)
         self.engine.health.stop()
@@ -347,12 +343,12 @@ class SimNode(RestartableHost):
     def __init__(self, name: str, sim: ClusterContext) -> None:
         super().__init__(name, sim.setup.nodes[name], sim)
         self.clock_rate = 1.0
-        self.returns = False
+        self.restart_after_stop = False
         """Whether to restart after a graceful stop; set in the liveness phase."""
         self.running: NodeIncarnation | None = None
         self.log: list[tuple[int, Event]] = []
         """The events logged by all its incarnations, with wall-clock timestamps."""
-        self.front: SimRpcServer[NodeIncarnation] = SimRpcServer(self, sim.network)
+        self.rpc_server: SimRpcServer[NodeIncarnation] = SimRpcServer(self, sim.network)
         self.disks = sim.disks.setdefault(name, [])
         self.disk = self._new_disk()
 
@@ -372,57 +368,59 @@ class SimNode(RestartableHost):
         """Start a process from the disk's state. A rejected disk is replaced (D6)."""
         if self.up:
             return
-        loop = self._live(self.clock_rate)
-        on = f"incarnation {self.life} on {self.disk.meta.disk_id}"
+        loop = self._new_incarnation_loop(self.clock_rate)
+        on = f"incarnation {self.incarnation} on {self.disk.meta.disk_id}"
         self._sim.emit(EventKind.RESTART, self.name, on)
-        loop.enter(self._begin)
+        loop.enter(self._boot)
 
-    def _begin(self) -> None:
+    def _boot(self) -> None:
+        """Open the store and start the node, replacing a disk that the store rejects."""
         assert self.loop is not None
         try:
-            store = self._open()
+            store = self._open_store()
         except StoreFull:
             self.wait_for_room()
             return
         except StoreRefused as problem:
             self._sim.emit(EventKind.DISK_REFUSED, self.name, str(problem))
-            if not (self.disk.lied or self.disk.is_damaged):
+            if not (self.disk.ignored_fsync or self.disk.is_damaged):
                 self._sim.report_violation("D5", f"a healthy disk was rejected: {problem}")
             self.disk = self._new_disk()
-            store = self._open()
+            store = self._open_store()
         self.running = NodeIncarnation(self, self._sim, self.loop, store)
 
-    def _open(self) -> SimStore:
+    def _open_store(self) -> SimStore:
         assert self.loop is not None
         setup, rng = self._sim.setup, self._sim.rngs.of(f"store {self.name}")
         return SimStore(self.disk, self.loop, rng, setup.disk, setup.limits.entries_in_memory)
 
     def crash(self, why: str = "killed") -> None:
+        """Kill the process as a power loss would: lose unsynced writes and reset connections."""
         if self.loop is None:
             return
         self.running = None
         super().crash(why)
         self.disk.crash()
-        self.front.reset()
+        self.rpc_server.reset()
 
     def stop(self) -> None:
         """Stop gracefully, handing over leadership first."""
-        life, loop = self.running, self.loop
-        if life is None or loop is None:
+        process, loop = self.running, self.loop
+        if process is None or loop is None:
             return
 
-        async def leave() -> None:
-            await life.leave()
+        async def shut_down() -> None:
+            await process.shut_down()
             # Kill from outside the loop, so that this task can finish.
-            self._sim.timeline.after(0.0, ended)
+            self._sim.timeline.after(0.0, on_stopped)
 
-        def ended() -> None:
-            if self.running is life:
+        def on_stopped() -> None:
+            if self.running is process:
                 self.crash("stopped")
-                if self.returns:
+                if self.restart_after_stop:
                     self.start()
 
-        loop.enter(lambda: loop.create_task(leave()))
+        loop.enter(lambda: loop.create_task(shut_down()))
 
     def lose_disk(self) -> None:
         """Crash and replace the disk. The node restarts with a new replica ID (D6)."""
@@ -430,28 +428,26 @@ class SimNode(RestartableHost):
         self._sim.emit(EventKind.DISK_LOST, self.name, self.disk.meta.disk_id)
         self.disk = self._new_disk()
 
-    # -- disk faults -------------------------------------------------------------------------------
-
     def wait_for_room(self) -> None:
         """Exit because the disk is full, and restart once it has space."""
-        timeline, life = self._sim.timeline, self.life
+        timeline, number = self._sim.timeline, self.incarnation
 
-        def look() -> None:
+        def restart_if_space() -> None:
             if self.disk.is_full:
-                timeline.after(_SPACE_POLL_MS, look)
+                timeline.after(_SPACE_POLL_MS, restart_if_space)
             else:
                 self.start()
 
-        def end() -> None:
-            if self.life == life:
+        def exit_process() -> None:
+            if self.incarnation == number:
                 self.crash("disk full")
-                look()
+                restart_if_space()
 
-        timeline.after(50.0, end)
+        timeline.after(50.0, exit_process)
 
-    def has_lied(self, disk_id: str) -> bool:
+    def has_ignored_fsync(self, disk_id: str) -> bool:
         """Whether this disk ever ignored fsync. Only then may peers report a rollback (D5)."""
-        return any(disk.lied for disk in self.disks if disk.meta.disk_id == disk_id)
+        return any(disk.ignored_fsync for disk in self.disks if disk.meta.disk_id == disk_id)
 
 
 async def call(
@@ -466,19 +462,19 @@ async def call(
 
     Call from the process of host `caller`. Raises `CallFailed`.
     """
-    heard: asyncio.Future[T | Status] = asyncio.get_running_loop().create_future()
+    response: asyncio.Future[T | Status] = asyncio.get_running_loop().create_future()
 
-    def hear(answer: T | Status) -> None:
-        if not heard.done():
-            heard.set_result(answer)
+    def on_response(answer: T | Status) -> None:
+        if not response.done():
+            response.set_result(answer)
 
     attempt: Attempt[NodeIncarnation] = Attempt(
-        caller, lambda life, context: work(life), within_s * 1000, hear
+        caller, lambda process, context: work(process), within_s * 1000, on_response
     )
-    sim.nodes[node].front.call(attempt, what)
+    sim.nodes[node].rpc_server.call(attempt, what)
     try:
         async with asyncio.timeout(within_s):
-            answer = await heard
+            answer = await response
     except TimeoutError:
         raise CallFailed(f"{node}: timed out") from None
     if isinstance(answer, Status):

@@ -15,97 +15,101 @@ from node.replication.log import Entry
 
 
 def check_step(
-    sim: SimContext, me: ReplicaId, life: int, replica: Replica, input: Input, output: Output
+    sim: SimContext, me: ReplicaId, incarnation: int, replica: Replica, input: Input, output: Output
 ) -> None:
-    """Check the invariants after a step of replica `me` in its incarnation number `life`."""
-    witness, node, disk = sim.witness, me.node, sim.disks[me.node][-1]
+    """Check the invariants after a step of replica `me` in its incarnation number `incarnation`."""
+    invariants, node, disk = sim.invariants, me.node, sim.disks[me.node][-1]
     try:
         check(replica, chain=bool(output.persist))
         if disk.was_corrupted:
             check_integrity(me, output, disk.flipped.values())
         if isinstance(input, Inquired):
-            witness.asked(node, life, input.read)
+            invariants.record_read(node, incarnation, input.read)
         for write in output.persist:
             if isinstance(write, Install):
-                witness.installing(me, write.promised, write.offer, disk)
+                invariants.check_snapshot_install(me, write.promised, write.offer, disk)
         for send in output.send:
-            witness.sent(me, send.message, disk.promised, disk.entries)
+            invariants.check_message(me, send.message, disk.promised, disk.entries)
         if output.prune:
-            _pruning(sim, me, output.prune)
+            _check_pruning(sim, me, output.prune)
         if isinstance(replica.role, Leader):
-            _leading(sim, node, replica, replica.role, output)
-        witness.stepped(node, life, replica, disk.entries, output, disk.promised)
+            _check_leader(sim, node, replica, replica.role, output)
+        invariants.check_step(node, incarnation, replica, disk.entries, output, disk.promised)
         if isinstance(replica.role, Leader) and output.apply:
-            _committed(sim, node, replica.role, output.apply[-1].index)
+            _check_commit(sim, node, replica.role, output.apply[-1].index)
         if isinstance(input, GuardPassed | ConfigurationSeen):
-            _configured(sim)
+            _check_configuration(sim)
     except Violation as violation:
         sim.report_violation(violation.invariant, violation.words)
 
 
-def check_response(sim: SimContext, terminal: str, heard: ResultRecord) -> None:
+def check_response(sim: SimContext, terminal: str, result: ResultRecord) -> None:
     """Check the invariants after a terminal receives a response."""
-    if heard.reply is not None:
+    if result.reply is not None:
         try:
-            sim.witness.told(terminal, heard.reply.index)
+            sim.invariants.check_response(terminal, result.reply.index)
         except Violation as violation:
             sim.report_violation(violation.invariant, violation.words)
 
 
-def _pruning(sim: SimContext, me: ReplicaId, index: int) -> None:
+def _check_pruning(sim: SimContext, me: ReplicaId, index: int) -> None:
+    """Check that every in-sync disk has the entries that a replica is about to prune."""
     configuration = sim.etcd.configuration
     if configuration is None or me in configuration.given_up:
         return  # an abandoned replica's log is no longer needed
     logs = _logs(sim)
-    there = {member: logs[member] for member in configuration.members if member in logs}
-    sim.witness.pruned(me, index, there)
+    member_logs = {member: logs[member] for member in configuration.members if member in logs}
+    sim.invariants.check_prune(me, index, member_logs)
 
 
-def _leading(sim: SimContext, node: str, replica: Replica, leader: Leader, output: Output) -> None:
+def _check_leader(
+    sim: SimContext, node: str, replica: Replica, leader: Leader, output: Output
+) -> None:
     """Check the quorums behind a new leadership or a requested set change."""
-    witness = sim.witness
-    if leader.epoch not in witness.leaders and not _has_lied(sim):
+    invariants = sim.invariants
+    if leader.epoch not in invariants.leaders and not _any_disk_ignored_fsync(sim):
         promised = {replica: disk.promised for replica, disk in _disks(sim).items()}
-        witness.won(node, leader.epoch, leader.configuration, promised)
-    for ask in output.ask_registry:
+        invariants.check_takeover_quorum(node, leader.epoch, leader.configuration, promised)
+    for request in output.ask_registry:
         if (
-            isinstance(ask, ChangeConfiguration)
-            and not ask.switches
+            isinstance(request, ChangeConfiguration)
+            and not request.switches
             and _holds_the_key(sim, leader)
         ):
             cover = max(replica.state.commit, leader.start_index)
             chain = replica.state.log.at(cover).hash
-            witness.changing(node, cover, chain, ask, _all_logs(sim))
+            invariants.check_change_request(node, cover, chain, request, _all_logs(sim))
 
 
-def _committed(sim: SimContext, node: str, leader: Leader, index: int) -> None:
+def _check_commit(sim: SimContext, node: str, leader: Leader, index: int) -> None:
+    """Check that the entry that a leader just committed is on a write quorum."""
     configuration = sim.etcd.configuration
     if configuration is not None and _holds_the_key(sim, leader):
-        sim.witness.counted(node, index, configuration, _all_logs(sim))
+        sim.invariants.check_commit_quorum(node, index, configuration, _all_logs(sim))
 
 
-def _configured(sim: SimContext) -> None:
+def _check_configuration(sim: SimContext) -> None:
     """Check a new configuration when the first replica learns of it."""
-    witness = sim.witness
+    invariants = sim.invariants
     configuration, revision = sim.etcd.configuration, sim.etcd.revision
-    if configuration is None or revision <= witness.configured_at:
+    if configuration is None or revision <= invariants.configured_at:
         return
-    witness.configured_at = revision
+    invariants.configured_at = revision
     held = sim.etcd.epoch
     if 0 < held < revision:
-        witness.changed(held, revision, configuration)
-    if not _has_lied(sim):
-        witness.configured(configuration, _all_logs(sim))
+        invariants.check_change_author(held, revision, configuration)
+    if not _any_disk_ignored_fsync(sim):
+        invariants.check_configuration(configuration, _all_logs(sim))
 
 
 def _holds_the_key(sim: SimContext, leader: Leader) -> bool:
     """Whether quorum checks apply: `leader` holds the key and no disk has ignored fsync."""
     held = sim.etcd.epoch
-    return held == leader.epoch and not _has_lied(sim)
+    return held == leader.epoch and not _any_disk_ignored_fsync(sim)
 
 
-def _has_lied(sim: SimContext) -> bool:
-    return any(disk.lied for used in sim.disks.values() for disk in used)
+def _any_disk_ignored_fsync(sim: SimContext) -> bool:
+    return any(disk.ignored_fsync for used in sim.disks.values() for disk in used)
 
 
 def _disks(sim: SimContext) -> dict[ReplicaId, SimDisk]:

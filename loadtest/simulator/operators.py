@@ -67,12 +67,12 @@ class SimOperator(ExternalHost):
     def __init__(self, sim: ClusterContext) -> None:
         super().__init__(BY, sim)
         self.losses: list[PromotionLoss] = []
-        self._registry = sim.registry(BY, self.loop)
-        self._turn = asyncio.Lock()
+        self._etcd = sim.etcd_client(BY, self.loop)
+        self._command_lock = asyncio.Lock()
         self._work: dict[asyncio.Task[None], None] = {}
         self._stamps = 0
         self._logs: dict[ReplicaId, Sequence[Entry]] = {}  # for the promotion in progress
-        sim.listeners = (*sim.listeners, self._hear)
+        sim.listeners = (*sim.listeners, self._check_promotion)
 
     # -- commands ----------------------------------------------------------------------------------
 
@@ -84,40 +84,45 @@ class SimOperator(ExternalHost):
         async def work() -> None:
             while True:  # retrying with the same cluster ID is idempotent
                 with suppress(InitialiseError, EtcdRequestError):
-                    await initialise(self._registry, CLUSTER, plan, _NODES_MS)
+                    await initialise(self._etcd, CLUSTER, plan, _NODES_MS)
                     return
                 await asyncio.sleep(_RETRY_DELAY_S)
 
-        self._begin("the first configuration", work)
+        self._start_command("the first configuration", work)
 
     def handover(self) -> None:
         """Ask the leader to hand over (H1)."""
-        self._begin("handover", self._handover)
+        self._start_command("handover", self._handover)
 
     def switch(self, to: str) -> None:
         """Make `to` the active site without loss, through the leader (H2) or without one (E5)."""
-        self._begin(f"switch to site {to}", partial(self._switch, to))
+        self._start_command(f"switch to site {to}", partial(self._switch, to))
 
     def stop_services(self, for_ms: int) -> None:
         """Order a service window that begins now."""
-        self._begin(f"a service window of {for_ms} ms", partial(self._stop_services, for_ms))
+        self._start_command(
+            f"a service window of {for_ms} ms", partial(self._stop_services, for_ms)
+        )
 
     def promote(self, to: str) -> None:
         """Make `to` the active site, accepting data loss (X4)."""
-        self._begin(f"promotion of site {to}", partial(self._promote, to))
+        self._start_command(f"promotion of site {to}", partial(self._promote, to))
 
-    def _begin(self, what: str, work: Callable[[], Awaitable[None]]) -> None:
+    def _start_command(self, what: str, work: Callable[[], Awaitable[None]]) -> None:
+        """Queue an operator command on this host's event loop."""
+
         def begin() -> None:
             self._sim.emit(EventKind.ASKED, self.name, what)
-            task = self.loop.create_task(self._do(what, work))
+            task = self.loop.create_task(self._run_command(what, work))
             self._work[task] = None
             task.add_done_callback(self._work.pop)
             task.add_done_callback(raise_if_failed)
 
         self.loop.enter(begin)
 
-    async def _do(self, what: str, work: Callable[[], Awaitable[None]]) -> None:
-        async with self._turn:
+    async def _run_command(self, what: str, work: Callable[[], Awaitable[None]]) -> None:
+        """Run one command at a time, and emit an event if it is refused."""
+        async with self._command_lock:
             try:
                 await work()
             except (SwitchRefused, InitialiseError, EtcdRequestError, CallFailed) as problem:
@@ -126,43 +131,47 @@ class SimOperator(ExternalHost):
     # -- without loss ----------------------------------------------------------------------------
 
     async def _handover(self) -> None:
+        """Ask the current leader to hand over. Raises `SwitchRefused` if there is none."""
         leader = await self._leader()
         if leader is None:
             raise SwitchRefused("there is no leader")
-        await self._move(leader, lambda life: life.engine.handover(""))
+        await self._request_move(leader, lambda process: process.engine.handover(""))
 
     async def _switch(self, to: str) -> None:
+        """Switch the active site through the leader, or directly in etcd if there is none."""
         leader = await self._leader()
         if leader is None:
             why = f"{BY} asked for it, and no leader answered"
             await site_switch.switch(
-                self._registry, CLUSTER, to, by=BY, why=why, stamp=self._stamp()
+                self._etcd, CLUSTER, to, by=BY, why=why, stamp=self._next_event_stamp()
             )
         else:
-            await self._move(leader, lambda life: life.engine.switch_site(to))
+            await self._request_move(leader, lambda process: process.engine.switch_site(to))
 
-    async def _move(
-        self, leader: NodeStatus, ask: Callable[[NodeIncarnation], Awaitable[MoveReply]]
+    async def _request_move(
+        self, leader: NodeStatus, request: Callable[[NodeIncarnation], Awaitable[MoveReply]]
     ) -> None:
-        begun = await self._call(leader.node, "planned move", ask, _CALL_TIMEOUT_S)
+        """Ask the leader for a handover or switchover. Raises `SwitchRefused`."""
+        begun = await self._call_node(leader.node, "planned move", request, _CALL_TIMEOUT_S)
         if not begun.started:
             raise SwitchRefused(f"{leader.node} refuses: {begun.reason}")
 
     async def _stop_services(self, for_ms: int) -> None:
+        """Ask the leader to add a service window that starts now and lasts `for_ms`."""
         leader = await self._leader()
         if leader is None:
             raise SwitchRefused("there is no leader")
 
-        async def ask(life: NodeIncarnation) -> WindowsReply:
-            reply = await life.engine.read_windows()
+        async def add_window(process: NodeIncarnation) -> WindowsReply:
+            reply = await process.engine.read_windows()
             now = decode_windows(reply.windows)
             stops = (Stop(reply.now_ms, TERMINAL_ACTS, STOPPED),)
             revision = now.revision + 1
             window = Window(f"w{revision}", reply.now_ms, reply.now_ms + for_ms, stops)
             wanted = Windows(revision, (*now.windows, window))
-            return await life.engine.order_windows(encode_windows(wanted))
+            return await process.engine.order_windows(encode_windows(wanted))
 
-        reply = await self._call(leader.node, "a service window", ask, _CALL_TIMEOUT_S)
+        reply = await self._call_node(leader.node, "a service window", add_window, _CALL_TIMEOUT_S)
         if reply.refused:
             raise SwitchRefused(reply.refused)
 
@@ -170,7 +179,7 @@ class SimOperator(ExternalHost):
         """Return the serving leader, waiting briefly in case a handover is in progress."""
         until = self.loop.time() + _LEADER_WAIT_S
         while True:
-            found = await self._everywhere("status", _status, _STATUS_S)
+            found = await self._call_all_nodes("status", _node_status, _STATUS_S)
             leaders = [each for each in found.values() if each.role == "leader" and each.serving]
             if leaders or self.loop.time() > until:
                 return max(leaders, key=lambda each: each.epoch, default=None)
@@ -179,27 +188,28 @@ class SimOperator(ExternalHost):
     # -- with loss -------------------------------------------------------------------------------
 
     async def _promote(self, to: str) -> None:
+        """Force a failover to site `to`, then fetch and check the loss report."""
         sim = self._sim
 
-        def make(*, off: bool) -> Awaitable[PromotionResult]:
+        def try_promote(*, off: bool) -> Awaitable[PromotionResult]:
             return promote(
-                self._registry,
+                self._etcd,
                 partial(self._fence, to, off),
                 CLUSTER,
                 sim.setup.nodes,
                 to,
                 by=BY,
                 off=off,
-                stamp=self._stamp,
+                stamp=self._next_event_stamp,
             )
 
         try:
-            promoted = await make(off=False)
+            promoted = await try_promote(off=False)
         except NotFenced:
             if any(node.up for node in sim.nodes.values() if node.site != to):
                 raise
-            promoted = await make(off=True)
-        await self._list(promoted)
+            promoted = await try_promote(off=True)
+        await self._check_loss_report(promoted)
 
     async def _fence(self, to: str, off: bool, epoch: int) -> dict[str, FenceReply]:
         """Fence all nodes and record each log as of its promise.
@@ -212,23 +222,23 @@ class SimOperator(ExternalHost):
             old = [node for node in self._sim.nodes.values() if node.site != to]
             logs = {ReplicaId(n.name, n.disk.disk_id): tuple(n.disk.entries) for n in old}
 
-        async def vow(life: NodeIncarnation) -> FenceReply:
-            answer = await life.engine.fence(epoch)
-            if answer.promised:
-                disk = self._sim.nodes[life.me.node].disk
-                logs[life.me] = tuple(disk.entries[: answer.last_index])
-            return answer
+        async def fence_node(process: NodeIncarnation) -> FenceReply:
+            response = await process.engine.fence(epoch)
+            if response.promised:
+                disk = self._sim.nodes[process.me.node].disk
+                logs[process.me] = tuple(disk.entries[: response.last_index])
+            return response
 
         self._logs = logs
-        return await self._everywhere("fence", vow, _FENCE_S)
+        return await self._call_all_nodes("fence", fence_node, _FENCE_S)
 
-    def _hear(self, observed: Observation) -> None:
+    def _check_promotion(self, observed: Observation) -> None:
         """Check a promotion when etcd applies it, since the response may be late or lost."""
         if not isinstance(observed, SimEvent) or observed.kind is not EventKind.PROMOTED:
             return
         configuration, revision = self._sim.etcd.configuration, self._sim.etcd.revision
         assert configuration is not None, "a site was promoted"
-        kept = self._kept(configuration)
+        kept = self._surviving_log(configuration)
         hashes = {entry.hash for entry in kept}
         gone = [
             entry
@@ -237,35 +247,35 @@ class SimOperator(ExternalHost):
             for entry in log
             if entry.hash not in hashes
         ]
-        witness = self._sim.witness
-        lost = [entry for entry in witness.committed.values() if entry.hash not in hashes]
+        invariants = self._sim.invariants
+        lost = [entry for entry in invariants.committed.values() if entry.hash not in hashes]
         self.losses.append(PromotionLoss(keys_of(lost) - keys_of(kept)))
         try:
-            witness.promoted(hashes, gone, revision)
+            invariants.check_promotion(hashes, gone, revision)
         except Violation as violation:
             self._sim.report_violation(violation.invariant, violation.words)
 
-    def _kept(self, configuration: Configuration) -> Sequence[Entry]:
+    def _surviving_log(self, configuration: Configuration) -> Sequence[Entry]:
         """Return the log that every takeover quorum of the survivors is sure to recover."""
         logs = [self._logs.get(each, ()) for each in configuration.active_set]
         logs.sort(key=lambda log: (log[-1].epoch, len(log)) if log else (0, 0), reverse=True)
         return logs[majority(len(logs)) - 1]
 
-    async def _list(self, promoted: PromotionResult) -> None:
+    async def _check_loss_report(self, promoted: PromotionResult) -> None:
         """Fetch the loss report from the first reachable donor.
 
         If that is the best donor and the old site was fenced, it must list every lost payment.
         """
-        loss, whole = self.losses[-1], promoted.fenced
+        loss, must_be_complete = self.losses[-1], promoted.fenced
         for donor in promoted.donors:
-            since = partial(_since, donor.after_index, donor.disk_id)
+            since = partial(_transactions_since, donor.after_index, donor.disk_id)
             try:
-                lines = await self._call(donor.node, "list", since, _LIST_S)
+                lines = await self._call_node(donor.node, "list", since, _LIST_S)
             except CallFailed:
-                whole = False
+                must_be_complete = False
                 continue
             loss.listed = frozenset(msgspec.json.decode(line)["key"] for line in lines)
-            missing = sorted(loss.settled - loss.listed) if whole else []
+            missing = sorted(loss.settled - loss.listed) if must_be_complete else []
             if missing:
                 words = f"{', '.join(missing)}: committed and lost, but not in the loss report"
                 self._sim.report_violation("X4", words)
@@ -273,28 +283,30 @@ class SimOperator(ExternalHost):
 
     # -- nodes -----------------------------------------------------------------------------------
 
-    async def _everywhere(
+    async def _call_all_nodes(
         self, what: str, work: Callable[[NodeIncarnation], Awaitable[T]], within_s: float
     ) -> dict[str, T]:
         """Call every node and return the successful responses by node name."""
         nodes = list(self._sim.setup.nodes)
 
-        async def ask(node: str) -> T | None:
+        async def try_call(node: str) -> T | None:
             with suppress(CallFailed):
-                return await self._call(node, what, work, within_s)
+                return await self._call_node(node, what, work, within_s)
             return None
 
-        answers = await asyncio.gather(*map(ask, nodes))
+        responses = await asyncio.gather(*map(try_call, nodes))
         return {
-            node: answer for node, answer in zip(nodes, answers, strict=True) if answer is not None
+            node: response
+            for node, response in zip(nodes, responses, strict=True)
+            if response is not None
         }
 
-    async def _call(
+    async def _call_node(
         self, node: str, what: str, work: Callable[[NodeIncarnation], Awaitable[T]], within_s: float
     ) -> T:
         return await call(self._sim, self.name, node, what, work, within_s)
 
-    def _stamp(self) -> EventStamp:
+    def _next_event_stamp(self) -> EventStamp:
         self._stamps += 1
         return EventStamp(self._sim.wall_ms(), f"{self._stamps:08d}")
 
@@ -309,11 +321,14 @@ def keys_of(entries: Iterable[Entry]) -> frozenset[str]:
     )
 
 
-async def _status(life: NodeIncarnation) -> NodeStatus:
-    return life.engine.status()
+async def _node_status(process: NodeIncarnation) -> NodeStatus:
+    return process.engine.status()
 
 
-async def _since(after_index: int, disk_id: str, life: NodeIncarnation) -> list[str]:
-    if life.me.disk != disk_id:
+async def _transactions_since(
+    after_index: int, disk_id: str, process: NodeIncarnation
+) -> list[str]:
+    """List a node's transactions after `after_index`, for the loss report."""
+    if process.me.disk != disk_id:
         raise CallFailed("its disk was replaced after the fence")
-    return [line async for lines in life.engine.since(after_index) for line in lines]
+    return [line async for lines in process.engine.since(after_index) for line in lines]

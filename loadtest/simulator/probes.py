@@ -44,26 +44,28 @@ class Probe(ExternalHost, ABC):
 
     def start(self) -> None:
         """Start sending requests."""
-        self.loop.enter(self._ask_later)
+        self.loop.enter(self._schedule_request)
 
-    def _ask_later(self) -> None:
-        self.loop.call_later(self._rng.uniform(*self._every_s), self._ask)
+    def _schedule_request(self) -> None:
+        self.loop.call_later(self._rng.uniform(*self._every_s), self._send_request)
 
-    def _ask(self) -> None:
-        self._ask_later()
-        question = self._question()
-        if question is not None:
-            self.loop.create_task(self._hear(question)).add_done_callback(raise_if_failed)
+    def _send_request(self) -> None:
+        self._schedule_request()
+        request = self._next_request()
+        if request is not None:
+            self.loop.create_task(self._ignore_call_failure(request)).add_done_callback(
+                raise_if_failed
+            )
 
-    async def _hear(self, question: Awaitable[object]) -> None:
+    async def _ignore_call_failure(self, request: Awaitable[object]) -> None:
         with suppress(CallFailed):
-            await question
+            await request
 
     @abstractmethod
-    def _question(self) -> Awaitable[object] | None:
+    def _next_request(self) -> Awaitable[object] | None:
         """Return an awaitable that sends and checks one request, or None to skip this turn."""
 
-    def _any_node(self) -> str:
+    def _random_node(self) -> str:
         return self._rng.choice(sorted(self._sim.setup.nodes))
 
 
@@ -77,19 +79,23 @@ class StaleReadProbe(Probe):
     def __init__(self, sim: ClusterContext, lines: Sequence[Line]) -> None:
         super().__init__("hq", "headquarters", (0.02, 0.2), sim, lines)
 
-    def _question(self) -> Awaitable[object] | None:
-        heard = [
+    def _next_request(self) -> Awaitable[object] | None:
+        approved_results = [
             line
             for line in self._lines[-_NEWEST:]
             if isinstance(line, ResultRecord) and line.result is Result.OK
         ]
-        return self._inquire(self._rng.choice(heard).key, self._any_node()) if heard else None
+        return (
+            self._inquire(self._rng.choice(approved_results).key, self._random_node())
+            if approved_results
+            else None
+        )
 
     async def _inquire(self, key: str, node: str) -> None:
         """Check one key, unless a promotion with loss may have discarded it."""
 
-        def work(life: NodeIncarnation) -> Awaitable[InquiryResult]:
-            return life.engine.inquire(key)
+        def work(process: NodeIncarnation) -> Awaitable[InquiryResult]:
+            return process.engine.inquire(key)
 
         current = await call(self._sim, self.name, node, "inquiry", work, 0.5)
         if current.record is None and self._sim.promoted_ms < 0:
@@ -109,10 +115,10 @@ class FollowUpProbe(Probe):
 
     def __init__(self, sim: ClusterContext, lines: Sequence[Line]) -> None:
         super().__init__("second-shop", "second-shop", (0.1, 0.6), sim, lines)
-        self._till = RequestBuilder("SHOP-SECOND", "TSECOND", BUSINESS_DATE, self._rng)
+        self._builder = RequestBuilder("SHOP-SECOND", "TSECOND", BUSINESS_DATE, self._rng)
 
-    def _question(self) -> Awaitable[object]:
-        node = self._any_node()
+    def _next_request(self) -> Awaitable[object]:
+        node = self._random_node()
         others = [
             line.request
             for line in self._lines[-_OTHERS:]
@@ -121,12 +127,13 @@ class FollowUpProbe(Probe):
         ]
         if others and self._rng.random() < 0.3:
             sale = self._rng.choice(others)
-            advice = self._till.follow(sale, Type.ADVICE, 0, card_write=CardWrite.NOT_WRITTEN)
+            advice = self._builder.follow(sale, Type.ADVICE, 0, card_write=CardWrite.NOT_WRITTEN)
             return self._settle(node, advice)
-        sale = self._till.request(Service.CREDIT, Type.SALE, 1200, "tok-second")
-        return self._sell_and_void(node, sale, self._till.follow(sale, Type.VOID, 1200))
+        sale = self._builder.request(Service.CREDIT, Type.SALE, 1200, "tok-second")
+        return self._sell_and_void(node, sale, self._builder.follow(sale, Type.VOID, 1200))
 
     async def _sell_and_void(self, node: str, sale: Request, void: Request) -> None:
+        """Submit a sale with its void, and report a violation if only the void is refused."""
         sold, voided = await self._settle(node, sale, void)
         approved = isinstance(sold, Receipt) and sold.outcome == Outcome.APPROVED
         if approved and isinstance(voided, Refusal):
@@ -136,13 +143,15 @@ class FollowUpProbe(Probe):
     async def _settle(self, node: str, *requests: Request) -> list[Receipt | Refusal]:
         """Submit requests together, in order, and return their responses."""
 
-        async def work(life: NodeIncarnation) -> list[Receipt | Refusal]:
-            return await asyncio.gather(*[life.engine.submit(_command(each)) for each in requests])
+        async def work(process: NodeIncarnation) -> list[Receipt | Refusal]:
+            return await asyncio.gather(
+                *[process.engine.submit(_to_ledger_command(each)) for each in requests]
+            )
 
         return await call(self._sim, self.name, node, "settle", work, 2.0)
 
 
-def _command(request: Request) -> Command:
+def _to_ledger_command(request: Request) -> Command:
     message = encode(request)
     assert isinstance(message, SettleRequest), request
     command = messages.settle_command(message)

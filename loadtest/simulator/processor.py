@@ -14,7 +14,7 @@ class SimProcessor:
     """Implements `node.health.processor.Processor` in virtual time."""
 
     def used_s(self) -> float:
-        """Always 0."""
+        """Return the CPU seconds used: always 0, because simulated code takes no time."""
         return 0.0
 
     async def probe(self) -> float:

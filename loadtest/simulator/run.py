@@ -93,7 +93,7 @@ def run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
         _check_liveness(world, excused)
         if words := final_checks.window_violation(world):
             raise Violation("service windows", words)
-        evidence = final_checks.evidence(world)
+        evidence = final_checks.collect_evidence(world)
         findings = ask_all(evidence)
         _raise_on_findings(findings, excused)
         # The evidence leaves out the responses that a forced failover discarded.
@@ -140,14 +140,19 @@ def _check_liveness(world: World, excused: str) -> None:
     """
     world.heal()
     try:
-        _await(world, lambda since: _served(world, since) or final_checks.why_not_in_sync(world))
+        _wait_for_recovery(
+            world,
+            lambda since: _why_not_serving(world, since) or final_checks.why_not_in_sync(world),
+        )
         if _inject_partial_outage(world):
-            _await(world, lambda since: _served(world, since))
+            _wait_for_recovery(world, lambda since: _why_not_serving(world, since))
             world.heal()
-            _await(world, lambda since: final_checks.why_not_in_sync(world))
+            _wait_for_recovery(world, lambda since: final_checks.why_not_in_sync(world))
         for terminal in world.terminals:
             terminal.stop()
-        _await(world, lambda since: _waiting(world) or final_checks.why_not_converged(world))
+        _wait_for_recovery(
+            world, lambda since: _why_terminals_busy(world) or final_checks.why_not_converged(world)
+        )
     except Violation as violation:
         if not excused or violation.invariant != LIVENESS:
             raise
@@ -187,7 +192,7 @@ def _expendable_groups(world: World) -> Iterator[tuple[str, ...]]:
             yield group
 
 
-def _await(world: World, missing: Callable[[float], str]) -> None:
+def _wait_for_recovery(world: World, missing: Callable[[float], str]) -> None:
     """Advance time until `missing(start time)` returns "". Raises `Violation` on timeout."""
     began = world.timeline.now
     end = began + world.setup.liveness_ms
@@ -199,7 +204,7 @@ def _await(world: World, missing: Callable[[float], str]) -> None:
         world.run(min(end, world.timeline.now + _POLL_MS))
 
 
-def _served(world: World, since: float) -> str:
+def _why_not_serving(world: World, since: float) -> str:
     """Return "" once a payment scheduled after `since` has been settled, else the reason."""
     for line in reversed(world.lines):
         if isinstance(line, ResultRecord):
@@ -210,7 +215,8 @@ def _served(world: World, since: float) -> str:
     return "no payment was settled"
 
 
-def _waiting(world: World) -> str:
+def _why_terminals_busy(world: World) -> str:
+    """Name the terminals that still have requests, or return "" if all are idle."""
     busy = [terminal.name for terminal in world.terminals if not terminal.idle]
     return f"{', '.join(busy)} still waiting" if busy else ""
 
@@ -250,8 +256,8 @@ def run_many(
         return
     with worker_pool(jobs) as pool:
         try:
-            while days := list(islice(wanted, jobs * _RUNS_PER_WORKER)):
-                yield from pool.map(run_seed, days)
+            while batch := list(islice(wanted, jobs * _RUNS_PER_WORKER)):
+                yield from pool.map(run_seed, batch)
         except BaseException:
             pool.shutdown(wait=False, cancel_futures=True)
             raise

@@ -50,11 +50,11 @@ def _step_lines(step: Step) -> Iterator[str]:
     output = step.output
     for event in output.events:
         yield f"{event.kind}: {event.detail}"
-    for ask in output.ask_registry:
-        if isinstance(ask, ChangeConfiguration) and not ask.switches:
-            yield f"asks etcd for change {ask.change}"
-        elif isinstance(ask, Resign):
-            yield f"resigns epoch {ask.epoch}"
+    for request in output.ask_registry:
+        if isinstance(request, ChangeConfiguration) and not request.switches:
+            yield f"asks etcd for change {request.change}"
+        elif isinstance(request, Resign):
+            yield f"resigns epoch {request.epoch}"
     for write in output.persist:
         if isinstance(write, Write) and write.truncate_after is not None:
             yield f"truncates its log after {write.truncate_after}"

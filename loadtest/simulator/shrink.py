@@ -35,7 +35,7 @@ def shrink(plan: Plan, fails: Callable[[Plan], bool], budget: int) -> Plan:
     """
     tried = [plan]
 
-    def holds(smaller: Plan) -> bool:
+    def still_fails(smaller: Plan) -> bool:
         if smaller in tried or len(tried) > budget:
             return False
         tried.append(smaller)
@@ -45,7 +45,7 @@ def shrink(plan: Plan, fails: Callable[[Plan], bool], budget: int) -> Plan:
     while plan != before:
         before = plan
         for step in (_fewer_faults, _simpler_setups, _milder_faults):
-            while found := next(filter(holds, step(plan)), None):
+            while found := next(filter(still_fails, step(plan)), None):
                 plan = found
     return plan
 

@@ -92,22 +92,22 @@ class SimStore(Storage):
             disk,
             recovered.end,
             recovered.stamp_ms,
-            lambda: not self._asked,
+            lambda: not self._queue,
             flush_rows=rng.choice(_FLUSH_ROWS),
             prune_entries=rng.choice(_PRUNE_ENTRIES),
         )
         rounds.changing = nullcontext()  # single-threaded, so no lock
         super().__init__(disk.name, file, rounds)
-        self._asked: deque[Request] = deque()
+        self._queue: deque[Request] = deque()
         self._steps: Iterator[partial[None]] = iter(())
         self._next: asyncio.TimerHandle | None = None
         self._started = False
 
     def start(self, listener: Listener) -> None:
-        """See `Storage.start`."""
+        """Start the writer and the background scan, reporting completed writes to `listener`."""
         self._rounds.listener = listener
         self._started = True
-        self._wake()
+        self._wake_writer()
         self.schedule_scan()
 
     def schedule_scan(self) -> None:
@@ -116,6 +116,7 @@ class SimStore(Storage):
             self._loop.call_later(self._rng.uniform(*_SCAN_S), self._scan)
 
     def _scan(self) -> None:
+        """Verify the ledger's pages and the log's hash chain; damage fails the store."""
         with suppress(StoreFailed), self.guard():
             self.disk.rows.verify()
             for _ in log_table.follow(self.disk.log_after(0), self.disk.meta.base):
@@ -124,80 +125,84 @@ class SimStore(Storage):
     # -- the writer thread -----------------------------------------------------------------------
 
     def _ask(self, request: Request) -> None:
+        """Queue a request for the simulated writer thread."""
         if self._closed or self._failure:
             return
         if isinstance(request, Write | InstallFile):
             write = request if isinstance(request, Write) else request.install
-            self.disk.asked = write.number
-        self._asked.append(request)
+            self.disk.last_requested = write.number
+        self._queue.append(request)
         if self._started and self._next is None:
-            self._wake()
+            self._wake_writer()
 
-    def _wake(self) -> None:
-        self._next = self._loop.call_later(self._rng.random() * _WAKE_S, self._go_on)
+    def _wake_writer(self) -> None:
+        self._next = self._loop.call_later(self._rng.random() * _WAKE_S, self._writer_tick)
 
-    def _go_on(self) -> None:
-        seconds = _STUCK_S if self.disk.is_stuck else self._move()
-        self._next = None if seconds is None else self._loop.call_later(seconds, self._go_on)
+    def _writer_tick(self) -> None:
+        """Advance the simulated writer thread, and schedule its next turn."""
+        seconds = _STUCK_S if self.disk.is_stuck else self._advance_writer()
+        self._next = None if seconds is None else self._loop.call_later(seconds, self._writer_tick)
 
-    def _move(self) -> float | None:
+    def _advance_writer(self) -> float | None:
         """Finish the current sync and start the next. Return its duration, or None if idle."""
         try:
             if self.disk.is_syncing:
-                self.disk.finish()
+                self.disk.finish_sync()
             step = next(self._steps, None)
             while step is None:
-                if self._rounds.stopped or not (self._asked or self._rounds.prunable):
-                    self.disk.landed = self.disk.vouched = self.disk.asked
+                if self._rounds.stopped or not (self._queue or self._rounds.prunable):
+                    self.disk.landed = self.disk.vouched = self.disk.last_requested
                     return None
-                self._steps = self._rounds.work(self._take())
+                self._steps = self._rounds.work(self._dequeue_requests())
                 step = next(self._steps, None)
         except Exception as problem:
             self._fail(errors.reason(problem, self._file))
             return None
-        seconds = self.disk.begin(step, self._profile)
+        seconds = self.disk.begin_sync(step, self._profile)
         if step.func == self.disk.install:
             seconds += self._rng.uniform(0.0, self._profile.install_ms) / 1000
         return seconds
 
-    def _take(self) -> list[Request]:
-        count = len(self._asked)
+    def _dequeue_requests(self) -> list[Request]:
+        count = len(self._queue)
         if count > 1 and self._rng.random() < _EARLY:
             count = self._rng.randrange(1, count)
-        return [self._asked.popleft() for _ in range(count)]
+        return [self._queue.popleft() for _ in range(count)]
 
-    def _at_once(self) -> None:
+    def _drain_queue(self) -> None:
         """Complete all queued requests without advancing time."""
         if self._next is not None:
             self._next.cancel()
             self._next = None
-        while self._move() is not None:
+        while self._advance_writer() is not None:
             pass
 
     def _fail(self, reason: str) -> None:
+        """Mark the store as failed, fail its pending requests and notify the listener."""
         self._failure = reason
-        self._turn_away()
+        self._fail_pending_requests()
         self._rounds.listener.failed(reason)
 
-    def _turn_away(self) -> None:
-        fail_pending_reads([*self._rounds.abandon(), *self._asked], self._problem())
-        self._asked.clear()
+    def _fail_pending_requests(self) -> None:
+        fail_pending_reads([*self._rounds.abandon(), *self._queue], self._problem())
+        self._queue.clear()
 
     def close(self) -> None:
-        """See `Storage.close`. No time passes."""
+        """Finish the queued writes and close the store, without advancing time."""
         if not self._closed:
             if not self._failure:  # a failed writer has already stopped
                 self._ask(Stop())
-                self._at_once()
+                self._drain_queue()
             self._closed = True
-            self._turn_away()
+            self._fail_pending_requests()
 
     # -- snapshots -------------------------------------------------------------------------------
 
     def _copy(self) -> Future[SnapshotFile]:
-        return self._read_at(0, self.picture, self._copied)
+        """Start creating a snapshot of the current ledger."""
+        return self._read_at(0, self.copy_contents, self._build_snapshot)
 
-    def _copied(self, frozen: FrozenLedger) -> SnapshotFile:
+    def _build_snapshot(self, frozen: FrozenLedger) -> SnapshotFile:
         self._check()
         self.disk.rows.verify()
         if self.disk.is_full:
@@ -216,7 +221,7 @@ class SimStore(Storage):
         )
 
     def snapshot_part(self, index: int, chain: bytes) -> Path:
-        """See `Storage.snapshot_part`: here a name in `SimDisk.parts`."""
+        """Return the path for a snapshot download, and delete other downloads."""
         mine = Path(f"{self.disk.disk_id}/{index}-{chain.hex()}.part")
         for part in list(self.disk.parts):
             if part != mine:
@@ -229,6 +234,7 @@ class SimStore(Storage):
         self.disk.parts[part] = file.contents
 
     def check_snapshot(self, path: Path, offer: Offer) -> None:
+        """Verify a downloaded snapshot against its offer. Raises `SnapshotDamaged`."""
         contents = self.disk.parts.get(path)
         if contents is None:
             raise SnapshotDamaged(f"{path}: cannot be read: no such file")
@@ -242,6 +248,7 @@ class SimStore(Storage):
     # -- reading ---------------------------------------------------------------------------------
 
     def read_log(self, first: int, max_bytes: int) -> tuple[Entry, ...]:
+        """Return verified log entries from index `first`, up to `max_bytes`."""
         self._check()
         with self.guard():
             self.disk.check_readable()
@@ -250,7 +257,7 @@ class SimStore(Storage):
             before = self.disk.entry_at(first - 1)
             return log_table.first_verified(self.disk.log_after(first - 1), before, max_bytes)
 
-    def picture(self) -> FrozenLedger:
+    def copy_contents(self) -> FrozenLedger:
         """Return a copy of the current log and ledger, even if the store has failed."""
         applied = self._rounds.applied
         log = self.disk.entries[:applied]
@@ -265,12 +272,15 @@ class SimStore(Storage):
 
     @contextmanager
     def _reading(self) -> Iterator[LedgerStorage]:
+        """Yield the ledger's rows for reading; a read error fails the store."""
         self._check()
         with self.guard():
             yield self._rounds.rows
 
     def _freeze(self) -> FrozenLedger:
-        return self.picture()
+        """Return a consistent copy of the log and ledger."""
+        return self.copy_contents()
 
     def _aside(self, work: Callable[[], None]) -> None:
+        """Run `work` after a random delay, as a background thread would."""
         self._loop.call_later(self._rng.uniform(*_ASIDE_S), work)

@@ -63,7 +63,7 @@ class SimTerminal(ExternalHost):
         self._call_context = CallContext(
             lambda: sim.timeline.now, rngs.of(f"terminal {self.name}").random, record
         )
-        self._till = TrafficGenerator(
+        self._traffic = TrafficGenerator(
             seed=rngs.seed, number=number, tag=TAG, business_date=BUSINESS_DATE
         )
         self.policy = RetryPolicy()
@@ -76,18 +76,18 @@ class SimTerminal(ExternalHost):
         )
         self._began_ms = 0.0
         self._stopped = False
-        self._late: deque[_Arrival] = deque()
+        self._queue: deque[_Arrival] = deque()
         self._open: dict[str, RecordedCall] = {}
-        self._told: dict[str, ResultRecord] = {}
-        self._clerk = ""  # the ID of the foreground call
-        self._asks_customer = False  # awaiting the customer's decision after a fault slip
-        self._unheard: list[Request] = []  # abandoned at power-off
-        self._asked = 0
+        self._last_results: dict[str, ResultRecord] = {}
+        self._foreground_call = ""  # the ID of the foreground call
+        self._awaiting_customer = False  # awaiting the customer's decision after a fault slip
+        self._abandoned: list[Request] = []  # abandoned at power-off
+        self._calls_started = 0
 
     @property
     def idle(self) -> bool:
         """Whether no request is queued or in flight."""
-        return not (self._open or self._late or self._asks_customer)
+        return not (self._open or self._queue or self._awaiting_customer)
 
     # -- lifecycle ---------------------------------------------------------------------------------
 
@@ -95,16 +95,16 @@ class SimTerminal(ExternalHost):
         """Start the arrival schedule."""
         self.is_off = False
         self._began_ms = self._sim.timeline.now
-        self._expect()
+        self._schedule_arrival()
 
     def stop(self) -> None:
         """Stop new arrivals. Queued and in-flight requests still complete."""
         self._stopped = True
 
-    def ask(self, request: Request) -> None:
+    def enqueue(self, request: Request) -> None:
         """Queue a specific request."""
-        self._late.append(_Arrival(self._sim.timeline.now, Action(request)))
-        self._serve()
+        self._queue.append(_Arrival(self._sim.timeline.now, Action(request)))
+        self._start_next_request()
 
     def switch_off(self) -> None:
         """Power off, abandoning in-flight calls and dropping the queue."""
@@ -113,12 +113,12 @@ class SimTerminal(ExternalHost):
         self.is_off = True
         for call in list(self._open.values()):
             call.give_up()
-            self._unheard.append(call.request)
-            self._heard(call)
-        self._clerk, self._asks_customer = "", False
-        if self._late:
-            self._record(Unsent(self._till.terminal, len(self._late)))
-            self._late.clear()
+            self._abandoned.append(call.request)
+            self._on_call_progress(call)
+        self._foreground_call, self._awaiting_customer = "", False
+        if self._queue:
+            self._record(Unsent(self._traffic.terminal, len(self._queue)))
+            self._queue.clear()
 
     def switch_on(self) -> None:
         """Power on and retry the abandoned requests with the same idempotency keys."""
@@ -126,39 +126,39 @@ class SimTerminal(ExternalHost):
             return
         self.is_off = False
         self._selector = self._new_selector()
-        unheard, self._unheard = self._unheard, []
+        abandoned, self._abandoned = self._abandoned, []
         now = self._sim.timeline.now
-        self._late.extend(_Arrival(now, Action(request, again=True)) for request in unheard)
-        self._serve()
+        self._queue.extend(_Arrival(now, Action(request, again=True)) for request in abandoned)
+        self._start_next_request()
 
     def _new_selector(self) -> EndpointSelector:
         sites = self._sim.setup.nodes
         return EndpointSelector.create(tuple(sites), self._number, sites)
 
-    def _expect(self) -> None:
+    def _schedule_arrival(self) -> None:
         """Schedule the next arrival."""
         intended_ms = self._began_ms + next(self._schedule)
 
         def arrive() -> None:
             if self._stopped:
                 return
-            if len(self._late) >= self._sim.setup.queue:
-                self._record(Unsent(self._till.terminal, 1))
+            if len(self._queue) >= self._sim.setup.queue:
+                self._record(Unsent(self._traffic.terminal, 1))
             elif not self.is_off:
-                self._late.append(_Arrival(intended_ms))
-                self._serve()
-            self._expect()
+                self._queue.append(_Arrival(intended_ms))
+                self._start_next_request()
+            self._schedule_arrival()
 
         self._sim.timeline.at(intended_ms, arrive)
 
-    def _serve(self) -> None:
+    def _start_next_request(self) -> None:
         """Start the oldest queued request, unless a foreground call is in progress."""
-        if self._clerk or not self._late or self.is_off:
+        if self._foreground_call or not self._queue or self.is_off:
             return
-        slot = self._late.popleft()
-        action = slot.action or self._till.next()
+        slot = self._queue.popleft()
+        action = slot.action or self._traffic.next()
         call = RecordedCall(
-            f"{self._till.terminal}/{self._asked}",
+            f"{self._traffic.terminal}/{self._calls_started}",
             action.request,
             intended_ms=slot.intended_ms,
             selector=self._selector,
@@ -166,19 +166,19 @@ class SimTerminal(ExternalHost):
             context=self._call_context,
             again=action.again,
         )
-        self._asked += 1
-        self._clerk = call.call_id
+        self._calls_started += 1
+        self._foreground_call = call.call_id
         self._open[call.call_id] = call
-        self._do(call, call.begin())
+        self._perform_action(call, call.begin())
 
     def _decide(self, call: RecordedCall) -> None:
         """Apply the customer's decision after a fault slip, even if a response has arrived."""
-        if self._clerk != call.call_id:
+        if self._foreground_call != call.call_id:
             return  # it was switched off since
-        self._clerk, self._asks_customer = "", False
+        self._foreground_call, self._awaiting_customer = "", False
         if not call.needs_reversal:  # else it is reversed already
-            self._reverse(call, self._till.after_slip(call.request))
-        self._serve()
+            self._reverse(call, self._traffic.after_slip(call.request))
+        self._start_next_request()
 
     def _reverse(self, call: RecordedCall, request: Request | None) -> None:
         """Replace `call` with its reversal, if `request` is one."""
@@ -186,21 +186,22 @@ class SimTerminal(ExternalHost):
             self._open.pop(call.call_id, None)
             reversal = call.reversal(request)
             self._open[reversal.call_id] = reversal
-            self._do(reversal, reversal.begin())
+            self._perform_action(reversal, reversal.begin())
 
     # -- calls -------------------------------------------------------------------------------------
 
-    def _do(self, call: RecordedCall, doing: Send | WaitUntil | None) -> None:
-        self._heard(call)
-        if isinstance(doing, Send):
-            self._send(call, doing)
-        elif isinstance(doing, WaitUntil):
-            self._sim.timeline.at(doing.at_ms, lambda: self._woke(call))
-        self._serve()
+    def _perform_action(self, call: RecordedCall, action: Send | WaitUntil | None) -> None:
+        """Record a call's progress, then send its next attempt or set its retry timer."""
+        self._on_call_progress(call)
+        if isinstance(action, Send):
+            self._send(call, action)
+        elif isinstance(action, WaitUntil):
+            self._sim.timeline.at(action.at_ms, lambda: self._on_retry_timer(call))
+        self._start_next_request()
 
-    def _woke(self, call: RecordedCall) -> None:
+    def _on_retry_timer(self, call: RecordedCall) -> None:
         if not call.done:
-            self._do(call, call.on_timer())
+            self._perform_action(call, call.on_timer())
 
     def _send(self, call: RecordedCall, send: Send) -> None:
         """Send one attempt and its hedges. The losers are not cancelled, and may still settle."""
@@ -223,7 +224,7 @@ class SimTerminal(ExternalHost):
                 return
             if final := hedged.on_result(sent, result, timeline.now):
                 decided = True
-                self._do(call, call.on_attempt(final))
+                self._perform_action(call, call.on_attempt(final))
             else:
                 schedule_hedge()
 
@@ -237,68 +238,68 @@ class SimTerminal(ExternalHost):
         method = METHODS[call.request.call]
         waiting = True
 
-        def receive(answer: Answer) -> None:
+        def receive(response: Answer) -> None:
             nonlocal waiting
             if waiting and not call.done:
                 waiting = False
                 alarm.cancel()
-                on_result(send, _decode_attempt(call.request, answer))
+                on_result(send, _decode_attempt(call.request, response))
 
         alarm = self._sim.timeline.after(send.timeout_ms, lambda: receive(_TIMED_OUT))
         data = method.serialize(encode(call.request))
         attempt: Attempt[NodeIncarnation] = Attempt(
             self.name, settlement(method.path, data), send.timeout_ms, receive
         )
-        self._sim.nodes[send.endpoint].front.call(attempt, f"{call.call_id} #{send.attempt}")
+        self._sim.nodes[send.endpoint].rpc_server.call(attempt, f"{call.call_id} #{send.attempt}")
 
     # -- results -----------------------------------------------------------------------------------
 
-    def _heard(self, call: RecordedCall) -> None:
+    def _on_call_progress(self, call: RecordedCall) -> None:
         """Process a call's new result, if any: free the terminal or await the customer."""
         last = call.last
         if call.done:
             self._open.pop(call.call_id, None)
-        if last is None or last is self._told.get(call.call_id):
+        if last is None or last is self._last_results.get(call.call_id):
             return
         if call.done:
-            self._told.pop(call.call_id, None)
+            self._last_results.pop(call.call_id, None)
         else:
-            self._told[call.call_id] = last
-        if self._clerk == call.call_id and not self._asks_customer:
-            self._asks_customer = not call.done
-            if self._asks_customer:
-                word_ms = (
+            self._last_results[call.call_id] = last
+        if self._foreground_call == call.call_id and not self._awaiting_customer:
+            self._awaiting_customer = not call.done
+            if self._awaiting_customer:
+                decision_ms = (
                     self._call_context.clock() + self._call_context.random() * _MAX_DECISION_MS
                 )
-                self._sim.timeline.at(word_ms, lambda: self._decide(call))
+                self._sim.timeline.at(decision_ms, lambda: self._decide(call))
             else:
-                self._clerk = ""
+                self._foreground_call = ""
         observer.check_response(self._sim, self.name, last)
         unknown = last.result is Result.UNKNOWN
         self._sim.emit(
             EventKind.UNKNOWN if unknown else EventKind.ANSWERED,
             self.name,
-            _describe(call.request, last),
+            _describe_result(call.request, last),
         )
         if call.needs_reversal:
-            self._reverse(call, self._till.take_back(call.request))
+            self._reverse(call, self._traffic.take_back(call.request))
 
 
-def _decode_attempt(request: Request, answer: Answer) -> AttemptResult:
+def _decode_attempt(request: Request, response: Answer) -> AttemptResult:
     """Decode a response or status as the real client does."""
-    if isinstance(answer, bytes):
-        return decode(METHODS[request.call].parse(answer))
-    return decode_status(answer.code, answer.message, answer.details)
+    if isinstance(response, bytes):
+        return decode(METHODS[request.call].parse(response))
+    return decode_status(response.code, response.message, response.details)
 
 
-def _describe(request: Request, heard: ResultRecord) -> str:
-    """`ok: sale ¥1,200, from a2, attempt 2, settled before`; the first word is the result."""
+def _describe_result(request: Request, result: ResultRecord) -> str:
+    """Describe a result for the run log, such as `ok: sale ¥1,200, from a2, attempt 2`."""
     words = TYPE_NAMES[request.type][0] if request.type else str(request.call)
     if request.amount_minor:
         words += f" {money(request.amount_minor, request.currency)}"
-    if heard.result is Result.UNKNOWN:
-        return f"{heard.result}: {words}, {heard.attempts} attempts"
-    words = f"{heard.result}: {words}, from {heard.endpoint}, attempt {heard.attempts}"
-    if heard.reply is not None and heard.reply.replayed:
+    if result.result is Result.UNKNOWN:
+        return f"{result.result}: {words}, {result.attempts} attempts"
+    words = f"{result.result}: {words}, from {result.endpoint}, attempt {result.attempts}"
+    if result.reply is not None and result.reply.replayed:
         words += ", settled before"
-    return f"{words}: {heard.detail}" if heard.result is Result.REFUSED else words
+    return f"{words}: {result.detail}" if result.result is Result.REFUSED else words

@@ -37,25 +37,25 @@ def disks(world: World) -> set[ReplicaId]:
     return {
         ReplicaId(name, node.disk.disk_id)
         for name, node in world.nodes.items()
-        if (node.up or not node.disk.lied) and not node.disk.was_corrupted
+        if (node.up or not node.disk.ignored_fsync) and not node.disk.was_corrupted
     }
 
 
-def why_unavailable(configuration: Configuration, there: Collection[ReplicaId]) -> str:
-    """Return why the replicas in `there` cannot guarantee progress, or "" if they can.
+def why_unavailable(configuration: Configuration, available: Collection[ReplicaId]) -> str:
+    """Return why the replicas in `available` cannot guarantee progress, or "" if they can.
 
     They need a takeover quorum in the active site (T4), and either a write quorum or enough copies
     to evict the missing replicas (S5, S6).
     """
     site = configuration.active_site
     left = {
-        each: frozenset(members.intersection(there))
+        each: frozenset(members.intersection(available))
         for each, members in configuration.in_sync.items()
     }
     counting = f"{len(left[site])} of the {len(configuration.active_set)} in-sync disks"
-    if not is_takeover_quorum(configuration, site, there):
+    if not is_takeover_quorum(configuration, site, available):
         return f"{counting} in the active site {site} are left: no takeover quorum"
-    if is_write_quorum(configuration, there):
+    if is_write_quorum(configuration, available):
         return ""
     kept = configuration
     for each, members in left.items():
@@ -79,12 +79,12 @@ class World(ClusterContext):
     """A complete simulated system: nodes, coordinators, etcd, terminals and an operator."""
 
     def __init__(self, seed: int, setup: Setup, listeners: Sequence[Listener] = ()) -> None:
-        super().__init__(setup, SeededRandom(seed), (*listeners, self._attend))
+        super().__init__(setup, SeededRandom(seed), (*listeners, self._restart_halted_node))
         for name in setup.nodes:
             self.nodes[name] = SimNode(name, self)
         self.lines: list[Line] = []
         self.operator = SimOperator(self)
-        self.watches = {place: SimCoordinator(place, self) for place in setup.places}
+        self.coordinators = {place: SimCoordinator(place, self) for place in setup.places}
         self.terminals = [
             SimTerminal(number, self, self.lines.append) for number in range(setup.terminals)
         ]
@@ -97,8 +97,8 @@ class World(ClusterContext):
         for node in self.nodes.values():
             node.start()
         self.operator.initialise()
-        for watch in self.watches.values():
-            watch.start()
+        for coordinator in self.coordinators.values():
+            coordinator.start()
         for probe in self.probes:
             probe.start()
         for terminal in self.terminals:
@@ -116,16 +116,16 @@ class World(ClusterContext):
         self.network.recover()
         self.network.profile = replace(self.network.profile, loss=0.0, repeat=0.0)
         self.etcd.profile = replace(self.etcd.profile, answer_lost=0.0, late=0.0)
-        self.etcd.back()
+        self.etcd.end_outage()
         for node in self.nodes.values():
             node.clock_error_ms, node.clock_rate = 0.0, 1.0
             node.disk.repair()
-            node.returns = True
+            node.restart_after_stop = True
             node.wake()
             node.start()
-        for watch in self.watches.values():
-            watch.wake()
-            watch.start()
+        for coordinator in self.coordinators.values():
+            coordinator.wake()
+            coordinator.start()
         self.emit(EventKind.PHASE, "simulator", "liveness")
 
     def close(self) -> None:
@@ -148,7 +148,7 @@ class World(ClusterContext):
 
     # -- recovery of halted nodes ------------------------------------------------------------------
 
-    def _attend(self, observed: Observation) -> None:
+    def _restart_halted_node(self, observed: Observation) -> None:
         """Restart a halted node after a delay, on a new disk if its own is damaged or discarded."""
         if (
             not isinstance(observed, SimEvent)
@@ -156,11 +156,11 @@ class World(ClusterContext):
             or FULL in observed.detail
         ):
             return
-        node, life = self.nodes[observed.who], self.nodes[observed.who].life
+        node, incarnation = self.nodes[observed.who], self.nodes[observed.who].incarnation
         needs_new_disk = "discarded" in observed.detail or DAMAGED in observed.detail
 
-        def put_right() -> None:
-            if node.life != life or not node.up:
+        def restart() -> None:
+            if node.incarnation != incarnation or not node.up:
                 return
             if needs_new_disk:
                 node.lose_disk()
@@ -169,4 +169,4 @@ class World(ClusterContext):
             node.start()
 
         wait = self.rngs.of("attendants").uniform(*_OPERATOR_DELAY_MS)
-        self.timeline.after(wait, put_right)
+        self.timeline.after(wait, restart)

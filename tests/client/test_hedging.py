@@ -185,7 +185,7 @@ def test_simulated_terminal_overtakes_a_hung_leader_only_with_hedging(policy, he
     cluster.terminal.policy = policy
     cluster.nodes["a1"].engine.hold = True
     cluster.terminal.switch_on()
-    cluster.terminal.ask(SALE)
+    cluster.terminal.enqueue(SALE)
     cluster.run(200)
     cluster.nodes["a2"].engine.raise_at_once = None
     cluster.run(5_000)

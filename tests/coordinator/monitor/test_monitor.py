@@ -52,7 +52,7 @@ def day() -> Iterator[Automatic]:
 
 
 def test_losing_a_site_and_its_coordinator_causes_exactly_one_failover(day: Automatic) -> None:
-    day.watches["a"].crash()
+    day.coordinators["a"].crash()
     day.lose(A)
     day.go(10_000)
     assert day.configuration.active_site == "b"
@@ -105,9 +105,9 @@ def test_coordinator_report_lists_the_probe_result_of_each_node(day: Automatic) 
 
 
 def test_coordinators_record_an_etcd_outage_and_can_fail_over_afterwards(day: Automatic) -> None:
-    day.etcd.away()
+    day.etcd.begin_outage()
     day.go(5_000)
-    day.etcd.back()
+    day.etcd.end_outage()
     day.go(5_000)
     away = [each.who for each in day.told if each.detail.startswith("etcd-away: ")]
     assert sorted(away) == ["watch-a", "watch-b", "watch-w"]
@@ -121,7 +121,7 @@ def test_coordinators_record_an_etcd_outage_and_can_fail_over_afterwards(day: Au
 def test_coordinator_does_not_count_its_own_pauses_as_site_downtime(
     day: Automatic,
 ) -> None:
-    watch = day.watches["w"]
+    watch = day.coordinators["w"]
     day.network.cut_links({(watch.name, day.leader())}, "front")
     for _ in range(4):
         day.go(100)

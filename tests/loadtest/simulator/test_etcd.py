@@ -143,11 +143,11 @@ def test_etcd_write_takes_effect_after_the_client_times_out(
 def test_etcd_client_reports_unavailable_quickly_when_it_cannot_connect(
     scene: Scene, host: Computer
 ) -> None:
-    scene.etcd.away(refusing=True)
+    scene.etcd.begin_outage(refusing=True)
     with pytest.raises(Unavailable):
         scene.do(host, host.registry.put("k", b"2"), within_ms=50)
     scene.network.cut.add((host.name, "etcd"))
-    scene.etcd.back()
+    scene.etcd.end_outage()
     with pytest.raises(Unavailable):  # who cannot connect knows that nothing was done
         scene.do(host, host.registry.put("k", b"2"), within_ms=DEADLINE_MS / 2)
     scene.network.cut.clear()
@@ -157,12 +157,12 @@ def test_etcd_client_reports_unavailable_quickly_when_it_cannot_connect(
 
 def test_etcd_applies_no_write_during_a_silent_outage(scene: Scene) -> None:
     hosts = [scene.host(f"a{number}") for number in range(20)]
-    scene.etcd.away(refusing=False)
+    scene.etcd.begin_outage(refusing=False)
     for number, host in enumerate(hosts):
         with pytest.raises(OutcomeUnknown):
             scene.do(host, host.registry.put(f"k/{number}", b"1"))
     assert not scene.values("k/")
-    scene.etcd.back()
+    scene.etcd.end_outage()
     scene.run(HONEST.late_ms + 100)
     assert 0 < len(scene.values("k/")) < 20  # some were on their way
     assert {kind for kind, _ in scene.told} == {
@@ -190,9 +190,9 @@ def test_unrenewed_lease_expires_after_its_ttl_and_deletes_its_keys(
 def test_lease_ttl_is_reset_after_an_etcd_outage(scene: Scene, host: Computer) -> None:
     lease, ttl_s = scene.do(host, host.registry.grant(3))
     scene.run(ttl_s * 1000 - 200)
-    scene.etcd.away()
+    scene.etcd.begin_outage()
     scene.run(10_000)
-    scene.etcd.back()
+    scene.etcd.end_outage()
     scene.run(ttl_s * 1000 - 200)
     assert scene.do(host, scene.do(host, host.registry.renewals(lease)).renew(0.5)) == ttl_s
 

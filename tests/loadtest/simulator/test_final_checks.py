@@ -34,7 +34,10 @@ def world() -> Iterator[World]:
 
 
 def verdicts(world: World) -> dict[str, Verdict]:
-    return {finding.checker: finding.verdict for finding in ask_all(final_checks.evidence(world))}
+    return {
+        finding.checker: finding.verdict
+        for finding in ask_all(final_checks.collect_evidence(world))
+    }
 
 
 def convicted(world: World) -> set[str]:
@@ -61,7 +64,7 @@ def batch(world: World) -> tuple[Entry, Batch]:
 def test_fault_free_run_passes_all_checkers(world: World) -> None:
     assert final_checks.why_not_converged(world) == ""
     assert set(verdicts(world).values()) == {Verdict.PASS}
-    found = final_checks.evidence(world)
+    found = final_checks.collect_evidence(world)
     assert len(found.ledgers) == len(found.audits) == 3
     assert all(not audit.problem for audit in found.audits)
     assert all(ledger.in_sync for ledger in found.ledgers)
@@ -78,17 +81,18 @@ def test_response_missing_from_every_ledger_is_a_lost_approval(world: World) -> 
 
 def test_record_missing_from_one_replica_fails_checkers_and_audit(world: World) -> None:
     key = told(world).key
-    life = world.nodes["a2"].running
-    assert life is not None
-    picture = life.store.picture()
+    process = world.nodes["a2"].running
+    assert process is not None
+    picture = process.store.copy_contents()
     kept = [(name, row) for name, row in picture.rows.scan(Table.RECORD) if name != key]
     robbed = type(picture.rows)()
     for table in Table:
         robbed.put(table, kept if table is Table.RECORD else list(picture.rows.scan(table)))
-    life.store.picture = lambda: msgspec.structs.replace(picture, rows=robbed)  # type: ignore[method-assign]
+    process.store.copy_contents = lambda: msgspec.structs.replace(picture, rows=robbed)  # type: ignore[method-assign]
     assert convicted(world) >= {"lost_approval", "divergence"}
     assert any(
-        audit.node == "a2" and audit.problem for audit in final_checks.evidence(world).audits
+        audit.node == "a2" and audit.problem
+        for audit in final_checks.collect_evidence(world).audits
     )
 
 
@@ -96,7 +100,7 @@ def test_verdicts_are_unknown_when_an_in_sync_replica_is_down(world: World) -> N
     world.nodes["a2"].crash()
     assert final_checks.why_not_converged(world) == "a2 does not run"
     assert set(verdicts(world).values()) == {Verdict.UNKNOWN}
-    assert final_checks.evidence(world).missing == (f"a2/{world.nodes['a2'].disk.disk_id}",)
+    assert final_checks.collect_evidence(world).missing == (f"a2/{world.nodes['a2'].disk.disk_id}",)
 
 
 # --- promotions with loss -------------------------------------------------------------------------
@@ -125,11 +129,11 @@ def test_only_responses_discarded_by_a_forced_failover_are_excluded_from_checks(
     world.lines.extend(lost)
     assert convicted(world) == {"lost_approval", "wrong_replay"}
 
-    world.witness.given_up[gone.hash] = gone
+    world.invariants.given_up[gone.hash] = gone
     assert set(verdicts(world).values()) == {Verdict.PASS}
-    assert final_checks.evidence(world).history.heard == before
+    assert final_checks.collect_evidence(world).history.heard == before
 
-    world.witness.given_up.clear()  # a survivor had it after all
+    world.invariants.given_up.clear()  # a survivor had it after all
     assert convicted(world) == {"lost_approval", "wrong_replay"}
 
 
@@ -140,7 +144,7 @@ def test_replica_discarded_by_a_forced_failover_is_not_compared(world: World) ->
     without = configuration.with_set("a", configuration.active_set - {a3})
     changed = msgspec.structs.replace(without, given_up=frozenset({a3}))
     world.etcd.configuration = changed
-    found = final_checks.evidence(world)
+    found = final_checks.collect_evidence(world)
     assert found.given_up == {str(a3)}
     assert {audit.node for audit in found.audits} == {"a1", "a2"}
     assert [ledger.name for ledger in found.ledgers if ledger.in_sync] == ["a1", "a2"]

@@ -180,7 +180,7 @@ def test_disk_loss_is_skipped_if_the_cluster_could_not_recover() -> None:
     )
     day.run(2_100)
     assert [each.names for each in day.scheduler.injected] == [("a2",), (), ("b1",)]
-    day.nodes["a3"].disk.lie()  # which counts while its process runs
+    day.nodes["a3"].disk.ignore_fsync()  # which counts while its process runs
     assert why_unrecoverable(day) == ""
     for name in ("a2", "a3"):
         day.nodes[name].crash()

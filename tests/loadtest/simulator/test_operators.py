@@ -34,7 +34,7 @@ class Ruled(Day):
         async def ask(node: str) -> None:
             try:
                 answers[node] = await call(
-                    self, "desk", node, "fence", lambda life: life.engine.fence(epoch), 5
+                    self, "desk", node, "fence", lambda process: process.engine.fence(epoch), 5
                 )
             except CallFailed as problem:
                 answers[node] = problem
@@ -100,7 +100,7 @@ def test_X4_fence_is_refused_for_an_epoch_that_no_promotion_reserved(day: Ruled)
     day.lose([day.leader()])
     day.go(5_000)
     line = SimProbeChannel(day, "watch-w", day.leader())
-    loop = day.watches["w"].loop
+    loop = day.coordinators["w"].loop
     assert loop is not None
     asked: list[asyncio.Task[ProbeResult]] = []
     loop.enter(lambda: asked.append(loop.create_task(line.inquire(PROBE_KEY, 1))))
@@ -109,6 +109,6 @@ def test_X4_fence_is_refused_for_an_epoch_that_no_promotion_reserved(day: Ruled)
 
 
 def test_X4_fence_is_refused_while_etcd_is_unavailable(day: Ruled) -> None:
-    day.etcd.away()
+    day.etcd.begin_outage()
     answers = day.fence(2**63)
     assert all("cannot verify epoch" in str(each) for each in answers.values())

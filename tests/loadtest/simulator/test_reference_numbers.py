@@ -49,7 +49,7 @@ class Cluster(Day):
         self.advance_until(lambda: self.configuration.active_site == site)
 
     def reissued(self):
-        return reissued_references(self.history, final_checks.evidence(self).counting())
+        return reissued_references(self.history, final_checks.collect_evidence(self).counting())
 
 
 @pytest.fixture

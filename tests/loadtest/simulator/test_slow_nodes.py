@@ -206,7 +206,7 @@ def test_H3_fault_that_follows_the_leader_causes_ever_fewer_handovers():
 
 def test_H3_failed_handovers_back_off():
     with running(rate=5) as run:
-        run.world.etcd.away()
+        run.world.etcd.begin_outage()
         run.slow_disk(run.first, 50)
         run.cluster.sleep(20)
         assert 3 <= sum("transferring" in each for each in run.events("handover")) <= 5

@@ -172,7 +172,7 @@ def test_store_contents_include_replacement_entries_that_are_not_yet_synced() ->
     bench.store.apply(newer)
     bench.run(1.0)
     assert bench.disk.entries == entries
-    picture = bench.store.picture()
+    picture = bench.store.copy_contents()
     assert [*picture.entries()] == [*entries[:3], *newer]
     assert picture.last == newer[-1]
 
@@ -260,7 +260,7 @@ def test_writes_lost_to_an_ignored_fsync_are_detected_at_startup(repaired: bool)
     bench = Bench()
     entries = log(6)
     bench.settle(entries[:3])
-    bench.disk.lie()
+    bench.disk.ignore_fsync()
     bench.settle(entries[3:], first_number=4)
     if repaired:
         bench.disk.repair()
@@ -281,7 +281,7 @@ def test_disk_error_stops_the_store_permanently() -> None:
     bench = Bench()
     entries = log(3)
     bench.settle(entries[:2])
-    bench.disk.fail()
+    bench.disk.fail_next_sync()
     waiting = bench.store.audit(9)
     bench.settle(entries[2:], first_number=3)
     assert bench.heard[-1].startswith("failed: OSError")
@@ -289,7 +289,7 @@ def test_disk_error_stops_the_store_permanently() -> None:
     assert isinstance(waiting.exception(0), StoreFailed)
     bench.crash()
     assert bench.restart().entries in (tuple(entries), tuple(entries[:2]))
-    bench.disk.unreadable()
+    bench.disk.fail_next_read()
     with pytest.raises(StoreFailed):
         bench.store.read_log(1, 100)
     bench.run()
@@ -301,7 +301,7 @@ def test_closing_a_failed_store_leaves_the_disk_recoverable(seed: int) -> None:
     """What it did not write it must not vouch for either: a good disk would be refused."""
     bench = Bench(seed)
     bench.settle(log(2))
-    bench.disk.fail()
+    bench.disk.fail_next_sync()
     bench.store.write(Write(3, 9, 1, None, ()))
     bench.run()
     bench.store.close()

@@ -47,7 +47,7 @@ class Node:
     running: object = None
 
     def __post_init__(self) -> None:
-        self.front = SimRpcServer(self, self.network)
+        self.rpc_server = SimRpcServer(self, self.network)
         self.network.attach(self)
         self.start()
 
@@ -59,7 +59,7 @@ class Node:
         assert self.loop is not None
         self.loop.kill()
         self.loop = self.running = None
-        self.front.reset()
+        self.rpc_server.reset()
 
 
 class Town:
@@ -84,7 +84,7 @@ class Town:
             setup=Setup({"a": NODES}, 1, terminals=1, rate=rate),
             network=self.network,
             nodes=self.nodes,
-            witness=SimpleNamespace(told=lambda terminal, index: None),
+            invariants=SimpleNamespace(check_response=lambda terminal, index: None),
             emit=lambda kind, who, detail="": self.kinds.append(kind),
         )
         self.terminal = SimTerminal(0, sim, self.lines.append)
@@ -104,7 +104,7 @@ class Town:
         method = METHODS[SALE.call]
         work = settlement(method.path, method.serialize(encode(SALE)))
         attempt = Attempt("t0000", work, timeout_ms, self.answers.append)
-        self.nodes["a1"].front.call(attempt, "call")
+        self.nodes["a1"].rpc_server.call(attempt, "call")
 
 
 # --- the front ------------------------------------------------------------------------------------
@@ -230,7 +230,7 @@ def test_timed_out_sale_is_reversed_when_the_customer_pays_cash(
     sale = cash_sale()
     ends = (world.nodes, [terminal.name]) if settled else ([terminal.name], world.nodes)
     network.cut_links(network.between(*ends), "the terminal hears nothing")
-    terminal.ask(sale)
+    terminal.enqueue(sale)
     world.run(17_000)
     reversals = [
         line.request
@@ -249,7 +249,7 @@ def test_timed_out_sale_is_reversed_when_the_customer_pays_cash(
     method = METHODS[sale.call]
     data = method.serialize(encode(sale))
     late = Attempt(terminal.name, settlement(method.path, data), 500.0, answers.append)
-    world.nodes[world.leader()].front.call(late, "late")
+    world.nodes[world.leader()].rpc_server.call(late, "late")
     world.run(26_000)
     (answer,) = answers
     assert isinstance(answer, bytes)
@@ -259,10 +259,12 @@ def test_timed_out_sale_is_reversed_when_the_customer_pays_cash(
 
     leader = world.nodes[world.leader()].running
     assert leader is not None
-    found = inquire(leader.store.picture().rows, sale.key)
+    found = inquire(leader.store.copy_contents().rows, sale.key)
     assert found is not None
     assert found.state == State.REVERSED
     assert found.receipt.outcome == (Outcome.APPROVED if settled else Outcome.DECLINED)
-    assert {each.verdict for each in ask_all(final_checks.evidence(world))} == {Verdict.PASS}
+    assert {each.verdict for each in ask_all(final_checks.collect_evidence(world))} == {
+        Verdict.PASS
+    }
     (last,) = (line for line in world.history.final().values() if line.key == sale.key)
     assert last.result is Result.REVERSED

@@ -28,7 +28,7 @@ def knowing(*epochs: int) -> InvariantChecker:
 
 def step(witness: InvariantChecker, solo: Solo, *applied: Entry, name: str = "a1") -> None:
     """The replica has done a step, in which it applied these."""
-    witness.stepped(name, 1, solo.replica, (), Output(apply=list(applied)))
+    witness.check_step(name, 1, solo.replica, (), Output(apply=list(applied)))
 
 
 OWN = chain(3, 3, 3)
@@ -41,32 +41,43 @@ GOOD = Offer(5, 2, 3, OWN[1].hash)
 @pytest.mark.parametrize(
     ("words", "see"),
     [
-        ("D3", lambda w: w.sent(A2, Promise(7, 0, 0, 0), 6, ())),
-        ("D3", lambda w: w.sent(A2, Ack(7, 1, 0), 6, ())),
-        ("D3", lambda w: w.sent(A2, Mismatch(7, 1, 0), 6, ())),
-        ("D3", lambda w: w.sent(A2, Promise(7, 3, 2, 0), 7, OWN[:1])),
-        ("D3", lambda w: w.fenced(A2, Fenced(1, Promise(9, 0, 0, 0)), 6, ())),
-        ("M1", lambda w: w.sent(A2, Ack(7, 1, 2), 7, OWN)),
-        ("does not have it", lambda w: w.pruned(A2, 3, {A2: OWN, A3: OWN[:2]})),
-        ("does not have it", lambda w: w.pruned(A2, 3, {A2: OWN, A3: chain(3, 3, 2)})),
-        ("not committed", lambda w: w.pruned(A2, 4, {A2: chain(3, 3, 3, 3)})),
-        ("not what was", lambda w: w.installing(A2, 5, replace(GOOD, hash=b""), Disk("da2"))),
-        ("its promise", lambda w: w.installing(A2, 5, GOOD, Disk("da2", promised=6))),
-        ("drop 3", lambda w: w.installing(A2, 5, GOOD, Disk("da2", entries=list(OWN)))),
-        ("X4: 2", lambda w: w.promoted({OWN[0].hash}, OWN[2:], 9)),
+        ("D3", lambda w: w.check_message(A2, Promise(7, 0, 0, 0), 6, ())),
+        ("D3", lambda w: w.check_message(A2, Ack(7, 1, 0), 6, ())),
+        ("D3", lambda w: w.check_message(A2, Mismatch(7, 1, 0), 6, ())),
+        ("D3", lambda w: w.check_message(A2, Promise(7, 3, 2, 0), 7, OWN[:1])),
+        ("D3", lambda w: w.check_fence(A2, Fenced(1, Promise(9, 0, 0, 0)), 6, ())),
+        ("M1", lambda w: w.check_message(A2, Ack(7, 1, 2), 7, OWN)),
+        ("does not have it", lambda w: w.check_prune(A2, 3, {A2: OWN, A3: OWN[:2]})),
+        ("does not have it", lambda w: w.check_prune(A2, 3, {A2: OWN, A3: chain(3, 3, 2)})),
+        ("not committed", lambda w: w.check_prune(A2, 4, {A2: chain(3, 3, 3, 3)})),
+        (
+            "not what was",
+            lambda w: w.check_snapshot_install(A2, 5, replace(GOOD, hash=b""), Disk("da2")),
+        ),
+        ("its promise", lambda w: w.check_snapshot_install(A2, 5, GOOD, Disk("da2", promised=6))),
+        ("drop 3", lambda w: w.check_snapshot_install(A2, 5, GOOD, Disk("da2", entries=list(OWN)))),
+        ("X4: 2", lambda w: w.check_promotion({OWN[0].hash}, OWN[2:], 9)),
         (
             "write quorum: a1 commits 3, which is on a1/da1 only",
-            lambda w: w.counted("a1", 3, ALL, {A1: OWN, A2: OWN[:1], A3: chain(3, 3, 4)}),
+            lambda w: w.check_commit_quorum(
+                "a1", 3, ALL, {A1: OWN, A2: OWN[:1], A3: chain(3, 3, 4)}
+            ),
         ),
-        ("the sets change at 3", lambda w: w.configured(TWO, {A1: OWN, A2: OWN, A3: OWN[:1]})),
-        ("T4: a1 leads 7, promised on a1/", lambda w: w.won("a1", 7, ALL, {A1: 7, A2: 6, A3: 3})),
+        (
+            "the sets change at 3",
+            lambda w: w.check_configuration(TWO, {A1: OWN, A2: OWN, A3: OWN[:1]}),
+        ),
+        (
+            "T4: a1 leads 7, promised on a1/",
+            lambda w: w.check_takeover_quorum("a1", 7, ALL, {A1: 7, A2: 6, A3: 3}),
+        ),
         (
             "S2: a1 asks for new sets, and has 3 on a1/da1 a2/da2",
-            lambda w: w.changing(
+            lambda w: w.check_change_request(
                 "a1", 3, OWN[2].hash, ChangeConfiguration(1, 7, 4, TWO), {A1: OWN, A2: OWN, A3: ()}
             ),
         ),
-        ("C1: t0000 got a response for 4", lambda w: w.told("t0000", 4)),
+        ("C1: t0000 got a response for 4", lambda w: w.check_response("t0000", 4)),
     ],
 )
 def test_checker_detects_each_durability_and_quorum_violation(
@@ -104,7 +115,7 @@ def test_checker_detects_two_leaders_in_one_epoch() -> None:
     step(witness, solo)
     for name, life in (("a2", 1), ("a1", 2)):
         with pytest.raises(Violation, match="one leader an epoch"):
-            witness.stepped(name, life, solo.replica, (), Output())
+            witness.check_step(name, life, solo.replica, (), Output())
 
 
 def test_checker_detects_a_fenced_leader_committing_an_entry_its_successor_lacks() -> None:
@@ -146,33 +157,33 @@ def test_checker_detects_a_leader_sending_entries_that_are_not_in_its_log() -> N
     witness, solo = InvariantChecker(), Solo(chain(3, 3), promised=3)
     solo.lead(10)
     step(witness, solo)
-    witness.sent(A1, append(10, chain(3, 3)), 10, ())
+    witness.check_message(A1, append(10, chain(3, 3)), 10, ())
     with pytest.raises(Violation, match="another entry 2"):
-        witness.sent(A1, append(10, chain(3, 2)), 10, ())
+        witness.check_message(A1, append(10, chain(3, 2)), 10, ())
     with pytest.raises(Violation, match="another entry 1"):
-        witness.sent(A1, append(10, after=chain(4)[0]), 10, ())
+        witness.check_message(A1, append(10, after=chain(4)[0]), 10, ())
     witness, first = InvariantChecker(), chain(3)[0]
-    witness.sent(A1, append(10, chain(10, after=first), after=first), 10, ())
+    witness.check_message(A1, append(10, chain(10, after=first), after=first), 10, ())
     with pytest.raises(Violation, match="another entry 2"):
-        witness.sent(A1, append(10, chain(10, after=first, mark="x"), after=first), 10, ())
+        witness.check_message(A1, append(10, chain(10, after=first, mark="x"), after=first), 10, ())
 
 
 def test_checker_detects_a_stale_read() -> None:
     witness, solo = knowing(3), Solo()
-    witness.asked("a1", 1, 5)
+    witness.record_read("a1", 1, 5)
     with pytest.raises(Violation, match="R1"):
-        witness.stepped("a1", 1, solo.replica, (), Output(answer=[ReadReady(5)]))
+        witness.check_step("a1", 1, solo.replica, (), Output(answer=[ReadReady(5)]))
 
 
 def test_checker_detects_a_membership_change_that_the_leader_did_not_request() -> None:
     mine, others = (Configuration("c", "a", {"a": frozenset({A1, other})}, 1) for other in (A2, A3))
     witness = InvariantChecker()
     witness.changes[7] = ChangeConfiguration(1, 7, 4, mine)
-    witness.changed(7, 9, mine)
+    witness.check_change_author(7, 9, mine)
     with pytest.raises(Violation, match="E4"):
-        witness.changed(7, 9, others)
+        witness.check_change_author(7, 9, others)
     with pytest.raises(Violation, match="E4"):
-        witness.changed(8, 9, mine)
+        witness.check_change_author(8, 9, mine)
 
 
 def test_checker_detects_a_membership_change_abandoned_after_it_was_sent() -> None:
@@ -183,17 +194,17 @@ def test_checker_detects_a_membership_change_abandoned_after_it_was_sent() -> No
     sent = ChangeConfiguration(1, 10, leader.revision, leader.configuration)
     step(witness, solo)
     with pytest.raises(Violation, match="S4"):
-        witness.stepped("a1", 1, solo.replica, (), Output(ask_registry=[sent]))
+        witness.check_step("a1", 1, solo.replica, (), Output(ask_registry=[sent]))
 
 
 def test_checker_detects_a_read_served_without_quorum_confirmation() -> None:
     witness, solo = InvariantChecker(), Solo()
     solo.serve(10)
     acks = chain(10)
-    witness.sent(A1, append(10, acks), 10, acks)
-    witness.sent(A2, Ack(10, 1, 1), 10, acks)
-    witness.asked("a1", 1, 5)
+    witness.check_message(A1, append(10, acks), 10, acks)
+    witness.check_message(A2, Ack(10, 1, 1), 10, acks)
+    witness.record_read("a1", 1, 5)
     with pytest.raises(Violation, match="R1: a1 answers a read, and since it was asked had a1"):
-        witness.stepped("a1", 1, solo.replica, (), Output(answer=[ReadReady(5)]))
-    witness.sent(A2, Ack(10, 2, 1), 10, acks)
-    witness.stepped("a1", 1, solo.replica, (), Output(answer=[ReadReady(5)]))
+        witness.check_step("a1", 1, solo.replica, (), Output(answer=[ReadReady(5)]))
+    witness.check_message(A2, Ack(10, 2, 1), 10, acks)
+    witness.check_step("a1", 1, solo.replica, (), Output(answer=[ReadReady(5)]))

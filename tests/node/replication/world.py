@@ -213,7 +213,7 @@ class World:
         node = self.nodes[name]
         replica = self.replica(name)
         if isinstance(input, Inquired):
-            self.witness.asked(name, node.life, input.read)
+            self.witness.record_read(name, node.life, input.read)
         self.sound = False
         output = replica.step(input, self.now)
         check(replica)
@@ -303,7 +303,7 @@ class World:
                 case Write():
                     node.disk.perform(operation)
                 case Install(_, promised, _, offer):
-                    self.witness.installing(node.id, promised, offer, node.disk)
+                    self.witness.check_snapshot_install(node.id, promised, offer, node.disk)
                     node.disk.install(operation, self.files[offer.index, offer.hash])
                 case Prune(index):
                     node.disk.prune(index)
@@ -475,7 +475,7 @@ class World:
         held = promotion.fenced_at if guarded else None
         made = self.registry.promote(planned, promotion.revision, held)
         if made:
-            self.witness.promoted(kept, listed, self.registry.revision)
+            self.witness.check_promotion(kept, listed, self.registry.revision)
             self._spread_news()
         return made
 
@@ -640,7 +640,7 @@ class World:
         for send in output.send:
             self._numbers += 1
             self.packets.append(Packet(self._numbers, node.id, send.node, send.message))
-            self.witness.sent(node.id, send.message, node.disk.promised, node.disk.entries)
+            self.witness.check_message(node.id, send.message, node.disk.promised, node.disk.entries)
         node.unsynced.extend(Apply(entry) for entry in output.apply)
         node.loads.extend(output.load)
         if output.prune:
@@ -656,14 +656,16 @@ class World:
             self._numbers += 1
             self.requests.append(Request(self._numbers, node.name, node.id, node.life, ask))
         disk = node.disk
-        self.witness.stepped(node.name, node.life, replica, disk.entries, output, disk.promised)
+        self.witness.check_step(node.name, node.life, replica, disk.entries, output, disk.promised)
         if output.apply and isinstance(replica.role, Leader):
             self._judge_commit(node, replica.role.epoch, output.apply[-1].index)
 
     def _judge_commit(self, node: Node, epoch: int, index: int) -> None:
         held = self.registry.leader
         if held is not None and held.epoch == epoch:
-            self.witness.counted(node.name, index, self.registry.configuration, self._disks())
+            self.witness.check_commit_quorum(
+                node.name, index, self.registry.configuration, self._disks()
+            )
 
     def _disks(self) -> dict[ReplicaId, list[Entry]]:
         disks = {other.id: other.disk.entries for other in self.nodes.values()}
@@ -674,12 +676,12 @@ class World:
             return  # whatever it does, nobody asks for it any more
         members = self.registry.configuration.members
         disks = {other.id: other.disk.entries for other in self.nodes.values()}
-        self.witness.pruned(node.id, index, {m: disks[m] for m in members if m in disks})
+        self.witness.check_prune(node.id, index, {m: disks[m] for m in members if m in disks})
 
     def _spread_news(self) -> None:
         news, self.registry.news = self.registry.news, []
         if any(isinstance(each, ConfigurationSeen) for each in news):
-            self.witness.configured(self.registry.configuration, self._disks())
+            self.witness.check_configuration(self.registry.configuration, self._disks())
         for node in self.nodes.values():
             if node.replica is not None:
                 node.news.extend(news)
