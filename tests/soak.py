@@ -1,7 +1,8 @@
-"""Run long tests until the time limit.
+"""Run the long tests: those marked `soak`, simulations, and property tests of the protocol.
 
-Alternates between tests marked `soak`, simulations with random seeds and stateful property tests of
-the protocol. Prints a summary, or the first failure and the command that reproduces it.
+By default, alternates between the three with random seeds until the time limit, and stops at the
+first failure. `--ci` and `--all` run a fixed list to its end. Each failure is printed with the
+command that reproduces it.
 """
 
 from __future__ import annotations
@@ -10,77 +11,119 @@ import argparse
 import itertools
 import random
 import re
+import shlex
 import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 PROJECT: Final = Path(__file__).resolve().parents[1]
 _PYTEST: Final = (sys.executable, "-m", "pytest", "-n", "2", "--dist", "loadfile")
 _PASSED: Final = re.compile(r"(\d+) passed")
 _RUNS_PER_JOB: Final = 40
 
+FIXED_SEED: Final = 1
 
-Job = tuple[str, tuple[str, ...]]
-"""A label for the summary, and the command to run."""
+CI_PATHS: Final = (
+    "tests/compatibility",
+    "tests/coordinator",
+    "tests/node",
+)
+"""The soak tests that CI runs. They need no container, no package download and no idle machine."""
+
+
+class Job(NamedTuple):
+    """A command, with a label for the summary. `runs` is its size if it is not a pytest run."""
+
+    label: str
+    command: tuple[str, ...]
+    runs: int = 0
 
 
 def simulations(first: int) -> Iterator[Job]:
     """Yield simulator jobs for consecutive seeds from `first`."""
     kessai = (sys.executable, str(PROJECT / "kessai.py"), "sim", "--seeds", str(_RUNS_PER_JOB))
     for seed in itertools.count(first, _RUNS_PER_JOB):
-        yield "simulation runs", (*kessai, "--from", str(seed))
+        yield Job("simulation runs", (*kessai, "--from", str(seed)), _RUNS_PER_JOB)
 
 
 def property_tests(first: int) -> Iterator[Job]:
     """Yield stateful property test jobs, each with a new seed."""
     for seed in itertools.count(first):
         tests = ("tests/node/replication/test_stateful.py", f"--hypothesis-seed={seed}")
-        yield "property tests", ("env", "KESSAI_WALK=100", *_PYTEST, *tests)
+        yield Job("property tests", ("env", "KESSAI_WALK=100", *_PYTEST, *tests))
 
 
-def long_tests(first: int) -> Iterator[Job]:
-    """Cycle through the files with `soak` tests, starting at an offset derived from `first`."""
-    marked = [
+def long_tests(seed: int, *paths: str) -> Job:
+    """Return a job that runs the `soak` tests in `paths`."""
+    return Job("long tests", (*_PYTEST, "-m", "soak", f"--hypothesis-seed={seed}", *paths))
+
+
+def fixed_jobs(paths: Iterable[str]) -> list[Job]:
+    """Return one job of each kind, with fixed seeds."""
+    seed = FIXED_SEED
+    return [next(simulations(seed)), next(property_tests(seed)), long_tests(seed, *paths)]
+
+
+def random_jobs(minutes: float) -> Iterator[Job]:
+    """Yield each kind of job in turn, with random seeds, until the time limit."""
+    deadline = time.monotonic() + minutes * 60
+    first = random.SystemRandom().randrange(10_000, 10_000_000)
+    files = [
         str(path.relative_to(PROJECT))
         for path in sorted((PROJECT / "tests").rglob("test_*.py"))
         if "mark.soak" in path.read_text()
     ]
-    start = first % len(marked)
-    for path in itertools.cycle(marked[start:] + marked[:start]):
-        yield "long tests", (*_PYTEST, "-m", "soak", path)
+    by_file = (long_tests(seed, files[seed % len(files)]) for seed in itertools.count(first))
+    for kind in itertools.cycle((by_file, simulations(first), property_tests(first))):
+        if time.monotonic() >= deadline:
+            return
+        yield next(kind)
+
+
+def run_jobs(jobs: Iterable[Job], *, stop_at_failure: bool) -> int:
+    """Run the jobs and print a summary. Return 1 if one failed or nothing passed, otherwise 0."""
+    began = time.monotonic()
+    passed: Counter[str] = Counter()
+    failures = 0
+    for job in jobs:
+        command = shlex.join(job.command)
+        print(f"{(time.monotonic() - began) / 60:5.1f} min  {command}", flush=True)
+        done = subprocess.run(job.command, cwd=PROJECT, capture_output=True, text=True, check=False)
+        if done.returncode:
+            print(f"{done.stdout}{done.stderr}\nFAILED; reproduce with: {command}", flush=True)
+            failures += 1
+            if stop_at_failure:
+                break
+        else:
+            counts = _PASSED.findall(done.stdout)
+            passed[job.label] += job.runs or (int(counts[-1]) if counts else 0)
+    if failures:
+        return 1
+    if not passed.total():
+        print("FAILED: no test ran")
+        return 1
+    print("no failures in", ", ".join(f"{count:,} {label}" for label, count in passed.items()))
+    print(f"{passed.total()} passed, 0 failed")
+    return 0
 
 
 def main() -> int:
-    """Run jobs until one fails or time is up. The last job is allowed to finish."""
+    """Run the selection that the command line names."""
     parser = argparse.ArgumentParser(prog="kessai soak", description=__doc__)
-    parser.add_argument("--minutes", type=float, default=20.0)
-    minutes = parser.parse_args().minutes
-    began = time.monotonic()
-    first = random.SystemRandom().randrange(10_000, 10_000_000)
-    covered: Counter[str] = Counter()
-    kinds = long_tests(first), simulations(first), property_tests(first)
-    for kind in itertools.cycle(kinds):
-        if time.monotonic() - began >= minutes * 60:
-            break
-        covers, command = next(kind)
-        print(f"{(time.monotonic() - began) / 60:5.1f} min  {' '.join(command)}", flush=True)
-        done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, check=False)
-        if done.returncode:
-            print(
-                f"{done.stdout}{done.stderr}\nFAILED; reproduce with: {' '.join(command)}",
-                flush=True,
-            )
-            return 1
-        passed = _PASSED.search(done.stdout)
-        covered[covers] += int(passed.group(1)) if passed else _RUNS_PER_JOB
-    summary = ", ".join(f"{number:,} {what}" for what, number in covered.items())
-    print(f"no failures in {summary}")
-    print(f"{sum(covered.values())} passed, 0 failed")
-    return 0
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument(
+        "--minutes", type=float, default=20.0, help="start no job after this time (default: 20)"
+    )
+    mode.add_argument("--ci", action="store_true", help="run CI's selection, with fixed seeds")
+    mode.add_argument("--all", action="store_true", help="run every soak test once")
+    options = parser.parse_args()
+    if options.ci or options.all:
+        return run_jobs(fixed_jobs(CI_PATHS if options.ci else ("tests",)), stop_at_failure=False)
+    return run_jobs(random_jobs(options.minutes), stop_at_failure=True)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,46 @@
+"""The soak runner reports failures, and CI acts on them."""
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from tests.soak import CI_PATHS, PROJECT, Job, fixed_jobs, run_jobs
+
+
+def job(code):
+    return Job("tests", (sys.executable, "-S", "-c", code))
+
+
+PASSING, FAILING = job("print('3 passed')"), job("print('the cause'); raise SystemExit(1)")
+
+
+def test_summary_adds_up_the_passed_tests(capsys):
+    assert run_jobs([PASSING, PASSING], stop_at_failure=True) == 0
+    assert "6 passed, 0 failed" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("jobs", [[], [job("print('2 skipped')")], [FAILING], [FAILING, PASSING]])
+def test_run_fails_on_a_failure_or_without_any_passed_test(jobs):
+    assert run_jobs(jobs, stop_at_failure=False) == 1
+
+
+@pytest.mark.parametrize(("stop", "failures"), [(True, 1), (False, 2)])
+def test_each_failure_is_printed_with_its_command(stop, failures, capsys):
+    run_jobs([FAILING, FAILING], stop_at_failure=stop)
+    assert capsys.readouterr().out.count("the cause\n\nFAILED; reproduce with: ") == failures
+
+
+def test_ci_selection_is_repeatable_and_names_existing_paths():
+    assert fixed_jobs(CI_PATHS) == fixed_jobs(CI_PATHS)
+    assert [path for path in CI_PATHS if not (PROJECT / path).exists()] == []
+
+
+@pytest.mark.parametrize(("step", "status"), [("check", 1), ("test", 1), ("soak", 1), ("", 0)])
+def test_ci_script_fails_when_any_step_fails(step, status, tmp_path):
+    shutil.copytree(PROJECT / ".ci", tmp_path / ".ci")
+    launcher = tmp_path / "kessai"
+    launcher.write_text(f'#!/bin/sh\n[ "$1" != "{step}" ]\n')
+    launcher.chmod(0o755)
+    assert subprocess.run(["sh", tmp_path / ".ci" / "run"], check=False).returncode == status
