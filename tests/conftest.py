@@ -1,5 +1,6 @@
-"""For every test: signals that end the run let fixtures stop what they started, and no drawn
-example has a time limit, since others may keep the machine busy. One etcd is for all tests.
+"""Fixtures for all tests: a shared etcd cluster and a shared PostgreSQL server.
+
+Hypothesis deadlines are disabled, because the machine may be busy.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ settings.load_profile("patient")
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtestloop() -> Generator[None, object, object]:
-    """Also in a background job, whose SIGINT would be ignored, here and in all that tests start."""
+    """Turn termination signals into KeyboardInterrupt, so that fixtures clean up.
+
+    This also enables SIGINT in a background job, for pytest and for its child processes.
+    """
     with interrupt_on_signals():
         return (yield)
 
@@ -38,7 +42,7 @@ def shared_etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluste
 
 @pytest.fixture
 def etcd(shared_etcd: EtcdCluster) -> Iterator[EtcdCluster]:
-    """The same, whole again after the test."""
+    """The shared etcd cluster, restored to health after the test."""
     yield shared_etcd
     shared_etcd.heal()
 

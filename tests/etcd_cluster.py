@@ -34,7 +34,7 @@ class EtcdCluster:
         self._programs = [Program(member.name, folder) for member in self.members]
 
     def from_member(self, index: int) -> list[str]:
-        """The same, beginning with that member."""
+        """Return the client endpoints, starting with this member's."""
         return self.endpoints[index:] + self.endpoints[:index]
 
     def __enter__(self) -> EtcdCluster:
@@ -61,7 +61,7 @@ class EtcdCluster:
         self._programs[index].kill()
 
     def pause(self, index: int) -> None:
-        """SIGSTOP: connections stay up, nothing is answered."""
+        """Freeze a member with SIGSTOP: its connections stay open, but it does not respond."""
         assert self._programs[index].signal(signal.SIGSTOP)
         until(lambda: _is_stopped(self._programs[index].pid()))
 
@@ -69,7 +69,7 @@ class EtcdCluster:
         self._programs[index].signal(signal.SIGCONT)
 
     def heal(self) -> None:
-        """Resume and restart whatever is not running, and wait until all is well."""
+        """Resume or restart every member, and wait until the cluster is healthy."""
         for index in range(len(self.members)):
             self.resume(index)
             self.start(index)
@@ -86,7 +86,7 @@ class EtcdCluster:
         return (self.leader() + 1) % len(self.members)
 
     def compact(self, revision: int) -> None:
-        """Forget the history before `revision`."""
+        """Discard the key history before `revision`."""
         post(self.endpoints[0], "kv/compaction", revision=revision, physical=True)
 
     def wait_until_healthy(self) -> None:
@@ -120,6 +120,6 @@ def nospace(endpoint):
 
 
 def _is_stopped(pid: int | None) -> bool:
-    """Does none of its threads run any more?"""
+    """Whether all of the process's threads have stopped."""
     tasks = Path(f"/proc/{pid}/task").iterdir()
     return all((task / "stat").read_text().rpartition(")")[2].split()[0] == "T" for task in tasks)

@@ -1,4 +1,4 @@
-"""Ports for the programs that tests start: each is given out once, to one process of this machine.
+"""Allocates loopback ports that are unique across the test processes of this machine.
 
 They are below those that the kernel gives to outgoing connections, which would take one in the time
 between its choice and its use.
@@ -19,7 +19,7 @@ _OUTGOING: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that nobody listens on, and that nobody else is given."""
+    """Return unused ports that no other test process will be given."""
     found = list(islice(_PORTS, count))
     assert len(found) == count, "no block of ports is left for this process"
     return found
@@ -30,12 +30,12 @@ def free_port() -> int:
 
 
 def free_addresses(count: int) -> list[str]:
-    """The same with the host: 127.0.0.1."""
+    """Like `free_ports`, as `127.0.0.1:PORT` strings."""
     return [f"127.0.0.1:{port}" for port in free_ports(count)]
 
 
 def _ports() -> Iterator[int]:
-    """Whoever holds the first port of a block may use the others, until its process ends."""
+    """Yield ports from blocks. Holding a block's first port reserves it until the process exits."""
     claims = []
     for first in range(_FIRST, _end() - _BLOCK, _BLOCK):
         claim = _bound(first)
@@ -56,7 +56,7 @@ def _end() -> int:
 
 
 def _bound(port: int) -> socket.socket | None:
-    """A socket bound to `port`; None if somebody has it."""
+    """Return a socket bound to `port`, or None if the port is in use."""
     made = socket.socket()
     try:
         made.bind(("127.0.0.1", port))

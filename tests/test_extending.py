@@ -37,7 +37,7 @@ print(verdict.ruling, *map(sentence, log.events), sep="\\n")
 
 
 def printed(page: str, heading: str, kind: str) -> str:
-    """The first block of code of this kind below a heading."""
+    """Return the first code block in this language below a heading."""
     section = PAGES[page].split(f"\n## {heading}\n")[1].split("\n## ")[0]
     found = re.search(rf"^```{kind}\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
     assert found, f"{heading} shows no {kind}"
@@ -63,7 +63,7 @@ def with_current_paths(diff: str) -> str:
 
 
 class Project:
-    """A copy that has the new service, and a small cluster that is up."""
+    """A copy of the project with the example service, and a small running cluster."""
 
     def __init__(self, root: Path, page: str) -> None:
         self.root = root
@@ -81,7 +81,7 @@ class Project:
         self.host = re.findall(r'terminals = "(.*)"', text)[0]
 
     def run(self, *arguments: str, status: int = 0) -> subprocess.CompletedProcess[str]:
-        """Python with these arguments, as typed in the project, ends like this at worst."""
+        """Run Python in the project, and require an exit status of at most `status`."""
         path = os.pathsep.join((str(self.root), str(self.root / "proto")))
         done = subprocess.run(
             [sys.executable, *arguments],
@@ -95,7 +95,7 @@ class Project:
         return done
 
     def locust(self, file: str) -> list[dict[str, Any]]:
-        """What Locust has counted; on a busy machine it takes a longer run for enough of it."""
+        """Run Locust and return its statistics, repeating with a longer run if too few arrive."""
         options = ("--headless", "--users", "10", "--spawn-rate", "10", "--pace", "0.2")
         end = ("--json", "--max-p99-ms", "60000", "--run-time")
         for run_s in (5, 20, 80):

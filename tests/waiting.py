@@ -1,4 +1,4 @@
-"""Waiting for what happens sooner or later; nothing is measured with it."""
+"""Polling for asynchronous conditions, with a limit that suits a busy machine."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ TIMED: Final = os.environ.get("KESSAI_TIMED") == "1"
 
 
 def until(look: Callable[[], T | None], what: str = "it happens") -> T:
-    """What `look` finds, as soon as that is something."""
+    """Poll `look` until it returns a true value, and return that. `what` names the condition."""
     deadline = time.monotonic() + LIMIT_S
     while not (found := look()):
-        assert time.monotonic() < deadline, f"in vain until {what}"
+        assert time.monotonic() < deadline, f"timed out waiting until {what}"
         time.sleep(0.01)
     return found

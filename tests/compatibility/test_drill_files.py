@@ -15,7 +15,7 @@ from loadtest.evidence.ruling import Ruling
 from loadtest.simulator.drill import play_drill
 from tests.compatibility.releases import FIRST, unpack
 from tests.deploy.operations.test_status import both, seen
-from tests.loadtest.drills.test_steps import Play
+from tests.loadtest.drills.test_steps import StepHarness
 
 
 def old_drill(*steps, **keys):
@@ -93,9 +93,9 @@ def test_await_step_times_out_if_the_in_sync_set_has_a_different_size(size, tmp_
 
 def test_an_alarm_step_also_matches_the_wording_of_earlier_releases():
     def is_raised(text, status):
-        play = Play()
-        play.cluster.view = lambda: status
-        return not play.play(Alarm(text)).broken
+        harness = StepHarness()
+        harness.cluster.view = lambda: status
+        return not harness.run(Alarm(text)).broken
 
     one_down = seen(both(), etcd=(True, False, True))
     unreachable = replace(one_down, records=None, etcd_problem="timed out")

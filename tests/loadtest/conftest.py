@@ -1,4 +1,4 @@
-"""A payment centre in memory, a shop with commands for it, and a drill that was never played."""
+"""Fixtures: a fake settlement API, a CLI harness for it, and a sample drill's evidence."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from loadtest.drills import record
 from loadtest.reports.build import build
 from loadtest.reports.model import DrillReport
 from tests.loadtest.fake_centre import FakeCentre, Shop
-from tests.loadtest.told_drill import play
+from tests.loadtest.sample_drill import write_sample_drill
 
 
 @pytest.fixture
@@ -28,11 +28,11 @@ def shop(centre: FakeCentre, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.fixture(scope="session")
-def played(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Its evidence, to look at only."""
-    return play(tmp_path_factory.mktemp("played") / "leader-crash")
+def drill_evidence(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The sealed evidence of the sample drill. It is shared, so tests must not change it."""
+    return write_sample_drill(tmp_path_factory.mktemp("played") / "leader-crash")
 
 
 @pytest.fixture(scope="session")
-def told(played: Path) -> DrillReport:
-    return build(record.read(played))
+def drill_report(drill_evidence: Path) -> DrillReport:
+    return build(record.read(drill_evidence))

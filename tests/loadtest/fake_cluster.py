@@ -1,5 +1,4 @@
-"""A cluster of two sites that says what a test wants, notes what is done to it, and where time
-flies."""
+"""A fake two-site cluster with scripted statuses, recorded operations and a virtual clock."""
 
 from __future__ import annotations
 
@@ -20,14 +19,14 @@ from tests.deploy.small import status, two_sites
 
 
 def peer(name: str, *, lag: int = 0, connected: bool = True) -> PeerStatus:
-    """A replica as its leader sees it."""
+    """Return a follower's status as its leader reports it."""
     return PeerStatus(name, f"d{name}", connected, lag, 10, name[0])
 
 
 def leader(*peers: PeerStatus, **changed: Any) -> NodeStatus:
-    """a1 leads these, and all are in sync."""
+    """Return the status of the leader a1, with all of `peers` in sync."""
     names = ("a1", *(each.node for each in peers))
-    said = {
+    fields = {
         "epoch": 7,
         "commit_index": 100,
         "last_index": 100,
@@ -36,46 +35,52 @@ def leader(*peers: PeerStatus, **changed: Any) -> NodeStatus:
         "peers": peers,
         "mode": "in sync",
     }
-    return status("a1", "leader", **{**said, **changed})
+    return status("a1", "leader", **{**fields, **changed})
 
 
-WHOLE = leader(peer("a2"), peer("b1"), peer("b2"))
+HEALTHY = leader(peer("a2"), peer("b1"), peer("b2"))
 
 
 class FakeCluster(Cluster):
-    """`looks`: what its leader says at each look, the last one for ever; None: nobody leads.
+    """Returns one of `leader_statuses` per poll and repeats the last; None means no leader.
 
-    `done` is what was done to it, `wrong` what is wrong with its network; `broken` names what
-    fails, and how.
+    `actions` records the operations, and `impairments` the current network faults. `failures` maps
+    an operation to the exception that it raises.
     """
 
-    def __init__(self, *looks: NodeStatus | None, topology: Topology | None = None) -> None:
+    def __init__(
+        self, *leader_statuses: NodeStatus | None, topology: Topology | None = None
+    ) -> None:
         self.topology = topology or two_sites()
         self.abilities = frozenset(Ability)
-        self.looks = list(looks) or [WHOLE]
+        self.leader_statuses = list(leader_statuses) or [HEALTHY]
         self.up: tuple[str, ...] = ("a1", "a2")
-        self.done: list[str] = []
-        self.broken: dict[str, BaseException] = {}
-        self.wrong: set[Impairment] = set()
+        self.actions: list[str] = []
+        self.failures: dict[str, BaseException] = {}
+        self.impairments: set[Impairment] = set()
         self._now_ms = 0.0
         self._down = set()
 
-    def act(self, *words: object) -> None:
-        """Note it, or fail."""
-        said = " ".join(map(str, words))
-        if said in self.broken:
-            raise self.broken[said]
-        self.done.append(said)
+    def record(self, *words: object) -> None:
+        """Record an operation, or raise its exception from `failures`."""
+        action = " ".join(map(str, words))
+        if action in self.failures:
+            raise self.failures[action]
+        self.actions.append(action)
 
-    def taken(self) -> list[str]:
-        """What was done since the last time."""
-        done, self.done = self.done, []
-        return done
+    def take_actions(self) -> list[str]:
+        """Return and clear the recorded operations."""
+        actions, self.actions = self.actions, []
+        return actions
 
     def statuses(self, timeout_s: float = 1.0) -> dict[str, NodeStatus | None]:
-        leads = self.looks.pop(0) if len(self.looks) > 1 else self.looks[0]
-        silent = dict.fromkeys(node.name for node in self.topology.nodes)
-        return {**silent, "b1": status("b1", last_index=70), "a1": leads}
+        leader_status = (
+            self.leader_statuses.pop(0)
+            if len(self.leader_statuses) > 1
+            else self.leader_statuses[0]
+        )
+        unreachable = dict.fromkeys(node.name for node in self.topology.nodes)
+        return {**unreachable, "b1": status("b1", last_index=70), "a1": leader_status}
 
     def view(self) -> ClusterStatus:
         return ClusterStatus(self.topology, self.statuses())
@@ -99,42 +104,42 @@ class FakeCluster(Cluster):
         self._now_ms += seconds * 1000
 
     def start(self, names: Sequence[str] = (), *, wait_s: float = 60.0) -> None:
-        self.act("start", *names)
+        self.record("start", *names)
         self._down -= self._expand(names)
 
     def stop(self, names: Sequence[str] = (), *, grace_s: float = 10.0) -> None:
-        self.act("stop", *names)
+        self.record("stop", *names)
         self._down |= self._expand(names)
 
     def handover(self, leader: str) -> MoveReply:
-        self.act("handover", leader)
-        self.looks = [replace(WHOLE, node="a2")]
+        self.record("handover", leader)
+        self.leader_statuses = [replace(HEALTHY, node="a2")]
         return MoveReply(started=True, target="a2")
 
     def switch_site(self, leader: str, site: str) -> MoveReply:
-        self.act("switch", leader, site)
-        self.looks = [replace(WHOLE, active_site=site, site=site)]
+        self.record("switch", leader, site)
+        self.leader_statuses = [replace(HEALTHY, active_site=site, site=site)]
         return MoveReply(started=True, target="b1")
 
     def kill(self, names: Iterable[str]) -> None:
-        self.act("kill", *names)
+        self.record("kill", *names)
         self._down |= self._expand(names)
 
     def pause(self, names: Iterable[str]) -> None:
-        self.act("pause", *names)
+        self.record("pause", *names)
 
     def resume(self, names: Iterable[str]) -> None:
-        self.act("resume", *names)
+        self.record("resume", *names)
 
     def replace_disk(self, node: str) -> None:
-        self.act("replace-disk", node)
+        self.record("replace-disk", node)
 
     def set_disk(self, node: str, fault: DiskFault | None) -> None:
-        told = {} if fault is None else msgspec.to_builtins(fault)
-        self.act("set-disk", node, *(f"{key}={each}" for key, each in told.items() if each))
+        settings = {} if fault is None else msgspec.to_builtins(fault)
+        self.record("set-disk", node, *(f"{key}={each}" for key, each in settings.items() if each))
 
     def set_clock(self, node: str, offset_s: int) -> None:
-        self.act("set-clock", node, offset_s)
+        self.record("set-clock", node, offset_s)
 
     def set_network(self, wrong: Collection[Impairment]) -> None:
-        self.wrong = set(wrong)
+        self.impairments = set(wrong)

@@ -1,4 +1,4 @@
-"""The benchmark counts every answer once, compares like with like, and trusts no refusal."""
+"""The benchmark counts each response once, interleaves its targets, and rejects failed runs."""
 
 from __future__ import annotations
 
@@ -332,7 +332,7 @@ def test_bench_runs_the_overload_experiment_on_a_cluster_and_its_baseline(tmp_pa
 
 
 def test_preloaded_ledger_equals_a_settled_one_and_keeps_each_disk_id(tmp_path: Path) -> None:
-    """Row for row: the digest is over all of them."""
+    """The ledger digest covers every row."""
     folders = [tmp_path / name for name in ("a1", "a2")]
     own = []
     for folder in folders:

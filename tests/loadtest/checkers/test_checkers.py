@@ -26,7 +26,7 @@ from loadtest.client.request import Call, Dcc, Request, Type
 from loadtest.client.services import Service
 from loadtest.evidence import bundle
 from loadtest.evidence.ledger import Evidence
-from tests.loadtest.small_town import NODES, _ask, alter, live
+from tests.loadtest.sample_evidence import NODES, alter, generate_evidence, submit
 
 Json = dict[str, Any]
 Change = Callable[[Json], Json | None]
@@ -35,13 +35,15 @@ SALE, VOID, REFUND, REDEEM = 3, 4, 5, 10
 
 
 @pytest.fixture(scope="module")
-def town(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return live(seed=9, tills=4, actions=200).write(tmp_path_factory.mktemp("town"))
+def generated(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return generate_evidence(seed=9, terminals=4, actions=200).write(
+        tmp_path_factory.mktemp("town")
+    )
 
 
 @pytest.fixture
-def folder(town: Path, tmp_path: Path) -> Path:
-    return Path(shutil.copytree(town, tmp_path / "evidence"))
+def folder(generated: Path, tmp_path: Path) -> Path:
+    return Path(shutil.copytree(generated, tmp_path / "evidence"))
 
 
 def judged(given: Evidence) -> dict[str, Finding]:
@@ -111,8 +113,8 @@ def convicted(given: Evidence) -> set[str]:
     return {name for name, found in judged(given).items() if found.verdict is Verdict.FAIL}
 
 
-def test_correct_evidence_passes_all_checkers(town: Path) -> None:
-    findings = judged(bundle.read(town))
+def test_correct_evidence_passes_all_checkers(generated: Path) -> None:
+    findings = judged(bundle.read(generated))
     assert {name: found.problems for name, found in findings.items()} == dict.fromkeys(
         checkers(), ()
     )
@@ -281,9 +283,9 @@ def test_retry_with_a_different_response_is_a_wrong_replay(folder: Path, change:
 # --- stale_read -----------------------------------------------------------------------------------
 
 
-def inquired(town: Path) -> tuple[str, Json]:
+def inquired(generated: Path) -> tuple[str, Json]:
     """An inquiry that found what its terminal had been told of before: its ask, and that answer."""
-    lines = [json.loads(line) for line in (town / "history-0.ndjson").read_text().splitlines()]
+    lines = [json.loads(line) for line in (generated / "history-0.ndjson").read_text().splitlines()]
     heard = [line for line in lines if line["kind"] == "heard"]
     told = {line["key"]: line for line in heard if line["result"] in ("ok", "declined")}
     for line in heard:
@@ -349,7 +351,9 @@ def test_total_that_is_off_by_one_fails_conservation(folder: Path, kind: str, co
 def test_dcc_follow_up_outside_the_accepted_offer_fails_conservation(
     tmp_path: Path, change: Json
 ) -> None:
-    folder = live(seed=8, tills=4, actions=200).write(tmp_path)  # a town with such an act
+    folder = generate_evidence(seed=8, terminals=4, actions=200).write(
+        tmp_path
+    )  # a town with such an act
 
     def acts(line: Json) -> bool:
         return of_kind("record", service=7)(line) and bool(line["original_key"])
@@ -513,12 +517,12 @@ def test_missing_in_sync_replica_turns_passes_into_unknown(folder: Path) -> None
 
 
 def test_checker_that_crashes_or_examines_nothing_returns_unknown(
-    town: Path,
+    generated: Path,
 ) -> None:
     def crash(_: Evidence) -> CheckResult:
         raise ZeroDivisionError("oops")
 
-    given = bundle.read(town)
+    given = bundle.read(generated)
     found = ask(Checker("crash", ("?", "?"), ("", ""), crash), given)
     assert found.verdict is Verdict.UNKNOWN
     assert "ZeroDivisionError: oops" in found.problems[0]
@@ -555,12 +559,12 @@ def test_truncated_or_malformed_ledger_export_is_rejected(folder: Path) -> None:
 
 
 def conservation_after(folder, *requests):
-    town = live(actions=1)
+    generated = generate_evidence(actions=1)
     for turn, request in enumerate(requests, 1):
-        _ask(town, request, turn, again=False)
-    assert not town.refused
+        submit(generated, request, turn, again=False)
+    assert not generated.refused
     folder.mkdir()
-    return judged(bundle.read(town.write(folder)))["conservation"]
+    return judged(bundle.read(generated.write(folder)))["conservation"]
 
 
 def payment(stan, service, kind, **fields):

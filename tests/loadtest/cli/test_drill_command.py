@@ -1,4 +1,4 @@
-"""`kessai drill` as a person, or a program, uses it; what is played is made up."""
+"""The text output, JSON output and exit codes of `kessai drill`, with a fake runner."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from loadtest.load.generator import GeneratorFailed
 from loadtest.load.plan import Progress
 from loadtest.reports.markdown import escape_markdown, markdown
 from loadtest.runs.progress import CurrentStep, ProgressReporter
-from tests.loadtest import told_drill
+from tests.loadtest import sample_drill
 from tests.loadtest.load.test_traffic_files import EXAMPLES
 
 TABLE, REPLAY = f"--rate-table={EXAMPLES}/rates.csv", f"--replay={EXAMPLES}/sales.csv"
@@ -53,10 +53,10 @@ def kessai(*arguments: str) -> Result:
 
 
 def test_drill_steps_command_describes_every_step_and_fault() -> None:
-    told = kessai("steps").output
+    output = kessai("steps").output
     for do in (*STEPS, *FAULTS):
-        assert re.search(rf"^  {do}\b.*\n      \S", told, re.MULTILINE), do
-    assert "  kill: target, also = []\n" in told
+        assert re.search(rf"^  {do}\b.*\n      \S", output, re.MULTILINE), do
+    assert "  kill: target, also = []\n" in output
 
 
 def test_drill_show_prints_a_file_that_loads_as_the_same_drill(tmp_path: Path) -> None:
@@ -70,41 +70,41 @@ def test_drill_show_prints_a_file_that_loads_as_the_same_drill(tmp_path: Path) -
 # --- playing --------------------------------------------------------------------------------------
 
 
-class Pretended:
-    """Stands for `play`: rulings are given in turn, `trouble` is raised instead of playing."""
+class FakeDrillRunner:
+    """Replaces `run_drill`: calls `before_verdict`, then returns the next of `rulings`."""
 
     def __init__(self, folder: Path, rulings: list[Ruling]) -> None:
-        self.folder = told_drill.play(folder)
+        self.folder = sample_drill.write_sample_drill(folder)
         self.rulings = rulings
         self.row = "what"
         self.seeds: list[int] = []
-        self.trouble: Callable[[], None] = lambda: None
+        self.before_verdict: Callable[[], None] = lambda: None
 
     def __call__(
-        self, drill: Any, topology: Any, root: Path, wanted: RunOptions, teller: ProgressReporter
+        self, drill: Any, topology: Any, root: Path, options: RunOptions, reporter: ProgressReporter
     ) -> DrillResult:
-        self.exact, self.traffic, self.load = wanted.exact, wanted.traffic, drill.load
+        self.exact, self.traffic, self.load = options.exact, options.traffic, drill.load
         self.steps = drill.steps
-        self.seeds.append(wanted.seed)
-        teller.say("-- kill a1 (leader)")
-        teller.progress(SECOND)
-        self.trouble()
-        told = bundle.read(self.folder)
+        self.seeds.append(options.seed)
+        reporter.say("-- kill a1 (leader)")
+        reporter.progress(SECOND)
+        self.before_verdict()
+        evidence = bundle.read(self.folder)
         ruling = self.rulings.pop(0)
         rows = (Row(self.row, "何", "3 ms"),)
-        verdict = DrillVerdict(ruling, rows, ask_all(told), measure(told.history))
+        verdict = DrillVerdict(ruling, rows, ask_all(evidence), measure(evidence.history))
         return DrillResult(verdict, self.folder)
 
 
 @pytest.fixture
-def pretended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pretended:
-    play = Pretended(tmp_path / "evidence", [Ruling.PASS])
-    monkeypatch.setattr(command, "run_drill", play)
-    return play
+def fake_runner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeDrillRunner:
+    runner = FakeDrillRunner(tmp_path / "evidence", [Ruling.PASS])
+    monkeypatch.setattr(command, "run_drill", runner)
+    return runner
 
 
 def test_text_output_has_events_and_verdict_but_no_per_second_progress(
-    pretended: Pretended,
+    fake_runner: FakeDrillRunner,
 ) -> None:
     done = kessai("run", "leader-crash")
     assert done.exit_code == 0
@@ -114,7 +114,9 @@ def test_text_output_has_events_and_verdict_but_no_per_second_progress(
     assert "59/s" not in done.output
 
 
-def test_json_output_is_a_single_document_with_events_on_stderr(pretended: Pretended) -> None:
+def test_json_output_is_a_single_document_with_events_on_stderr(
+    fake_runner: FakeDrillRunner,
+) -> None:
     done = kessai("run", "leader-crash", "--json")
     assert done.exit_code == 0
     document = json.loads(done.stdout)
@@ -125,20 +127,20 @@ def test_json_output_is_a_single_document_with_events_on_stderr(pretended: Prete
     ]
     assert {finding["verdict"] for finding in run["findings"]} == {"pass"}
     assert run["figures"]["longest_gap_ms"] > 0
-    assert run["evidence"] == str(pretended.folder)
+    assert run["evidence"] == str(fake_runner.folder)
     assert "-- kill a1 (leader)" in done.stderr
 
 
 def test_repeated_drills_use_consecutive_seeds_and_report_the_worst_verdict(
-    pretended: Pretended,
+    fake_runner: FakeDrillRunner,
 ) -> None:
-    pretended.rulings = [Ruling.PASS, Ruling.FAIL, Ruling.INCONCLUSIVE]
+    fake_runner.rulings = [Ruling.PASS, Ruling.FAIL, Ruling.INCONCLUSIVE]
     done = kessai("run", "leader-crash", "--repeat", "3", "--seed", "7", "--json")
     assert done.exit_code == 1
     document = json.loads(done.stdout)
     assert document["ruling"] == "fail"
     assert [run["ruling"] for run in document["runs"]] == ["pass", "fail", "inconclusive"]
-    assert pretended.seeds == [7, 8, 9]
+    assert fake_runner.seeds == [7, 8, 9]
     assert "1 of 3 passed" in done.stderr
 
 
@@ -151,12 +153,12 @@ def test_repeated_drills_use_consecutive_seeds_and_report_the_worst_verdict(
     ],
 )
 def test_drill_that_did_not_run_exits_with_an_error_instead_of_a_verdict(
-    pretended: Pretended, problem: BaseException, status: int, words: str
+    fake_runner: FakeDrillRunner, problem: BaseException, status: int, words: str
 ) -> None:
-    def trouble() -> None:
+    def fail() -> None:
         raise problem
 
-    pretended.trouble = trouble
+    fake_runner.before_verdict = fail
     done = kessai("run", "leader-crash", "--json")
     assert done.exit_code == json.loads(done.stdout)["error"]["exit_code"] == status
     assert words in done.stderr
@@ -187,43 +189,43 @@ def test_drill_usage_error_exits_3_to_differ_from_a_verdict(
 def test_live_status_line_is_shown_only_on_a_tty(terminal: bool) -> None:
     written = io.StringIO()
     console = Console(file=written, force_terminal=terminal, width=120, color_system=None)
-    with progress_display(console) as teller:
-        teller.say("-- kill a1 (leader)")
-        teller.doing(CurrentStep("hold for_s 4", 3, 9))
-        teller.progress(SECOND)
-        teller.say("-- a1 is gone")
+    with progress_display(console) as reporter:
+        reporter.say("-- kill a1 (leader)")
+        reporter.doing(CurrentStep("hold for_s 4", 3, 9))
+        reporter.progress(SECOND)
+        reporter.say("-- a1 is gone")
     assert "-- kill a1 (leader)\n" in written.getvalue()
     for words in ("3/9 hold for_s 4", "59/s  p99 31 ms"):
         assert (words in written.getvalue()) is terminal
 
 
 @pytest.mark.parametrize(("options", "exact"), [((), False), (("--rate", "5,000"), True)])
-def test_only_an_explicit_rate_must_be_reached(pretended, options, exact):
+def test_only_an_explicit_rate_must_be_reached(fake_runner, options, exact):
     assert kessai("run", "leader-crash", *options).exit_code == 0
-    assert pretended.exact is exact
+    assert fake_runner.exact is exact
 
 
-def test_capacity_measures_a_system_that_cannot_reach_the_peak(pretended, tmp_path):
+def test_capacity_measures_a_system_that_cannot_reach_the_peak(fake_runner, tmp_path):
     CliRunner().invoke(main, ["capacity", "--peak", "9000", "--out", str(tmp_path / "c.html")])
-    assert pretended.exact is False
+    assert fake_runner.exact is False
 
 
 @pytest.mark.parametrize(("topology", "states"), [("one-site-3node", 2), ("renewed-3node", 3)])
 def test_capacity_command_tests_site_loss_only_with_two_sites(
-    pretended, tmp_path, topology, states
+    fake_runner, tmp_path, topology, states
 ):
     CliRunner().invoke(main, ["capacity", "--topology", topology, "--out", f"{tmp_path}/c.html"])
-    assert sum(isinstance(each, MeasureCapacity) for each in pretended.steps) == states
-    assert (Kill("active-site") in pretended.steps) == (states == 3)
+    assert sum(isinstance(each, MeasureCapacity) for each in fake_runner.steps) == states
+    assert (Kill("active-site") in fake_runner.steps) == (states == 3)
 
 
-def test_users_text_is_printed_as_written(pretended, tmp_path):
+def test_users_text_is_printed_as_written(fake_runner, tmp_path):
     file = tmp_path / "own.toml"
     file.write_text('title = "[/b] :smile:"\nmethod = [{ do = "kill", target = "leader" }]')
-    pretended.row = "[/s] :cat:"
-    pretended.folder = pretended.folder.rename(tmp_path / "訓練 [draft] :dog:")
+    fake_runner.row = "[/s] :cat:"
+    fake_runner.folder = fake_runner.folder.rename(tmp_path / "訓練 [draft] :dog:")
     output = kessai("run", str(file)).output
-    for text in ("[/b] :smile:", pretended.row, str(pretended.folder)):
+    for text in ("[/b] :smile:", fake_runner.row, str(fake_runner.folder)):
         assert text in output
 
 
@@ -254,9 +256,9 @@ def test_an_unusable_report_path_is_rejected_before_anything_runs(arguments, out
     ],
 )
 def test_drill_batch_exits_with_the_worst_status_and_writes_junit(
-    pretended, tmp_path, monkeypatch, ruling, status, tag
+    fake_runner, tmp_path, monkeypatch, ruling, status, tag
 ):
-    pretended.rulings, pretended.row = [Ruling.PASS, ruling], "<a> & \x1b"
+    fake_runner.rulings, fake_runner.row = [Ruling.PASS, ruling], "<a> & \x1b"
     for name in ("leader-crash", "demo") if ruling else ("leader-crash",):
         (tmp_path / name).write_text(kessai("run", name, "--json").stdout)
     monkeypatch.chdir(tmp_path)
@@ -310,34 +312,37 @@ def test_run_all_skips_drills_that_the_topology_or_traffic_cannot_support(child)
         ((REPLAY, "--speed=0.6"), 1, 2),
     ],
 )
-def test_a_batch_passes_its_traffic_to_each_drill(pretended, child, options, peak, fault_at_s):
+def test_a_batch_passes_its_traffic_to_each_drill(fake_runner, child, options, peak, fault_at_s):
     kessai("run", "demo", "leader-crash", *options)
     assert kessai("run", *child.call_args.args[0]).exit_code == 0
-    assert (pretended.traffic.file.peak_rate, pretended.traffic.fault_at_s) == (peak, fault_at_s)
-    assert (pretended.load.rate, pretended.exact) == (20, False)
+    assert (fake_runner.traffic.file.peak_rate, fake_runner.traffic.fault_at_s) == (
+        peak,
+        fault_at_s,
+    )
+    assert (fake_runner.load.rate, fake_runner.exact) == (20, False)
 
 
 @pytest.mark.parametrize(
     ("options", "peak", "mixed"), [((TABLE,), 120, False), ((REPLAY, "--speed=10"), 5, True)]
 )
 def test_capacity_command_takes_its_peak_rate_from_a_traffic_file(
-    pretended, tmp_path, options, peak, mixed
+    fake_runner, tmp_path, options, peak, mixed
 ):
     CliRunner().invoke(main, ["capacity", *options, "--out", str(tmp_path / "c.html")])
-    assert (pretended.load.rate, bool(pretended.load.mix)) == (peak, mixed)
+    assert (fake_runner.load.rate, bool(fake_runner.load.mix)) == (peak, mixed)
 
 
 @pytest.mark.parametrize(("ruling", "failures"), [(Ruling.PASS, 0), (Ruling.FAIL, 1)])
 def test_rehearsal_follows_a_replay_and_writes_its_verdict_as_junit(
-    pretended, tmp_path, monkeypatch, ruling, failures
+    fake_runner, tmp_path, monkeypatch, ruling, failures
 ):
     monkeypatch.setattr("loadtest.cli.cutover.REHEARSED", tmp_path / "rehearsed.json")
     steps = [CutoverStepDone("back", 1), CutoverStepDone("verify", 1)]
     monkeypatch.setattr("loadtest.drills.record.read_events", lambda folder: steps)
-    pretended.rulings, junit = [ruling], tmp_path / "cutover.xml"
+    fake_runner.rulings, junit = [ruling], tmp_path / "cutover.xml"
     options = ["--replay", str(EXAMPLES / "sales.csv"), "--junit", str(junit)]
     result = CliRunner().invoke(main, ["cutover", "rehearse", *options])
     assert result.exit_code == failures, result.output
-    assert pretended.traffic.file.replay.rows
+    assert fake_runner.traffic.file.replay.rows
     assert f'tests="1" failures="{failures}" errors="0"' in junit.read_text()
     assert (tmp_path / "rehearsed.json").exists() is (ruling is Ruling.PASS)

@@ -8,7 +8,7 @@ from loadtest.client.history_file import Recorder
 from loadtest.gate.result import HISTORY, Criteria, evaluate, seal
 from loadtest.load.verdict import LoadThresholds
 from tests.compatibility.command_line import kessai
-from tests.loadtest import told_drill
+from tests.loadtest import sample_drill
 from tests.loadtest.gate.test_gate import MANIFEST, STEADY, WORKLOAD
 
 DRILL, NEWER = "20300101-000000-demo", "20300102-000000-ABC"
@@ -19,7 +19,7 @@ def state(tmp_path, monkeypatch):
     monkeypatch.setattr(report, "STATE", tmp_path)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "evidence").mkdir()
-    told_drill.play(tmp_path / "evidence" / DRILL)
+    sample_drill.write_sample_drill(tmp_path / "evidence" / DRILL)
     return tmp_path
 
 

@@ -1,4 +1,4 @@
-"""A terminal's way to a payment centre over real gRPC, and the histories that it leaves."""
+"""A load terminal's requests over real gRPC, and the histories that it records."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ from loadtest.evidence.events import EventLog, Healed, Injected, OperatorCommand
 from loadtest.load.mix_file import read_mix
 from loadtest.load.plan import Progress
 from loadtest.runs.watch import ClusterObserver, DrillFailed, StepCheckFailed
-from tests.loadtest.drills.test_operators import LEGACY, NODES, People
+from tests.loadtest.drills.test_operators import LEGACY, NODES, StubOperator
 from tests.loadtest.fake_cluster import FakeCluster
 from tests.loadtest.load.test_traffic_files import EXAMPLES
 from tests.waiting import LIMIT_S, until
@@ -107,7 +107,7 @@ def test_losing_the_drill_lock_cancels_a_wait_but_faults_are_still_healed():
 
 def test_drill_on_hosts_never_forces_a_failover_that_loses_data(tmp_path):
     cluster, log = FakeCluster(None, topology=LEGACY), EventLog()
-    People(cluster, ClusterObserver(cluster, log), log, tmp_path, allow_data_loss=False).act(
+    StubOperator(cluster, ClusterObserver(cluster, log), log, tmp_path, allow_data_loss=False).act(
         2, NODES
     )
     assert "would lose data" in log.events[-1].detail
@@ -143,8 +143,8 @@ def test_service_probes_of_two_runs_share_no_key_or_card():
     assert len({each.key for each in probes}) == len({each.card_token for each in probes}) == 14
 
 
-def test_logs_are_corrected_by_their_hosts_clock_offsets(played, tmp_path):
-    folder = shutil.copytree(played, tmp_path / "copy")
+def test_logs_are_corrected_by_their_hosts_clock_offsets(drill_evidence, tmp_path):
+    folder = shutil.copytree(drill_evidence, tmp_path / "copy")
     entry = record.read(folder).journal[0]
     (folder / record.CLOCK_OFFSETS).write_text(json.dumps({entry.who: 5000}))
     assert record.read(folder).journal[0].at_ms == pytest.approx(entry.at_ms - 5000)

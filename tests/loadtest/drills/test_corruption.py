@@ -16,9 +16,9 @@ from loadtest.drills.verdict import judge
 from loadtest.evidence.events import Noted
 from loadtest.evidence.ruling import Ruling
 from node.storage import set_aside
-from tests.loadtest.drills.test_steps import Play
+from tests.loadtest.drills.test_steps import StepHarness
 from tests.loadtest.drills.test_verdict import PASSED, figures
-from tests.loadtest.fake_cluster import WHOLE
+from tests.loadtest.fake_cluster import HEALTHY
 
 CONTENT = bytes(range(256)) * 16
 
@@ -31,14 +31,14 @@ def data_directory(folder, content=CONTENT):
 
 def run(steps, states, *looks):
     """Run `steps` on a cluster whose flipped bits go through `states`, and stay in the last."""
-    play, states = Play(*looks), list(states)
-    play.cluster.corrupt_disk = lambda node, rng: f"bit {rng.randrange(10**9)}"
-    play.cluster.corruption = lambda node: states.pop(0) if len(states) > 1 else states[0]
-    return play, judge(Thresholds(), figures(), play.play(*steps), PASSED)
+    harness, states = StepHarness(*looks), list(states)
+    harness.cluster.corrupt_disk = lambda node, rng: f"bit {rng.randrange(10**9)}"
+    harness.cluster.corruption = lambda node: states.pop(0) if len(states) > 1 else states[0]
+    return harness, judge(Thresholds(), figures(), harness.run(*steps), PASSED)
 
 
-def flips(play):
-    notes = [each for each in play.log.events if isinstance(each, Noted)]
+def flips(harness):
+    notes = [each for each in harness.log.events if isinstance(each, Noted)]
     return next(each.detail for each in notes if each.what == "corrupt-disk")
 
 
@@ -83,16 +83,16 @@ def test_drill_is_inconclusive_if_every_flipped_bit_is_overwritten():
 
 def test_overwritten_bit_flip_is_repeated_and_recorded():
     states = [Corruption.OVERWRITTEN, Corruption.PRESENT]
-    play, verdict = run([CorruptDisk("leader", seed=7)], states)
+    harness, verdict = run([CorruptDisk("leader", seed=7)], states)
     assert verdict.ruling is Ruling.PASS
-    assert flips(play).count("bit ") == 2
-    assert flips(play) == flips(run([CorruptDisk("leader", seed=7)], states)[0])
-    assert flips(play)[6:] != flips(run([CorruptDisk("leader")], states)[0])[6:]
+    assert flips(harness).count("bit ") == 2
+    assert flips(harness) == flips(run([CorruptDisk("leader", seed=7)], states)[0])
+    assert flips(harness)[6:] != flips(run([CorruptDisk("leader")], states)[0])[6:]
 
 
 @pytest.mark.parametrize(
     ("state", "is_replaced"), [(Corruption.PRESENT, True), (Corruption.ARCHIVED, False)]
 )
 def test_heal_replaces_the_disk_unless_the_node_has_rebuilt_itself(state, is_replaced):
-    play, _ = run([CorruptDisk("a1"), Heal()], [state], replace(WHOLE, damaged=True))
-    assert ("replace-disk a1" in play.cluster.done) == is_replaced
+    harness, _ = run([CorruptDisk("a1"), Heal()], [state], replace(HEALTHY, damaged=True))
+    assert ("replace-disk a1" in harness.cluster.actions) == is_replaced

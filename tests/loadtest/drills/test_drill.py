@@ -1,4 +1,4 @@
-"""Drills as they are written: the catalogue, files of one's own, and what is wrong in them."""
+"""Built-in and user-written drill files, and their validation."""
 
 from __future__ import annotations
 
@@ -32,11 +32,10 @@ from loadtest.drills.drill import (
 from loadtest.drills.faults import FAULTS, Fault
 from loadtest.drills.steps import Steady, describe_step
 from loadtest.drills.targets import RoleSnapshot
-from loadtest.drills.targets import find as find_parts
+from loadtest.drills.targets import find as find_targets
 
 
 def test_network_faults_of_built_in_drills_target_existing_links_and_switches() -> None:
-    """Each fault finds the equipment that its target is."""
     broken = 0
     for drill in catalogue():
         topology = drill.changed(find_topology(drill.topology))
@@ -44,7 +43,7 @@ def test_network_faults_of_built_in_drills_target_existing_links_and_switches() 
         now = RoleSnapshot(topology, leader, topology.active_site, etcd)
         for step in drill.steps:
             if isinstance(step, Fault) and step.needs & NETWORK:
-                impairments = [*step.impairments(topology, find_parts(step.targets, now))]
+                impairments = [*step.impairments(topology, find_targets(step.targets, now))]
                 translated(Layout(topology), impairments)
                 broken += len(impairments)
     assert broken > 20
@@ -74,16 +73,16 @@ steps = [{ do = "steady", for_s = 1 }]
 
 
 @pytest.fixture
-def mine(tmp_path: Path) -> Path:
+def drill_file(tmp_path: Path) -> Path:
     return tmp_path / "mine.toml"
 
 
-def also(step: str) -> str:
+def with_step(step: str) -> str:
     return GOOD.replace(" }]", f" }}, {step}]")
 
 
 def kill(target: str) -> str:
-    return also(f'{{ do = "kill", target = "{target}" }}')
+    return with_step(f'{{ do = "kill", target = "{target}" }}')
 
 
 @pytest.mark.parametrize(
@@ -100,18 +99,18 @@ def kill(target: str) -> str:
         (GOOD + "surprise = 1\n", "surprise"),
         (GOOD + "load = { rate = 0 }\n", "rate"),
         (GOOD.replace('do = "steady"', 'do = "hold"'), "steady state"),
-        (also('{ do = "rate", times = 0 }'), "rate times 0: times: expected"),
+        (with_step('{ do = "rate", times = 0 }'), "rate times 0: times: expected"),
         (
-            also('{ do = "lossy", target = "between-sites", share = 2 }'),
+            with_step('{ do = "lossy", target = "between-sites", share = 2 }'),
             "number 2: share: expected at most 1",
         ),
         (GOOD + "overrides.limits = { log_keep = 1 }\n", "log_keep_entries"),
-        (also('{ do = "heal", target = "leadr" }'), "did you mean 'leader'"),
-        (also('{ do = "await", mode = "in-sync" }'), "did you mean 'in sync'"),
-        (also('{ do = "cutover", to = "dry_run" }'), "did you mean 'dry-run'"),
-        (also('{ do = "cutover", to = "copy" }'), "begins_as"),
-        (also('{ do = "hold", for_s = -3 }'), "for_s: expected at least 0, not -3"),
-        (also('{ do = "hold", for_s = nan }'), "for_s: expected a number"),
+        (with_step('{ do = "heal", target = "leadr" }'), "did you mean 'leader'"),
+        (with_step('{ do = "await", mode = "in-sync" }'), "did you mean 'in sync'"),
+        (with_step('{ do = "cutover", to = "dry_run" }'), "did you mean 'dry-run'"),
+        (with_step('{ do = "cutover", to = "copy" }'), "begins_as"),
+        (with_step('{ do = "hold", for_s = -3 }'), "for_s: expected at least 0, not -3"),
+        (with_step('{ do = "hold", for_s = nan }'), "for_s: expected a number"),
         (GOOD + "thresholds.services = 70", "services: expected at most 7, not 70"),
         (GOOD + "thresholds.failed = -1", "failed: expected at least 0"),
         (GOOD + "copies_min = 0", "copies_min"),
@@ -123,22 +122,22 @@ def kill(target: str) -> str:
         (kill("leeder"), "kill leeder: .*'leeder'; did you mean 'leader'"),
         (kill("moon"), "unknown target 'moon'; available: leader, follower"),
         (kill('leader", also = ["folower"], x = "').replace(', x = ""', ""), "mean 'follower'"),
-        (also('{ do = "await", active = "c" }'), "unknown site 'c'.* a, b"),
+        (with_step('{ do = "await", active = "c" }'), "unknown site 'c'.* a, b"),
     ],
 )
 def test_invalid_drill_is_rejected_with_its_file_name_and_the_cause(
-    mine: Path, text: str, words: str
+    drill_file: Path, text: str, words: str
 ) -> None:
-    mine.write_text(text)
+    drill_file.write_text(text)
     with pytest.raises(DrillError, match=words) as refusal:
-        load(mine)
-    assert str(mine) in str(refusal.value)
+        load(drill_file)
+    assert str(drill_file) in str(refusal.value)
 
 
-def test_short_form_drill_is_wrapped_in_the_standard_steps(mine: Path) -> None:
+def test_short_form_drill_is_wrapped_in_the_standard_steps(drill_file: Path) -> None:
     """One language is enough for the title."""
-    mine.write_text('title = "t"\nmethod = [{ do = "cut", target = "between-sites" }]\n')
-    drill = load(mine)
+    drill_file.write_text('title = "t"\nmethod = [{ do = "cut", target = "between-sites" }]\n')
+    drill = load(drill_file)
     assert [describe_step(step).split()[0] for step in drill.steps] == (
         ["steady", "cut", "operators", "hold", "services", "heal", "operators", "whole", "steady"]
     )
@@ -146,14 +145,16 @@ def test_short_form_drill_is_wrapped_in_the_standard_steps(mine: Path) -> None:
     assert (drill.title, drill.title_ja) == ("t", "t")
 
 
-def test_find_loads_a_drill_by_path_and_suggests_drills_for_an_unknown_name(mine: Path) -> None:
+def test_find_loads_a_drill_by_path_and_suggests_drills_for_an_unknown_name(
+    drill_file: Path,
+) -> None:
     with pytest.raises(DrillError, match="cannot be read"):
-        find(str(mine))
-    mine.write_text(kill("b1"))
-    found = find(str(mine))
+        find(str(drill_file))
+    drill_file.write_text(kill("b1"))
+    found = find(str(drill_file))
     assert (found.name, found.topology) == ("mine", "renewed-3node")
     with pytest.raises(DrillError, match=r"unknown target 'b1'.*in one-site-3node"):
-        find(str(mine), "one-site-3node")
+        find(str(drill_file), "one-site-3node")
     with pytest.raises(DrillError, match=r"leader-crash.*two-crashes"):
         find("tea-break")
     with pytest.raises(DrillError, match="did you mean 'leader-crash'"):
@@ -162,21 +163,21 @@ def test_find_loads_a_drill_by_path_and_suggests_drills_for_an_unknown_name(mine
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "cp932", "utf-16"])
-def test_drill_file_accepts_other_encodings_units_and_full_width_characters(mine, encoding):
-    mine.write_text(
+def test_drill_file_accepts_other_encodings_units_and_full_width_characters(drill_file, encoding):
+    drill_file.write_text(
         'title\u3000= "訓練"\nsteps = [{ do = "Steady", for_s = "2m" }]\nload.rate = ４０\n'
         'thresholds.p99_ms = "1.5s"\noverrides.timings.lease_ms = "6s"\n',
         encoding,
     )
-    drill = load(mine)
+    drill = load(drill_file)
     assert (drill.title, drill.steps, drill.load.rate) == ("訓練", (Steady(120),), 40)
     assert (drill.thresholds.p99_ms, drill.overrides.timings) == (1500, {"lease_ms": 6000})
 
 
-def test_topology_file_is_found_in_the_drill_files_directory(mine):
-    mine.with_name("ours.toml").write_bytes((TOPOLOGIES / "one-site-3node.toml").read_bytes())
-    mine.write_text(GOOD + 'topology = "ours.toml"')
-    assert find_topology(load(mine).topology).cluster == "one-site"
+def test_topology_file_is_found_in_the_drill_files_directory(drill_file):
+    drill_file.with_name("ours.toml").write_bytes((TOPOLOGIES / "one-site-3node.toml").read_bytes())
+    drill_file.write_text(GOOD + 'topology = "ours.toml"')
+    assert find_topology(load(drill_file).topology).cluster == "one-site"
 
 
 KEYS = {key for kind in (Drill, ShortForm, Load, Thresholds) for key in kind.__struct_fields__}
@@ -196,8 +197,8 @@ def test_arbitrary_toml_table_parses_as_a_drill_or_raises_value_error(top, do, k
         assert from_plain({"title": "t", "steps": [{"do": do, **keys}], **top}).steps
 
 
-def test_drill_file_reference_documents_every_key_and_has_a_valid_example(mine):
+def test_drill_file_reference_documents_every_key_and_has_a_valid_example(drill_file):
     page = (PROJECT / "docs" / "drill-files.md").read_text("utf-8")
     assert KEYS - {"name"} <= set(re.findall(r"`(\w+)[`.]", page))
-    mine.write_text(re.findall(r"```toml\n(.*?)```", page, re.DOTALL)[0], "utf-8")
-    assert load(mine).thresholds.longest_gap_ms == 2000
+    drill_file.write_text(re.findall(r"```toml\n(.*?)```", page, re.DOTALL)[0], "utf-8")
+    assert load(drill_file).thresholds.longest_gap_ms == 2000

@@ -40,10 +40,10 @@ from loadtest.runs.progress import ProgressReporter
 from tests.deploy.small import topology
 
 
-def play(
+def run_short_drill(
     folder: Path,
-    made_of: Topology,
-    say: Callable[[str], None],
+    layout: Topology,
+    log: Callable[[str], None],
     *steps: Step | Fault,
     **thresholds: Any,
 ) -> DrillResult:
@@ -55,15 +55,15 @@ def play(
         thresholds=Thresholds(**thresholds),
         load=Load(rate=60, terminals=20, min_rate=5),
     )
-    wanted = RunOptions(5, folder / "evidence", "test")
-    teller = ProgressReporter(say, lambda second: say(f"second {second.at_s:.0f}"))
-    return runner.run_drill(drill, made_of, folder / "cluster", wanted, teller)
+    options = RunOptions(5, folder / "evidence", "test")
+    reporter = ProgressReporter(log, lambda second: log(f"second {second.at_s:.0f}"))
+    return runner.run_drill(drill, layout, folder / "cluster", options, reporter)
 
 
 @pytest.fixture(scope="module")
-def played(tmp_path_factory: pytest.TempPathFactory) -> tuple[DrillResult, list[str]]:
-    """The leader dies."""
-    told: list[str] = []
+def leader_kill(tmp_path_factory: pytest.TempPathFactory) -> tuple[DrillResult, list[str]]:
+    """The result and messages of a drill that kills the leader."""
+    messages: list[str] = []
     steps = (
         Steady(1.0),
         Rate(2.0),
@@ -79,28 +79,28 @@ def played(tmp_path_factory: pytest.TempPathFactory) -> tuple[DrillResult, list[
     )
     folder = tmp_path_factory.mktemp("drill")
     limits = {"failed": 0, "unserved": 0, "new_leader": True, "services": 7}
-    return play(folder, topology(), told.append, *steps, **limits), told
+    return run_short_drill(folder, topology(), messages.append, *steps, **limits), messages
 
 
 def test_leader_kill_drill_passes_and_reports_its_progress(
-    played: tuple[DrillResult, list[str]],
+    leader_kill: tuple[DrillResult, list[str]],
 ) -> None:
-    result, told = played
-    assert result.verdict.ruling is Ruling.PASS, (result.verdict, told)
+    result, messages = leader_kill
+    assert result.verdict.ruling is Ruling.PASS, (result.verdict, messages)
     figures = result.verdict.figures
     assert figures is not None
     assert figures.unserved == figures.unknown_at_end == 0
-    for words in (
+    for message in (
         *("-- kill", "second", "load changed to ", "-- 7 of 7 services available"),
         "-- replicas in sync: ",
     ):
-        assert any(words in each for each in told), words
+        assert any(message in each for each in messages), message
 
 
 def test_report_derives_the_leader_change_from_events_and_node_logs(
-    played: tuple[DrillResult, list[str]],
+    leader_kill: tuple[DrillResult, list[str]],
 ) -> None:
-    report = build(record.read(played[0].folder))
+    report = build(record.read(leader_kill[0].folder))
     assert report.timeline is not None
     assert [span.kind for span in report.timeline.faults] == ["rate", "roll-over", "kill", "rate"]
     former, *_, latter = report.timeline.reigns
@@ -114,30 +114,30 @@ def test_report_derives_the_leader_change_from_events_and_node_logs(
 
 
 def test_evidence_of_a_real_drill_passes_verification(
-    played: tuple[DrillResult, list[str]],
+    leader_kill: tuple[DrillResult, list[str]],
 ) -> None:
-    verified = verify(played[0].folder)
+    verified = verify(leader_kill[0].folder)
     assert verified.holds, verified
     assert verified.now is Ruling.PASS
 
 
 def test_interrupted_drill_leaves_no_process_running(tmp_path: Path) -> None:
-    made_of = topology()
+    layout = topology()
 
-    def say(words: str) -> None:
-        if words.startswith("-- pause"):
+    def log(message: str) -> None:
+        if message.startswith("-- pause"):
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        play(tmp_path, made_of, say, Steady(0.2), Pause("follower"), Hold(60), Steady(1))
-    assert ProcessCluster(made_of, tmp_path / "cluster").running() == ()
-    assert generators() == []
+        run_short_drill(tmp_path, layout, log, Steady(0.2), Pause("follower"), Hold(60), Steady(1))
+    assert ProcessCluster(layout, tmp_path / "cluster").running() == ()
+    assert running_generators() == []
     (events,) = (tmp_path / "evidence").glob("*/events.ndjson")
     assert "KeyboardInterrupt" in events.read_text().splitlines()[-1]
 
 
-def generators() -> list[str]:
-    """Load generators of ours that still run: not one that ended and was not waited for."""
+def running_generators() -> list[str]:
+    """Return the command lines of this process's load generators, excluding zombies."""
     found = []
     for process in psutil.Process().children(recursive=True):
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -150,9 +150,9 @@ def generators() -> list[str]:
     ("drill", "on", "rate"), [("switch-lossy", "netns", 60), ("clock-wrong", "processes", 20)]
 )
 def test_built_in_drill_passes_on_a_real_cluster(drill: str, on: str, rate: int) -> None:
-    """Those with docker are in tests/deploy/local/test_containers.py."""
-    asked = ["drill", "run", drill, "--on", on, "--rate", str(rate)]
-    done = subprocess.run([sys.executable, "kessai.py", *asked], cwd=PROJECT, check=False)
+    """The drills that need Docker are in tests/deploy/local/test_containers.py."""
+    arguments = ["drill", "run", drill, "--on", on, "--rate", str(rate)]
+    done = subprocess.run([sys.executable, "kessai.py", *arguments], cwd=PROJECT, check=False)
     assert done.returncode == 0
 
 

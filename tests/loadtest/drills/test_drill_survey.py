@@ -1,4 +1,4 @@
-"""The survey of the services, before a payment centre in memory."""
+"""Service availability probes against a fake settlement API."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from loadtest.runs.watch import DrillFailed
 from tests.loadtest.fake_centre import FakeCentre
 from tests.ports import free_addresses
 
-(NOBODY,) = free_addresses(1)
+(UNREACHABLE,) = free_addresses(1)
 SEVEN = one_of_each(1, 20261123)
 HISTORY = "history-services-1.ndjson"
 
@@ -56,19 +56,19 @@ def test_all_seven_service_probes_are_sent_and_recorded_in_the_history(
 
 
 def test_sell_and_reverse_reverses_every_test_payment(centre: FakeCentre, tmp_path: Path) -> None:
-    ask = partial(send_batch, Directory(centre.endpoints))
-    assert sell_and_reverse(2, 20261123, tmp_path, ask) == []
+    send = partial(send_batch, Directory(centre.endpoints))
+    assert sell_and_reverse(2, 20261123, tmp_path, send) == []
     assert sum(key.endswith(".0400") for key in centre.ledger) == 7
 
 
 def test_service_probes_use_an_alternate_path_if_the_main_address_is_down(tmp_path: Path) -> None:
     with FakeCentre(doors=1) as centre:
-        nodes = Directory((NOBODY,), paths={NOBODY: centre.endpoints})
+        nodes = Directory((UNREACHABLE,), paths={UNREACHABLE: centre.endpoints})
         assert len(survey(tmp_path, nodes).offered) == 7
 
 
 def test_no_service_is_available_if_no_node_is_reachable(tmp_path: Path) -> None:
-    found = survey(tmp_path, Directory((NOBODY,)), within_s=0.5)
+    found = survey(tmp_path, Directory((UNREACHABLE,)), within_s=0.5)
     assert found.offered == ()
     assert len(found.refused) == 7
     assert found.refused[0].startswith("CREDIT SALE: unknown")
@@ -81,15 +81,17 @@ def test_service_probes_fail_if_unsent_and_count_only_recorded_approvals(
     with pytest.raises(DrillFailed, match="probes were not sent"):
         probe_services(SEVEN, tmp_path / HISTORY, lambda *given: None, 1.0)
 
-    def ask_halfway(requests: Sequence[Request], history: Path, within_s: float) -> None:
+    def approve_only_credit(requests: Sequence[Request], history: Path, within_s: float) -> None:
         credit = requests[0]
         with Recorder(history) as recorder:
             for request in requests:
                 recorder.write(Intent(request.terminal, request.key, 0.0, 0.0, request))
-            heard = ResultRecord(credit.terminal, credit.key, Result.OK, 0.0, 0.0, 9.0, 1, NOBODY)
-            recorder.write(heard)
+            approval = ResultRecord(
+                credit.terminal, credit.key, Result.OK, 0.0, 0.0, 9.0, 1, UNREACHABLE
+            )
+            recorder.write(approval)
 
-    found = probe_services(SEVEN, tmp_path / HISTORY, ask_halfway, 0.1)
+    found = probe_services(SEVEN, tmp_path / HISTORY, approve_only_credit, 0.1)
     assert found.offered == ("CREDIT",)
     assert found.refused[0] == "UNIONPAY SALE: no response"
     assert min_services_available(tmp_path) == 1

@@ -13,14 +13,14 @@ from loadtest.drills.steps import Await, AwaitInSync, Heal, StarveCpu
 from loadtest.drills.verdict import judge
 from loadtest.evidence.ruling import Ruling
 from node.storage.faults import DiskFaults
-from tests.loadtest.drills.test_steps import Play
+from tests.loadtest.drills.test_steps import StepHarness
 from tests.loadtest.drills.test_verdict import PASSED, figures
 
 
 def run(*steps, **cluster_methods):
-    play = Play()
-    vars(play.cluster).update(cluster_methods)
-    return judge(Thresholds(), figures(), play.play(*steps), PASSED)
+    harness = StepHarness()
+    vars(harness.cluster).update(cluster_methods)
+    return judge(Thresholds(), figures(), harness.run(*steps), PASSED)
 
 
 @pytest.mark.parametrize(

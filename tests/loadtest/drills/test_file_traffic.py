@@ -25,7 +25,7 @@ from loadtest.load.timed_file import TimedFile
 from loadtest.runs.progress import ProgressReporter
 from loadtest.runs.watch import DrillFailed, StepCheckFailed, WaitTimeout
 from tests.deploy.small import topology
-from tests.loadtest.drills.test_load_control import Machine
+from tests.loadtest.drills.test_load_control import LimitedCluster
 from tests.loadtest.load.test_load_results import queued
 
 
@@ -50,7 +50,7 @@ def test_drill_cannot_pass_if_the_traffic_file_was_not_sent(rate, fault_ms, resu
 
 
 def test_steady_state_is_not_reached_while_file_traffic_has_a_backlog():
-    control = Machine(2000, fitted=True).control
+    control = LimitedCluster(2000, fitted=True).control
     control.added_lagged()
     with pytest.raises(WaitTimeout):
         control.await_steady(1)

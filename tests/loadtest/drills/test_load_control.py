@@ -1,4 +1,4 @@
-"""A drill's load fits the machine that it is played on."""
+"""A drill's load is fitted to the capacity of the machine."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ from tests.loadtest.fake_cluster import FakeCluster
 TERMINALS = 100
 
 
-class Machine(FakeCluster):
-    """Serves up to `most` payments a second in good time, and is told what is due each second."""
+class LimitedCluster(FakeCluster):
+    """A fake cluster that serves up to `capacity` payments per second with normal latency."""
 
-    def __init__(self, most: float, rate=300.0, refusing=0.0, **given: Any) -> None:
+    def __init__(self, capacity: float, rate=300.0, refusing=0.0, **given: Any) -> None:
         super().__init__()
         self.log = EventLog()
         self.control = LoadControl(self, rate, TERMINALS, 20261123, self.log, **given)
         self.due = [self.control.first]
         self.control.generator = Mock()
         self.control.generator.change_rate = lambda times: self.due.append(rate * times)
-        self._most = most
+        self._most = capacity
         self.refusing = refusing
 
     def sleep(self, seconds: float) -> None:
-        """A second of load is over whenever somebody waits for it."""
+        """Advance the clock, and report one second of load."""
         super().sleep(seconds)
         served, late = min(self.due[-1], self._most), self.due[-1] > self._most
         waiting = TERMINALS if late else 3
@@ -45,7 +45,7 @@ class Machine(FakeCluster):
 
 
 @pytest.mark.parametrize(
-    ("most", "greatest", "played", "words"),
+    ("capacity", "greatest", "fitted_rate", "message"),
     [
         (2000, 1.0, 300, "300 requests/s"),
         (200, 1.0, 45, "45 requests/s, reduced from 300 (capacity 134)"),
@@ -53,81 +53,81 @@ class Machine(FakeCluster):
     ],
 )
 def test_rate_is_fitted_to_the_machines_capacity_with_headroom(
-    most: float, greatest: float, played: float, words: str
+    capacity: float, greatest: float, fitted_rate: float, message: str
 ) -> None:
-    machine = Machine(most, greatest=greatest)
-    machine.control.fit()
-    assert machine.due[-1] == pytest.approx(played, abs=1)
-    assert [sentence(event) for event in machine.log.events] == [f"load: {words}"]
-    assert machine.due[0] == machine.control.first == 20
-    assert max(machine.due) <= max(3.0, greatest) * 300
+    cluster = LimitedCluster(capacity, greatest=greatest)
+    cluster.control.fit()
+    assert cluster.due[-1] == pytest.approx(fitted_rate, abs=1)
+    assert [sentence(event) for event in cluster.log.events] == [f"load: {message}"]
+    assert cluster.due[0] == cluster.control.first == 20
+    assert max(cluster.due) <= max(3.0, greatest) * 300
 
 
 def test_already_fitted_rate_is_used_without_a_ramp() -> None:
-    machine = Machine(310, fitted=True)
-    machine.control.fit()
-    assert set(machine.due) == {300}
+    cluster = LimitedCluster(310, fitted=True)
+    cluster.control.fit()
+    assert set(cluster.due) == {300}
 
 
 def test_drill_fails_to_start_if_capacity_is_below_the_minimum_rate() -> None:
     with pytest.raises(DrillFailed, match=f"a drill needs {DEFAULT_MIN_RATE:.0f}"):
-        Machine(15).control.fit()
+        LimitedCluster(15).control.fit()
 
 
 def test_capacity_is_the_highest_rate_served_within_the_latency_limit() -> None:
-    machine = Machine(500)
-    assert machine.control.most() == pytest.approx(300 * 1.1**5)
-    assert machine.due[-1] == 300
-    assert not machine.control.terminals_exhausted
+    cluster = LimitedCluster(500)
+    assert cluster.control.most() == pytest.approx(300 * 1.1**5)
+    assert cluster.due[-1] == 300
+    assert not cluster.control.terminals_exhausted
 
 
 def test_the_load_is_never_reduced_below_the_minimum_rate():
     with pytest.raises(DrillFailed, match="a drill needs 20 requests/s"):
-        Machine(40).control.fit()
-    machine = Machine(80, greatest=10)
-    machine.control.fit()
-    assert machine.due[-1] == pytest.approx(20)
+        LimitedCluster(40).control.fit()
+    cluster = LimitedCluster(80, greatest=10)
+    cluster.control.fit()
+    assert cluster.due[-1] == pytest.approx(20)
 
 
 def test_the_demo_runs_on_a_very_slow_machine():
-    machine = Machine(25, min_rate=drill.find("demo").load.min_rate)
-    machine.control.fit()
-    assert machine.due[-1] == pytest.approx(20 / 3)
+    cluster = LimitedCluster(25, min_rate=drill.find("demo").load.min_rate)
+    cluster.control.fit()
+    assert cluster.due[-1] == pytest.approx(20 / 3)
 
 
 @pytest.mark.parametrize("rate", [1, 9, 10, 20])
 def test_low_rate_is_not_reduced(rate):
-    machine = Machine(24, rate)
-    machine.control.fit()
-    assert set(machine.due) == {rate}
+    cluster = LimitedCluster(24, rate)
+    cluster.control.fit()
+    assert set(cluster.due) == {rate}
 
 
 @pytest.mark.parametrize("fitted", [False, True])
 def test_an_explicit_rate_is_reached_or_the_drill_stops(fitted):
-    machine = Machine(310, exact=True, fitted=fitted)
-    machine.control.fit()
-    assert machine.due[-1] == 300
+    cluster = LimitedCluster(310, exact=True, fitted=fitted)
+    cluster.control.fit()
+    assert cluster.due[-1] == 300
     with pytest.raises(DrillFailed, match=r"300 requests/s were not reached \(250 served"):
-        Machine(250, exact=True, fitted=fitted).control.fit()
+        LimitedCluster(250, exact=True, fitted=fitted).control.fit()
 
 
 @pytest.mark.parametrize("rate", [1, 300])
 def test_refused_requests_count_towards_neither_capacity_nor_a_steady_state(rate):
     with pytest.raises(DrillFailed):
-        Machine(2000, rate, refusing=1.0).control.await_steady(5)
-    assert Machine(2000, refusing=0.5).control.most() == 0
+        LimitedCluster(2000, rate, refusing=1.0).control.await_steady(5)
+    assert LimitedCluster(2000, refusing=0.5).control.most() == 0
 
 
 def test_a_standby_with_limited_services_can_be_steady_unless_it_refuses_everything():
-    machine = Machine(2000, refusing=0.55)
-    machine.control.change_rate(1.0)
+    cluster = LimitedCluster(2000, refusing=0.55)
+    cluster.control.change_rate(1.0)
     with pytest.raises(DrillFailed):
-        machine.control.await_steady(5)
-    machine.topology = find("legacy-2node")
-    machine.control.await_steady(5)
-    machine.refusing = 1.0
+        cluster.control.await_steady(5)
+    cluster.topology = find("legacy-2node")
+    cluster.control.await_steady(5)
+    cluster.refusing = 1.0
     with pytest.raises(DrillFailed):
-        machine.control.await_steady(5)
+        cluster.control.await_steady(5)
 
 
 def measure_constant_latency_cluster(peak, terminals, latency_s):

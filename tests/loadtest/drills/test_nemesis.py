@@ -1,4 +1,4 @@
-"""Faults are done to whom a drill means, and healed in the reverse order, whatever happens."""
+"""Fault targets resolve to the right processes, and faults are healed in reverse order."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ def test_fault_targets_resolve_to_process_names() -> None:
         **{name: name for name in ("b2", "e3", "cw", "site:witness", "terminals-link:b")},
         "switch:b/1": "switch:b/1",
     }
-    assert {part: " ".join(find([part], TWO)) for part in expected} == expected
+    assert {role: " ".join(find([role], TWO)) for role in expected} == expected
 
 
 def test_fault_targets_follow_the_active_site_after_a_switchover() -> None:
     switched = replace(TWO, leader="b1", active="b")
-    parts = ["active-site", "standby-node", "follower", "terminals-link", "standby-switch-1"]
+    roles = ["active-site", "standby-node", "follower", "terminals-link", "standby-switch-1"]
     names = ("site:b", "a1", "b2", "terminals-link:b", "switch:a/1")
-    assert tuple(find([part], switched)[0] for part in parts) == names
+    assert tuple(find([role], switched)[0] for role in roles) == names
 
 
 def test_simultaneous_fault_targets_resolve_to_distinct_processes() -> None:
@@ -72,7 +72,7 @@ def test_fault_target_prefers_a_running_process_that_was_not_targeted_before() -
 
 
 @pytest.mark.parametrize(
-    ("part", "moment", "words"),
+    ("role", "snapshot", "message"),
     [
         ("leeder", TWO, "did you mean 'leader'"),
         ("site:moon", TWO, "unknown target 'site:moon'"),
@@ -84,18 +84,18 @@ def test_fault_target_prefers_a_running_process_that_was_not_targeted_before() -
     ],
 )
 def test_fault_target_absent_from_the_topology_is_rejected_with_the_reason(
-    part: str, moment: RoleSnapshot, words: str
+    role: str, snapshot: RoleSnapshot, message: str
 ) -> None:
-    with pytest.raises(NoTarget, match=words):
-        find([part], moment)
-    assert words in missing([part], moment.topology, moment.active)
+    with pytest.raises(NoTarget, match=message):
+        find([role], snapshot)
+    assert message in missing([role], snapshot.topology, snapshot.active)
 
 
 # --- injecting and healing ------------------------------------------------------------------------
 
 
-class Stage:
-    """A nemesis and its cluster; each method returns what was done to that."""
+class NemesisHarness:
+    """A nemesis on a fake cluster. Each method returns the cluster operations that it caused."""
 
     def __init__(self) -> None:
         self.cluster = FakeCluster()
@@ -106,20 +106,20 @@ class Stage:
     def inject(self, *faults: Fault) -> list[str]:
         for fault in faults:
             self.nemesis.inject(fault)
-        return self.cluster.taken()
+        return self.cluster.take_actions()
 
     def heal(self, target: str = "", *, everything: bool = False) -> list[str]:
         self.nemesis.heal(target, everything=everything)
-        return self.cluster.taken()
+        return self.cluster.take_actions()
 
     def heal_whatever_happened(self) -> list[str]:
         self.nemesis.heal_whatever_happened()
-        return self.cluster.taken()
+        return self.cluster.take_actions()
 
 
 @pytest.fixture
-def stage() -> Stage:
-    return Stage()
+def harness() -> NemesisHarness:
+    return NemesisHarness()
 
 
 @pytest.mark.parametrize(
@@ -147,19 +147,19 @@ def stage() -> Stage:
     ],
 )
 def test_fault_is_injected_and_healed_with_the_expected_cluster_operations(
-    stage: Stage, fault: Fault, done: list[str], healed: list[str]
+    harness: NemesisHarness, fault: Fault, done: list[str], healed: list[str]
 ) -> None:
-    stage.cluster.up += ("cw",)
-    assert stage.inject(fault) == done
-    assert stage.heal() == healed
-    assert stage.heal_whatever_happened() == []
+    harness.cluster.up += ("cw",)
+    assert harness.inject(fault) == done
+    assert harness.heal() == healed
+    assert harness.heal_whatever_happened() == []
 
 
 BOTH_WAYS = {Cut("site:a", "site:b"), Cut("site:b", "site:a")}
 
 
 @pytest.mark.parametrize(
-    ("fault", "wrong"),
+    ("fault", "impairments"),
     [
         (network.Cut("between-sites"), BOTH_WAYS),
         (network.Cut("terminals-link", "from"), {Cut("terminals", "site:a")}),
@@ -170,83 +170,92 @@ BOTH_WAYS = {Cut("site:a", "site:b"), Cut("site:b", "site:a")}
     ],
 )
 def test_network_fault_applies_its_impairments_until_it_is_healed(
-    stage: Stage, fault: Fault, wrong: set[Impairment]
+    harness: NemesisHarness, fault: Fault, impairments: set[Impairment]
 ) -> None:
-    stage.inject(fault)
-    assert stage.cluster.wrong == wrong
-    assert {each.needs for each in stage.cluster.wrong} == fault.needs
-    stage.heal()
-    assert stage.cluster.wrong == set()
+    harness.inject(fault)
+    assert harness.cluster.impairments == impairments
+    assert {each.needs for each in harness.cluster.impairments} == fault.needs
+    harness.heal()
+    assert harness.cluster.impairments == set()
 
 
-def test_overlapping_network_faults_are_healed_independently(stage: Stage) -> None:
-    stage.inject(network.Isolate("active-site"), network.Cut("between-sites"))
-    both = stage.cluster.wrong
+def test_overlapping_network_faults_are_healed_independently(harness: NemesisHarness) -> None:
+    harness.inject(network.Isolate("active-site"), network.Cut("between-sites"))
+    both = harness.cluster.impairments
     assert len(both) == 6  # there and back: the other site, the witness, the terminals
-    stage.heal()
-    assert stage.cluster.wrong == both
-    stage.inject(network.Cut("between-sites"))
-    stage.heal("site:a")
-    assert stage.cluster.wrong == BOTH_WAYS
+    harness.heal()
+    assert harness.cluster.impairments == both
+    harness.inject(network.Cut("between-sites"))
+    harness.heal("site:a")
+    assert harness.cluster.impairments == BOTH_WAYS
 
 
-def test_faults_are_healed_in_reverse_order_with_all_their_targets(stage: Stage) -> None:
+def test_faults_are_healed_in_reverse_order_with_all_their_targets(harness: NemesisHarness) -> None:
     wanted = Kill("leader", also=("e3", "follower", "standby-site"))
-    assert stage.inject(wanted, Pause("all-etcd")) == ["kill a1 e3 a2 site:b", "pause e1 e2 e3"]
-    assert stage.notes[0] == "-- kill a1, e3, a2, site:b (leader, e3, follower, standby-site)"
-    assert stage.heal() == ["resume e1 e2 e3"]
-    assert stage.heal(everything=True) == ["start a1 e3 a2 site:b"]
-    assert stage.notes[-4:] == [f"-- {name} is healed" for name in ("a1", "e3", "a2", "site:b")]
+    assert harness.inject(wanted, Pause("all-etcd")) == ["kill a1 e3 a2 site:b", "pause e1 e2 e3"]
+    assert harness.notes[0] == "-- kill a1, e3, a2, site:b (leader, e3, follower, standby-site)"
+    assert harness.heal() == ["resume e1 e2 e3"]
+    assert harness.heal(everything=True) == ["start a1 e3 a2 site:b"]
+    assert harness.notes[-4:] == [f"-- {name} is healed" for name in ("a1", "e3", "a2", "site:b")]
 
 
-def test_targets_of_one_fault_can_be_healed_separately(stage: Stage) -> None:
-    stage.inject(Kill("active-site", also=("standby-site", "site:witness")))
-    stage.cluster.looks = [None]  # the site that was active last is known all the same
-    assert stage.heal("site:witness") == ["start site:witness"]
-    assert stage.heal("standby-site") == ["start site:b"]
-    assert stage.heal(everything=True) == ["start site:a"]
+def test_targets_of_one_fault_can_be_healed_separately(harness: NemesisHarness) -> None:
+    harness.inject(Kill("active-site", also=("standby-site", "site:witness")))
+    harness.cluster.leader_statuses = [None]  # the site that was active last is known all the same
+    assert harness.heal("site:witness") == ["start site:witness"]
+    assert harness.heal("standby-site") == ["start site:b"]
+    assert harness.heal(everything=True) == ["start site:a"]
 
 
-def test_next_fault_avoids_earlier_targets_and_sites_that_are_down(stage: Stage) -> None:
-    assert stage.inject(Kill("standby-node")) == ["kill b1"]
-    stage.heal()
-    assert stage.inject(Kill("standby-node")) == ["kill b2"]
-    assert stage.inject(Kill("active-site"), Pause("etcd-member")) == ["kill site:a", "pause e2"]
+def test_next_fault_avoids_earlier_targets_and_sites_that_are_down(harness: NemesisHarness) -> None:
+    assert harness.inject(Kill("standby-node")) == ["kill b1"]
+    harness.heal()
+    assert harness.inject(Kill("standby-node")) == ["kill b2"]
+    assert harness.inject(Kill("active-site"), Pause("etcd-member")) == ["kill site:a", "pause e2"]
 
 
-def test_nemesis_records_a_killed_nodes_last_index_and_log_file_offset(stage: Stage) -> None:
-    stage.inject(Kill("standby-node"))
-    assert stage.nemesis.absent_index == 70
-    stage.heal()
-    assert stage.nemesis.returned == ("b1", 7)
+def test_nemesis_records_a_killed_nodes_last_index_and_log_file_offset(
+    harness: NemesisHarness,
+) -> None:
+    harness.inject(Kill("standby-node"))
+    assert harness.nemesis.absent_index == 70
+    harness.heal()
+    assert harness.nemesis.returned == ("b1", 7)
 
 
-def test_cleanup_heals_the_remaining_faults_if_one_cannot_be_healed(stage: Stage) -> None:
-    stage.inject(network.Isolate("active-site"), machine.SlowDisk("standby-node", 5), Pause("e1"))
-    stage.cluster.broken["set-disk b1"] = ClusterError("b1 is not there")
-    assert stage.heal_whatever_happened() == ["resume e1"]
-    assert stage.cluster.wrong == set()
-    assert "-- could not heal b1: b1 is not there" in stage.notes
+def test_cleanup_heals_the_remaining_faults_if_one_cannot_be_healed(
+    harness: NemesisHarness,
+) -> None:
+    harness.inject(network.Isolate("active-site"), machine.SlowDisk("standby-node", 5), Pause("e1"))
+    harness.cluster.failures["set-disk b1"] = ClusterError("b1 is not there")
+    assert harness.heal_whatever_happened() == ["resume e1"]
+    assert harness.cluster.impairments == set()
+    assert "-- could not heal b1: b1 is not there" in harness.notes
 
 
-def test_interrupted_injection_or_healing_is_undone_by_the_next_cleanup(stage: Stage) -> None:
-    stage.inject(Kill("standby-node"))
-    stage.cluster.broken = {"set-clock a1 9": KeyboardInterrupt(), "start b1": KeyboardInterrupt()}
+def test_interrupted_injection_or_healing_is_undone_by_the_next_cleanup(
+    harness: NemesisHarness,
+) -> None:
+    harness.inject(Kill("standby-node"))
+    harness.cluster.failures = {
+        "set-clock a1 9": KeyboardInterrupt(),
+        "start b1": KeyboardInterrupt(),
+    }
     with pytest.raises(KeyboardInterrupt):
-        stage.inject(machine.WrongClock("leader", 9))
+        harness.inject(machine.WrongClock("leader", 9))
     with pytest.raises(KeyboardInterrupt):
-        stage.nemesis.heal_whatever_happened()
-    stage.cluster.broken.clear()
-    assert stage.heal_whatever_happened() == ["set-clock a1 0", "start b1"]
+        harness.nemesis.heal_whatever_happened()
+    harness.cluster.failures.clear()
+    assert harness.heal_whatever_happened() == ["set-clock a1 0", "start b1"]
 
 
 def test_nonexistent_target_and_unknown_leader_raise_different_errors(
-    stage: Stage,
+    harness: NemesisHarness,
 ) -> None:
     for fault in (network.SwitchDown("switch-3"), network.PortDown("leader", 3), Kill("a9")):
         with pytest.raises(NoTarget):
-            stage.inject(fault)
-    stage.cluster.looks = [None]
+            harness.inject(fault)
+    harness.cluster.leader_statuses = [None]
     with pytest.raises(DrillFailed, match="cannot determine the leader"):
-        stage.inject(Kill("leader"))
-    assert stage.heal_whatever_happened() == []
+        harness.inject(Kill("leader"))
+    assert harness.heal_whatever_happened() == []

@@ -1,4 +1,4 @@
-"""The people on duty: when they wait, when they act, and what of it is an operator's step."""
+"""The scripted operator: when it waits, when it fails over, and which commands it logs."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ LEGACY = find("legacy-2node")
 RENEWED = find("renewed-3node")
 NETWORK: Sequence[Fault] = (SwitchDown("switch:a/1"),)
 NODES: Sequence[Fault] = (Kill("a1"), Kill("a2"))
-BY_HAND = msgspec.structs.replace(RENEWED, switching=Switching(mode=Mode.MANUAL), coordinators=())
+MANUAL = msgspec.structs.replace(RENEWED, switching=Switching(mode=Mode.MANUAL), coordinators=())
 
 
-class People(ScriptedOperator):
-    """They do not touch a real site; `problem` is what every switch comes to."""
+class StubOperator(ScriptedOperator):
+    """An operator that promotes no real site. A non-empty `problem` makes promotion fail."""
 
     problem = ""
 
@@ -41,29 +41,28 @@ class People(ScriptedOperator):
         return "done"
 
 
-def act(
-    *looks: NodeStatus | None,
+def run_operator(
+    *statuses: NodeStatus | None,
     done: Sequence[Fault] = NODES,
     decide_s: float = 0,
     problem: str = "",
 ) -> tuple[list[str], list[str]]:
-    """What is done to the cluster, and what the people put on record, who see the leader so at each
-    look."""
+    """Return the cluster operations and log messages of an operator that polls `statuses`."""
     topology = msgspec.structs.replace(
         LEGACY, operators=Operators(decide_s=decide_s, network_failures=False)
     )
-    cluster, log = FakeCluster(*looks, topology=topology), EventLog()
-    people = People(cluster, ClusterObserver(cluster, log), log, Path("nowhere"))
-    people.problem = problem
-    people.act(2.0, done)
-    return cluster.done, [sentence(event) for event in log.events]
+    cluster, log = FakeCluster(*statuses, topology=topology), EventLog()
+    operator = StubOperator(cluster, ClusterObserver(cluster, log), log, Path("nowhere"))
+    operator.problem = problem
+    operator.act(2.0, done)
+    return cluster.actions, [sentence(event) for event in log.events]
 
 
 TAKEOVER = "operator command: kessai site switch --to b --allow-data-loss"
 
 
 def settled(*counts: int) -> list[NodeStatus]:
-    """One leader, with so many settlements at each look."""
+    """Return successive leader statuses with these settled counts."""
     return [leader(settled=count) for count in counts]
 
 
@@ -77,7 +76,7 @@ def settled(*counts: int) -> list[NodeStatus]:
         (LEGACY, NODES, RecoveryPath.PEOPLE),
         (LEGACY, (*NETWORK, *NODES), RecoveryPath.PEOPLE),
         (LEGACY, (), RecoveryPath.PEOPLE),
-        (BY_HAND, NODES, RecoveryPath.PEOPLE),
+        (MANUAL, NODES, RecoveryPath.PEOPLE),
         (find("one-site-3node"), NODES, RecoveryPath.ONE_SITE),
     ],
 )
@@ -88,37 +87,37 @@ def test_recovery_path_depends_on_the_topology_and_the_faults(
 
 
 def test_operator_does_nothing_while_payments_settle() -> None:
-    assert act(*settled(10, 20, 30)) == ([], [])
+    assert run_operator(*settled(10, 20, 30)) == ([], [])
 
 
 @pytest.mark.parametrize("counts", [(10,), (10, 20, 20), (20, 10, 30, 30)])
 def test_operator_fails_over_if_the_settled_count_stops_rising(counts: tuple[int, ...]) -> None:
-    assert TAKEOVER in act(*settled(*counts))[1]
+    assert TAKEOVER in run_operator(*settled(*counts))[1]
 
 
 def test_operator_fails_over_to_the_standby_with_one_command() -> None:
-    assert act(None)[1][1:] == [TAKEOVER, f"{NOTE_PREFIX}: done"]
-    refused = act(None, problem="etcd does not answer")[1]  # typed all the same
+    assert run_operator(None)[1][1:] == [TAKEOVER, f"{NOTE_PREFIX}: done"]
+    refused = run_operator(None, problem="etcd does not answer")[1]  # typed all the same
     problem = f"{NOTE_PREFIX}: the standby cannot take over: etcd does not answer"
     assert refused[1:] == [TAKEOVER, problem]
 
 
 def test_operator_waits_for_the_repair_of_failed_network_equipment() -> None:
-    assert act(None, done=NETWORK) == (
+    assert run_operator(None, done=NETWORK) == (
         [],
         [f"{NOTE_PREFIX}: payments have stopped; {RecoveryPath.REPAIR}"],
     )
 
 
 def test_operator_does_not_fail_over_if_payments_resume_before_the_decision() -> None:
-    notes = act(*[None] * 9, *settled(1, 2, 3, 4), decide_s=60.0)[1]
+    notes = run_operator(*[None] * 9, *settled(1, 2, 3, 4), decide_s=60.0)[1]
     assert TAKEOVER not in notes
     assert notes[-1] == f"{NOTE_PREFIX}: payments resumed before the manual failover"
 
 
 def test_operator_replaces_the_disk_of_a_discarded_node() -> None:
-    looks = [leader(settled=n, given_up=("a1/da1",), in_sync=()) for n in (1, 2, 3)]
-    done, notes = act(*looks)
+    statuses = [leader(settled=n, given_up=("a1/da1",), in_sync=()) for n in (1, 2, 3)]
+    done, notes = run_operator(*statuses)
     assert done == ["stop a1", "replace-disk a1", "start a1"]
     assert "operator command: kessai new-disk a1" in notes
     assert notes[-1].startswith(f"{NOTE_PREFIX}: a1 is not in sync after")
@@ -132,7 +131,7 @@ def test_operator_confirms_a_site_is_off_only_if_its_nodes_have_stopped(
 ) -> None:
     cluster = FakeCluster(topology=LEGACY)
     cluster.up = running
-    people = ScriptedOperator(
+    operator = ScriptedOperator(
         cluster, ClusterObserver(cluster, EventLog()), EventLog(), Path("nowhere")
     )
-    assert people.is_off("a") is vouched
+    assert operator.is_off("a") is vouched

@@ -1,4 +1,4 @@
-"""The steps of a drill: what each waits for and demands, and that all is healed at the end."""
+"""Drill steps: their waits and checks, and the healing of all faults at the end."""
 
 from __future__ import annotations
 
@@ -48,75 +48,76 @@ from loadtest.runs.watch import (
     replication_gaps,
 )
 from tests.deploy.small import status, two_sites
-from tests.loadtest.fake_cluster import WHOLE, FakeCluster, leader, peer
+from tests.loadtest.fake_cluster import HEALTHY, FakeCluster, leader, peer
 
 ALL = tuple(map(str, OFFERED))
 
 
-class Play:
-    """What steps are played with: a cluster that notes what is done, also to its load and by its
-    operators."""
+class StepHarness:
+    """Runs steps on a fake cluster, and also stands in for the load and the operators."""
 
-    def __init__(self, *looks: NodeStatus | None) -> None:
-        self.cluster = FakeCluster(*looks)
+    def __init__(self, *polls: NodeStatus | None) -> None:
+        self.cluster = FakeCluster(*polls)
         self.log = EventLog(clock=self.cluster.now_ms)
-        self.told: list[CurrentStep] = []
-        self.surveyed = ServicesProbed(ALL, ())
+        self.reported_steps: list[CurrentStep] = []
+        self.probe_result = ServicesProbed(ALL, ())
         observer = ClusterObserver(self.cluster, self.log)
         nemesis = Nemesis(self.cluster, observer, self.log)
         load: Any = self
-        self.stage = StepContext(self.cluster, observer, nemesis, load, load, self.log, self.survey)
+        self.context = StepContext(
+            self.cluster, observer, nemesis, load, load, self.log, self.survey
+        )
 
     @property
-    def generator(self) -> Play:
+    def generator(self) -> StepHarness:
         return self
 
     def check(self) -> None:
-        if isinstance(problem := self.cluster.broken.get("check"), GeneratorFailed):
+        if isinstance(problem := self.cluster.failures.get("check"), GeneratorFailed):
             raise problem
 
     def fit(self) -> None:
-        """It suits the machine."""
+        """Accept the rate without measuring capacity."""
 
     def await_steady(self, within_s: float) -> None:
-        self.cluster.act("steady")
+        self.cluster.record("steady")
 
     def hold(self, for_s: float) -> None:
-        self.cluster.act("hold")
+        self.cluster.record("hold")
 
     def change_rate(self, times: float) -> float:
-        self.cluster.act("rate", times)
+        self.cluster.record("rate", times)
         return 100 * times
 
     def roll_over(self) -> int:
-        self.cluster.act("roll over")
+        self.cluster.record("roll over")
         return 20270101
 
     def act(self, within_s: float, done: Sequence[Fault]) -> None:
-        self.cluster.act("operators after", *(each.target for each in done))
+        self.cluster.record("operators after", *(each.target for each in done))
 
     def survey(self, within_s: float) -> ServicesProbed:
-        self.cluster.act("services")
-        return self.surveyed
+        self.cluster.record("services")
+        return self.probe_result
 
-    def play(self, *steps: Step | Fault, within_s: float = 60.0) -> RunSummary:
-        run_steps(steps, self.stage, within_s, self.told.append)
+    def run(self, *steps: Step | Fault, within_s: float = 60.0) -> RunSummary:
+        run_steps(steps, self.context, within_s, self.reported_steps.append)
         return summarise_events(self.log.events)
 
     @property
-    def said(self) -> list[str]:
+    def messages(self) -> list[str]:
         return [sentence(event) for event in self.log.events]
 
 
 @pytest.fixture
-def play() -> Play:
-    return Play()
+def harness() -> StepHarness:
+    return StepHarness()
 
 
-def test_steps_run_in_order_and_all_faults_are_healed_at_the_end(play: Play) -> None:
+def test_steps_run_in_order_and_all_faults_are_healed_at_the_end(harness: StepHarness) -> None:
     steps = (Steady(1), Rate(3.0), Kill("leader"), Operators(), Services(), RollOver(), Heal())
-    course = play.play(*steps, AwaitInSync(), Kill("follower"))
-    assert play.cluster.done == [
+    summary = harness.run(*steps, AwaitInSync(), Kill("follower"))
+    assert harness.cluster.actions == [
         "steady",
         "hold",
         "rate 3.0",
@@ -128,16 +129,16 @@ def test_steps_run_in_order_and_all_faults_are_healed_at_the_end(play: Play) -> 
         "kill a2",
         "start a2",
     ]
-    assert (course.unplayed, course.broken) == ("", "")
-    assert (course.leader_before, course.epoch_after) == ("a1", 7)
+    assert (summary.unplayed, summary.broken) == ("", "")
+    assert (summary.leader_before, summary.epoch_after) == ("a1", 7)
     assert {"load changed to 300 requests/s", "the business date ends, 20270101 begins"} <= set(
-        play.said
+        harness.messages
     )
 
 
-def test_each_drill_step_is_reported_with_its_position(play: Play) -> None:
-    play.play(Steady(4, within_s=20), Kill("leader"), Hold(7))
-    assert play.told == [
+def test_each_drill_step_is_reported_with_its_position(harness: StepHarness) -> None:
+    harness.run(Steady(4, within_s=20), Kill("leader"), Hold(7))
+    assert harness.reported_steps == [
         CurrentStep("steady for_s 4, within_s 20", 1, 3),
         CurrentStep("kill leader", 2, 3),
         CurrentStep("hold for_s 7", 3, 3),
@@ -155,62 +156,65 @@ def test_each_drill_step_is_reported_with_its_position(play: Play) -> None:
     ],
 )
 def test_failing_step_ends_the_drill_and_its_faults_are_healed(
-    play: Play, problem: Exception, unplayed: str, broken: str
+    harness: StepHarness, problem: Exception, unplayed: str, broken: str
 ) -> None:
-    play.cluster.broken["hold"] = problem
-    course = play.play(Kill("leader"), Hold(1), Operators())
-    assert (course.unplayed, course.broken) == (unplayed, broken)
-    assert play.cluster.done == ["kill a1", "start a1"]
+    harness.cluster.failures["hold"] = problem
+    summary = harness.run(Kill("leader"), Hold(1), Operators())
+    assert (summary.unplayed, summary.broken) == (unplayed, broken)
+    assert harness.cluster.actions == ["kill a1", "start a1"]
 
 
 @pytest.mark.parametrize(
-    ("what", "problem"), [("check", GeneratorFailed("ended early")), ("hold", KeyboardInterrupt())]
+    ("action", "problem"),
+    [("check", GeneratorFailed("ended early")), ("hold", KeyboardInterrupt())],
 )
 def test_generator_failure_or_ctrl_c_is_reraised_after_faults_are_healed(
-    play: Play, what: str, problem: BaseException
+    harness: StepHarness, action: str, problem: BaseException
 ) -> None:
-    play.play(Steady(0.0))
-    play.stage.nemesis.inject(Kill("leader"))
-    play.cluster.broken[what] = problem
+    harness.run(Steady(0.0))
+    harness.context.nemesis.inject(Kill("leader"))
+    harness.cluster.failures[action] = problem
     with pytest.raises(type(problem)):
-        play.play(Hold(1))
-    assert play.cluster.done[-2:] == ["kill a1", "start a1"]
+        harness.run(Hold(1))
+    assert harness.cluster.actions[-2:] == ["kill a1", "start a1"]
 
 
 def test_hanging_step_times_out_and_the_sigalrm_handler_is_restored(
-    play: Play, monkeypatch: pytest.MonkeyPatch
+    harness: StepHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = signal.getsignal(signal.SIGALRM)
-    monkeypatch.setattr(play, "hold", lambda for_s: time.sleep(600))
-    course = play.play(Kill("leader"), Hold(1), within_s=0.05)
-    assert "the drill timed out" in course.unplayed
-    assert play.cluster.done == ["kill a1", "start a1"]
+    monkeypatch.setattr(harness, "hold", lambda for_s: time.sleep(600))
+    summary = harness.run(Kill("leader"), Hold(1), within_s=0.05)
+    assert "the drill timed out" in summary.unplayed
+    assert harness.cluster.actions == ["kill a1", "start a1"]
     with pytest.raises(DrillTimeout), time_limit(0.01):
         time.sleep(600)
     assert signal.getitimer(signal.ITIMER_REAL) == (0.0, 0.0)
     assert signal.getsignal(signal.SIGALRM) == before
 
 
-def test_required_services_step_fails_if_any_service_is_refused(play: Play) -> None:
-    play.surveyed = ServicesProbed(ALL[1:], ("CREDIT sale: refused (why)",))
-    assert not play.play(Services(required=False)).broken
-    course = play.play(Services(), Hold(1))
-    assert course.broken == "not every service is accepted: CREDIT sale: refused (why)"
-    assert "hold" not in play.cluster.done
+def test_required_services_step_fails_if_any_service_is_refused(harness: StepHarness) -> None:
+    harness.probe_result = ServicesProbed(ALL[1:], ("CREDIT sale: refused (why)",))
+    assert not harness.run(Services(required=False)).broken
+    summary = harness.run(Services(), Hold(1))
+    assert summary.broken == "not every service is accepted: CREDIT sale: refused (why)"
+    assert "hold" not in harness.cluster.actions
 
 
-def test_cpu_starvation_step_resumes_all_processes_even_if_interrupted(play: Play) -> None:
-    StarveCpu(for_s=0.01)(play.stage)
-    assert play.cluster.taken() == ["pause a1 a2", "resume a1 a2"]
-    play.cluster.broken["pause a1 a2"] = KeyboardInterrupt()
+def test_cpu_starvation_step_resumes_all_processes_even_if_interrupted(
+    harness: StepHarness,
+) -> None:
+    StarveCpu(for_s=0.01)(harness.context)
+    assert harness.cluster.take_actions() == ["pause a1 a2", "resume a1 a2"]
+    harness.cluster.failures["pause a1 a2"] = KeyboardInterrupt()
     with pytest.raises(KeyboardInterrupt):
-        StarveCpu(for_s=0.01)(play.stage)
-    assert play.cluster.taken() == ["resume a1 a2"]
+        StarveCpu(for_s=0.01)(harness.context)
+    assert harness.cluster.take_actions() == ["resume a1 a2"]
 
 
-# --- what they look for ---------------------------------------------------------------------------
+# --- conditions that steps wait for ---------------------------------------------------------------
 
-BATCHED = replace(WHOLE, standby_in_sync=())
+BATCHED = replace(HEALTHY, standby_in_sync=())
 
 
 def changed_standby(**keys: Any) -> Topology:
@@ -222,7 +226,7 @@ def changed_standby(**keys: Any) -> Topology:
 @pytest.mark.parametrize(
     ("status", "standby", "missing"),
     [
-        (WHOLE, {}, ""),
+        (HEALTHY, {}, ""),
         (leader(peer("a2"), peer("b1")), {}, "b2 in sync"),
         (leader(peer("b1")), {}, "a2 in sync; b2 in sync"),
         (
@@ -246,7 +250,7 @@ def test_replication_gaps_lists_replicas_that_the_topology_needs_in_sync(
 
 
 def test_replication_gaps_requires_a_down_node_to_leave_the_in_sync_set() -> None:
-    assert replication_gaps(WHOLE, two_sites(), {"b2"}) == "b2 taken out of the in-sync sets"
+    assert replication_gaps(HEALTHY, two_sites(), {"b2"}) == "b2 taken out of the in-sync sets"
 
 
 WITHOUT_B2 = leader(peer("a2"), peer("b1"))
@@ -255,37 +259,37 @@ WITHOUT_B2 = leader(peer("a2"), peer("b1"))
 @pytest.mark.parametrize(
     ("step", "seen", "missing"),
     [
-        (AwaitInSync(), WHOLE, ""),
+        (AwaitInSync(), HEALTHY, ""),
         (AwaitInSync(), WITHOUT_B2, "for b2 in sync; last seen: a1 leads"),
-        (Await(), WHOLE, ""),
-        (Await(mode="in sync", active="a"), WHOLE, ""),
-        (Await(mode="degraded"), WHOLE, "for the mode 'degraded'"),
-        (Await(active="b"), WHOLE, "for site b to be active"),
+        (Await(), HEALTHY, ""),
+        (Await(mode="in sync", active="a"), HEALTHY, ""),
+        (Await(mode="degraded"), HEALTHY, "for the mode 'degraded'"),
+        (Await(active="b"), HEALTHY, "for site b to be active"),
         (Await(), None, "for a leader; last seen: no leader"),
     ],
 )
 def test_await_steps_time_out_naming_the_unmet_condition(
     step: Step, seen: NodeStatus | None, missing: str
 ) -> None:
-    play = Play(seen)
+    harness = StepHarness(seen)
     if not missing:
-        step(play.stage)
+        step(harness.context)
         return
     with pytest.raises(WaitTimeout, match=missing):
-        step(play.stage)
+        step(harness.context)
 
 
 def test_optional_in_sync_wait_logs_its_timeout_and_continues() -> None:
-    play = Play(WITHOUT_B2)
-    AwaitInSync(required=False)(play.stage)
-    assert play.said[-1].startswith("continuing after a timeout: ")
-    play.stage.nemesis.inject(Kill("b2"))
-    AwaitInSync()(play.stage)
-    assert play.said[-1].startswith("replicas in sync: ")
+    harness = StepHarness(WITHOUT_B2)
+    AwaitInSync(required=False)(harness.context)
+    assert harness.messages[-1].startswith("continuing after a timeout: ")
+    harness.context.nemesis.inject(Kill("b2"))
+    AwaitInSync()(harness.context)
+    assert harness.messages[-1].startswith("replicas in sync: ")
 
 
 @pytest.mark.parametrize(
-    ("looks", "problem", "words"),
+    ("polls", "problem", "message"),
     [
         ([{"a1": 7, "a2": 6}], None, ""),
         ([{"a2": 6}, {"a1": 7, "a2": 6}], None, ""),  # a busy machine may not answer at first
@@ -297,33 +301,33 @@ def test_optional_in_sync_wait_logs_its_timeout_and_continues() -> None:
 )
 def test_no_commits_step_requires_an_unchanged_commit_index_from_every_node(
     monkeypatch: pytest.MonkeyPatch,
-    looks: list[dict[str, int]],
+    polls: list[dict[str, int]],
     problem: type[DrillFailed] | None,
-    words: str,
+    message: str,
 ) -> None:
     def statuses(timeout_s: float) -> dict[str, NodeStatus | None]:
-        look = looks.pop(0) if len(looks) > 1 else looks[0]
+        poll = polls.pop(0) if len(polls) > 1 else polls[0]
         return {
-            name: status(name, commit_index=look[name]) if name in look else None
+            name: status(name, commit_index=poll[name]) if name in poll else None
             for name in ("a1", "a2")
         }
 
-    play = Play()
-    monkeypatch.setattr(play.cluster, "statuses", statuses)
+    harness = StepHarness()
+    monkeypatch.setattr(harness.cluster, "statuses", statuses)
     if problem is None:
-        ExpectNoCommits("a")(play.stage)
-        assert play.said == ["site a commits nothing: a1 at 7, a2 at 6"]
+        ExpectNoCommits("a")(harness.context)
+        assert harness.messages == ["site a commits nothing: a1 at 7, a2 at 6"]
         return
-    with pytest.raises(DrillFailed, match=words) as caught:
-        ExpectNoCommits("a")(play.stage)
+    with pytest.raises(DrillFailed, match=message) as caught:
+        ExpectNoCommits("a")(harness.context)
     assert type(caught.value) is problem
-    assert play.said == []
+    assert harness.messages == []
 
 
 def test_observer_logs_each_replica_that_joins_the_in_sync_set() -> None:
     later = leader(peer("a2"), peer("b1", lag=3), peer("b2", lag=90))
-    play = Play(leader(peer("a2")), later)
+    harness = StepHarness(leader(peer("a2")), later)
     for _ in range(3):
-        play.stage.observer.leader()
-    found = [(each.replica, each.lag) for each in play.log.events if isinstance(each, Admitted)]
+        harness.context.observer.leader()
+    found = [(each.replica, each.lag) for each in harness.log.events if isinstance(each, Admitted)]
     assert found == [("b1/db1", 3), ("b2/db2", 90)]

@@ -1,4 +1,4 @@
-"""Figures of what terminals heard, and the verdict that a drill or a load gets for them."""
+"""Metrics computed from histories, and the drill verdict that follows from them."""
 
 from __future__ import annotations
 
@@ -27,41 +27,41 @@ from loadtest.evidence import bundle
 from loadtest.evidence.events import AnyEvent, CapacityMeasured, Healed, Injected, Steady
 from loadtest.evidence.metrics import Figures, measure
 from loadtest.evidence.ruling import Ruling, worst
-from tests.loadtest import small_town
+from tests.loadtest import sample_evidence
 
 
-def history_of(*heard: ResultRecord, unsent: int = 0, asks: int | None = None) -> History:
-    """One ask every 100 ms from 1,000 on; arrivals stop at 2,000."""
+def history_of(*results: ResultRecord, unsent: int = 0, requests: int | None = None) -> History:
+    """Build a history with one request every 100 ms from 1,000 ms; arrivals stop at 2,000 ms."""
     request = Request("S", "T", 20261123, stan=1, service=1, type=3, amount_minor=5)
-    numbers = range(asks if asks is not None else len({line.ask for line in heard}))
+    numbers = range(requests if requests is not None else len({line.ask for line in results}))
     intents = tuple(
         Intent(f"T/{number}", "k", 1_000.0 + number * 100, 1_000.0, request) for number in numbers
     )
     return History(
         headers=(),
         intents=intents,
-        heard=heard,
+        heard=results,
         unsent=(Unsent("T", unsent),) if unsent else (),
         marks=(Mark("load began", 1_000.0), Mark("arrivals stopped", 2_000.0)),
     )
 
 
-def heard_at(
+def result_at(
     number: int, at_ms: float, result: Result = Result.OK, resolved: str = ""
 ) -> ResultRecord:
     intended = 1_000.0 + number * 100
-    answer = Reply("k", 1, "00", "r", "a", 2, None, 1, 1, "") if result is Result.OK else None
+    reply = Reply("k", 1, "00", "r", "a", 2, None, 1, 1, "") if result is Result.OK else None
     times = (intended, intended, at_ms)
-    return ResultRecord(f"T/{number}", "k", result, *times, 1, "e", answer, resolved=resolved)
+    return ResultRecord(f"T/{number}", "k", result, *times, 1, "e", reply, resolved=resolved)
 
 
 def figures() -> Figures:
     """Ten payments, each settled within 10 ms."""
-    return measure(history_of(*(heard_at(number, 1_010 + number * 100) for number in range(10))))
+    return measure(history_of(*(result_at(number, 1_010 + number * 100) for number in range(10))))
 
 
 def test_latency_is_measured_from_the_scheduled_start_and_idle_time_is_not_downtime() -> None:
-    found = measure(history_of(*(heard_at(number, 1_010 + number * 100) for number in range(5))))
+    found = measure(history_of(*(result_at(number, 1_010 + number * 100) for number in range(5))))
     assert (found.slots, found.answered, found.approved) == (5, 5, 5)
     assert found.p50_ms == found.longest_wait_ms == 10
     # The last answer came at 1,410, and arrivals went on until 2,000.
@@ -71,9 +71,9 @@ def test_latency_is_measured_from_the_scheduled_start_and_idle_time_is_not_downt
 def test_response_after_the_deadline_counts_as_failed_but_resolved() -> None:
     found = measure(
         history_of(
-            heard_at(0, 1_500, Result.UNKNOWN),
-            heard_at(0, 1_900, resolved="same key: settled before"),
-            heard_at(1, 1_200),
+            result_at(0, 1_500, Result.UNKNOWN),
+            result_at(0, 1_900, resolved="same key: settled before"),
+            result_at(1, 1_200),
         )
     )
     assert (found.failed, found.unknown_at_end, found.unserved) == (1, 0, 0)
@@ -82,17 +82,20 @@ def test_response_after_the_deadline_counts_as_failed_but_resolved() -> None:
 
 
 def test_latest_result_of_a_call_is_final_regardless_of_line_order() -> None:
-    late, unheard = heard_at(0, 1_900, resolved="heard later"), heard_at(0, 1_500, Result.UNKNOWN)
-    told = gathered([late, unheard])
-    assert told.final()["T/0"] == late
-    assert gathered([unheard, late]).heard == told.heard
+    late, timed_out = (
+        result_at(0, 1_900, resolved="heard later"),
+        result_at(0, 1_500, Result.UNKNOWN),
+    )
+    history = gathered([late, timed_out])
+    assert history.final()["T/0"] == late
+    assert gathered([timed_out, late]).heard == history.heard
 
 
 def test_unanswered_and_unsent_requests_count_as_unserved() -> None:
-    told = measure(history_of(heard_at(0, 1_010), unsent=4, asks=2))
-    assert (told.slots, told.answered) == (6, 1)
-    assert (told.failed, told.unknown_at_end, told.unserved) == (1, 1, 5)
-    verdict = ruling(Thresholds(failed=0, unserved=0), told=told)
+    measured = measure(history_of(result_at(0, 1_010), unsent=4, requests=2))
+    assert (measured.slots, measured.answered) == (6, 1)
+    assert (measured.failed, measured.unknown_at_end, measured.unserved) == (1, 1, 5)
+    verdict = ruling(Thresholds(failed=0, unserved=0), measured=measured)
     assert verdict.ruling is Ruling.FAIL
     assert bad_rows(verdict) == [
         "results unknown at the deadline",
@@ -102,26 +105,28 @@ def test_unanswered_and_unsent_requests_count_as_unserved() -> None:
 
 
 def test_longest_wait_is_limited_to_the_steady_state_or_the_fault_interval() -> None:
-    slow = heard_at(0, 1_400), heard_at(9, 1_990)
-    quick = [heard_at(number, 1_010 + number * 100) for number in range(1, 9)]
-    told = history_of(*slow, *quick, asks=10)
-    assert measure(told).longest_wait_ms == 400
-    assert measure(told, steady_ms=1_500.0).longest_wait_ms == 90
-    assert measure(told, disturbed=(1_100.0, 1_500.0)).longest_wait_ms == 10
-    assert measure(told, disturbed=(5_000.0, 6_000.0)).longest_wait_ms == 0
+    slow = result_at(0, 1_400), result_at(9, 1_990)
+    quick = [result_at(number, 1_010 + number * 100) for number in range(1, 9)]
+    history = history_of(*slow, *quick, requests=10)
+    assert measure(history).longest_wait_ms == 400
+    assert measure(history, steady_ms=1_500.0).longest_wait_ms == 90
+    assert measure(history, disturbed=(1_100.0, 1_500.0)).longest_wait_ms == 10
+    assert measure(history, disturbed=(5_000.0, 6_000.0)).longest_wait_ms == 0
 
 
 def test_load_generator_stalls_are_reported_without_a_threshold() -> None:
-    told = replace(history_of(heard_at(0, 1_010)), stalls=(Stall(1_100.0, 700.0), Stall(1.0, 9e9)))
-    found = measure(told, steady_ms=1_000.0)
+    history = replace(
+        history_of(result_at(0, 1_010)), stalls=(Stall(1_100.0, 700.0), Stall(1.0, 9e9))
+    )
+    found = measure(history, steady_ms=1_000.0)
     assert found.generator_stall_ms == 700
-    (row,) = (row for row in ruling(Thresholds(), told=found).rows if "stall" in row.what)
+    (row,) = (row for row in ruling(Thresholds(), measured=found).rows if "stall" in row.what)
     assert (row.value, row.good) == ("700 ms", None)
 
 
 # --- the verdict ----------------------------------------------------------------------------------
 
-COURSE = RunSummary("a1", 5, "a2", 9, 0.0, 1_800.0, 150.0)
+SUMMARY = RunSummary("a1", 5, "a2", 9, 0.0, 1_800.0, 150.0)
 PASSED = tuple(
     Finding(name, "?", Verdict.PASS, 10)
     for name in ("lost_approval", "double_effect", "divergence")
@@ -136,11 +141,11 @@ GENEROUS = Thresholds(
 def ruling(
     limits: Thresholds,
     *,
-    told: Figures | None = None,
+    measured: Figures | None = None,
     findings: tuple[Finding, ...] = PASSED,
-    **course: Any,
+    **summary: Any,
 ) -> DrillVerdict:
-    return judge(limits, told or figures(), replace(COURSE, **course), findings)
+    return judge(limits, measured or figures(), replace(SUMMARY, **summary), findings)
 
 
 def bad_rows(verdict: DrillVerdict) -> list[str]:
@@ -148,7 +153,7 @@ def bad_rows(verdict: DrillVerdict) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("limits", "course", "row"),
+    ("limits", "summary", "row"),
     [
         (GENEROUS, {}, ""),
         (GENEROUS, {"resumed_ms": None}, "from the repair to the next settlement"),
@@ -160,34 +165,34 @@ def bad_rows(verdict: DrillVerdict) -> list[str]:
         (Thresholds(services=7), {"services": 7}, ""),
         (Thresholds(services=7), {"services": 1}, "services still offered"),
         (Thresholds(services=7), {"services": None}, "services still offered"),
-        (Thresholds(), {"services": 1, "operator_steps": 3}, ""),  # told, not judged
+        (Thresholds(), {"services": 1, "operator_steps": 3}, ""),  # reported without a threshold
     ],
 )
 def test_missed_threshold_fails_only_its_own_verdict_row(
-    limits: Thresholds, course: dict[str, Any], row: str
+    limits: Thresholds, summary: dict[str, Any], row: str
 ) -> None:
-    verdict = ruling(limits, **course)
+    verdict = ruling(limits, **summary)
     assert verdict.ruling is (Ruling.FAIL if row else Ruling.PASS)
     assert bad_rows(verdict) == ([row] if row else [])
 
 
 @pytest.mark.parametrize(
-    ("findings", "course", "expected"),
+    ("findings", "summary", "expected"),
     [
         (LOST, {}, Ruling.FAIL),
         (UNKNOWN, {}, Ruling.INCONCLUSIVE),
         ((), {}, Ruling.INCONCLUSIVE),
-        # Limits mean nothing where the drill was not played out; what was proved does.
+        # An incomplete drill ignores its thresholds, but a checker failure still counts.
         (PASSED, {"unplayed": "nobody leads", "epoch_after": 5}, Ruling.INCONCLUSIVE),
         (LOST, {"unplayed": "nobody leads"}, Ruling.FAIL),
         (PASSED, {"broken": "no alarm says 'degraded'"}, Ruling.FAIL),
     ],
 )
 def test_drill_does_not_pass_unless_it_completed_and_all_checkers_passed(
-    findings: tuple[Finding, ...], course: dict[str, Any], expected: Ruling
+    findings: tuple[Finding, ...], summary: dict[str, Any], expected: Ruling
 ) -> None:
-    assert ruling(GENEROUS, findings=findings, **course).ruling is expected
-    assert judge(GENEROUS, None, COURSE, PASSED).ruling is Ruling.INCONCLUSIVE
+    assert ruling(GENEROUS, findings=findings, **summary).ruling is expected
+    assert judge(GENEROUS, None, SUMMARY, PASSED).ruling is Ruling.INCONCLUSIVE
 
 
 def test_approval_lost_on_several_replicas_is_counted_once() -> None:
@@ -226,8 +231,8 @@ def test_fault_interval_ends_at_the_last_steady_state(
     healed_ms: float | None,
     disturbed: tuple[float, float],
 ) -> None:
-    course = summarise_events(events)
-    assert (course.steady_ms, course.healed_ms, course.disturbed) == (
+    summary = summarise_events(events)
+    assert (summary.steady_ms, summary.healed_ms, summary.disturbed) == (
         steady_ms,
         healed_ms,
         disturbed,
@@ -236,8 +241,8 @@ def test_fault_interval_ends_at_the_last_steady_state(
 
 @pytest.mark.parametrize(("rate", "ruling"), [(150.0, Ruling.PASS), (149.0, Ruling.FAIL)])
 def test_drill_fails_if_capacity_is_below_the_planned_peak(rate: float, ruling: Ruling) -> None:
-    course = summarise_events([CapacityMeasured("a site is away", "", rate, 150.0)])
-    found = judge(Thresholds(), figures(), course, PASSED)
+    summary = summarise_events([CapacityMeasured("a site is away", "", rate, 150.0)])
+    found = judge(Thresholds(), figures(), summary, PASSED)
     (row,) = [row for row in found.rows if row.what == "carries, a site is away"]
     assert (row.limit, row.good) == (">= 150", ruling is Ruling.PASS)
     assert found.ruling is ruling
@@ -258,15 +263,15 @@ def test_drill_fails_if_capacity_is_below_the_planned_peak(rate: float, ruling: 
     ],
 )
 def test_thresholds_fail_on_no_data_and_on_errors_only(result, thresholds, row):
-    heard = [heard_at(number, 1_010 + number * 100, result) for number in range(10) if result]
-    verdict = ruling(thresholds, told=measure(history_of(*heard)))
+    results = [result_at(number, 1_010 + number * 100, result) for number in range(10) if result]
+    verdict = ruling(thresholds, measured=measure(history_of(*results)))
     assert verdict.ruling is Ruling.FAIL
     assert row in bad_rows(verdict)
 
 
 def test_a_run_in_which_every_payment_is_declined_fails():
-    declined = measure(history_of(heard_at(0, 1_010, Result.DECLINED)))
-    assert bad_rows(ruling(Thresholds(), told=declined)) == ["payment throughput"]
+    declined = measure(history_of(result_at(0, 1_010, Result.DECLINED)))
+    assert bad_rows(ruling(Thresholds(), measured=declined)) == ["payment throughput"]
 
 
 @pytest.mark.parametrize(
@@ -283,10 +288,12 @@ def test_a_run_in_which_every_payment_is_declined_fails():
 )
 def test_refusals_fail_a_drill_unless_it_expects_them(thresholds, code, passes):
     refused = [
-        msgspec.structs.replace(heard_at(number, 1_010 + number * 100, Result.REFUSED), code=code)
+        msgspec.structs.replace(result_at(number, 1_010 + number * 100, Result.REFUSED), code=code)
         for number in range(1, 10)
     ]
-    verdict = ruling(thresholds, told=measure(history_of(heard_at(0, 1_010), *refused)), services=7)
+    verdict = ruling(
+        thresholds, measured=measure(history_of(result_at(0, 1_010), *refused)), services=7
+    )
     assert bad_rows(verdict) == ([] if passes else ["refused"])
 
 
@@ -295,13 +302,15 @@ def test_new_leader_threshold_fails_if_the_new_epoch_has_no_leader():
 
 
 def test_a_sale_that_was_refused_but_charged_is_a_duplicate_charge(tmp_path):
-    town = small_town.live(actions=20)
-    sales = {e.key for e in town.history if isinstance(e, Intent) and e.request.type == Type.SALE}
-    town.history[:] = [
+    generated = sample_evidence.generate_evidence(actions=20)
+    sales = {
+        e.key for e in generated.history if isinstance(e, Intent) and e.request.type == Type.SALE
+    }
+    generated.history[:] = [
         msgspec.structs.replace(line, result=Result.REFUSED, reply=None)
         if isinstance(line, ResultRecord) and line.key in sales
         else line
-        for line in town.history
+        for line in generated.history
     ]
-    verdict = ruling(Thresholds(), findings=ask_all(bundle.read(town.write(tmp_path))))
+    verdict = ruling(Thresholds(), findings=ask_all(bundle.read(generated.write(tmp_path))))
     assert (verdict.ruling, bad_rows(verdict)) == (Ruling.FAIL, ["double effects"])

@@ -1,4 +1,4 @@
-"""A drill judged again from its files: the same verdict, or what is not as it was sealed."""
+"""`verify` reproduces a sealed verdict, and detects changed evidence."""
 
 from __future__ import annotations
 
@@ -24,22 +24,22 @@ from loadtest.evidence.bundle import read_manifest
 from loadtest.evidence.events import Admitted, AnyEvent, CheckFailed, OperatorCommand, Stopped
 from loadtest.evidence.ruling import Ruling
 from loadtest.runs.seal import VerificationResult
-from tests.loadtest.small_town import alter
-from tests.loadtest.told_drill import DRILL, add_events, seal
+from tests.loadtest.sample_drill import DRILL, add_events, seal
+from tests.loadtest.sample_evidence import alter
 
 
 @pytest.fixture
-def folder(played: Path, tmp_path: Path) -> Path:
-    return Path(shutil.copytree(played, tmp_path / "evidence"))
+def folder(drill_evidence: Path, tmp_path: Path) -> Path:
+    return Path(shutil.copytree(drill_evidence, tmp_path / "evidence"))
 
 
 def reseal(folder: Path) -> None:
-    """As a forger would: the manifest over what is there now."""
+    """Rewrite the manifest to match the current files, as a forger would."""
     bundle.seal(folder, read_manifest(folder))
 
 
 def forge(folder: Path, changes: dict[str, object]) -> VerificationResult:
-    """Change the sealed verdict, at places as "figures.p99_ms", and the manifest with it."""
+    """Set dotted keys such as "figures.p99_ms" in the verdict, then reseal and verify it."""
     path = folder / "verdict.json"
     document = json.loads(path.read_text())
     for place, value in changes.items():
@@ -50,12 +50,12 @@ def forge(folder: Path, changes: dict[str, object]) -> VerificationResult:
     return verify(folder)
 
 
-def what_differs(verified: VerificationResult) -> set[str]:
+def differing_names(verified: VerificationResult) -> set[str]:
     return {each.what for each in verified.differences}
 
 
-def test_verify_reproduces_the_verdict_of_untouched_evidence(played: Path) -> None:
-    verified = verify(played)
+def test_verify_reproduces_the_verdict_of_untouched_evidence(drill_evidence: Path) -> None:
+    verified = verify(drill_evidence)
     assert verified.holds
     assert verified.sealed is verified.now is Ruling.PASS
     assert len(verified.findings) == len(checkers())
@@ -88,13 +88,13 @@ def test_verify_detects_a_sale_removed_from_every_ledger_even_if_resealed(folder
     verified = verify(folder)
     assert not verified.altered
     assert (verified.sealed, verified.now) == (Ruling.PASS, Ruling.FAIL)
-    assert {"the verdict", "lost_approval"} <= what_differs(verified)
+    assert {"the verdict", "lost_approval"} <= differing_names(verified)
 
 
 @pytest.mark.parametrize("figure", ["longest_gap_ms", "longest_wait_ms"])
 def test_verify_detects_a_forged_metric_in_the_verdict(folder: Path, figure: str) -> None:
     verified = forge(folder, {f"figures.{figure}": 7.0})
-    assert figure in what_differs(verified)
+    assert figure in differing_names(verified)
     assert not verified.holds
 
 
@@ -104,7 +104,7 @@ def test_verify_recounts_operator_commands_from_the_event_log(folder: Path) -> N
     )
     reseal(folder)
     verified = verify(folder)
-    assert what_differs(verified) == {"operator steps"}
+    assert differing_names(verified) == {"operator steps"}
     (difference,) = verified.differences
     assert (difference.sealed, difference.now) == ("0", "1")
 
@@ -135,7 +135,7 @@ def test_verify_detects_a_failure_edited_into_a_pass(folder: Path) -> None:
     assert verify(folder).sealed is Ruling.FAIL
     assert verify(folder).holds
 
-    assert what_differs(forge(folder, {"ruling": "pass"})) == {"the verdict"}
+    assert differing_names(forge(folder, {"ruling": "pass"})) == {"the verdict"}
 
 
 @pytest.mark.parametrize(
@@ -171,9 +171,9 @@ def test_verify_command_exits_0_if_confirmed_1_if_altered_and_2_if_unreadable(fo
     (folder / "drill.json").write_text("{}")
     bad = runner.invoke(command, [str(folder), "--json"])
     assert bad.exit_code == 1
-    said = json.loads(bad.output)
-    assert said["altered"] == {"drill.json": "changed"}
-    assert said["holds"] is False
+    document = json.loads(bad.output)
+    assert document["altered"] == {"drill.json": "changed"}
+    assert document["holds"] is False
     none = runner.invoke(command, [str(folder / "nothing")])
     assert none.exit_code == 2
     assert "cannot be read" in none.output

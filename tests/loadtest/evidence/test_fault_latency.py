@@ -33,7 +33,7 @@ def test_there_is_no_latency_without_a_completed_payment(payments: list[Payment]
     assert next(around_faults(payments, EVENTS, 7000)).periods == (None, None, None)
 
 
-def test_report_shows_latency_before_during_and_after_a_fault(told: DrillReport) -> None:
-    (kill,) = told.latencies
+def test_report_shows_latency_before_during_and_after_a_fault(drill_report: DrillReport) -> None:
+    (kill,) = drill_report.latencies
     assert list(map(str, kill.periods)) == ["30 / 30 ms", "30 / 1,200 ms", "30 / 30 ms"]
-    assert "30 / 1,200 ms" in page.html(compare([told]))
+    assert "30 / 1,200 ms" in page.html(compare([drill_report]))

@@ -7,26 +7,26 @@ from loadtest.client.history import gathered
 from loadtest.evidence import bundle
 from loadtest.evidence.scope import RunScope
 from loadtest.load.traffic import TrafficGenerator
-from tests.loadtest import small_town
+from tests.loadtest import sample_evidence
 
 
-def trade(town, tag, turns):
+def trade(generated, tag, turns):
     till = TrafficGenerator(seed=7, number=0, tag=tag, business_date=20261123)
     for turn in range(turns):
         action = till.next()
-        small_town._ask(town, action.request, turn, again=action.again)
+        sample_evidence.submit(generated, action.request, turn, again=action.again)
 
 
 @pytest.fixture
 def folder(tmp_path):
     """Other terminals pay before and after the run, and a1 is exported later than the others."""
-    town = small_town.live(tills=1, actions=50)
-    start, town.history = len(town.entries), []
-    trade(town, "RUN", 80)
-    scope = RunScope.of(gathered(town.history), start, len(town.entries))
-    town.write(tmp_path)
-    trade(town, "LATER", 20)
-    (town.write(tmp_path / "later") / "ledger-a1.ndjson").rename(tmp_path / "ledger-a1.ndjson")
+    generated = sample_evidence.generate_evidence(terminals=1, actions=50)
+    start, generated.history = len(generated.entries), []
+    trade(generated, "RUN", 80)
+    scope = RunScope.of(gathered(generated.history), start, len(generated.entries))
+    generated.write(tmp_path)
+    trade(generated, "LATER", 20)
+    (generated.write(tmp_path / "later") / "ledger-a1.ndjson").rename(tmp_path / "ledger-a1.ndjson")
     for path in tmp_path.glob("ledger-*"):
         path.write_text("\n".join(scope.filter(path.read_text().splitlines())))
     return tmp_path
@@ -41,7 +41,7 @@ def test_export_filtered_to_one_run_passes_the_checkers(folder):
 
 def test_lost_payment_is_detected_in_exports_taken_at_different_indexes(folder):
     key = bundle.read(folder).ledgers[0].records[0].key
-    evidence = small_town.alter(
+    evidence = sample_evidence.alter(
         folder, "ledger-a1.ndjson", lambda row: None if row.get("key") == key else row
     )
     failed = {each.checker for each in ask_all(evidence) if each.verdict is Verdict.FAIL}

@@ -1,4 +1,4 @@
-"""The load generator as a real locust process against a centre in memory."""
+"""The load generator as a real Locust process against a fake settlement API."""
 
 from __future__ import annotations
 
@@ -47,18 +47,18 @@ def plan(centre: FakeCentre, tmp_path: Path) -> LoadPlan:
 
 
 class Listener(list[Progress]):
-    """Hears the progress, second by second, and lets a test wait for it."""
+    """Collects the per-second progress reports, and lets a test wait for them."""
 
     def __call__(self, progress: Progress) -> None:
         self.append(progress)
 
-    def wait_for(self, *, answers: int = 0, seconds: int = 0) -> None:
-        """Until so many more answers have been heard, and so many more seconds told."""
-        enough, told = self._heard + answers, len(self) + seconds
-        until(lambda: self._heard >= enough and len(self) >= told)
+    def wait_for(self, *, responses: int = 0, seconds: int = 0) -> None:
+        """Wait for this many more responses and progress reports."""
+        enough, reports = self._responses + responses, len(self) + seconds
+        until(lambda: self._responses >= enough and len(self) >= reports)
 
     @property
-    def _heard(self) -> int:
+    def _responses(self) -> int:
         return self[-1].heard if self else 0
 
 
@@ -71,29 +71,29 @@ def test_generator_measures_an_outage_and_accounts_for_every_request(
 ) -> None:
     listener = Listener()
     with Generator(plan, tmp_path, listener) as running:
-        listener.wait_for(answers=60)
+        listener.wait_for(responses=60)
         centre.leader = None
         listener.wait_for(seconds=2)
         centre.leader = 2
         centre.drop_answers = 5
-        listener.wait_for(answers=100)
+        listener.wait_for(responses=100)
         running.stop()
         running.wait()
-    told = read(plan)
-    figures = measure(told)
-    assert figures.slots == figures.answered == len(told.intents)
+    history = read(plan)
+    figures = measure(history)
+    assert figures.slots == figures.answered == len(history.intents)
     assert figures.unknown_at_end == figures.refused == figures.unserved == 0
     # The outage lasted at least a second, and so long waited those who came at its beginning.
     assert figures.longest_gap_ms > 900
     assert figures.longest_wait_ms > 900
     assert figures.retried > 10
     # Written down first, sent afterwards; every settled key is in the centre's ledger, once.
-    sent = {line.ask: line.sent_ms for line in told.heard}
-    assert all(intent.written_ms <= sent[intent.ask] for intent in told.intents)
-    settled = {line.key for line in told.heard if line.result in (Result.OK, Result.DECLINED)}
-    mismatched = {line.key for line in told.heard if line.result is Result.MISMATCH}
+    sent = {line.ask: line.sent_ms for line in history.heard}
+    assert all(intent.written_ms <= sent[intent.ask] for intent in history.intents)
+    settled = {line.key for line in history.heard if line.result in (Result.OK, Result.DECLINED)}
+    mismatched = {line.key for line in history.heard if line.result is Result.MISMATCH}
     assert settled == set(centre.ledger) - mismatched
-    assert [mark.name for mark in told.marks] == ["load began", "arrivals stopped", "drained"]
+    assert [mark.name for mark in history.marks] == ["load began", "arrivals stopped", "drained"]
 
 
 def test_generator_that_cannot_start_reports_the_cause(plan: LoadPlan, tmp_path: Path) -> None:
@@ -121,7 +121,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 
 
 def test_generator_exits_when_its_parent_process_is_killed(plan: LoadPlan, tmp_path: Path) -> None:
-    """Its standard input closes with us, so it leaves nothing running behind."""
+    """The generator sees EOF on its standard input, drains its requests and exits."""
     file, mine = tmp_path / "plan.json", str(tmp_path / "load-plan.json")
     file.write_bytes(msgspec.json.encode(msgspec.structs.replace(plan, drain_s=1.0)))
     subprocess.run([sys.executable, "-c", STARTER, str(file), str(tmp_path)], check=False)
@@ -143,18 +143,18 @@ def test_running_generator_accepts_rate_change_roll_over_and_extra_requests(
 ) -> None:
     listener = Listener()
     with Generator(plan, tmp_path, listener) as running:
-        listener.wait_for(answers=60)
+        listener.wait_for(responses=60)
         services = one_of_each(1, plan.business_date)
         running.ask(services, tmp_path / "services.ndjson", LIMIT_S)
         assert len(history_file.read([tmp_path / "services.ndjson"]).final()) == len(services)
         running.change_rate(3.0)
-        listener.wait_for(answers=300)
+        listener.wait_for(responses=300)
         running.roll_over()
-        listener.wait_for(answers=200)
+        listener.wait_for(responses=200)
         running.stop()
         running.wait()
-    told = read(plan)
-    names = [mark.name for mark in told.marks]
+    history = read(plan)
+    names = [mark.name for mark in history.marks]
     assert names == [
         "load began",
         "ChangeRate(times=3.0)",
@@ -162,19 +162,19 @@ def test_running_generator_accepts_rate_change_roll_over_and_extra_requests(
         "arrivals stopped",
         "drained",
     ]
-    began, faster, _, stopped, _ = (mark.at_ms for mark in told.marks)
-    before = sum(intent.intended_ms < faster for intent in told.intents) / (faster - began)
-    after = sum(intent.intended_ms >= faster for intent in told.intents) / (stopped - faster)
+    began, faster, _, stopped, _ = (mark.at_ms for mark in history.marks)
+    before = sum(intent.intended_ms < faster for intent in history.intents) / (faster - began)
+    after = sum(intent.intended_ms >= faster for intent in history.intents) / (stopped - faster)
     assert after > 2 * before
-    assert measure(told).unserved == 0
-    check_rolled_over(plan, told)
+    assert measure(history).unserved == 0
+    check_rolled_over(plan, history)
 
 
-def check_rolled_over(load: LoadPlan, told: History) -> None:
-    """Whoever came after the end of the date had closed the day before, once, and was heard."""
+def check_rolled_over(load: LoadPlan, history: History) -> None:
+    """Assert that each terminal closed the old business date before it used the new one."""
     tomorrow = following(load.business_date)
-    intents = [intent for intent in told.intents if not intent.again]
-    heard_of = {line.ask: line.result for line in told.heard}
+    intents = [intent for intent in history.intents if not intent.again]
+    results = {line.ask: line.result for line in history.heard}
     terminals = {i.request.terminal for i in intents if i.request.business_date == tomorrow}
     assert terminals
     for terminal in terminals:
@@ -183,32 +183,32 @@ def check_rolled_over(load: LoadPlan, told: History) -> None:
         last = dates.index(tomorrow) - 1
         assert set(dates[last + 1 :]) == {tomorrow}
         assert mine[last].request.call == Call.CLOSE
-        assert heard_of[mine[last].ask] is Result.OK
+        assert results[mine[last].ask] is Result.OK
 
 
 # --- the terminals of one process, without Locust -------------------------------------------------
 
 
 def test_history_is_complete_and_unchanged_after_the_terminal_pool_closes(plan: LoadPlan) -> None:
-    history = Path(plan.history)
-    mine = TerminalPool(plan, Recorder(history), ChannelPool(), lambda request, heard: None)
-    mine.begin()
+    path = Path(plan.history)
+    pool = TerminalPool(plan, Recorder(path), ChannelPool(), lambda request, heard: None)
+    pool.begin()
     gevent.sleep(0)  # lets it begin to watch for stalls
     time.sleep(0.1)  # this process stands still, as on a busy machine
-    mine.stop()
-    mine.close()
-    closed = history.read_bytes()
+    pool.stop()
+    pool.close()
+    closed = path.read_bytes()
     gevent.wait(timeout=60)  # until no greenlet is left
-    assert history.read_bytes() == closed
-    told = history_file.read([history])
-    assert [mark.name for mark in told.marks] == ["load began", "drained"]
-    assert [stall.for_ms >= 50 for stall in told.stalls] == [True]
+    assert path.read_bytes() == closed
+    history = history_file.read([path])
+    assert [mark.name for mark in history.marks] == ["load began", "drained"]
+    assert [stall.for_ms >= 50 for stall in history.stalls] == [True]
 
 
 def test_load_start_time_is_recorded_with_the_same_precision_as_requests(
     plan: LoadPlan, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise the figures omit a replay's first row, which is due at that very moment."""
+    """Otherwise the metrics omit a replay's first row, which is due exactly at the start."""
     monkeypatch.setattr("loadtest.load.terminals.monotonic_ms", lambda: 1000.99622)
     pool = TerminalPool(plan, Recorder(Path(plan.history)), ChannelPool(), lambda *_: None)
     pool.begin()
@@ -232,15 +232,15 @@ def test_writing_to_a_closed_history_file_raises(tmp_path: Path) -> None:
 
 FEW = ("--rate", "60", "--terminals", "20")
 SMALL = (*FEW, "--duration", "3")
-AS_TYPED = (
+LOAD_SCRIPT = (
     "import sys; from pathlib import Path; import kessai; import loadtest.cli.load as command; "
     "command.STATE = Path(sys.argv[1]); kessai.main(['load', *sys.argv[2:]])"
 )
 
 
-def typed(shop: Shop, *arguments: str) -> list[str]:
-    asked = ["--topology", shop.topology, *arguments]
-    return [sys.executable, "-c", AS_TYPED, str(shop.home), *asked]
+def load_command(shop: Shop, *arguments: str) -> list[str]:
+    options = ["--topology", shop.topology, *arguments]
+    return [sys.executable, "-c", LOAD_SCRIPT, str(shop.home), *options]
 
 
 @pytest.mark.soak
@@ -249,8 +249,8 @@ def test_load_command_prints_metrics_and_writes_locusts_html_and_csv(shop: Shop)
     files = ("--html", str(html), "--csv", str(csv))
     done = shop.run("load", *SMALL, *files, "--max-p99-ms", "60000")
     assert done.exit_code == 0, done.output
-    (told,) = shop.histories()
-    assert f"{len(told.intents):,} requests: " in done.output
+    (history,) = shop.histories()
+    assert f"{len(history.intents):,} requests: " in done.output
     assert "ok  p99 from the intended start" in done.output
     assert "ok  requests never sent: 0, limit 0" in done.output
     assert "<html" in html.read_text()
@@ -291,7 +291,7 @@ def test_load_command_exits_2_if_the_web_port_is_taken_or_no_node_is_reachable(
 
 
 def test_interrupted_load_command_drains_requests_and_exits_130(shop: Shop) -> None:
-    command = typed(shop, *FEW, "--duration", "600")
+    command = load_command(shop, *FEW, "--duration", "600")
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as running:
         assert running.stdout is not None
         until(lambda: shop.centre.ledger)
@@ -299,25 +299,25 @@ def test_interrupted_load_command_drains_requests_and_exits_130(shop: Shop) -> N
         output = running.stdout.read()
         assert running.wait(timeout=LIMIT_S) == 130
     assert "p99" in output
-    (told,) = shop.histories()
-    assert told.marks[-1].name == "drained"
+    (history,) = shop.histories()
+    assert history.marks[-1].name == "drained"
 
 
 def test_web_ui_stops_serving_when_the_load_command_is_terminated(shop: Shop) -> None:
     port = free_port()
-    command = typed(shop, "--web", "--web-port", str(port))
+    command = load_command(shop, "--web", "--web-port", str(port))
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as page:
         try:
-            until(lambda: answers(port), "the page is up")
+            until(lambda: is_serving_http(port), "the page is up")
             page.terminate()
             page.wait(timeout=LIMIT_S)
         finally:
             page.kill()
-    assert not answers(port), "something still serves the page"
+    assert not is_serving_http(port), "something still serves the page"
 
 
-def answers(port: int) -> bool:
-    """Does anything answer HTTP on this port?"""
+def is_serving_http(port: int) -> bool:
+    """Whether an HTTP server on this port returns 200."""
     try:
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/", timeout=2) as reply:
             return bool(reply.status == 200)

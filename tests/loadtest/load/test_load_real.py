@@ -28,7 +28,7 @@ from loadtest.load.generator import Generator, worker_command
 from loadtest.load.plan import LoadPlan, Workers
 from loadtest.mutants import catalogue
 from loadtest.mutants.trials import mutant_command
-from tests.loadtest.load.test_load import typed
+from tests.loadtest.load.test_load import load_command
 from tests.loadtest.load.test_load_results import running
 from tests.loadtest.load.test_traffic_files import EXAMPLES, ledger_totals
 from tests.ports import free_port
@@ -80,7 +80,7 @@ def other_traffic(topology, folder):
 
 def verified_load(folder, *options, fault=None):
     target = SimpleNamespace(topology=str(folder / "topology.toml"), home=folder)
-    with running(typed(target, "--verify", "--json", *options), folder) as process:
+    with running(load_command(target, "--verify", "--json", *options), folder) as process:
         if fault:
             until(lambda: any('"ok"' in p.read_text() for p in folder.glob("load/*/history-*")))
             fault()
@@ -165,7 +165,9 @@ def test_workers_send_what_one_process_sends_even_on_another_clock(shop):
 
 @pytest.mark.parametrize(("victim", "code"), [("worker", 2), ("command", -9), ("nobody", 130)])
 def test_a_distributed_run_that_ends_early_leaves_no_process(shop, victim, code):
-    with running(typed(shop, *LIGHT, "--duration=600", "--processes=2"), shop.home) as process:
+    with running(
+        load_command(shop, *LIGHT, "--duration=600", "--processes=2"), shop.home
+    ) as process:
         until(lambda: shop.centre.ledger)
         children = psutil.Process(process.pid).children(recursive=True)
         {"worker": children[-1].kill, "command": process.kill, "nobody": process.terminate}[

@@ -34,7 +34,7 @@ from loadtest.load.traffic import TrafficGenerator
 from loadtest.load.verdict import LoadThresholds, check, error_percent, served_share
 from node.api import errors
 from node.ledger.validation import FieldProblem
-from tests.loadtest.load.test_load import FEW, answers, typed
+from tests.loadtest.load.test_load import FEW, is_serving_http, load_command
 from tests.ports import free_port
 from tests.waiting import LIMIT_S, until
 
@@ -348,7 +348,9 @@ def test_load_fails_when_every_payment_is_refused(shop):
 @pytest.mark.soak
 @pytest.mark.parametrize("outage", [False, True])
 def test_the_outputs_of_an_interrupted_load_agree(shop, outage):
-    with running(typed(shop, *FEW, *FILES, "--duration", "10m", "--json"), shop.home) as process:
+    with running(
+        load_command(shop, *FEW, *FILES, "--duration", "10m", "--json"), shop.home
+    ) as process:
         until(lambda: len(shop.centre.ledger) > 30)
         shop.centre.leader = None if outage else 0
         until(lambda: len(shop.centre.asked) > (600 if outage else 60))
@@ -363,9 +365,9 @@ def test_the_outputs_of_an_interrupted_load_agree(shop, outage):
 @pytest.mark.soak
 def test_the_web_ui_writes_the_requested_files(shop):
     port = free_port()
-    command = typed(shop, "--web", f"--web-port={port}", "--duration=90", *FILES)
+    command = load_command(shop, "--web", f"--web-port={port}", "--duration=90", *FILES)
     with running(command, shop.home) as process:
-        until(lambda: answers(port))
+        until(lambda: is_serving_http(port))
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/") as page:
             assert b'"run_time": 90' in page.read()
         form = b"user_count=5&spawn_rate=5&pace=0.1&max_p99_ms=60000"

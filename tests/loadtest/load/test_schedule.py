@@ -1,4 +1,4 @@
-"""When terminals begin: as many starts as the rate says, and the same from a seed."""
+"""Arrival schedules match their rate and are reproducible from a seed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The traffic is believable: deterministic, of all services, and right by the ledger's rules."""
+"""Generated traffic is deterministic, covers all services and is valid for the ledger."""
 
 from __future__ import annotations
 
@@ -8,29 +8,33 @@ from loadtest.client.history import Intent, Result, ResultRecord
 from loadtest.client.request import Call, Request, Type
 from loadtest.client.services import DECLINE_ENDINGS, Service
 from loadtest.load.traffic import TrafficGenerator
-from tests.loadtest.small_town import live
+from tests.loadtest.sample_evidence import generate_evidence
 
 TODAY, TOMORROW = 20261123, 20261124
 
 
-def till(number: int = 0, *, seed: int = 5, tag: str = "A") -> TrafficGenerator:
+def new_terminal(number: int = 0, *, seed: int = 5, tag: str = "A") -> TrafficGenerator:
     return TrafficGenerator(seed=seed, number=number, tag=tag, business_date=TODAY)
 
 
-def asked(mine: TrafficGenerator, actions: int = 400) -> list[Request]:
-    return [mine.next().request for _ in range(actions)]
+def next_requests(terminal: TrafficGenerator, actions: int = 400) -> list[Request]:
+    return [terminal.next().request for _ in range(actions)]
 
 
 def test_generated_traffic_is_determined_by_seed_terminal_and_tag() -> None:
-    assert asked(till()) == asked(till())
-    assert asked(till()) != asked(till(seed=2))
-    assert asked(till()) != asked(till(1))
-    of_run_a, of_run_b = ({each.key for each in asked(till(tag=tag)) if each.key} for tag in "AB")
+    assert next_requests(new_terminal()) == next_requests(new_terminal())
+    assert next_requests(new_terminal()) != next_requests(new_terminal(seed=2))
+    assert next_requests(new_terminal()) != next_requests(new_terminal(1))
+    of_run_a, of_run_b = (
+        {each.key for each in next_requests(new_terminal(tag=tag)) if each.key} for tag in "AB"
+    )
     assert of_run_a.isdisjoint(of_run_b)
 
 
 def test_generated_traffic_covers_every_service_and_transaction_type() -> None:
-    requests = [request for number in range(8) for request in asked(till(number, seed=3))]
+    requests = [
+        request for number in range(8) for request in next_requests(new_terminal(number, seed=3))
+    ]
     assert {request.service for request in requests} == set(Service)
     assert {request.type for request in requests} == set(Type)
     assert {request.call for request in requests} == set(Call) - {Call.LIST_NODES}
@@ -38,11 +42,11 @@ def test_generated_traffic_covers_every_service_and_transaction_type() -> None:
 
 
 def test_repeated_requests_reuse_an_earlier_key_with_the_same_content() -> None:
-    mine = till()
+    terminal = new_terminal()
     seen: dict[str, Request] = {}
     repeats = 0
     for _ in range(500):
-        action = mine.next()
+        action = terminal.next()
         if action.again:
             repeats += 1
             assert seen[action.request.key] == action.request
@@ -53,18 +57,18 @@ def test_repeated_requests_reuse_an_earlier_key_with_the_same_content() -> None:
 
 
 def test_ledger_refuses_none_of_the_generated_traffic() -> None:
-    """Nothing is refused, and only what was meant to be declined is declined."""
-    town = live(seed=11, tills=6, actions=400)
-    assert town.refused == []
-    requests = {line.ask: line.request for line in town.history if isinstance(line, Intent)}
-    heard = [line for line in town.history if isinstance(line, ResultRecord)]
-    for line in heard:
+    """Only test cards and accounts with insufficient funds are declined."""
+    generated = generate_evidence(seed=11, terminals=6, actions=400)
+    assert generated.refused == []
+    requests = {line.ask: line.request for line in generated.history if isinstance(line, Intent)}
+    records = [line for line in generated.history if isinstance(line, ResultRecord)]
+    for line in records:
         if line.result is Result.DECLINED:
             request = requests[line.ask]
             meant = request.card_token.endswith(DECLINE_ENDINGS)
             short_of_funds = Service(request.service).facts.top_ups
             assert meant or short_of_funds, (request, line.reply)
-    results = Counter(line.result for line in heard)
+    results = Counter(line.result for line in records)
     assert results[Result.OK] > 20 * results[Result.DECLINED] > 100
     assert results[Result.MISMATCH] > 0
 
@@ -73,10 +77,10 @@ def test_ledger_refuses_none_of_the_generated_traffic() -> None:
 
 
 def test_roll_over_closes_all_services_and_starts_the_next_business_date() -> None:
-    mine = till()
-    before = [mine.next() for _ in range(40)]
-    mine.roll_over()
-    after = [mine.next() for _ in range(60)]
+    terminal = new_terminal()
+    before = [terminal.next() for _ in range(40)]
+    terminal.roll_over()
+    after = [terminal.next() for _ in range(60)]
     fresh = [each for each in after if not each.again]
     close = next(each.request for each in fresh if each.request.business_date == TODAY)
     number = after.index(next(each for each in after if each.request == close))
@@ -91,10 +95,10 @@ def test_roll_over_closes_all_services_and_starts_the_next_business_date() -> No
 
 def test_generated_refunds_voids_and_captures_refer_to_the_previous_business_date() -> None:
     given = []
-    for mine in map(till, range(12)):
-        asked(mine, 60)
-        mine.roll_over()
-        given += asked(mine, 100)
+    for terminal in map(new_terminal, range(12)):
+        next_requests(terminal, 60)
+        terminal.roll_over()
+        given += next_requests(terminal, 100)
     of_yesterday = [each for each in given if f".{TODAY}." in each.original_key]
     today = [each for each in of_yesterday if each.business_date == TOMORROW]
     assert {Type.REFUND, Type.VOID, Type.CAPTURE} <= {Type(each.type) for each in today}

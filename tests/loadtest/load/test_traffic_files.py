@@ -28,7 +28,7 @@ from loadtest.load.replay.script import ReplayedTraffic, Script
 from loadtest.load.schedule import ScheduleClock
 from loadtest.load.timed_file import TimedFile
 from node.ledger.services import PAIRS
-from tests.loadtest import small_town
+from tests.loadtest import sample_evidence
 
 EXAMPLES = PROJECT / "loadtest/load/examples"
 TERMINAL = {"seed": 1, "tag": "RUN", "business_date": 20261123}
@@ -59,12 +59,12 @@ def write(tmp_path):
 
 
 def settle(requests):
-    town = small_town.live(tills=0)
+    generated = sample_evidence.generate_evidence(terminals=0)
     for turn, request in enumerate(requests):
-        small_town._ask(town, request, turn, again=False)
-    assert not town.refused
-    assert {each.result for each in gathered(town.history).heard} == {Result.OK}
-    return town
+        sample_evidence.submit(generated, request, turn, again=False)
+    assert not generated.refused
+    assert {each.result for each in gathered(generated.history).heard} == {Result.OK}
+    return generated
 
 
 def replayed(path, folder):
@@ -90,8 +90,8 @@ def test_replayed_excel_export_settles_exactly_its_totals(write, tmp_path):
         "2017/5/29;23:59;新宿;銀聯;取消;-\\900;3;昨日\n"
         "合計;;;;;640;;\n"
     )
-    town = settle(replayed(write(text, encoding="cp932"), tmp_path))
-    assert ledger_totals(bundle.read(town.write(tmp_path)).ledgers[0]) == [1620, 80, 900]
+    generated = settle(replayed(write(text, encoding="cp932"), tmp_path))
+    assert ledger_totals(bundle.read(generated.write(tmp_path)).ledgers[0]) == [1620, 80, 900]
 
 
 def test_ledger_approves_every_row_that_the_replay_compiler_accepts(write, tmp_path):

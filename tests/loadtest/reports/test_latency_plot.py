@@ -17,7 +17,7 @@ from loadtest.reports import page
 from loadtest.reports.build import build
 from loadtest.reports.compare import compare
 from loadtest.reports.latency_plot import COLUMNS, EMPTY, FAILED, ROWS, LatencyPlot, plot_latency
-from tests.loadtest import told_drill
+from tests.loadtest import sample_drill
 from tests.loadtest.timed_history import timed_history
 
 PAGE_BYTES_MAX = 200_000
@@ -25,7 +25,7 @@ PAGE_BYTES_MAX = 200_000
 
 @pytest.fixture(scope="module")
 def drill_report(tmp_path_factory):
-    return build(record.read(told_drill.play(tmp_path_factory.mktemp("drill"))))
+    return build(record.read(sample_drill.write_sample_drill(tmp_path_factory.mktemp("drill"))))
 
 
 def render(report, **changes):
@@ -62,7 +62,7 @@ def test_empty_history_has_no_plot():
 def test_drill_report_marks_its_fault_in_the_plot(drill_report):
     plot = drill_report.latency_plot
     figure = render(drill_report).partition('<figure class="scatter">')[2].partition("</figure>")[0]
-    assert f'<line x1="{plot.x_percent(told_drill.KILLED_MS / 1000)}%"' in figure
+    assert f'<line x1="{plot.x_percent(sample_drill.KILLED_MS / 1000)}%"' in figure
     assert "a1" in figure
     assert plot.path("1") in figure
 

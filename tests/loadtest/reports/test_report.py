@@ -33,7 +33,14 @@ from loadtest.reports.model import DowntimeEnd, DrillReport, FailoverStage, Lead
 from loadtest.reports.words import TABLE, BilingualText, fault_label
 from tests.compatibility.releases import unpack
 from tests.loadtest.drills.test_verdict import figures
-from tests.loadtest.told_drill import BACK_MS, DRILL, KILLED_MS, add_unheard, play, seal
+from tests.loadtest.sample_drill import (
+    BACK_MS,
+    DRILL,
+    KILLED_MS,
+    add_timeouts,
+    seal,
+    write_sample_drill,
+)
 
 TWO_SITES = topology.find("renewed-3node")
 PLACE = re.compile(r"\{\d?\}")
@@ -181,18 +188,22 @@ def test_planned_switchover_has_no_detection_phase() -> None:
 # --- the whole ------------------------------------------------------------------------------------
 
 
-def test_report_contains_the_drills_verdict_title_and_outcome(told: DrillReport) -> None:
-    assert told.ruling is Ruling.PASS
-    assert told.title == BilingualText("The leader is killed", "リーダーの停止")
-    assert told.outcome.gap_ms == pytest.approx(1_200.0)
-    assert (told.outcome.lost, told.outcome.doubled, told.outcome.unknown) == (0, 0, 0)
-    assert "1.20 s" in told.sentence.en
-    assert "1.20 秒" in told.sentence.ja
-    assert told.manifest.command == "kessai drill run leader-crash --seed 7"
+def test_report_contains_the_drills_verdict_title_and_outcome(drill_report: DrillReport) -> None:
+    assert drill_report.ruling is Ruling.PASS
+    assert drill_report.title == BilingualText("The leader is killed", "リーダーの停止")
+    assert drill_report.outcome.gap_ms == pytest.approx(1_200.0)
+    assert (
+        drill_report.outcome.lost,
+        drill_report.outcome.doubled,
+        drill_report.outcome.unknown,
+    ) == (0, 0, 0)
+    assert "1.20 s" in drill_report.sentence.en
+    assert "1.20 秒" in drill_report.sentence.ja
+    assert drill_report.manifest.command == "kessai drill run leader-crash --seed 7"
 
 
-def test_report_timeline_is_in_seconds_since_load_start(told: DrillReport) -> None:
-    timeline = told.timeline
+def test_report_timeline_is_in_seconds_since_load_start(drill_report: DrillReport) -> None:
+    timeline = drill_report.timeline
     assert timeline is not None
     assert timeline.faults == (Span(KILLED_MS / 1000.0, BACK_MS / 1000.0, "kill", "a1"),)
     assert timeline.reigns == (LeaderTerm(0.0, 8.0, "a1", 1), LeaderTerm(8.7, None, "a2", 2))
@@ -200,7 +211,7 @@ def test_report_timeline_is_in_seconds_since_load_start(told: DrillReport) -> No
     before, quiet, after = (timeline.seconds[at_s] for at_s in (4, 8, 9))
     assert (quiet.settled, after.settled > 50) == (0, True)
     assert (before.p99_ms, quiet.p99_ms) == pytest.approx((30.0, 1_200.0))
-    (recovery,) = told.recoveries
+    (recovery,) = drill_report.recoveries
     assert (recovery.at_s, recovery.kind, recovery.who) == (8.0, "kill", "a1")
     assert {phase.stage: phase.after_ms for phase in recovery.phases} == {
         FailoverStage.NOTICED: 600.0,
@@ -212,8 +223,8 @@ def test_report_timeline_is_in_seconds_since_load_start(told: DrillReport) -> No
 
 
 def test_report_shows_timeouts_and_altered_evidence_files(tmp_path: Path) -> None:
-    folder = play(tmp_path)
-    add_unheard(folder)
+    folder = write_sample_drill(tmp_path)
+    add_timeouts(folder)
     seal(folder)
     told = build(record.read(folder), ["history-0.ndjson"])
     assert told.ruling is Ruling.FAIL
@@ -242,7 +253,7 @@ def test_every_report_text_exists_in_english_and_japanese() -> None:
 
 
 def test_report_of_an_incomplete_drill_gives_the_reason_without_a_timeline(tmp_path: Path) -> None:
-    folder = play(tmp_path)
+    folder = write_sample_drill(tmp_path)
     document = msgspec.json.decode((folder / "verdict.json").read_bytes())
     document |= {"ruling": "inconclusive", "rows": [], "findings": [], "figures": None}
     document["course"]["unplayed"] = "nobody leads"
@@ -255,7 +266,7 @@ def test_report_of_an_incomplete_drill_gives_the_reason_without_a_timeline(tmp_p
 
 def test_live_page_shows_the_verdict_rows_of_a_finished_drill(tmp_path: Path) -> None:
     assert live.page(live.RecordingFinder(tmp_path).look()) == {"d": None}
-    folder = play(tmp_path / "20261123-200000-leader-crash")
+    folder = write_sample_drill(tmp_path / "20261123-200000-leader-crash")
     (folder / "history-0.ndjson").rename(folder / "history-load.ndjson")
     told = live.page(live.RecordingFinder(tmp_path).look())["d"]
     (system,) = told["systems"]
@@ -269,14 +280,16 @@ def test_live_page_shows_the_verdict_rows_of_a_finished_drill(tmp_path: Path) ->
 # --- beside each other ----------------------------------------------------------------------------
 
 
-def test_comparison_groups_repeats_in_a_cell_and_topologies_in_columns(told: DrillReport) -> None:
-    comparison = compare([told, told])
+def test_comparison_groups_repeats_in_a_cell_and_topologies_in_columns(
+    drill_report: DrillReport,
+) -> None:
+    comparison = compare([drill_report, drill_report])
     (line,) = comparison.lines
     (cell,) = line.cells
     assert (len(cell.reports), cell.passed, cell.ruling) == (2, 2, Ruling.PASS)
-    both = compare([told], ("legacy-2node", "one-site-3node"))
+    both = compare([drill_report], ("legacy-2node", "one-site-3node"))
     assert [len(cell.reports) for cell in both.lines[0].cells] == [0, 1]
-    assert both.reports == (told,)
+    assert both.reports == (drill_report,)
     assert DRILL.title == line.title.en
 
 

@@ -22,15 +22,15 @@ from loadtest.reports.build import build
 from loadtest.reports.compare import before_after, compare
 from loadtest.reports.model import Comparison, DowntimeEnd, DrillReport
 from tests.deploy.web.pages import assert_accessible, browser
-from tests.loadtest.told_drill import add_unheard, play, seal
+from tests.loadtest.sample_drill import add_timeouts, seal, write_sample_drill
 
 pytestmark = pytest.mark.soak
 
 
 @pytest.fixture(scope="module")
 def failed(tmp_path_factory: pytest.TempPathFactory) -> DrillReport:
-    folder = play(tmp_path_factory.mktemp("played") / "leader-crash-again")
-    add_unheard(folder)
+    folder = write_sample_drill(tmp_path_factory.mktemp("played") / "leader-crash-again")
+    add_timeouts(folder)
     seal(folder)
     return build(record.read(folder))
 
@@ -56,13 +56,13 @@ def renewed(told: DrillReport, failed: DrillReport) -> Comparison:
 
 @pytest.fixture(scope="module")
 def pages(
-    told: DrillReport, failed: DrillReport, tmp_path_factory: pytest.TempPathFactory
+    drill_report: DrillReport, failed: DrillReport, tmp_path_factory: pytest.TempPathFactory
 ) -> dict[str, Path]:
     folder = tmp_path_factory.mktemp("pages")
     comparisons = {
-        "renewal": renewed(told, failed),
-        "one": compare([told]),
-        "two": compare([told, failed]),
+        "renewal": renewed(drill_report, failed),
+        "one": compare([drill_report]),
+        "two": compare([drill_report, failed]),
     }
     found = {}
     for name, comparison in comparisons.items():
@@ -112,7 +112,7 @@ def test_evidence_text_is_html_escaped(pages: dict[str, Path]) -> None:
 
 
 def test_report_command_writes_html_and_json(tmp_path: Path) -> None:
-    folder = play(tmp_path / "evidence")
+    folder = write_sample_drill(tmp_path / "evidence")
     out = tmp_path / "out" / "report.html"
     done = CliRunner().invoke(report, [str(folder), "--out", str(out)])
     assert done.exit_code == 0, done.output

@@ -31,7 +31,7 @@ from loadtest.review.store import ReviewStore
 from loadtest.review.summary import Outcome, summarise
 from loadtest.review.words import describe, warnings
 from tests.loadtest.review.results import IMPACT, completed, plan_of, stored
-from tests.loadtest.told_drill import KILLED_MS, play
+from tests.loadtest.sample_drill import KILLED_MS, write_sample_drill
 
 PROBE = ServicesProbed(("CREDIT",), (), at_ms=11_000)
 FORCE = "kessai site switch --to b --allow-data-loss"
@@ -40,7 +40,7 @@ FORCE = "kessai site switch --to b --allow-data-loss"
 @pytest.fixture(scope="module")
 def evidence(tmp_path_factory):
     """The leader is killed at 8 s, payments resume at 9.2 s, and it is repaired at 12 s."""
-    return record.read(play(tmp_path_factory.mktemp("evidence") / "run"))
+    return record.read(write_sample_drill(tmp_path_factory.mktemp("evidence") / "run"))
 
 
 def with_events(evidence, *events):

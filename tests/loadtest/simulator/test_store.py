@@ -24,7 +24,7 @@ from node.replication.log import Entry
 from node.replication.messages import Offer
 from node.storage import FULL, Recovered, SnapshotDamaged, StoreFailed, StoreFull, StoreRefused
 from node.storage.audit import AuditReport
-from tests.loadtest.small_town import live
+from tests.loadtest.sample_evidence import generate_evidence
 from tests.node.storage import parts
 from tests.node.storage.parts import log
 
@@ -99,7 +99,7 @@ def brought(donor: Bench, taker: Bench) -> tuple[Install, Path]:
 
 
 def test_simulated_and_real_store_build_the_same_ledger(tmp_path: Path) -> None:
-    entries = live(seed=5, actions=120).entries
+    entries = generate_evidence(seed=5, actions=120).entries
     real, ear, _ = parts.opened(tmp_path)
     bench = Bench()
     real.bind_cluster("sim")

@@ -1,7 +1,7 @@
-"""A drill that was never played: the small town's day with a leader lost in it, as sealed evidence.
+"""Builds the sealed evidence of a leader-crash drill without running one.
 
-Twenty seconds on two clocks: histories and events count from 0, journals in Unix time. The leader
-a1 is killed at 8.0 s, a2 settles from 9.2 s on, a1 is back at 12.0 s.
+The drill lasts twenty seconds. Histories and events count from 0, and node logs use Unix time.
+The leader a1 is killed at 8.0 s, a2 settles from 9.2 s on, and a1 is back at 12.0 s.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from loadtest.drills.steps import Heal, Steady
 from loadtest.evidence import events
 from loadtest.evidence.events import AnyEvent
 from loadtest.runs.seal import EVENTS
-from tests.loadtest.small_town import live
+from tests.loadtest.sample_evidence import generate_evidence
 
 UNIX_AT_ZERO_MS: Final = 1_700_000_000_000
 KILLED_MS: Final = 8_000.0
@@ -51,7 +51,7 @@ _EVENTS: Final = (
     events.Steady(300.0, at_ms=14_000.0),
     events.LeaderObserved("a2", 2, at_ms=END_MS - 1.0),
 )
-_JOURNAL: Final[tuple[tuple[int, str, str, dict[str, int | str]], ...]] = (
+_LOG_ENTRIES: Final[tuple[tuple[int, str, str, dict[str, int | str]], ...]] = (
     (-900, "a1", "serving", {"epoch": 1}),
     (8_600, "a2", "campaign", {"cause": "silent"}),
     (8_650, "a2", "takeover", {}),
@@ -63,14 +63,14 @@ _JOURNAL: Final[tuple[tuple[int, str, str, dict[str, int | str]], ...]] = (
 )
 
 
-def play(folder: Path, drill: Drill = DRILL) -> Path:
-    """The evidence folder, judged and sealed as the runner does it."""
-    town = live(seed=7, tills=4, actions=200)
-    town.history[:] = [_at_its_time(line) for line in town.history]
-    town.history += [Mark("load began", 0.0), Mark("arrivals stopped", END_MS)]
-    town.write(folder)
+def write_sample_drill(folder: Path, drill: Drill = DRILL) -> Path:
+    """Write, evaluate and seal the sample drill's evidence, and return its folder."""
+    generated = generate_evidence(seed=7, terminals=4, actions=200)
+    generated.history[:] = [_scale_times(line) for line in generated.history]
+    generated.history += [Mark("load began", 0.0), Mark("arrivals stopped", END_MS)]
+    generated.write(folder)
     add_events(folder, *_EVENTS)
-    for at_ms, node, kind, facts in _JOURNAL:
+    for at_ms, node, kind, facts in _LOG_ENTRIES:
         line = {"at_ms": UNIX_AT_ZERO_MS + at_ms, "node": node, "event": kind, "facts": facts}
         with (folder / f"log-{node}.txt").open("a") as file:
             file.write(json.dumps(line) + "\nnot a line of the journal\n")
@@ -84,7 +84,7 @@ def add_events(folder: Path, *more: AnyEvent) -> None:
 
 
 def seal(folder: Path, drill: Drill = DRILL) -> None:
-    """Judge what is in the folder, and seal it."""
+    """Compute the verdict from the folder's files, and seal it."""
     record.seal(
         folder,
         drill,
@@ -96,21 +96,21 @@ def seal(folder: Path, drill: Drill = DRILL) -> None:
     )
 
 
-def add_unheard(folder: Path, asks: int = 3) -> None:
-    """Asks that had no answer in time, while nobody led."""
-    told = history_file.read(sorted(folder.glob("history-*.ndjson")))
+def add_timeouts(folder: Path, count: int = 3) -> None:
+    """Add a history of requests that timed out while there was no leader."""
+    history = history_file.read(sorted(folder.glob("history-*.ndjson")))
     with Recorder(folder / "history-unheard.ndjson") as recorder:
-        for number in range(asks):
-            intent = told.intents[number]
+        for number in range(count):
+            intent = history.intents[number]
             at_ms = KILLED_MS + 10.0 * number
-            ask = f"unheard/{number}"
-            recorder.write(Intent(ask, intent.key, at_ms, at_ms, intent.request, True))
-            unheard = (at_ms, at_ms, at_ms + 600.0, 3, "town")
-            recorder.write(ResultRecord(ask, intent.key, Result.UNKNOWN, *unheard))
+            call_id = f"unheard/{number}"
+            recorder.write(Intent(call_id, intent.key, at_ms, at_ms, intent.request, True))
+            attempt = (at_ms, at_ms, at_ms + 600.0, 3, "town")
+            recorder.write(ResultRecord(call_id, intent.key, Result.UNKNOWN, *attempt))
 
 
-def _at_its_time(line: Line) -> Line:
-    """The town counts turns; here a turn is a tenth of a second, and nobody settles for a while."""
+def _scale_times(line: Line) -> Line:
+    """Convert a line's turn number to milliseconds, and delay responses during the outage."""
     match line:
         case Header():
             return msgspec.structs.replace(line, rate=40.0, terminals=4)

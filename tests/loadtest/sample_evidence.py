@@ -1,7 +1,7 @@
-"""A day in a small town: tills, a real ledger in memory, and the evidence they leave behind.
+"""Generates valid evidence by settling seeded traffic in a real in-memory ledger.
 
-Everything between is left out (no network, no quorum), so whatever a checker says against this
-evidence is wrong, and whatever is planted in it must be found.
+There is no network and no replication, so any checker finding on the unmodified evidence is a
+false positive, and any defect that a test inserts must be detected.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from loadtest.client.request import Call, Request
 from loadtest.evidence import bundle
 from loadtest.evidence.ledger import Audit, Evidence
 from loadtest.load.traffic import TrafficGenerator
-from node.api import messages as front
+from node.api import messages as api_messages
 from node.engine import InquiryResult
 from node.ledger.admission import Refusal, admit
 from node.ledger.apply import apply_payload, inquire
@@ -36,8 +36,8 @@ NODES = ("a1", "a2", "a3")
 
 
 @dataclass
-class Town:
-    """What was settled, and what the terminals heard."""
+class SampleEvidence:
+    """A ledger, its log, and the history that the terminals recorded."""
 
     storage: MemoryStorage
     entries: list[Entry]
@@ -45,7 +45,7 @@ class Town:
     refused: list[tuple[Request, str]]
 
     def write(self, folder: Path) -> Path:
-        """The evidence folder of three replicas that agree."""
+        """Write the evidence of three identical replicas to `folder`, and return it."""
         with Recorder(folder / "history-0.ndjson") as recorder:
             for line in self.history:
                 recorder.write(line)
@@ -79,20 +79,20 @@ class Town:
         )
 
 
-def live(*, seed: int = 7, tills: int = 4, actions: int = 300) -> Town:
-    """Let every till do so many things, one settlement an entry."""
-    town = Town(MemoryStorage(), [], [], [])
-    town.history.append(Header("town", seed, 1_700_000_000_000.0))
-    _append(town, b"")
-    day = [
+def generate_evidence(*, seed: int = 7, terminals: int = 4, actions: int = 300) -> SampleEvidence:
+    """Send `actions` requests from each terminal, with one log entry per settlement."""
+    generated = SampleEvidence(MemoryStorage(), [], [], [])
+    generated.history.append(Header("town", seed, 1_700_000_000_000.0))
+    _append(generated, b"")
+    generators = [
         TrafficGenerator(seed=seed, number=number, tag="TOWN", business_date=20261123)
-        for number in range(tills)
+        for number in range(terminals)
     ]
     for turn in range(actions):
-        for till in day:
-            action = till.next()
-            _ask(town, action.request, turn, again=action.again)
-    return town
+        for terminal in generators:
+            action = terminal.next()
+            submit(generated, action.request, turn, again=action.again)
+    return generated
 
 
 def alter(
@@ -112,57 +112,60 @@ def alter(
     return bundle.read(folder)
 
 
-def _ask(town: Town, request: Request, turn: int, *, again: bool) -> None:
-    ask = f"{request.terminal}/{turn}"
+def submit(generated: SampleEvidence, request: Request, turn: int, *, again: bool) -> None:
+    """Settle a request, and append its intent and result to the history."""
+    call_id = f"{request.terminal}/{turn}"
     at_ms = float(turn)
-    town.history.append(Intent(ask, request.key, at_ms, at_ms, request, again))
-    word = _answer(town, request)
-    town.history.append(
+    generated.history.append(Intent(call_id, request.key, at_ms, at_ms, request, again))
+    response = _respond(generated, request)
+    generated.history.append(
         ResultRecord(
-            ask,
+            call_id,
             request.key,
-            word.result or Result.UNKNOWN,
+            response.result or Result.UNKNOWN,
             at_ms,
             at_ms,
             at_ms + 1.0,
             1,
             "town",
-            word.reply,
-            word.code,
-            word.detail,
+            response.reply,
+            response.code,
+            response.detail,
         )
     )
 
 
-def _answer(town: Town, request: Request) -> AttemptResult:
+def _respond(generated: SampleEvidence, request: Request) -> AttemptResult:
     message = encode(request)
     if isinstance(message, pb.InterimRequest):
         return decode(pb.InterimReply())
     if isinstance(message, pb.InquireRequest):
-        found = inquire(town.storage, message.idempotency_key)
-        return decode(front.inquire_reply(InquiryResult(found, len(town.entries))))
+        found = inquire(generated.storage, message.idempotency_key)
+        return decode(api_messages.inquire_reply(InquiryResult(found, len(generated.entries))))
     command = (
-        front.close_command(message)
+        api_messages.close_command(message)
         if isinstance(message, pb.CloseRequest)
-        else front.settle_command(message)
+        else api_messages.settle_command(message)
     )
     if not isinstance(command, Command):
-        town.refused.append((request, str(command)))
+        generated.refused.append((request, str(command)))
         return AttemptResult(decode(pb.InterimReply()).event, Result.REFUSED, detail=str(command))
-    answer: Receipt | Refusal | None = admit(town.storage, [command])[0]
-    if isinstance(answer, Refusal):
-        town.refused.append((request, answer.message))
-        return AttemptResult(decode(pb.InterimReply()).event, Result.REFUSED, detail=answer.message)
-    if answer is None:
-        stamp_ms = 1_700_000_000_000 + len(town.entries)
-        (answer,) = _append(town, encode_batch(stamp_ms, (command,)))
+    outcome: Receipt | Refusal | None = admit(generated.storage, [command])[0]
+    if isinstance(outcome, Refusal):
+        generated.refused.append((request, outcome.message))
+        return AttemptResult(
+            decode(pb.InterimReply()).event, Result.REFUSED, detail=outcome.message
+        )
+    if outcome is None:
+        stamp_ms = 1_700_000_000_000 + len(generated.entries)
+        (outcome,) = _append(generated, encode_batch(stamp_ms, (command,)))
     if request.call is Call.CLOSE:
-        return decode(front.close_reply(answer))
-    return decode(front.settle_reply(answer))
+        return decode(api_messages.close_reply(outcome))
+    return decode(api_messages.settle_reply(outcome))
 
 
-def _append(town: Town, payload: bytes) -> tuple[Receipt, ...]:
-    index = len(town.entries) + 1
-    previous = town.entries[-1].hash if town.entries else GENESIS_HASH
-    town.entries.append(Entry(index, 1, payload, chain_hash(previous, index, 1, payload)))
-    return apply_payload(town.storage, index, payload)
+def _append(generated: SampleEvidence, payload: bytes) -> tuple[Receipt, ...]:
+    index = len(generated.entries) + 1
+    previous = generated.entries[-1].hash if generated.entries else GENESIS_HASH
+    generated.entries.append(Entry(index, 1, payload, chain_hash(previous, index, 1, payload)))
+    return apply_payload(generated.storage, index, payload)
