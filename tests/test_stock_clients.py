@@ -24,7 +24,7 @@ from node.ledger.commands import MESSAGE_CLASS
 from tests import stock_tools
 from tests.deploy import small
 from tests.node.api.fake_engine import FakeEngine
-from tests.node.api.front import sale, served
+from tests.node.api.fake_server import sale, served
 from tests.ports import free_addresses
 from tests.waiting import until
 

@@ -14,7 +14,7 @@ from kessai_client.retry import RetryPolicy
 from kessai_client.stages import TIMING_KEY, NodeStages, parse_stages
 from kessai_client.transport import ChannelPool, monotonic_ms, run_call
 from loadtest.load.traffic import TrafficGenerator
-from tests.node.api.test_forwarding import Host
+from tests.node.api.test_forwarding import FakeNode
 from tests.node.api.test_timing import timed_host
 
 VALID = "node=a1,queue=1.5,commit=2,apply=0.25,fsync=1,replication=0.5"
@@ -61,7 +61,7 @@ async def settle(endpoints, *, timing, hedge_after_ms=math.inf):
 
 @pytest.mark.parametrize("hedge_after_ms", [math.inf, 60_000])
 async def test_result_has_the_stages_and_the_time_spent_on_a_redirect(hedge_after_ms):
-    leader, follower = timed_host(), Host()
+    leader, follower = timed_host(), FakeNode()
     async with leader.serving(), follower.serving():
         follower.follow(leader.endpoint)
         endpoints = (follower.endpoint, leader.endpoint)
@@ -70,7 +70,7 @@ async def test_result_has_the_stages_and_the_time_spent_on_a_redirect(hedge_afte
     assert 0 < last.retry_ms < last.heard_ms - last.sent_ms
 
 
-@pytest.mark.parametrize(("host", "timing"), [(Host, True), (timed_host, False)])
+@pytest.mark.parametrize(("host", "timing"), [(FakeNode, True), (timed_host, False)])
 async def test_result_has_no_stages_unless_both_sides_time_requests(host, timing):
     node = host()
     async with node.serving():

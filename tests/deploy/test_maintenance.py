@@ -31,7 +31,7 @@ from node.storage import Store
 from node.storage.faults import DiskFault
 from tests.deploy import small
 from tests.deploy.small import leading, topology, two_sites
-from tests.node.api.front import sale
+from tests.node.api.fake_server import sale
 from tests.waiting import until
 
 pytestmark = pytest.mark.soak

@@ -19,11 +19,11 @@ from node.postgres import snapshot
 from node.postgres.clock import LedgerClock
 from node.postgres.writer import Writer
 from node.settings import Limits
-from tests.node.api import front
+from tests.node.api import fake_server
 from tests.node.driver.alone import leading
 from tests.node.engine_faults import EmbeddedNode, EmbeddedReplicas, PostgresNode, PostgresReplicas
 from tests.node.ledger.days import day
-from tests.node.ledger.desk import START_MS, Desk, approved, declined
+from tests.node.ledger.harness import START_MS, LedgerHarness, approved, declined
 from tests.node.postgres.nodes import serving
 from tests.waiting import until
 
@@ -58,7 +58,7 @@ async def engine(start):
 
 @pytest.fixture
 def command():
-    return Desk().command
+    return LedgerHarness().command
 
 
 async def test_a_retry_is_replayed_in_flight_and_after_a_restart(start, command):
@@ -206,7 +206,7 @@ def try_sale(replicas, stan):
     """Send a sale to each node in turn. Returns the first reply, or None."""
     for address in replicas.cluster.topology.terminal_endpoints.values():
         with grpc.insecure_channel(address) as channel, suppress(grpc.RpcError):
-            return SettlementStub(channel).Settle(front.sale(stan=stan), timeout=10)
+            return SettlementStub(channel).Settle(fake_server.sale(stan=stan), timeout=10)
     return None
 
 

@@ -19,7 +19,7 @@ from node.api.http import serve
 from node.metrics import Metrics
 from tests.node.api.fake_engine import altered
 
-PICTURE = NodeStatus(
+STATUS = NodeStatus(
     node="n1",
     role="leader",
     epoch=7,
@@ -45,7 +45,7 @@ def read(metrics: Metrics, name: str, **labels: str) -> float | None:
 
 
 def test_counters_are_labelled_by_kind_and_separate_per_node() -> None:
-    metrics, other = (Metrics(lambda: PICTURE, lambda: (0, 0.0)) for _ in range(2))
+    metrics, other = (Metrics(lambda: STATUS, lambda: (0, 0.0)) for _ in range(2))
     for outcome in (1, 1, 2):
         metrics.settled(4, outcome, 0.003)
     metrics.settled(0, 3, 0.2)
@@ -64,7 +64,7 @@ def test_counters_are_labelled_by_kind_and_separate_per_node() -> None:
 
 
 def test_histograms_bucket_latencies_and_batch_sizes() -> None:
-    metrics = Metrics(lambda: PICTURE, lambda: (0, 0.0))
+    metrics = Metrics(lambda: STATUS, lambda: (0, 0.0))
     for seconds in (0.001, 0.0011, 7.0):
         metrics.settled(1, 1, seconds)
     metrics.batch(3)
@@ -81,8 +81,8 @@ def test_histograms_bucket_latencies_and_batch_sizes() -> None:
 
 
 def test_gauges_reflect_the_node_status_at_scrape_time() -> None:
-    picture, fsyncs = PICTURE, (10, 0.002)
-    metrics = Metrics(lambda: picture, lambda: fsyncs)
+    node_status, fsyncs = STATUS, (10, 0.002)
+    metrics = Metrics(lambda: node_status, lambda: fsyncs)
     metrics.takeover()
     for name, value in (
         ("kessai_epoch", 7),
@@ -105,8 +105,8 @@ def test_gauges_reflect_the_node_status_at_scrape_time() -> None:
     assert read(metrics, "kessai_in_sync_replicas", site="standby") == 1
     assert read(metrics, "kessai_peer_lag", peer="n3") == 41
     assert read(metrics, "kessai_peer_connected", peer="n2") == 1
-    picture, fsyncs = (
-        altered(PICTURE, role="follower", serving=False, mode="", manoeuvre="", peers=()),
+    node_status, fsyncs = (
+        altered(STATUS, role="follower", serving=False, mode="", manoeuvre="", peers=()),
         (11, 0.003),
     )
     assert read(metrics, "kessai_role", role="follower") == 1
@@ -121,11 +121,11 @@ async def test_scrape_collects_metrics_on_the_event_loop() -> None:
 
     def status() -> NodeStatus:
         loops.append(asyncio.get_running_loop())
-        return PICTURE
+        return STATUS
 
     metrics = Metrics(status, lambda: (0, 0.0))
     metrics.settled(1, 1, 0.003)
-    server = serve(metrics, lambda: PICTURE, "127.0.0.1:0")
+    server = serve(metrics, lambda: STATUS, "127.0.0.1:0")
 
     def scrape() -> bytes:
         with urlopen(f"http://127.0.0.1:{server.server_port}/metrics", timeout=30) as page:
@@ -148,7 +148,7 @@ async def test_metrics_server_closes_an_idle_connection(
     monkeypatch.setattr("node.api.http.TIMEOUT_S", 0.01)
     certificates.create(tmp_path, find("one-site-3node"))
     tls = Credentials(tmp_path / "a1") if secured else None
-    server = serve(Metrics(lambda: PICTURE, lambda: (0, 0.0)), lambda: PICTURE, "127.0.0.1:0", tls)
+    server = serve(Metrics(lambda: STATUS, lambda: (0, 0.0)), lambda: STATUS, "127.0.0.1:0", tls)
     try:
         with socket.create_connection(("127.0.0.1", server.server_port), timeout=30) as silent:
             assert await asyncio.to_thread(silent.recv, 1) == b"", "it is shown out"
@@ -162,7 +162,7 @@ async def test_metrics_over_tls_accept_a_watcher_but_not_etcd_or_a_revoked_certi
 ) -> None:
     certificates.create(tmp_path, find("one-site-3node"))
     node = Credentials(tmp_path / "a1")
-    server = serve(Metrics(lambda: PICTURE, lambda: (0, 0.0)), lambda: PICTURE, "127.0.0.1:0", node)
+    server = serve(Metrics(lambda: STATUS, lambda: (0, 0.0)), lambda: STATUS, "127.0.0.1:0", node)
 
     def scrape(holder: str) -> bool:
         tls = Credentials(tmp_path / holder).to_connect()

@@ -21,11 +21,11 @@ from node.wiring import hand_over, make_replica
 from tests.node.driver.alone import leading
 
 LEGACY = topology.load(topology.FOLDER / "legacy-2node.toml")
-NOBODY = frozenset[ReplicaId]()
-SOMEBODY = frozenset({ReplicaId("a1", "d")})
+EMPTY = frozenset[ReplicaId]()
+ONE_REPLICA = frozenset({ReplicaId("a1", "d")})
 
 
-def made(name: str) -> Replica:
+def build_replica(name: str) -> Replica:
     """Build the replica of a node of the legacy topology, on an empty disk."""
     empty = Recovered(Meta("d"), BEGINNING, ())
     settings = LEGACY.settings(name, Path("nowhere"))
@@ -33,24 +33,24 @@ def made(name: str) -> Replica:
 
 
 def test_active_site_leader_replicates_to_the_standby_in_batches_and_locally_at_once() -> None:
-    identity = made("a1").state.identity
+    identity = build_replica("a1").state.identity
     assert (identity.batch_every_ms("b1"), identity.batch_every_ms("a2")) == (5000, 0)
 
 
 def test_standby_site_leader_replicates_to_every_peer_without_batching() -> None:
-    identity = made("b1").state.identity
+    identity = build_replica("b1").state.identity
     assert (identity.batch_every_ms("a1"), identity.batch_every_ms("a2")) == (0, 0)
 
 
 @pytest.mark.parametrize("name", ["a1", "b1"])
 def test_both_sites_report_the_same_replication_mode(name: str) -> None:
     """A standby that is asynchronous by design must not be reported as degraded."""
-    batches = made(name).state.identity.batches
-    by_design = Configuration("c", "a", {"a": SOMEBODY, "b": NOBODY}, 1)
+    batches = build_replica(name).state.identity.batches
+    by_design = Configuration("c", "a", {"a": ONE_REPLICA, "b": EMPTY}, 1)
     assert mode(by_design, batches) == "batches"
-    promoted = Configuration("c", "b", {"b": SOMEBODY, "a": NOBODY}, 1)
+    promoted = Configuration("c", "b", {"b": ONE_REPLICA, "a": EMPTY}, 1)
     assert mode(promoted, batches) == "degraded"
-    back = Configuration("c", "a", {"a": SOMEBODY, "b": frozenset({ReplicaId("b1", "d")})}, 1)
+    back = Configuration("c", "a", {"a": ONE_REPLICA, "b": frozenset({ReplicaId("b1", "d")})}, 1)
     assert mode(back, batches) == "in sync"
 
 

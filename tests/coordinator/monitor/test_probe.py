@@ -27,7 +27,7 @@ from node.engine import (
 from tests.coordinator.conftest import eventually, soon
 from tests.coordinator.relay import Relay
 from tests.node.api.fake_engine import FakeEngine
-from tests.node.api.front import served
+from tests.node.api.fake_server import served
 from tests.ports import free_port
 
 DEADLINE_MS = 400

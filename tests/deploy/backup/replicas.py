@@ -27,7 +27,7 @@ from node.ledger.commands import encode_batch
 from node.replication.log import Entry, chain_hash
 from node.storage import Store
 from tests.compatibility.command_line import kessai
-from tests.node.storage.parts import WAIT_S, Ear, sale, settle
+from tests.node.storage.parts import WAIT_S, RecordingListener, sale, settle
 
 DAY_S = 86_400
 
@@ -36,7 +36,7 @@ class Replica:
     def __init__(self, name, folder):
         self.name = name
         self.store, recovered = Store.open(folder, node=name)
-        self.last, self.ear = recovered.end, Ear()
+        self.last, self.ear = recovered.end, RecordingListener()
         self.store.start(self.ear)
         self.revoked = {}
         self.facts = {

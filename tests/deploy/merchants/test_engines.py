@@ -27,7 +27,7 @@ from node.ledger.commands import Service, Type
 from node.ledger.registry import decode_part
 from node.ledger.windows import Windows
 from tests.deploy.merchants.samples import EXAMPLE_REGISTRY, FIRST, HOUR_MS, SECOND
-from tests.node.ledger.desk import Desk
+from tests.node.ledger.harness import LedgerHarness
 from tests.node.postgres.nodes import eventually
 from tests.waiting import LIMIT_S, until
 
@@ -43,7 +43,7 @@ async def test_a_registry_is_previewed_applied_exported_and_enforced(
     monkeypatch.setattr("deploy.local.started.default_topology", lambda _: harness.topology)
     monkeypatch.setattr("deploy.cli.merchants.record_action", lambda *_: None)
     monkeypatch.setattr("deploy.cli.merchants._READ_TIMEOUT_S", LIMIT_S)
-    desk = Desk()
+    desk = LedgerHarness()
 
     async def run(*arguments):
         result = await asyncio.to_thread(CliRunner().invoke, merchants, list(map(str, arguments)))

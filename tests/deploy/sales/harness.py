@@ -25,7 +25,7 @@ from node.postgres.sales import open_day
 from node.storage.sales import READ_ERRORS, SalesReader
 from tests.deploy import small
 from tests.node.driver.alone import leading
-from tests.node.driver.test_under_way import asked
+from tests.node.driver.test_in_flight import make_command
 from tests.node.postgres import nodes
 from tests.waiting import LIMIT_S
 
@@ -69,7 +69,7 @@ class SalesHarness:
         return self.run(answers())
 
     def command(self, amount, kind=Type.SALE, **fields):
-        return asked(next(self._stans), kind, amount_minor=amount, **fields)
+        return make_command(next(self._stans), kind, amount_minor=amount, **fields)
 
     def pay(self, amount, kind=Type.SALE, **fields):
         return self.submit(self.command(amount, kind, **fields))[0]

@@ -33,7 +33,7 @@ from node.api.access import table
 from node.settings import Gateway
 from tests import pki
 from tests.deploy import small
-from tests.node.api import front
+from tests.node.api import fake_server
 from tests.waiting import until
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -201,7 +201,7 @@ OFTEN = grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
 def sale(shop: str, terminal: str, stan: int) -> pb.SettleRequest:
-    return front.sale(merchant_id=shop, terminal_id=terminal, stan=stan)
+    return fake_server.sale(merchant_id=shop, terminal_id=terminal, stan=stan)
 
 
 def test_gateway_is_limited_to_its_own_terminals_and_its_call_rate(tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementStub
 from tests import pki
 from tests.deploy import small
-from tests.node.api.front import sale
+from tests.node.api.fake_server import sale
 from tests.waiting import until
 
 ONE_SITE = find("one-site-3node")

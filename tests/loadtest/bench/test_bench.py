@@ -51,7 +51,7 @@ from node.api.server import build_server, listen
 from node.storage import Store
 from tests.deploy import small
 from tests.node.api.fake_engine import FakeEngine
-from tests.node.api.front import front
+from tests.node.api.fake_server import api_channel
 from tests.node.storage.parts import WAIT_S, opened, settle
 from tests.waiting import LIMIT_S, until
 
@@ -104,7 +104,7 @@ def test_benchmark_sales_use_terminal_ids_interleaved_with_the_preloaded_ones():
 
 
 async def test_benchmark_streams_work_against_the_api_server():
-    async with front(FakeEngine()) as channel:
+    async with api_channel(FakeEngine()) as channel:
         sample = await run_streams(channel, 5, 0.3, streams=2)
     assert sample.latencies_ms
     assert not sample.failed

@@ -8,7 +8,7 @@ from kessai_wire.settlement_pb2_grpc import SettlementStub
 from loadtest.bench.rounds import Server, Target
 from loadtest.bench.stage_timing import timing_targets
 from tests.deploy.small import topology
-from tests.node.api.front import sale
+from tests.node.api.fake_server import sale
 from tests.node.api.test_timing import timed_host
 
 

@@ -62,7 +62,7 @@ class FakeEngine:
     inquiry: Record | None = None
     read_error: EngineError | None = None
     totals: tuple[ServiceTotal, ...] = ()
-    picture: NodeStatus = field(default_factory=lambda: NodeStatus(node="n1", serving=True))
+    node_status: NodeStatus = field(default_factory=lambda: NodeStatus(node="n1", serving=True))
     handed_to: list[str] = field(default_factory=list)
     switched_to: list[str] = field(default_factory=list)
     promised: int = 7
@@ -124,7 +124,7 @@ class FakeEngine:
         return WindowsReply(windows=text)
 
     def status(self) -> NodeStatus:
-        return self.picture
+        return self.node_status
 
     async def handover(self, target: str) -> MoveReply:
         self.handed_to.append(target)

@@ -30,7 +30,7 @@ from node.api.shedding import AdmissionQueue
 from node.engine import NotLeader
 from node.settings import Gateway, Limits
 from tests.node.api.fake_engine import FakeEngine
-from tests.node.api.front import Tally, sale
+from tests.node.api.fake_server import CountingObserver, sale
 
 METHODS = {
     f"/{service.full_name}/{method.name}": method
@@ -47,7 +47,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return root
 
 
-class Front(grpc.GenericRpcHandler):
+class EchoServer(grpc.GenericRpcHandler):
     """A server that returns an empty response to every authorised call."""
 
     def __init__(self, folder: Path, *gateways: Gateway) -> None:
@@ -86,18 +86,18 @@ class Front(grpc.GenericRpcHandler):
         return kind(stream if method.server_streaming else answer, request.FromString)
 
     @asynccontextmanager
-    async def as_(self, role: Role, name: str) -> AsyncIterator[grpc.aio.Channel]:
+    async def connect_as(self, role: Role, name: str) -> AsyncIterator[grpc.aio.Channel]:
         own = certificates.issue(self.folder, find("one-site-3node").cluster, role, name)
         async with dial(f"127.0.0.1:{self.port}", Credentials(own)) as channel:
             yield channel
 
 
 @pytest.fixture
-async def front(folder: Path) -> AsyncIterator[Front]:
-    front = Front(folder)
-    await front.server.start()
-    yield front
-    await front.server.stop(None)
+async def echo(folder: Path) -> AsyncIterator[EchoServer]:
+    echo = EchoServer(folder)
+    await echo.server.start()
+    yield echo
+    await echo.server.stop(None)
 
 
 async def _code(channel: Any, method: str, request: bytes = b"") -> grpc.StatusCode:
@@ -121,10 +121,10 @@ async def _code(channel: Any, method: str, request: bytes = b"") -> grpc.StatusC
     return code
 
 
-async def test_each_rpc_accepts_only_its_permitted_roles(front: Front) -> None:
+async def test_each_rpc_accepts_only_its_permitted_roles(echo: EchoServer) -> None:
     for role in Role:
         name = "M42/T7" if role is Role.TERMINAL else "all"
-        async with front.as_(role, name) as channel:
+        async with echo.connect_as(role, name) as channel:
             for method, kind in METHODS.items():
                 request = b""
                 if kind.client_streaming:
@@ -141,65 +141,65 @@ async def test_each_rpc_accepts_only_its_permitted_roles(front: Front) -> None:
                 assert code is expected, (role, method, code)
 
 
-async def test_terminal_cannot_act_for_another_terminal_or_merchant(front: Front) -> None:
+async def test_terminal_cannot_act_for_another_terminal_or_merchant(echo: EchoServer) -> None:
     settle = "/kessai.settlement.v1.Settlement/Settle"
     inquire = "/kessai.settlement.v1.Settlement/Inquire"
     own = settlement_pb2.SettleRequest(merchant_id="M42", terminal_id="T7")
     beside = settlement_pb2.SettleRequest(merchant_id="M42", terminal_id="T8")
     other = settlement_pb2.SettleRequest(merchant_id="M43", terminal_id="T7")
     ok, refused = grpc.StatusCode.OK, grpc.StatusCode.PERMISSION_DENIED
-    async with front.as_(Role.TERMINAL, "M42/T7") as till:
+    async with echo.connect_as(Role.TERMINAL, "M42/T7") as terminal:
         for request, expected in ((own, ok), (beside, refused), (other, refused)):
-            assert await _code(till, settle, request.SerializeToString()) is expected
+            assert await _code(terminal, settle, request.SerializeToString()) is expected
         foreign = settlement_pb2.InquireRequest(idempotency_key="T8.20261223.000001.0200")
-        assert await _code(till, inquire, foreign.SerializeToString()) is refused
+        assert await _code(terminal, inquire, foreign.SerializeToString()) is refused
 
 
-async def test_terminal_is_rate_limited_when_it_calls_continuously(front: Front) -> None:
+async def test_terminal_is_rate_limited_when_it_calls_continuously(echo: EchoServer) -> None:
     request = settlement_pb2.SettleRequest(merchant_id="M1", terminal_id="T1").SerializeToString()
-    async with front.as_(Role.TERMINAL, "M1/T1") as till:
+    async with echo.connect_as(Role.TERMINAL, "M1/T1") as terminal:
         for _ in itertools.count():
-            code = await _code(till, "/kessai.settlement.v1.Settlement/Settle", request)
+            code = await _code(terminal, "/kessai.settlement.v1.Settlement/Settle", request)
             if code is grpc.StatusCode.RESOURCE_EXHAUSTED:
                 break
             assert code is grpc.StatusCode.OK
 
 
 async def test_gateway_with_a_very_low_rate_limit_is_allowed_its_first_call(folder: Path) -> None:
-    front = Front(folder, Gateway("nightly", ("M1/*",), 0.001))
-    await front.server.start()
+    echo = EchoServer(folder, Gateway("nightly", ("M1/*",), 0.001))
+    await echo.server.start()
     request = settlement_pb2.SettleRequest(merchant_id="M1", terminal_id="T1").SerializeToString()
     settle = "/kessai.settlement.v1.Settlement/Settle"
-    async with front.as_(Role.GATEWAY, "nightly") as gateway:
+    async with echo.connect_as(Role.GATEWAY, "nightly") as gateway:
         assert await _code(gateway, settle, request) is grpc.StatusCode.OK
         assert await _code(gateway, settle, request) is grpc.StatusCode.RESOURCE_EXHAUSTED
-    await front.server.stop(None)
+    await echo.server.stop(None)
 
 
 async def test_revocation_ends_open_streams_but_accepts_a_reissued_certificate(
-    front: Front,
+    echo: EchoServer,
 ) -> None:
     method = "/kessai.settlement.v1.Settlement/SettleStream"
-    async with front.as_(Role.GATEWAY, "all") as channel:
+    async with echo.connect_as(Role.GATEWAY, "all") as channel:
         call: Any = channel.stream_stream(method)()
         await call.write(b"")
         assert await call.read() == b""
         revoked = datetime.now(UTC)
-        front.tls.revoke({"gateway/all": revoked})
+        echo.tls.revoke({"gateway/all": revoked})
         assert await asyncio.wait_for(call.code(), 30) is grpc.StatusCode.UNAUTHENTICATED
         assert await _code(channel, method) is grpc.StatusCode.UNAUTHENTICATED
-    async with front.as_(Role.GATEWAY, "all") as channel:
+    async with echo.connect_as(Role.GATEWAY, "all") as channel:
         call = channel.stream_stream(method)()
         await call.write(b"")
         assert await call.read() == b""
-        front.tls.revoke({"gateway/all": revoked, "terminal/M1/T1": datetime.now(UTC)})
+        echo.tls.revoke({"gateway/all": revoked, "terminal/M1/T1": datetime.now(UTC)})
         await call.write(b"")
         assert await call.read() == b"", "another one's revocation ended it"
 
 
 @pytest.mark.parametrize("role", Role)
-async def test_every_role_may_use_reflection_and_health(front, role):
-    async with front.as_(role, "M42/T7" if role is Role.TERMINAL else "other") as channel:
+async def test_every_role_may_use_reflection_and_health(echo, role):
+    async with echo.connect_as(role, "M42/T7" if role is Role.TERMINAL else "other") as channel:
         request = reflection_pb2.ServerReflectionRequest(list_services="")
         call = reflection_pb2_grpc.ServerReflectionStub(channel).ServerReflectionInfo([request])
         (reply,) = [each async for each in call]
@@ -208,11 +208,11 @@ async def test_every_role_may_use_reflection_and_health(front, role):
         assert await health.code() is grpc.StatusCode.OK
 
 
-async def test_the_leader_rejects_a_revoked_terminal_that_a_follower_relays(front, folder):
-    leader, engine, tls = f"127.0.0.1:{front.port}", FakeEngine(), Credentials(folder / "a2")
+async def test_the_leader_rejects_a_revoked_terminal_that_a_follower_relays(echo, folder):
+    leader, engine, tls = f"127.0.0.1:{echo.port}", FakeEngine(), Credentials(folder / "a2")
     engine.raise_at_once = NotLeader(leader)
     relay = Relay(4, lambda: leader, tls)
-    handler = SettlementService(engine, Tally(), relay=relay).handler()
+    handler = SettlementService(engine, CountingObserver(), relay=relay).handler()
     follower = build_server(
         [handler],
         services=[],
@@ -232,7 +232,7 @@ async def test_the_leader_rejects_a_revoked_terminal_that_a_follower_relays(fron
                     request, timeout=30, metadata=((HOPS_KEY, "1"),)
                 )
                 assert await call.code() is expected
-                front.tls.revoke({"terminal/M42/T7": datetime.now(UTC)})
+                echo.tls.revoke({"terminal/M42/T7": datetime.now(UTC)})
     finally:
         await follower.stop(None)
         await relay.close()
@@ -245,8 +245,8 @@ async def test_the_leader_rejects_a_revoked_terminal_that_a_follower_relays(fron
         (Role.NODE, "other", "operator", "/kessai.control.v1.Control/Fence"),
     ],
 )
-async def test_forged_caller_metadata_grants_no_access(front, folder, role, name, claimed, method):
+async def test_forged_caller_metadata_grants_no_access(echo, folder, role, name, claimed, method):
     metadata = ((CALLER_KEY, (folder / claimed / "client-cert.pem").read_bytes()),)
-    async with front.as_(role, name) as channel:
+    async with echo.connect_as(role, name) as channel:
         call = channel.unary_unary(method)(b"", timeout=30, metadata=metadata)
         assert await call.code() is grpc.StatusCode.PERMISSION_DENIED

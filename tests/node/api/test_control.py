@@ -16,9 +16,9 @@ from kessai_wire.control_pb2_grpc import ControlStub
 from node.api.server import ListenError, build_server, listen
 from node.engine import AuditUnavailable, EngineError, EtcdUnavailable, StorageDown
 from tests.node.api.fake_engine import FakeEngine, altered
-from tests.node.api.front import front, refused
+from tests.node.api.fake_server import api_channel, refused
 
-PICTURE = NodeStatus(
+STATUS = NodeStatus(
     node="n1",
     role="leader",
     leader_endpoint="127.0.0.1:7101",
@@ -35,9 +35,9 @@ METHODS = [method.name for method in pb.DESCRIPTOR.services_by_name["Control"].m
 
 
 async def test_status_rpc_returns_the_engine_status() -> None:
-    async with front(FakeEngine(picture=PICTURE)) as channel:
+    async with api_channel(FakeEngine(node_status=STATUS)) as channel:
         status = await ControlStub(channel).Status(pb.StatusRequest(), timeout=5)
-    assert status == PICTURE
+    assert status == STATUS
 
 
 @pytest.mark.parametrize(("named", "taken"), [("n3", "n3"), ("n" * 60_000, "n" * 100)])
@@ -46,7 +46,7 @@ async def test_handover_and_site_switch_pass_their_target_to_the_engine(
 ) -> None:
     """An overlong target is truncated."""
     engine = FakeEngine()
-    async with front(engine) as channel:
+    async with api_channel(engine) as channel:
         control = ControlStub(channel)
         handover = await control.Handover(pb.HandoverRequest(target=named), timeout=5)
         switch = await control.SwitchSite(pb.SwitchSiteRequest(site=named), timeout=5)
@@ -66,13 +66,13 @@ async def test_handover_and_site_switch_pass_their_target_to_the_engine(
 async def test_engine_errors_map_to_status_codes_with_a_reason(
     call: str, error: EngineError, code: grpc.StatusCode, reason: str, message: str
 ) -> None:
-    async with front(FakeEngine(read_error=error)) as channel:
+    async with api_channel(FakeEngine(read_error=error)) as channel:
         request = pb.AuditRequest(at_index=12) if call == "Audit" else pb.FenceRequest(epoch=9)
-        told = await refused(getattr(ControlStub(channel), call)(request, timeout=5))
-    assert told.code == code
-    assert reason in ("", told.reason)
-    assert message in told.message
-    assert bool(told.retry_after_ms) is isinstance(error, EtcdUnavailable)
+        rejected = await refused(getattr(ControlStub(channel), call)(request, timeout=5))
+    assert rejected.code == code
+    assert reason in ("", rejected.reason)
+    assert message in rejected.message
+    assert bool(rejected.retry_after_ms) is isinstance(error, EtcdUnavailable)
 
 
 @pytest.mark.parametrize("error", [None, AuditUnavailable("index 3 has passed"), StorageDown("")])
@@ -86,7 +86,7 @@ async def test_engine_errors_map_to_status_codes_with_a_reason(
 async def test_export_streams_lines_in_order_and_ends_with_the_error_status(
     method: str, request_: Any, lines: list[str], error: EngineError | None
 ) -> None:
-    async with front(FakeEngine(read_error=error)) as channel:
+    async with api_channel(FakeEngine(read_error=error)) as channel:
         call = getattr(ControlStub(channel), method)(request_, timeout=5)
         found = list((await call.read()).lines)
         if error is None:
@@ -99,7 +99,7 @@ async def test_export_streams_lines_in_order_and_ends_with_the_error_status(
 
 @pytest.mark.parametrize("method", METHODS)
 async def test_control_rpc_rejects_malformed_bytes_as_invalid_argument(method: str) -> None:
-    async with front(FakeEngine()) as channel:
+    async with api_channel(FakeEngine()) as channel:
         path = f"/kessai.control.v1.Control/{method}"
         streams = pb.DESCRIPTOR.services_by_name["Control"].methods_by_name[method].server_streaming
         call: Any = (channel.unary_stream if streams else channel.unary_unary)(path)
@@ -107,17 +107,17 @@ async def test_control_rpc_rejects_malformed_bytes_as_invalid_argument(method: s
 
 
 @pytest.mark.parametrize(
-    ("picture", "state"),
+    ("node_status", "state"),
     [
-        (altered(PICTURE, serving=True), "SERVING"),
-        (altered(PICTURE, serving=False, leader_endpoint="127.0.0.1:7102"), "SERVING"),
-        (altered(PICTURE, serving=False, leader_endpoint=""), "NOT_SERVING"),
+        (altered(STATUS, serving=True), "SERVING"),
+        (altered(STATUS, serving=False, leader_endpoint="127.0.0.1:7102"), "SERVING"),
+        (altered(STATUS, serving=False, leader_endpoint=""), "NOT_SERVING"),
     ],
 )
 async def test_settlement_health_is_serving_if_the_node_leads_or_knows_the_leader(
-    picture: NodeStatus, state: str
+    node_status: NodeStatus, state: str
 ) -> None:
-    async with front(FakeEngine(picture=picture)) as channel:
+    async with api_channel(FakeEngine(node_status=node_status)) as channel:
         check = health_pb2_grpc.HealthStub(channel).Check
         whole = await check(health_pb2.HealthCheckRequest(), timeout=5)
         settlement = await check(
@@ -131,14 +131,14 @@ async def test_settlement_health_is_serving_if_the_node_leads_or_knows_the_leade
 
 
 async def test_health_watch_streams_a_status_change() -> None:
-    engine = FakeEngine(picture=PICTURE)
+    engine = FakeEngine(node_status=STATUS)
     status = health_pb2.HealthCheckResponse.ServingStatus
-    async with front(engine) as channel:
+    async with api_channel(engine) as channel:
         call = health_pb2_grpc.HealthStub(channel).Watch(
             health_pb2.HealthCheckRequest(service="kessai.settlement.v1.Settlement"), timeout=10
         )
         assert (await call.read()).status == status.Value("SERVING")
-        engine.picture = altered(PICTURE, serving=False, leader_endpoint="")
+        engine.node_status = altered(STATUS, serving=False, leader_endpoint="")
         assert (await call.read()).status == status.Value("NOT_SERVING")
         call.cancel()
 
@@ -155,7 +155,7 @@ async def test_health_watchers_share_one_status_poll(monkeypatch: pytest.MonkeyP
 
     monkeypatch.setattr("node.api.health.WATCH_MS", 600_000)
     engine = Counting()
-    async with front(engine) as channel:
+    async with api_channel(engine) as channel:
         request = health_pb2.HealthCheckRequest(service="kessai.settlement.v1.Settlement")
         calls = [health_pb2_grpc.HealthStub(channel).Watch(request, timeout=10) for _ in range(50)]
         for call in calls:
@@ -166,7 +166,7 @@ async def test_health_watchers_share_one_status_poll(monkeypatch: pytest.MonkeyP
 
 
 async def test_reflection_lists_every_service_and_describes_its_messages() -> None:
-    async with front(FakeEngine()) as channel:
+    async with api_channel(FakeEngine()) as channel:
         call = reflection_pb2_grpc.ServerReflectionStub(channel).ServerReflectionInfo(timeout=5)
         await call.write(reflection_pb2.ServerReflectionRequest(list_services=""))
         listed = await call.read()

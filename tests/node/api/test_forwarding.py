@@ -26,18 +26,18 @@ from node.ledger.tables import Record
 from node.settings import Limits
 from node.stages import StageRecorder
 from tests.node.api.fake_engine import FakeEngine, altered, approved
-from tests.node.api.front import KEY, MESSAGE_BYTES, Tally, refused, sale
+from tests.node.api.fake_server import KEY, MESSAGE_BYTES, CountingObserver, refused, sale
 
-WISH = (("kessai-relay", "1"),)
-NOBODY = "127.0.0.1:9"
+RELAY_REQUESTED = (("kessai-relay", "1"),)
+UNREACHABLE = "127.0.0.1:9"
 
 
 @dataclass
-class Host:
+class FakeNode:
     """A fake engine behind a real API server that can relay requests."""
 
     engine: FakeEngine = field(default_factory=FakeEngine)
-    tally: Tally = field(default_factory=Tally)
+    tally: CountingObserver = field(default_factory=CountingObserver)
     calls: int = 16
     endpoint: str = ""
     heard: list[dict[str, str | bytes]] = field(default_factory=list)
@@ -46,7 +46,7 @@ class Host:
     def follow(self, leader: str) -> None:
         """Make this node a follower of `leader`."""
         self.engine.raise_at_once = self.engine.read_error = NotLeader(leader)
-        self.engine.picture = altered(self.engine.picture, leader_endpoint=leader)
+        self.engine.node_status = altered(self.engine.node_status, leader_endpoint=leader)
 
     @asynccontextmanager
     async def serving(self) -> AsyncIterator[SettlementStub]:
@@ -72,7 +72,7 @@ class Host:
 
 
 @asynccontextmanager
-async def pair(leader: Host, follower: Host) -> AsyncIterator[SettlementStub]:
+async def pair(leader: FakeNode, follower: FakeNode) -> AsyncIterator[SettlementStub]:
     """Run a leader and its follower, and yield a stub for the follower."""
     async with leader.serving(), follower.serving() as stub:
         follower.follow(leader.endpoint)
@@ -80,9 +80,9 @@ async def pair(leader: Host, follower: Host) -> AsyncIterator[SettlementStub]:
 
 
 async def test_C4_follower_relays_a_payment_to_the_leader() -> None:
-    leader, follower = Host(), Host()
+    leader, follower = FakeNode(), FakeNode()
     async with pair(leader, follower) as stub:
-        reply = await stub.Settle(sale(memo="棚卸し"), timeout=5, metadata=WISH)
+        reply = await stub.Settle(sale(memo="棚卸し"), timeout=5, metadata=RELAY_REQUESTED)
     (command,) = leader.engine.asked
     assert (command.key, command.memo) == (KEY, "棚卸し")
     assert reply == messages.settle_reply(approved(command))
@@ -92,16 +92,16 @@ async def test_C4_follower_relays_a_payment_to_the_leader() -> None:
 
 
 async def test_C4_follower_relays_closes_and_inquiries() -> None:
-    leader, follower = Host(), Host()
+    leader, follower = FakeNode(), FakeNode()
     close = pb.CloseRequest(
         merchant_id="M0001", terminal_id="T0001", business_date=20261123, stan=900
     )
     async with pair(leader, follower) as stub:
-        closed = await stub.Close(close, timeout=5, metadata=WISH)
+        closed = await stub.Close(close, timeout=5, metadata=RELAY_REQUESTED)
         (command,) = leader.engine.asked
         leader.engine.inquiry = Record(approved(command), "", 1, 20, State.CAPTURED, 0)
         question = pb.InquireRequest(idempotency_key=closed.reply.idempotency_key)
-        found = await stub.Inquire(question, timeout=5, metadata=WISH)
+        found = await stub.Inquire(question, timeout=5, metadata=RELAY_REQUESTED)
     assert closed.reply.idempotency_key == "T0001.20261123.000900.0500"
     assert found.found
     assert found.reply == closed.reply
@@ -110,35 +110,35 @@ async def test_C4_follower_relays_closes_and_inquiries() -> None:
 async def test_C4_relayed_refusal_equals_the_direct_refusal() -> None:
     facts = (("service", "E_MONEY"), ("fallback_ja", "現金でお取り扱いください"))
     said = Refusal(RefusalKind.SERVICE_NOT_OFFERED, "stan", "現金でお取り扱いください", facts)
-    leader, follower = Host(FakeEngine(lambda command: said)), Host()
+    leader, follower = FakeNode(FakeEngine(lambda command: said)), FakeNode()
     async with pair(leader, follower) as stub, dial(leader.endpoint) as channel:
         direct = await refused(SettlementStub(channel).Settle(sale(), timeout=5))
-        relayed = await refused(stub.Settle(sale(), timeout=5, metadata=WISH))
+        relayed = await refused(stub.Settle(sale(), timeout=5, metadata=RELAY_REQUESTED))
     assert relayed.code == grpc.StatusCode.FAILED_PRECONDITION
     assert relayed == direct
     assert relayed.facts == dict(facts)
 
 
 async def test_C4_relayed_request_is_not_relayed_again() -> None:
-    leader, middle, first = Host(), Host(), Host()
+    leader, middle, first = FakeNode(), FakeNode(), FakeNode()
     async with pair(leader, middle), first.serving() as stub:
         first.follow(middle.endpoint)
-        told = await refused(stub.Settle(sale(), timeout=5, metadata=WISH))
-    assert (told.reason, told.advice.leader_endpoint) == ("NOT_LEADER", leader.endpoint)
-    assert not told.advice.outcome_unknown
+        rejected = await refused(stub.Settle(sale(), timeout=5, metadata=RELAY_REQUESTED))
+    assert (rejected.reason, rejected.advice.leader_endpoint) == ("NOT_LEADER", leader.endpoint)
+    assert not rejected.advice.outcome_unknown
     assert len(middle.engine.asked) == 1
     assert leader.engine.asked == []
 
 
 async def test_C4_relay_reports_an_unknown_outcome_if_the_leader_is_unreachable() -> None:
-    follower = Host()
+    follower = FakeNode()
     async with follower.serving() as stub:
-        follower.follow(NOBODY)
-        told = await refused(stub.Settle(sale(), timeout=5, metadata=WISH))
-    assert (told.code, told.reason) == (grpc.StatusCode.UNAVAILABLE, "OUTCOME_UNKNOWN")
-    assert told.advice.outcome_unknown
-    assert told.advice.retry_same_key
-    assert told.advice.response_code == "68"
+        follower.follow(UNREACHABLE)
+        rejected = await refused(stub.Settle(sale(), timeout=5, metadata=RELAY_REQUESTED))
+    assert (rejected.code, rejected.reason) == (grpc.StatusCode.UNAVAILABLE, "OUTCOME_UNKNOWN")
+    assert rejected.advice.outcome_unknown
+    assert rejected.advice.retry_same_key
+    assert rejected.advice.response_code == "68"
     assert follower.tally.refusals == {"OUTCOME_UNKNOWN": 1}
 
 
@@ -146,38 +146,38 @@ async def test_C4_relay_reports_an_unresponsive_leader_before_the_callers_deadli
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("node.api.forwarding.DEADLINE_MARGIN_S", 9.7)
-    leader, follower = Host(FakeEngine(hold=True)), Host()
+    leader, follower = FakeNode(FakeEngine(hold=True)), FakeNode()
     async with pair(leader, follower) as stub:
-        told = await refused(stub.Settle(sale(), timeout=10, metadata=WISH))
+        rejected = await refused(stub.Settle(sale(), timeout=10, metadata=RELAY_REQUESTED))
         # The leader was let go too: it drops what nobody waits for.
         ((_, future),) = leader.engine.waiting
         await asyncio.wait([future])
-    assert told.advice.outcome_unknown
+    assert rejected.advice.outcome_unknown
 
 
 async def test_C4_request_is_not_relayed_if_its_deadline_is_too_short() -> None:
-    leader, follower = Host(), Host()
+    leader, follower = FakeNode(), FakeNode()
     async with pair(leader, follower) as stub:
         with pytest.raises(grpc.aio.AioRpcError):
-            await stub.Settle(sale(), timeout=DEADLINE_MARGIN_S, metadata=WISH)
+            await stub.Settle(sale(), timeout=DEADLINE_MARGIN_S, metadata=RELAY_REQUESTED)
     assert leader.engine.asked == []
 
 
 async def test_C4_relay_stops_waiting_when_the_leader_changes() -> None:
-    leader, follower = Host(FakeEngine(hold=True)), Host()
+    leader, follower = FakeNode(FakeEngine(hold=True)), FakeNode()
     async with pair(leader, follower) as stub:
-        call = stub.Settle(sale(), timeout=60, metadata=WISH)
+        call = stub.Settle(sale(), timeout=60, metadata=RELAY_REQUESTED)
         await leader.engine.holds(1)
-        follower.follow(NOBODY)
-        told = await refused(call)
-    assert told.advice.outcome_unknown
-    assert told.advice.leader_endpoint == NOBODY
+        follower.follow(UNREACHABLE)
+        rejected = await refused(call)
+    assert rejected.advice.outcome_unknown
+    assert rejected.advice.leader_endpoint == UNREACHABLE
 
 
 async def test_C4_cancelling_a_call_cancels_the_relayed_request() -> None:
-    leader, follower = Host(FakeEngine(hold=True)), Host()
+    leader, follower = FakeNode(FakeEngine(hold=True)), FakeNode()
     async with pair(leader, follower) as stub:
-        call = stub.Settle(sale(), timeout=60, metadata=WISH)
+        call = stub.Settle(sale(), timeout=60, metadata=RELAY_REQUESTED)
         await leader.engine.holds(1)
         call.cancel()
         ((_, future),) = leader.engine.waiting
@@ -186,14 +186,14 @@ async def test_C4_cancelling_a_call_cancels_the_relayed_request() -> None:
 
 
 async def test_C4_follower_redirects_to_the_leader_when_the_relay_limit_is_reached() -> None:
-    leader, follower = Host(FakeEngine(hold=True)), Host(calls=1)
+    leader, follower = FakeNode(FakeEngine(hold=True)), FakeNode(calls=1)
     async with pair(leader, follower) as stub:
-        first = stub.Settle(sale(), timeout=60, metadata=WISH)
+        first = stub.Settle(sale(), timeout=60, metadata=RELAY_REQUESTED)
         await leader.engine.holds(1)
-        told = await refused(stub.Settle(sale(stan=43), timeout=5, metadata=WISH))
-        assert told.reason == "NOT_LEADER"
+        rejected = await refused(stub.Settle(sale(stan=43), timeout=5, metadata=RELAY_REQUESTED))
+        assert rejected.reason == "NOT_LEADER"
         leader.engine.release()
         assert (await first).idempotency_key == KEY
         leader.engine.hold = False
-        again = await stub.Settle(sale(stan=43), timeout=5, metadata=WISH)
+        again = await stub.Settle(sale(stan=43), timeout=5, metadata=RELAY_REQUESTED)
         assert again.outcome == pb.OUTCOME_APPROVED

@@ -19,7 +19,7 @@ from node.ledger.commands import Command, Type
 from node.ledger.services import PAIRS
 from node.ledger.validation import holds_card_number
 from tests.node.api.fake_engine import FakeEngine
-from tests.node.api.front import KEY, front, sale
+from tests.node.api.fake_server import KEY, api_channel, sale
 
 SERVICE = "/kessai.settlement.v1.Settlement"
 CALLS = {call.name: call for call in pb.DESCRIPTOR.services_by_name["Settlement"].methods}
@@ -35,15 +35,17 @@ NUMBERS = {
 }
 
 
-def value_of(field: Any) -> st.SearchStrategy[Any]:
+def any_field_value(field: Any) -> st.SearchStrategy[Any]:
     if field.message_type is None:
         return NUMBERS.get(field.type, texts)
-    inside = anything(GetMessageClass(field.message_type))
+    inside = any_message(GetMessageClass(field.message_type))
     return st.lists(inside, max_size=20) if field.is_repeated else inside | st.none()
 
 
-def anything(kind: type[Message]) -> st.SearchStrategy[Message]:
-    return st.builds(kind, **{field.name: value_of(field) for field in kind.DESCRIPTOR.fields})
+def any_message(kind: type[Message]) -> st.SearchStrategy[Message]:
+    return st.builds(
+        kind, **{field.name: any_field_value(field) for field in kind.DESCRIPTOR.fields}
+    )
 
 
 near_misses = st.fixed_dictionaries(
@@ -59,10 +61,10 @@ near_misses = st.fixed_dictionaries(
         "memo": st.text(max_size=10),
     },
 ).map(lambda fields: sale(**fields))
-settles = anything(pb.SettleRequest) | near_misses
+settles = any_message(pb.SettleRequest) | near_misses
 calls = st.one_of(
     *(
-        st.tuples(st.just(name), anything(GetMessageClass(call.input_type)))
+        st.tuples(st.just(name), any_message(GetMessageClass(call.input_type)))
         for name, call in CALLS.items()
         if not call.client_streaming
     ),
@@ -91,7 +93,7 @@ def assert_settleable(command: Command) -> None:
 def test_fuzzed_requests_get_a_documented_status_code(sent: list[tuple[str, bytes]]) -> None:
     async def send() -> None:
         engine = FakeEngine()
-        async with front(engine) as channel:
+        async with api_channel(engine) as channel:
             for method, raw in sent:
                 before = len(engine.asked)
                 call: Any = channel.unary_unary(f"{SERVICE}/{method}")
@@ -115,7 +117,7 @@ def test_every_fuzzed_stream_request_gets_a_response(
 
     async def send() -> None:
         engine = FakeEngine()
-        async with front(engine) as channel:
+        async with api_channel(engine) as channel:
             call: Any = channel.stream_stream(f"{SERVICE}/SettleStream")(timeout=30)
             for number, request in enumerate(small):
                 message = pb.SettleStreamRequest(request_id=number, request=request)

@@ -13,7 +13,7 @@ from node.api import http, messages
 from node.api.health import payment_health
 from node.metrics import Metrics
 from tests.node.api.fake_engine import FakeEngine
-from tests.node.api.front import served
+from tests.node.api.fake_server import served
 
 
 @pytest.fixture

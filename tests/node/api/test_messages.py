@@ -7,7 +7,7 @@ import pytest
 from kessai_wire import settlement_pb2 as pb
 from node.api import messages
 from node.ledger.commands import Command, decode_batch, encode_batch
-from tests.node.api.front import KEY, sale
+from tests.node.api.fake_server import KEY, sale
 
 
 def command(request: pb.SettleRequest | pb.CloseRequest) -> Command:

@@ -29,12 +29,12 @@ from node.ledger.apply import Interim
 from node.ledger.commands import Command, Outcome, Receipt, ServiceTotal, State
 from node.ledger.tables import Record
 from tests.node.api.fake_engine import FakeEngine, approved
-from tests.node.api.front import KEY, Tally, front, refused, sale
+from tests.node.api.fake_server import KEY, CountingObserver, api_channel, refused, sale
 
 
 async def test_approved_reply_contains_every_receipt_field() -> None:
-    engine, tally = FakeEngine(), Tally()
-    async with front(engine, tally) as channel:
+    engine, tally = FakeEngine(), CountingObserver()
+    async with api_channel(engine, tally) as channel:
         reply = await SettlementStub(channel).Settle(sale(), timeout=5)
     assert reply == pb.SettleReply(
         idempotency_key=KEY,
@@ -57,7 +57,7 @@ async def test_request_fields_are_copied_to_the_command() -> None:
         memo="棚卸し",
         dcc=pb.DccOffer(card_amount_minor=800, card_currency="USD", rate="0.0066667"),
     )
-    async with front(engine) as channel:
+    async with api_channel(engine) as channel:
         await SettlementStub(channel).Settle(request, timeout=5)
     (command,) = engine.asked
     assert (command.key, command.merchant, command.terminal) == (KEY, "M0001", "T0001")
@@ -78,11 +78,11 @@ async def test_request_fields_are_copied_to_the_command() -> None:
 async def test_ledger_refusal_maps_to_a_status_that_names_the_field(
     kind: RefusalKind, field: str, code: grpc.StatusCode, response_code: str
 ) -> None:
-    async with front(FakeEngine(lambda command: Refusal(kind, field, "why"))) as channel:
-        told = await refused(SettlementStub(channel).Settle(sale(), timeout=5))
-    assert (told.code, told.reason, told.fields) == (code, kind.name, {field: "why"})
-    assert told.advice.response_code == response_code
-    assert not told.advice.retry_same_key
+    async with api_channel(FakeEngine(lambda command: Refusal(kind, field, "why"))) as channel:
+        rejected = await refused(SettlementStub(channel).Settle(sale(), timeout=5))
+    assert (rejected.code, rejected.reason, rejected.fields) == (code, kind.name, {field: "why"})
+    assert rejected.advice.response_code == response_code
+    assert not rejected.advice.retry_same_key
 
 
 PAN = "4539578763621486"
@@ -95,7 +95,7 @@ SETTLE: dict[str, tuple[pb.SettleRequest, str]] = {
     "card number as token": (sale(card_token=PAN), "card_token"),
     "card number in memo": (sale(memo=f"card {PAN} ok"), "memo"),
 }
-"""Some of each kind: tests/node/ledger/test_check.py has the rest."""
+"""Some of each kind: tests/node/ledger/test_validation.py has the rest."""
 
 
 @pytest.mark.parametrize(("request_", "field"), SETTLE.values(), ids=SETTLE.keys())
@@ -103,17 +103,17 @@ async def test_invalid_field_is_rejected_before_it_reaches_the_engine(
     request_: pb.SettleRequest, field: str
 ) -> None:
     """The error never echoes a card number."""
-    engine, tally = FakeEngine(), Tally()
-    async with front(engine, tally) as channel:
+    engine, tally = FakeEngine(), CountingObserver()
+    async with api_channel(engine, tally) as channel:
         call = SettlementStub(channel).Settle(request_, timeout=5)
-        told = await refused(call)
-    assert told.code == grpc.StatusCode.INVALID_ARGUMENT
-    assert field in told.fields
-    assert told.advice.response_code == "30"
-    assert not told.advice.retry_same_key
+        rejected = await refused(call)
+    assert rejected.code == grpc.StatusCode.INVALID_ARGUMENT
+    assert field in rejected.fields
+    assert rejected.advice.response_code == "30"
+    assert not rejected.advice.retry_same_key
     assert engine.asked == []
     assert tally.refusals == {"BAD_INPUT": 1}
-    assert PAN not in str(told)
+    assert PAN not in str(rejected)
 
 
 @pytest.mark.parametrize(
@@ -134,10 +134,10 @@ async def test_invalid_inquire_interim_and_close_requests_name_the_field(
     method: str, message: pb.InquireRequest, field: str
 ) -> None:
     engine = FakeEngine()
-    async with front(engine) as channel:
-        told = await refused(getattr(SettlementStub(channel), method)(message, timeout=5))
-    assert told.code == grpc.StatusCode.INVALID_ARGUMENT
-    assert field in told.fields
+    async with api_channel(engine) as channel:
+        rejected = await refused(getattr(SettlementStub(channel), method)(message, timeout=5))
+    assert rejected.code == grpc.StatusCode.INVALID_ARGUMENT
+    assert field in rejected.fields
     assert (engine.asked, engine.reads) == ([], [])
 
 
@@ -173,12 +173,12 @@ async def test_engine_error_advises_a_retry_with_the_same_key(
     at_once: bool,
 ) -> None:
     engine = FakeEngine(raise_at_once=error) if at_once else FakeEngine(lambda command: error)
-    async with front(engine) as channel:
-        told = await refused(SettlementStub(channel).Settle(sale(), timeout=5))
-    assert (told.code, told.reason, told.retry_after_ms) == (code, reason, wait_ms)
-    sure = "nothing was settled: retry with the same key" in told.message
+    async with api_channel(engine) as channel:
+        rejected = await refused(SettlementStub(channel).Settle(sale(), timeout=5))
+    assert (rejected.code, rejected.reason, rejected.retry_after_ms) == (code, reason, wait_ms)
+    sure = "nothing was settled: retry with the same key" in rejected.message
     assert sure is not (unknown or isinstance(error, StorageDown))
-    assert told.advice == pb.RetryAdvice(
+    assert rejected.advice == pb.RetryAdvice(
         retry_same_key=True,
         leader_endpoint=endpoint,
         outcome_unknown=unknown,
@@ -188,7 +188,7 @@ async def test_engine_error_advises_a_retry_with_the_same_key(
 
 async def test_oversized_request_is_rejected_before_it_reaches_the_engine() -> None:
     engine = FakeEngine()
-    async with front(engine) as channel:
+    async with api_channel(engine) as channel:
         call = SettlementStub(channel).Settle(sale(memo="x" * 70_000), timeout=5)
         assert await call.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
     assert engine.asked == []
@@ -199,24 +199,24 @@ async def test_payment_outcome_is_unknown_if_the_engine_cancels_it_or_raises(
     bug: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     engine = FakeEngine(hold=True)
-    async with front(engine) as channel:
+    async with api_channel(engine) as channel:
         call = SettlementStub(channel).Settle(sale(), timeout=5)
         await engine.holds(1)
         if bug:
             engine.waiting.pop()[1].set_exception(ZeroDivisionError("a bug"))
         else:
             engine.waiting[0][1].cancel()
-        told = await refused(call)
-    assert told.reason == ("UNFORESEEN" if bug else "OUTCOME_UNKNOWN")
-    assert told.advice.outcome_unknown
-    assert "a bug" not in told.message
+        rejected = await refused(call)
+    assert rejected.reason == ("UNFORESEEN" if bug else "OUTCOME_UNKNOWN")
+    assert rejected.advice.outcome_unknown
+    assert "a bug" not in rejected.message
     assert ("unexpected error" in caplog.text) is bug
 
 
 @pytest.mark.parametrize("too_late", [False, True])
 async def test_cancelled_or_expired_call_cancels_its_pending_command(too_late: bool) -> None:
     engine = FakeEngine(hold=True)
-    async with front(engine) as channel:
+    async with api_channel(engine) as channel:
         call = SettlementStub(channel).Settle(sale(), timeout=1 if too_late else 60)
         await engine.holds(1)
         if not too_late:
@@ -233,17 +233,17 @@ async def test_unexpected_read_error_is_logged_but_hidden_from_the_caller(
         async def interim(self, terminal: str, service: int) -> Interim:
             raise ZeroDivisionError("a bug")
 
-    async with front(Broken()) as channel:
-        told = await refused(SettlementStub(channel).Interim(INTERIM, timeout=5))
-    assert told.reason == "UNFORESEEN"
-    assert "a bug" not in told.message
+    async with api_channel(Broken()) as channel:
+        rejected = await refused(SettlementStub(channel).Interim(INTERIM, timeout=5))
+    assert rejected.reason == "UNFORESEEN"
+    assert "a bug" not in rejected.message
     assert "Interim failed" in caplog.text
 
 
 async def test_inquire_returns_the_original_reply_and_the_current_state() -> None:
     request = sale()
     engine = FakeEngine()
-    async with front(engine) as channel:
+    async with api_channel(engine) as channel:
         stub = SettlementStub(channel)
         first = await stub.Settle(request, timeout=5)
         first_answer = approved(engine.asked[0])
@@ -257,7 +257,7 @@ async def test_inquire_returns_the_original_reply_and_the_current_state() -> Non
 
 
 async def test_inquire_returns_found_false_for_an_unknown_key() -> None:
-    async with front(FakeEngine()) as channel:
+    async with api_channel(FakeEngine()) as channel:
         reply = await SettlementStub(channel).Inquire(
             pb.InquireRequest(idempotency_key=KEY), timeout=5
         )
@@ -279,7 +279,7 @@ async def test_close_request_passes_its_expected_totals_to_the_engine() -> None:
         "business_date": 20261123,
     }
     own = pb.ServiceTotal(service=pb.SERVICE_CREDIT, count=2, captured_minor=2400)
-    async with front(engine) as channel:
+    async with api_channel(engine) as channel:
         close = SettlementStub(channel).Close
         request = pb.CloseRequest(**place, stan=900, service=pb.SERVICE_CREDIT, expected=[own])
         reply = await close(request, timeout=5)
@@ -295,7 +295,7 @@ async def test_close_request_passes_its_expected_totals_to_the_engine() -> None:
 
 async def test_interim_returns_totals_index_and_time_even_on_a_follower() -> None:
     engine = FakeEngine(raise_at_once=NotLeader(LEADER), totals=(ServiceTotal(4, 2, 900, 0, 0),))
-    async with front(engine) as channel:
+    async with api_channel(engine) as channel:
         reply = await SettlementStub(channel).Interim(INTERIM, timeout=5)
     assert reply.totals[0].captured_minor == 900
     assert (reply.commit_index, reply.as_of_ms) == (42, 1_795_400_000_123)
@@ -304,7 +304,7 @@ async def test_interim_returns_totals_index_and_time_even_on_a_follower() -> Non
 
 async def test_request_with_an_expired_deadline_never_reaches_the_engine() -> None:
     engine, late = FakeEngine(), SimpleNamespace(time_remaining=lambda: 0.0)
-    with pytest.raises(errors.Refused) as told:
-        await SettlementService(engine, Tally()).settle(sale(), cast(Any, late))
-    assert told.value.rejection.code == grpc.StatusCode.DEADLINE_EXCEEDED
+    with pytest.raises(errors.Refused) as rejected:
+        await SettlementService(engine, CountingObserver()).settle(sale(), cast(Any, late))
+    assert rejected.value.rejection.code == grpc.StatusCode.DEADLINE_EXCEEDED
     assert engine.asked == []

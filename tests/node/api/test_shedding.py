@@ -19,7 +19,7 @@ from node.api.rpc import throttle
 from node.api.shedding import ALARM_AFTER_S, COOLDOWN_S, AdmissionQueue
 from node.settings import Limits
 from tests.node.api.fake_engine import FakeEngine
-from tests.node.api.front import KEY, front, refused, sale, served
+from tests.node.api.fake_server import KEY, api_channel, refused, sale, served
 
 
 def test_queued_call_is_shed_only_after_a_quarter_of_its_deadline():
@@ -83,7 +83,7 @@ def backlogged(waiting_commands=0):
 @pytest.mark.parametrize("metadata", [(), (PROBE_HEADER,)])
 async def test_a_shed_payment_is_retryable_and_never_reaches_the_engine(metadata):
     engine = backlogged()
-    async with front(engine) as channel:
+    async with api_channel(engine) as channel:
         error = await refused(SettlementStub(channel).Settle(sale(), metadata=metadata))
     assert (error.code, error.reason) == (grpc.StatusCode.RESOURCE_EXHAUSTED, "OVERLOADED")
     assert (error.advice.retry_same_key, error.advice.outcome_unknown) == (True, False)
@@ -128,7 +128,7 @@ def on_backlog_check(engine):
 async def test_a_queued_payment_is_served_when_the_backlog_ends_without_further_traffic():
     engine = FakeEngine()
     queued = on_backlog_check(engine)
-    async with front(engine) as channel:
+    async with api_channel(engine) as channel:
         call = SettlementStub(channel).Settle(sale(), timeout=120)
         await queued.wait()
         assert (len(engine.admission), engine.asked) == (1, [])

@@ -16,10 +16,10 @@ from kessai_wire.settlement_pb2_grpc import SettlementStub
 from node.engine import OutcomeUnknown, Overloaded
 from node.ledger.admission import Refusal, RefusalKind
 from tests.node.api.fake_engine import Answer, FakeEngine, approved
-from tests.node.api.front import front, sale
+from tests.node.api.fake_server import api_channel, sale
 
 
-def ask(request_id: int, **changes: object) -> pb.SettleStreamRequest:
+def stream_request(request_id: int, **changes: object) -> pb.SettleStreamRequest:
     """Build a stream request whose STAN equals its request id."""
     return pb.SettleStreamRequest(
         request_id=request_id, request=sale(**{"stan": request_id, **changes})
@@ -28,7 +28,7 @@ def ask(request_id: int, **changes: object) -> pb.SettleStreamRequest:
 
 @asynccontextmanager
 async def streaming(engine: FakeEngine, **more: Any) -> AsyncIterator[Any]:
-    async with front(engine, **more) as channel:
+    async with api_channel(engine, **more) as channel:
         yield SettlementStub(channel).SettleStream(timeout=60)
 
 
@@ -42,10 +42,10 @@ async def read_all(call: Any) -> list[pb.SettleStreamReply]:
 async def test_slow_stream_request_does_not_block_later_ones() -> None:
     engine = FakeEngine(hold=True)
     async with streaming(engine) as call:
-        await call.write(ask(1))
+        await call.write(stream_request(1))
         await engine.holds(1)
         slow = engine.waiting.pop()
-        await call.write(ask(2))
+        await call.write(stream_request(2))
         await engine.holds(1)
         engine.release()
         assert (await call.read()).request_id == 2
@@ -63,9 +63,9 @@ async def test_stream_reports_refusals_in_band_and_stays_open() -> None:
     }
     engine = FakeEngine(lambda command: answers.get(command.stan) or approved(command))
     async with streaming(engine) as call:
-        await call.write(ask(1, amount_minor=0, currency="USD"))
+        await call.write(stream_request(1, amount_minor=0, currency="USD"))
         for request_id in range(2, 7):
-            await call.write(ask(request_id))
+            await call.write(stream_request(request_id))
         await call.done_writing()
         replies = {reply.request_id: reply for reply in await read_all(call)}
         assert await call.code() == grpc.StatusCode.OK
@@ -87,7 +87,7 @@ async def test_stream_limits_its_requests_in_flight() -> None:
 
         async def send() -> None:
             for request_id in range(1, 41):
-                await call.write(ask(request_id))
+                await call.write(stream_request(request_id))
             await call.done_writing()
 
         sending = asyncio.create_task(send())
@@ -105,8 +105,8 @@ async def test_stream_limits_its_requests_in_flight() -> None:
 async def test_cancelling_a_stream_cancels_its_pending_commands() -> None:
     engine = FakeEngine(hold=True)
     async with streaming(engine) as call:
-        await call.write(ask(1))
-        await call.write(ask(2))
+        await call.write(stream_request(1))
+        await call.write(stream_request(2))
         await engine.holds(2)
         futures = [future for _, future in engine.waiting]
         call.cancel()
@@ -120,7 +120,7 @@ async def test_stream_advises_a_retry_if_the_engine_cancels_a_command_or_raises(
 ) -> None:
     engine = FakeEngine(hold=True)
     async with streaming(engine) as call:
-        await call.write(ask(1))
+        await call.write(stream_request(1))
         await engine.holds(1)
         if bug:
             engine.waiting.pop()[1].set_exception(ZeroDivisionError("a bug"))
@@ -135,7 +135,7 @@ async def test_stream_advises_a_retry_if_the_engine_cancels_a_command_or_raises(
 
 async def test_malformed_bytes_end_the_stream_with_invalid_argument() -> None:
     engine = FakeEngine()
-    async with front(engine) as channel:
+    async with api_channel(engine) as channel:
         raw: Any = channel.stream_stream("/kessai.settlement.v1.Settlement/SettleStream")
         call = raw(timeout=10)
         await call.write(b"\xff\xff\xff")

@@ -7,14 +7,14 @@ import pytest
 from kessai_wire.control_pb2 import NodeStatus
 from node.metrics import Metrics
 from node.stages import TIMING_KEY, TIMING_REQUESTED, BatchTiming, StageRecorder
-from tests.node.api.front import sale
-from tests.node.api.test_forwarding import WISH, Host, pair
+from tests.node.api.fake_server import sale
+from tests.node.api.test_forwarding import RELAY_REQUESTED, FakeNode, pair
 
 
 def timed_host(name="a1"):
     recorder = StageRecorder(name, Metrics(NodeStatus, lambda: (0, 0.0)).stages)
     recorder.record_batch(7, 1, BatchTiming(2e-5, 1e-5, 1e-5, 1e-5, completed_at=math.inf))
-    return Host(stages=recorder)
+    return FakeNode(stages=recorder)
 
 
 async def trailer(stub, *metadata):
@@ -38,13 +38,13 @@ async def test_node_name_is_escaped_in_the_timing_metadata():
 
 async def test_relayed_call_returns_the_stage_timings_of_the_leader():
     async with pair(timed_host(), timed_host("a2")) as stub:
-        assert await trailer(stub, *WISH) is None
-        text = await trailer(stub, *WISH, TIMING_REQUESTED)
+        assert await trailer(stub, *RELAY_REQUESTED) is None
+        text = await trailer(stub, *RELAY_REQUESTED, TIMING_REQUESTED)
     assert text.startswith("node=a1,")
     assert ",replication=" in text
 
 
-@pytest.mark.parametrize("follower", [Host, timed_host])
+@pytest.mark.parametrize("follower", [FakeNode, timed_host])
 async def test_relayed_call_has_no_stage_timings_if_the_leader_reports_none(follower):
-    async with pair(Host(), follower()) as stub:
-        assert await trailer(stub, *WISH, TIMING_REQUESTED) is None
+    async with pair(FakeNode(), follower()) as stub:
+        assert await trailer(stub, *RELAY_REQUESTED, TIMING_REQUESTED) is None

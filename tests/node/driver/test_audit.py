@@ -20,11 +20,11 @@ from tests.node.storage.parts import log, opened, settle
 
 
 async def test_since_reports_unapplied_log_entries_as_possible_payments(tmp_path: Path) -> None:
-    store, ear, _ = opened(tmp_path)
+    store, listener, _ = opened(tmp_path)
     entries = log(5)
-    settle(store, ear, entries[:3])
+    settle(store, listener, entries[:3])
     store.write(Write(99, 1, 1, None, tuple(entries[3:])))
-    ear.until(lambda heard: heard.number == 99)
+    listener.until(lambda heard: heard.number == 99)
     lines = [json.loads(line) async for some in since(store, 2) for line in some]
     assert {line["index"] for line in lines if line["kind"] == "record"} == {3}
     possible = [line for line in lines if line["kind"] == "possible"]
@@ -36,9 +36,9 @@ async def test_since_reports_unapplied_log_entries_as_possible_payments(tmp_path
 async def test_export_waits_for_a_future_index_without_blocking_the_event_loop(
     tmp_path: Path,
 ) -> None:
-    store, ear, _ = opened(tmp_path)
+    store, listener, _ = opened(tmp_path)
     entries = log(4)
-    settle(store, ear, entries[:2])
+    settle(store, listener, entries[:2])
 
     async def exported() -> list[str]:
         return [line async for some in export(store, 3) for line in some]
@@ -46,7 +46,7 @@ async def test_export_waits_for_a_future_index_without_blocking_the_event_loop(
     exporting = asyncio.ensure_future(exported())
     await asyncio.sleep(0.05)
     assert not exporting.done()
-    await asyncio.to_thread(settle, store, ear, entries[2:], first_number=3)
+    await asyncio.to_thread(settle, store, listener, entries[2:], first_number=3)
     meta = json.loads((await exporting)[0])
     assert meta["index"] == 3
     with pytest.raises(AuditUnavailable, match="index 2 has passed"):

@@ -22,7 +22,7 @@ from tests.node.api.fake_engine import approved
 from tests.node.storage.parts import sale
 
 
-class Bench:
+class BatcherHarness:
     """A batcher whose ledger, replica and clock the test controls."""
 
     def __init__(
@@ -75,35 +75,35 @@ class Bench:
 
 
 async def test_concurrent_commands_share_a_batch_while_later_ones_wait_for_the_next() -> None:
-    bench = Bench()
-    first = [bench.batcher.submit(sale(stan)) for stan in (1, 2, 3)]
-    await bench.turn()
-    later = [bench.batcher.submit(sale(stan)) for stan in (4, 5)]
-    await bench.turn()
-    assert len(bench.proposed) == 1
-    assert len(bench.keys(0)) == 3
+    harness = BatcherHarness()
+    first = [harness.batcher.submit(sale(stan)) for stan in (1, 2, 3)]
+    await harness.turn()
+    later = [harness.batcher.submit(sale(stan)) for stan in (4, 5)]
+    await harness.turn()
+    assert len(harness.proposed) == 1
+    assert len(harness.keys(0)) == 3
 
-    bench.batcher.on_placed(Placed(bench.proposed[0][0], index=7, epoch=3))
-    bench.batcher.on_receipts([(7, tuple(approved(sale(s), index=7) for s in (1, 2, 3)))])
-    await bench.turn()
+    harness.batcher.on_placed(Placed(harness.proposed[0][0], index=7, epoch=3))
+    harness.batcher.on_receipts([(7, tuple(approved(sale(s), index=7) for s in (1, 2, 3)))])
+    await harness.turn()
     assert [future.result().key for future in first] == [sale(s).key for s in (1, 2, 3)]  # type: ignore[union-attr]
-    assert len(bench.keys(1)) == 2
+    assert len(harness.keys(1)) == 2
     assert not any(future.done() for future in later)
 
 
 async def test_C1_retry_of_an_uncommitted_command_waits_for_its_commit() -> None:
-    bench = Bench()
-    first = bench.batcher.submit(sale(1))
-    await bench.turn()
-    repeat = bench.batcher.submit(sale(1))
-    await bench.turn()
-    assert len(bench.proposed) == 1, "a repeat is not proposed a second time"
+    harness = BatcherHarness()
+    first = harness.batcher.submit(sale(1))
+    await harness.turn()
+    repeat = harness.batcher.submit(sale(1))
+    await harness.turn()
+    assert len(harness.proposed) == 1, "a repeat is not proposed a second time"
     assert not repeat.done(), "nor answered from what only the leader has"
 
-    bench.batcher.on_placed(Placed(bench.proposed[0][0], index=2, epoch=3))
-    await bench.turn()
+    harness.batcher.on_placed(Placed(harness.proposed[0][0], index=2, epoch=3))
+    await harness.turn()
     assert not repeat.done(), "placed is not committed"
-    bench.batcher.on_receipts([(2, (approved(sale(1), index=2),))])
+    harness.batcher.on_receipts([(2, (approved(sale(1), index=2),))])
     original, again = first.result(), repeat.result()
     assert isinstance(original, Receipt)
     assert isinstance(again, Receipt)
@@ -113,57 +113,57 @@ async def test_C1_retry_of_an_uncommitted_command_waits_for_its_commit() -> None
 
 
 async def test_C1_retry_of_a_committed_command_is_replayed_without_a_proposal() -> None:
-    bench = Bench()
-    bench.ledger[sale(1).key] = approved(sale(1))
+    harness = BatcherHarness()
+    harness.ledger[sale(1).key] = approved(sale(1))
     for _ in range(2):
-        again = bench.batcher.submit(sale(1))
-        await bench.turn()
+        again = harness.batcher.submit(sale(1))
+        await harness.turn()
         assert again.result() == approved(sale(1))
-    assert bench.proposed == []
+    assert harness.proposed == []
 
 
 async def test_C1_in_flight_key_reused_with_other_content_is_refused() -> None:
-    bench = Bench()
-    bench.batcher.submit(sale(1))
-    other = bench.batcher.submit(replace(sale(1), fingerprint=b"other")).result()
+    harness = BatcherHarness()
+    harness.batcher.submit(sale(1))
+    other = harness.batcher.submit(replace(sale(1), fingerprint=b"other")).result()
     assert isinstance(other, Refusal)
     assert other.kind is RefusalKind.KEY_REUSED
 
 
 async def test_R1_refusal_is_returned_only_after_leadership_is_confirmed() -> None:
-    bench = Bench()
+    harness = BatcherHarness()
     told = Refusal(RefusalKind.ORIGINAL_NOT_FOUND, "original_key", "no such transaction")
-    bench.ledger[sale(1).key] = told
-    refused = bench.batcher.submit(sale(1))
-    await bench.turn()
+    harness.ledger[sale(1).key] = told
+    refused = harness.batcher.submit(sale(1))
+    await harness.turn()
     assert not refused.done(), "a fenced leader's ledger may be behind"
-    bench.proofs[0].set_result(None)
-    await bench.turn()
+    harness.proofs[0].set_result(None)
+    await harness.turn()
     assert refused.result() == told
-    assert bench.proposed == []
-    assert len(bench.batcher) == 0
+    assert harness.proposed == []
+    assert len(harness.batcher) == 0
 
 
 async def test_R1_refusal_becomes_not_proposed_if_leadership_is_not_confirmed() -> None:
-    bench = Bench()
-    bench.ledger[sale(1).key] = Refusal(RefusalKind.ORIGINAL_NOT_FOUND, "original_key", "no such")
-    refused = bench.batcher.submit(sale(1))
-    await bench.turn()
-    bench.proofs[0].set_exception(OutcomeUnknown(""))
-    await bench.turn()
+    harness = BatcherHarness()
+    harness.ledger[sale(1).key] = Refusal(RefusalKind.ORIGINAL_NOT_FOUND, "original_key", "no such")
+    refused = harness.batcher.submit(sale(1))
+    await harness.turn()
+    harness.proofs[0].set_exception(OutcomeUnknown(""))
+    await harness.turn()
     with pytest.raises(NotProposed):
         refused.result()
 
 
 async def test_T9_step_down_leaves_appended_commands_unknown_and_queued_ones_not_proposed() -> None:
-    bench = Bench()
-    placed = bench.batcher.submit(sale(1))
-    repeat = bench.batcher.submit(sale(1))
-    await bench.turn()
-    bench.batcher.on_placed(Placed(bench.proposed[0][0], index=2, epoch=3))
-    waiting = bench.batcher.submit(sale(2))
-    bench.accepting = False
-    bench.batcher.on_abandon()
+    harness = BatcherHarness()
+    placed = harness.batcher.submit(sale(1))
+    repeat = harness.batcher.submit(sale(1))
+    await harness.turn()
+    harness.batcher.on_placed(Placed(harness.proposed[0][0], index=2, epoch=3))
+    waiting = harness.batcher.submit(sale(2))
+    harness.accepting = False
+    harness.batcher.on_abandon()
     with pytest.raises(OutcomeUnknown):
         placed.result()
     with pytest.raises(OutcomeUnknown):
@@ -173,36 +173,36 @@ async def test_T9_step_down_leaves_appended_commands_unknown_and_queued_ones_not
     assert refused.value.leader_endpoint == "127.0.0.1:7102"
 
     # What the entry became is for another leadership to say: this one is not answered twice.
-    bench.batcher.on_receipts([(2, (approved(sale(1), index=2),))])
-    assert len(bench.batcher) == 0
+    harness.batcher.on_receipts([(2, (approved(sale(1), index=2),))])
+    assert len(harness.batcher) == 0
 
 
 async def test_T9_batch_rejected_by_the_replica_fails_as_not_proposed() -> None:
-    bench = Bench()
-    future = bench.batcher.submit(sale(1))
-    await bench.turn()
-    bench.batcher.on_not_proposed(CoreNotProposed(bench.proposed[0][0], "a2"))
+    harness = BatcherHarness()
+    future = harness.batcher.submit(sale(1))
+    await harness.turn()
+    harness.batcher.on_not_proposed(CoreNotProposed(harness.proposed[0][0], "a2"))
     with pytest.raises(NotProposed):
         future.result()
-    bench.batcher.submit(sale(2))
-    await bench.turn()
-    assert len(bench.proposed) == 2, "and the next one is not held up"
+    harness.batcher.submit(sale(2))
+    await harness.turn()
+    assert len(harness.proposed) == 2, "and the next one is not held up"
 
 
 async def test_H1_commands_queued_during_a_handover_are_proposed_when_it_is_aborted() -> None:
-    bench = Bench()
-    bench.accepting = False
-    future = bench.batcher.submit(sale(1))
-    await bench.turn()
-    assert bench.proposed == []
+    harness = BatcherHarness()
+    harness.accepting = False
+    future = harness.batcher.submit(sale(1))
+    await harness.turn()
+    assert harness.proposed == []
     assert not future.done()
-    bench.accepting = True
-    bench.batcher.propose_admitted()
-    await bench.turn()
-    assert len(bench.proposed) == 1
+    harness.accepting = True
+    harness.batcher.propose_admitted()
+    await harness.turn()
+    assert len(harness.proposed) == 1
 
 
-class Paced(Bench):
+class PacedHarness(BatcherHarness):
     """A batcher on a clock that only the test moves."""
 
     def __init__(self, monkeypatch, gap_s=0.006, window=2):
@@ -234,13 +234,13 @@ class Paced(Bench):
 async def test_batch_starts_as_soon_as_all_previous_callers_have_sent_again(
     monkeypatch, callers, gap_s
 ):
-    bench = Paced(monkeypatch, gap_s)
-    await bench.send(callers)
+    harness = PacedHarness(monkeypatch, gap_s)
+    await harness.send(callers)
     for _ in range(3):
-        await bench.commit_after(0.002)
+        await harness.commit_after(0.002)
         for _ in range(callers):
-            await bench.send(1)
-    assert bench.sizes() == [callers] * 4
+            await harness.send(1)
+    assert harness.sizes() == [callers] * 4
 
 
 @pytest.mark.parametrize(("commit_s", "interval_s"), [(0.002, SPACING * 0.002), (0.02, 0.03)])
@@ -256,106 +256,106 @@ def test_batch_interval_follows_the_commit_time_without_pipelining(commit_s, int
 async def test_next_batch_starts_after_the_gap_without_waiting_for_a_commit(
     monkeypatch, gap_s, expected_s
 ):
-    bench = Paced(monkeypatch, gap_s)
-    await bench.send(1)
-    await bench.send(2)
-    await bench.wait(expected_s - 0.001)
-    assert bench.sizes() == [1]
-    await bench.wait(0.0011)
-    assert bench.sizes() == [1, 2]
+    harness = PacedHarness(monkeypatch, gap_s)
+    await harness.send(1)
+    await harness.send(2)
+    await harness.wait(expected_s - 0.001)
+    assert harness.sizes() == [1]
+    await harness.wait(0.0011)
+    assert harness.sizes() == [1, 2]
 
 
 async def test_pipelined_batches_are_spread_over_the_commit_time_of_a_slow_link(monkeypatch):
-    bench = Paced(monkeypatch, gap_s=0.0, window=4)
-    await bench.send(1)
-    await bench.commit_after(0.2)
-    await bench.send(1)
-    await bench.send(2)
-    await bench.wait(0.049)
-    assert bench.sizes() == [1, 1]
-    await bench.wait(0.0011)
-    assert bench.sizes() == [1, 1, 2]
+    harness = PacedHarness(monkeypatch, gap_s=0.0, window=4)
+    await harness.send(1)
+    await harness.commit_after(0.2)
+    await harness.send(1)
+    await harness.send(2)
+    await harness.wait(0.049)
+    assert harness.sizes() == [1, 1]
+    await harness.wait(0.0011)
+    assert harness.sizes() == [1, 1, 2]
 
 
 async def test_batch_waits_one_commit_time_at_most_for_callers_that_do_not_return(monkeypatch):
-    bench = Paced(monkeypatch, gap_s=0.0)
-    await bench.send(10)
-    await bench.commit_after(0.005)
-    await bench.send(2)
-    await bench.wait(0.004)
-    assert bench.sizes() == [10]
-    await bench.wait(0.0011)
-    assert bench.sizes() == [10, 2]
+    harness = PacedHarness(monkeypatch, gap_s=0.0)
+    await harness.send(10)
+    await harness.commit_after(0.005)
+    await harness.send(2)
+    await harness.wait(0.004)
+    assert harness.sizes() == [10]
+    await harness.wait(0.0011)
+    assert harness.sizes() == [10, 2]
 
 
 async def test_single_caller_is_no_longer_delayed_after_a_burst_ends(monkeypatch):
-    bench = Paced(monkeypatch)
-    await bench.send(10)
+    harness = PacedHarness(monkeypatch)
+    await harness.send(10)
     for _ in range(HISTORY):
-        await bench.commit_after(0.002)
-        await bench.wait(0.03)
-        await bench.send(1)
-    await bench.commit_after(0.002)
-    await bench.send(1)
-    assert bench.sizes() == [10] + [1] * (HISTORY + 1)
+        await harness.commit_after(0.002)
+        await harness.wait(0.03)
+        await harness.send(1)
+    await harness.commit_after(0.002)
+    await harness.send(1)
+    assert harness.sizes() == [10] + [1] * (HISTORY + 1)
 
 
 async def test_a_full_batch_does_not_wait_for_the_previous_commit(monkeypatch):
-    bench = Paced(monkeypatch)
+    harness = PacedHarness(monkeypatch)
     for count in (1, 63, 1):
-        await bench.send(count)
-    assert bench.sizes() == [1, 64]
+        await harness.send(count)
+    assert harness.sizes() == [1, 64]
 
 
 async def test_full_pipeline_queues_commands_and_reports_a_backlog(monkeypatch):
-    bench = Paced(monkeypatch)
-    await bench.send(1)
-    await bench.send(2)
-    assert bench.sizes() == [1]
-    await bench.wait(0.007)
-    await bench.send(3)
-    assert (bench.sizes(), bench.batcher.is_backlogged()) == ([1, 2], False)
-    await bench.wait(BACKLOG_S + 0.001)
-    assert bench.batcher.is_backlogged()
-    bench.commit(0)
-    await bench.turn()
-    assert (bench.sizes(), bench.batcher.is_backlogged()) == ([1, 2, 3], False)
+    harness = PacedHarness(monkeypatch)
+    await harness.send(1)
+    await harness.send(2)
+    assert harness.sizes() == [1]
+    await harness.wait(0.007)
+    await harness.send(3)
+    assert (harness.sizes(), harness.batcher.is_backlogged()) == ([1, 2], False)
+    await harness.wait(BACKLOG_S + 0.001)
+    assert harness.batcher.is_backlogged()
+    harness.commit(0)
+    await harness.turn()
+    assert (harness.sizes(), harness.batcher.is_backlogged()) == ([1, 2, 3], False)
 
 
 async def test_cancelled_command_is_not_proposed() -> None:
-    bench = Bench()
-    gone, stays = bench.batcher.submit(sale(1)), bench.batcher.submit(sale(2))
+    harness = BatcherHarness()
+    gone, stays = harness.batcher.submit(sale(1)), harness.batcher.submit(sale(2))
     gone.cancel()
-    await bench.turn()
-    assert bench.keys(0) == [sale(2).key]
+    await harness.turn()
+    assert harness.keys(0) == [sale(2).key]
     assert not stays.done()
 
 
 async def test_submit_raises_overloaded_when_the_queue_is_full() -> None:
-    bench = Bench(waiting_commands=2)
-    bench.accepting = False
-    bench.batcher.submit(sale(1))
-    bench.batcher.submit(sale(2))
+    harness = BatcherHarness(waiting_commands=2)
+    harness.accepting = False
+    harness.batcher.submit(sale(1))
+    harness.batcher.submit(sale(2))
     with pytest.raises(Overloaded):
-        bench.batcher.submit(sale(3))
+        harness.batcher.submit(sale(3))
 
 
 async def test_ledger_read_error_fails_its_command_but_not_later_ones() -> None:
-    bench = Bench()
-    bench.broken = OSError("disk")
-    future = bench.batcher.submit(sale(1))
-    await bench.turn()
+    harness = BatcherHarness()
+    harness.broken = OSError("disk")
+    future = harness.batcher.submit(sale(1))
+    await harness.turn()
     with pytest.raises(StorageDown, match="disk"):
         future.result()
-    bench.broken = None
-    bench.batcher.submit(sale(1))
-    await bench.turn()
-    assert len(bench.proposed) == 1
+    harness.broken = None
+    harness.batcher.submit(sale(1))
+    await harness.turn()
+    assert len(harness.proposed) == 1
 
 
 @pytest.mark.parametrize(("window", "entries"), [(4, 7), (8, 7), (16, 15)])
 async def test_N3_log_padding_covers_at_least_the_default_pipeline_depth(window, entries):
-    bench = Bench(batches_under_way=window)
-    bench.batcher.pad_log()
-    bench.batcher.propose_admitted()
-    assert [payload for _, payload in bench.proposed] == [b""] * entries
+    harness = BatcherHarness(batches_under_way=window)
+    harness.batcher.pad_log()
+    harness.batcher.propose_admitted()
+    assert [payload for _, payload in harness.proposed] == [b""] * entries

@@ -25,7 +25,7 @@ from node.replication.interface import Event, Input, Output, Tick
 from node.settings import Limits
 from node.storage import Store
 from tests.node.driver.alone import leading
-from tests.node.driver.test_under_way import asked
+from tests.node.driver.test_in_flight import make_command
 from tests.node.storage.parts import log, opened, settle
 
 
@@ -55,13 +55,13 @@ def follower(store: Store, readers: ThreadPoolExecutor) -> ReplicatedLedger:
 async def test_follower_serves_interim_totals_from_its_own_ledger(
     tmp_path: Path, readers: ThreadPoolExecutor
 ) -> None:
-    store, ear, _ = opened(tmp_path)
+    store, listener, _ = opened(tmp_path)
     engine = follower(store, readers)
     entries = log(5)
-    settle(store, ear, entries[:3])
+    settle(store, listener, entries[:3])
     expected = Interim((ServiceTotal(1, 6, 7200, 0, 0),), 3, 1_700_000_000_003, "M000001")
     assert await engine.interim("T0000001", 1) == expected
-    settle(store, ear, entries[3:], first_number=4)
+    settle(store, listener, entries[3:], first_number=4)
     found = await engine.interim("T0000001", 0)
     assert isinstance(found, Interim)
     assert found.index == 5
@@ -91,7 +91,7 @@ async def test_E6_a_newer_leader_writes_the_old_format_until_every_node_reads_th
 ) -> None:
     monkeypatch.setitem(LOG_FORMATS, NEW, "what a later release brings")
     async with leading(tmp_path, peers=("a2",)) as engine:
-        await engine.submit(asked(1))
+        await engine.submit(make_command(1))
         assert engine.driver.session is not None
         nodes = engine.driver.session.nodes
         away = "a2 is down, so its supported log format is unknown: start it"
@@ -99,10 +99,10 @@ async def test_E6_a_newer_leader_writes_the_old_format_until_every_node_reads_th
         nodes["a2"] = record(OLD)
         old = f"a2 reads log entries up to format {OLD} only: upgrade it"
         assert await engine.finish_upgrade() == FinishUpgradeReply(log_format=OLD, refused=old)
-        await engine.submit(asked(2))
+        await engine.submit(make_command(2))
         nodes["a2"] = record(NEW)
         assert await engine.finish_upgrade() == FinishUpgradeReply(log_format=NEW)
-        await engine.submit(asked(3))
+        await engine.submit(make_command(3))
         assert await engine.finish_upgrade() == FinishUpgradeReply(log_format=NEW)
     store, recovered = Store.open(tmp_path, node="a1")
     store.close()
@@ -169,7 +169,7 @@ async def test_T10_leader_with_a_hung_store_resigns_without_acknowledging_the_pa
         try:
             async with asyncio.timeout(60):
                 while not resigned.done():  # the first may be settled before the fault is seen
-                    selling = engine.submit(asked(next(stans)))
+                    selling = engine.submit(make_command(next(stans)))
                     await asyncio.wait((selling, resigned), return_when=asyncio.FIRST_COMPLETED)
             status = engine.status()
             assert resigned.result() == status.epoch

@@ -25,7 +25,7 @@ OFFER = Offer(7, 40, 6, b"\4" * 32)
 PART = Path("part")
 
 
-class Stage:
+class SnapshotHarness:
     """A `Snapshots` over a mock store, which records its replica inputs and log messages."""
 
     def __init__(self) -> None:
@@ -33,53 +33,55 @@ class Stage:
         self.store.make_snapshot.return_value = self.making = Future[SnapshotFile]()
         self.store.snapshot_part.return_value = PART
         self.fetch_file = AsyncMock()
-        self.fed: asyncio.Queue[Input] = asyncio.Queue()
-        self.said: asyncio.Queue[str] = asyncio.Queue()
+        self.inputs: asyncio.Queue[Input] = asyncio.Queue()
+        self.logged: asyncio.Queue[str] = asyncio.Queue()
         self.maker = Snapshots(
             self.store,
             self.fetch_file,
-            self.fed.put_nowait,
-            lambda kind, detail: self.said.put_nowait(detail),
+            self.inputs.put_nowait,
+            lambda kind, detail: self.logged.put_nowait(detail),
         )
 
-    async def hears(self) -> Input:
+    async def next_input(self) -> Input:
         """Wait for the next input to the replica."""
-        return await asyncio.wait_for(self.fed.get(), 60)
+        return await asyncio.wait_for(self.inputs.get(), 60)
 
 
 async def test_created_snapshot_is_reported_to_the_replica_with_its_index_and_hash() -> None:
-    stage = Stage()
-    stage.maker.make("b2")
-    stage.making.set_result(SnapshotFile(40, 6, b"\4" * 32, PART, 10))
-    assert await stage.hears() == SnapshotMade("b2", 40, 6, b"\4" * 32)
+    harness = SnapshotHarness()
+    harness.maker.make("b2")
+    harness.making.set_result(SnapshotFile(40, 6, b"\4" * 32, PART, 10))
+    assert await harness.next_input() == SnapshotMade("b2", 40, 6, b"\4" * 32)
 
 
 async def test_failed_snapshot_creation_is_logged_but_not_reported_to_the_replica() -> None:
-    stage = Stage()
-    stage.maker.make("b2")
-    stage.making.set_exception(OSError("no room"))
-    assert await asyncio.wait_for(stage.said.get(), 60) == "could not be created for b2: no room"
-    assert stage.fed.empty()
+    harness = SnapshotHarness()
+    harness.maker.make("b2")
+    harness.making.set_exception(OSError("no room"))
+    assert (
+        await asyncio.wait_for(harness.logged.get(), 60) == "could not be created for b2: no room"
+    )
+    assert harness.inputs.empty()
 
 
 async def test_fetched_snapshot_is_verified_then_reported_then_installed() -> None:
-    stage = Stage()
+    harness = SnapshotHarness()
     words: list[str] = []
 
     async def fetch(node: str, offer: Offer, part: Path, progress: Progress) -> None:
         progress(1_500_000, 6_000_000)
-        words.append(stage.maker.words)
+        words.append(harness.maker.words)
 
-    stage.fetch_file.side_effect = fetch
-    stage.maker.fetch("a1", OFFER)
-    assert await stage.hears() == SnapshotFetched(OFFER)
-    assert stage.fetch_file.call_args.args[:3] == ("a1", OFFER, PART)
+    harness.fetch_file.side_effect = fetch
+    harness.maker.fetch("a1", OFFER)
+    assert await harness.next_input() == SnapshotFetched(OFFER)
+    assert harness.fetch_file.call_args.args[:3] == ("a1", OFFER, PART)
     assert words == ["index 40 from a1: 1.5 of 6.0 MB"]
-    stage.store.check_snapshot.assert_called_once_with(PART, OFFER)
+    harness.store.check_snapshot.assert_called_once_with(PART, OFFER)
     install = Install(3, 7, 9, OFFER)
-    stage.maker.install(install)
-    stage.store.install.assert_called_once_with(install, PART)
-    assert stage.maker.words == ""
+    harness.maker.install(install)
+    harness.store.install.assert_called_once_with(install, PART)
+    assert harness.maker.words == ""
 
 
 @pytest.mark.parametrize(
@@ -93,14 +95,14 @@ async def test_fetched_snapshot_is_verified_then_reported_then_installed() -> No
 async def test_failed_or_damaged_snapshot_fetch_is_reported_as_missed(
     fetching: Exception | None, checking: Exception | None
 ) -> None:
-    stage = Stage()
-    stage.fetch_file.side_effect, stage.store.check_snapshot.side_effect = fetching, checking
-    stage.maker.fetch("a1", OFFER)
-    assert await stage.hears() == SnapshotMissed(OFFER, str(fetching or checking))
+    harness = SnapshotHarness()
+    harness.fetch_file.side_effect, harness.store.check_snapshot.side_effect = fetching, checking
+    harness.maker.fetch("a1", OFFER)
+    assert await harness.next_input() == SnapshotMissed(OFFER, str(fetching or checking))
 
 
 async def test_newer_snapshot_offer_cancels_the_fetch_in_progress() -> None:
-    stage = Stage()
+    harness = SnapshotHarness()
     ended: asyncio.Queue[Offer] = asyncio.Queue()
 
     async def stuck(node: str, offer: Offer, part: Path, progress: Progress) -> None:
@@ -109,19 +111,19 @@ async def test_newer_snapshot_offer_cancels_the_fetch_in_progress() -> None:
         finally:
             ended.put_nowait(offer)
 
-    stage.fetch_file.side_effect = stuck
-    stage.maker.fetch("a1", OFFER)
+    harness.fetch_file.side_effect = stuck
+    harness.maker.fetch("a1", OFFER)
     await asyncio.sleep(0)
-    stage.maker.fetch("a1", Offer(8, 50, 8, b"\6" * 32))
+    harness.maker.fetch("a1", Offer(8, 50, 8, b"\6" * 32))
     assert await asyncio.wait_for(ended.get(), 60) == OFFER
-    await stage.maker.stop()
-    assert stage.fed.empty()
+    await harness.maker.stop()
+    assert harness.inputs.empty()
 
 
 async def test_snapshot_install_that_cannot_start_is_reported_as_a_storage_failure() -> None:
     """Otherwise the next write would acknowledge this one too (D2)."""
-    stage = Stage()
-    stage.store.snapshot_part.side_effect = OSError("the folder cannot be read")
-    stage.maker.install(Install(3, 7, 9, OFFER))
-    assert isinstance(await stage.hears(), StorageFailed)
-    stage.store.install.assert_not_called()
+    harness = SnapshotHarness()
+    harness.store.snapshot_part.side_effect = OSError("the folder cannot be read")
+    harness.maker.install(Install(3, 7, 9, OFFER))
+    assert isinstance(await harness.next_input(), StorageFailed)
+    harness.store.install.assert_not_called()

@@ -18,7 +18,7 @@ from node.ledger.windows import Act, Stop, Window, Windows, decode_windows, enco
 from node.replicated_ledger import ReplicatedLedger
 from node.replication.interface import Event
 from tests.node.driver.alone import leading
-from tests.node.driver.test_under_way import asked
+from tests.node.driver.test_in_flight import make_command
 
 ALL = (Act.PAY, Act.CLOSE, Act.INTERIM)
 
@@ -40,7 +40,7 @@ RENEWAL = window("renewal-1", START, END, Service.E_MONEY, passes="TEST")
 
 def e_money(stan: int, kind: Type = Type.SALE, **fields: object) -> Command:
     """Build an e-money command for 1,080 yen. The default is a sale."""
-    return asked(stan, kind, service=int(Service.E_MONEY), amount_minor=1080, **fields)
+    return make_command(stan, kind, service=int(Service.E_MONEY), amount_minor=1080, **fields)
 
 
 async def put(engine: ReplicatedLedger, *windows: Window) -> str:
@@ -52,14 +52,16 @@ async def put(engine: ReplicatedLedger, *windows: Window) -> str:
     return reply.refused
 
 
-async def topped_up(engine: ReplicatedLedger) -> None:
+async def top_up(engine: ReplicatedLedger) -> None:
     """Top up the card that `e_money` charges."""
     answer = await engine.submit(e_money(900, Type.TOP_UP))
     assert isinstance(answer, Receipt), answer
 
 
 @asynccontextmanager
-async def begun(folder: Path, now_ms: int, what: str = "begins") -> AsyncIterator[ReplicatedLedger]:
+async def leader_in_window(
+    folder: Path, now_ms: int, what: str = "begins"
+) -> AsyncIterator[ReplicatedLedger]:
     """Yield a leader after it has logged the window's start."""
     marked = asyncio.Event()
 
@@ -79,7 +81,7 @@ def code(answer: Receipt | Refusal) -> str:
 async def test_C6_service_window_includes_its_start_and_excludes_its_end(tmp_path: Path) -> None:
     async with leading(tmp_path, lambda: START - 1) as engine:
         await put(engine, RENEWAL)
-        await topped_up(engine)
+        await top_up(engine)
         sold = e_money(1)
         assert code(await engine.submit(sold)) == "00"
         reversible = e_money(2, Type.TOP_UP)
@@ -93,7 +95,7 @@ async def test_C6_service_window_includes_its_start_and_excludes_its_end(tmp_pat
         assert "現金でお取り扱いください" in refused.message
         assert (await engine.inquire(e_money(3).key)).record is None
         # What other services do, what was answered before, and what ends a thing begun.
-        assert code(await engine.submit(asked(4, amount_minor=4980))) == "00"
+        assert code(await engine.submit(make_command(4, amount_minor=4980))) == "00"
         again = await engine.submit(sold)
         assert isinstance(again, Receipt)
         assert again.replayed
@@ -109,10 +111,13 @@ async def test_close_of_all_services_is_refused_while_a_window_stops_one_of_them
 ) -> None:
     async with leading(tmp_path, lambda: START - 1) as engine:
         await put(engine, RENEWAL)
-        await topped_up(engine)
-        for sale in (asked(1, terminal_id="T2", amount_minor=4980), e_money(2, terminal_id="T2")):
+        await top_up(engine)
+        for sale in (
+            make_command(1, terminal_id="T2", amount_minor=4980),
+            e_money(2, terminal_id="T2"),
+        ):
             assert code(await engine.submit(sale)) == "00"
-    async with begun(tmp_path, at(29, "03:20:00.0")) as engine:
+    async with leader_in_window(tmp_path, at(29, "03:20:00.0")) as engine:
         assert code(await engine.submit(close(7))) == "91"
         assert isinstance(await engine.interim("T2", 0), Refusal)
         assert isinstance(await engine.interim("T2", int(Service.CREDIT)), Interim)
@@ -144,8 +149,8 @@ async def test_C6_started_window_stays_open_under_a_new_leader_with_a_slow_clock
 ) -> None:
     async with leading(tmp_path, lambda: START - 1) as engine:
         await put(engine, RENEWAL)
-        await topped_up(engine)
-    async with begun(tmp_path, START + 1000) as engine:
+        await top_up(engine)
+    async with leader_in_window(tmp_path, START + 1000) as engine:
         assert engine.status().open_windows == ["renewal-1"]
     async with leading(tmp_path, lambda: START - 3000) as engine:
         assert code(await engine.submit(e_money(1))) == "91"
@@ -262,19 +267,19 @@ async def test_C6_stop_scheduled_inside_a_window_stays_in_force_under_a_slow_clo
     stop_ms = at(29, "03:30:00.0")
     async with leading(tmp_path, lambda: START - 1) as engine:
         await put(engine, Window("renewal-1", START, END, (Stop(stop_ms, ALL),)))
-    async with begun(tmp_path, START + 1) as engine:
-        assert code(await engine.submit(asked(1))) == "00"
-    async with begun(tmp_path, stop_ms + 2000, "starts a scheduled stop") as engine:
+    async with leader_in_window(tmp_path, START + 1) as engine:
+        assert code(await engine.submit(make_command(1))) == "00"
+    async with leader_in_window(tmp_path, stop_ms + 2000, "starts a scheduled stop") as engine:
         assert isinstance(await engine.interim("T0001", 0), Refusal)
     async with leading(tmp_path, lambda: stop_ms - 3000) as engine:
-        assert code(await engine.submit(asked(2))) == "91"
+        assert code(await engine.submit(make_command(2))) == "91"
 
 
 @pytest.mark.parametrize("terminal", ["edge", "windows"])
 async def test_a_terminal_named_like_a_control_key_is_served(tmp_path, terminal):
     async with leading(tmp_path) as engine:
         for stan in (1, 2):
-            assert code(await engine.submit(asked(stan, terminal_id=terminal))) == "00"
+            assert code(await engine.submit(make_command(stan, terminal_id=terminal))) == "00"
 
 
 async def test_exception_while_delivering_receipts_halts_the_replica_with_its_cause(tmp_path):
@@ -285,6 +290,6 @@ async def test_exception_while_delivering_receipts_halts_the_replica_with_its_ca
     async with leading(tmp_path, resign=resigned.append) as engine:
         engine.driver.on_receipts = fail
         with pytest.raises(OutcomeUnknown):
-            await engine.submit(asked(1))
+            await engine.submit(make_command(1))
         assert "ValueError at Applied: bad receipt" in engine.driver.replica.role.reason
         assert resigned

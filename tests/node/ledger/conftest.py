@@ -6,12 +6,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.node.ledger.desk import Desk
+from tests.node.ledger.harness import LedgerHarness
 
 
 @pytest.fixture
-def desk() -> Iterator[Desk]:
+def harness() -> Iterator[LedgerHarness]:
     """An empty ledger, which must pass the audit after the test."""
-    desk = Desk()
-    yield desk
-    desk.adds_up()
+    harness = LedgerHarness()
+    yield harness
+    harness.assert_consistent()

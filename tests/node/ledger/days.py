@@ -24,7 +24,7 @@ from node.ledger.commands import (
 )
 from node.ledger.services import ALLOWED, AUTHORISATION_LIFE_MS, BEGINS, NAMES_ORIGINAL
 from node.ledger.tables import MemoryStorage
-from tests.node.ledger.desk import DATE, START_MS, Desk
+from tests.node.ledger.harness import DATE, START_MS, LedgerHarness
 
 TERMINALS: Final = ("T1", "T2")
 MERCHANTS: Final = ("SHOP-1", "SHOP-2")
@@ -42,7 +42,7 @@ Batches = list[tuple[int, list[Command]]]
 class _Day:
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
-        self.desk = Desk()
+        self.harness = LedgerHarness()
         self.stans = dict.fromkeys(TERMINALS, 0)
         self.commands: list[Command] = []
         self.begun: list[Command] = []
@@ -56,7 +56,7 @@ class _Day:
         elif self.commands and chance < 0.59:
             command = self.act(self.random.choice(self.commands))
         elif chance < 0.65:
-            command = self.act_on_what_may_come()
+            command = self.follow_up_before_original()
         elif chance < 0.69:
             expected = self.random.choice((None, None, (ServiceTotal(1, 1, 3),)))
             service = self.random.choice((0, 0, self.random.randint(1, 7)))
@@ -102,7 +102,7 @@ class _Day:
         named = {"of": original.key, "token": token, "merchant": merchant}
         return self.make(terminal, service, kind, max(1, amount), **named)
 
-    def act_on_what_may_come(self) -> Command:
+    def follow_up_before_original(self) -> Command:
         service, kind = self.random.choice(BEGINNINGS)
         terminal = self.terminal()
         stan = self.stans[terminal] + self.random.randint(2, 4)
@@ -124,7 +124,7 @@ class _Day:
         self.stans[terminal] += self.random.random() < 0.95
         stan = max(1, self.stans[terminal])
         write = self.random.choice(list(CardWrite)[1:]) if kind == Type.ADVICE else CardWrite.NONE
-        return self.desk.command(
+        return self.harness.command(
             service, kind, amount, terminal=terminal, stan=stan, write=write, **more
         )
 
@@ -153,8 +153,8 @@ def days() -> st.SearchStrategy[Batches]:
 def run(batches: Batches) -> tuple[MemoryStorage, list[tuple[Command, Receipt]]]:
     """Apply the batches, and return the ledger and each command's receipt."""
     storage = MemoryStorage()
-    heard: list[tuple[Command, Receipt]] = []
+    results: list[tuple[Command, Receipt]] = []
     for index, (stamp, batch) in enumerate(batches, 1):
         receipts = apply_payload(storage, index, encode_batch(stamp, tuple(batch)))
-        heard.extend(zip(batch, receipts, strict=True))
-    return storage, heard
+        results.extend(zip(batch, receipts, strict=True))
+    return storage, results

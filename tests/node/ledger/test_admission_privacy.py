@@ -8,53 +8,54 @@ from node.ledger.admission import Refusal, RefusalKind
 from node.ledger.commands import CardWrite, Service, Type
 from node.ledger.services import NAMES_ORIGINAL, PAIRS
 from tests.node.driver.alone import leading
-from tests.node.ledger.desk import Desk, approved
+from tests.node.ledger.harness import LedgerHarness, approved
 
 E_MONEY = Service.E_MONEY
 OUTSIDER = {"terminal": "T9", "merchant": "SHOP-9", "write": CardWrite.WRITTEN}
 ABSENT = "T1.20261123.000999.0200"
 
 
-def unknown_top_up(desk):
-    key = approved(desk.do(E_MONEY, Type.TOP_UP)).key
-    return key, approved(desk.do(E_MONEY, Type.ADVICE, of=key, write=CardWrite.UNKNOWN)).key
+def unknown_top_up(harness):
+    key = approved(harness.do(E_MONEY, Type.TOP_UP)).key
+    return key, approved(harness.do(E_MONEY, Type.ADVICE, of=key, write=CardWrite.UNKNOWN)).key
 
 
 @pytest.mark.parametrize("token", ["tok-one", "tok-other"])
 def test_other_merchants_transaction_is_refused_like_a_missing_one(token):
-    desk, tombstone = Desk(), "T1.20261123.000500.0200"
-    approved(desk.do(Service.CREDIT, Type.REVERSAL, of=tombstone))
-    unknown, advice = unknown_top_up(desk)
-    keys = [ABSENT, tombstone, advice, desk.do(E_MONEY, Type.TOP_UP).key]
-    keys.append(desk.do(Service.CREDIT, Type.SALE).key)
+    harness, tombstone = LedgerHarness(), "T1.20261123.000500.0200"
+    approved(harness.do(Service.CREDIT, Type.REVERSAL, of=tombstone))
+    unknown, advice = unknown_top_up(harness)
+    keys = [ABSENT, tombstone, advice, harness.do(E_MONEY, Type.TOP_UP).key]
+    keys.append(harness.do(Service.CREDIT, Type.SALE).key)
     if token == "tok-other":
         keys.append(unknown)
     for service, kind in (pair for pair in PAIRS if pair[1] in NAMES_ORIGINAL):
         responses = set()
         for key in keys:
-            refusal = desk.admit(desk.command(service, kind, of=key, token=token, **OUTSIDER))
+            refusal = harness.admit(harness.command(service, kind, of=key, token=token, **OUTSIDER))
             responses.add((refusal.kind, refusal.message.replace(key, ""), refusal.may_change))
         assert [each[0] for each in responses] == [RefusalKind.ORIGINAL_NOT_FOUND]
 
 
 def test_other_merchants_advice_is_admitted_if_the_card_write_is_unknown():
-    desk = Desk()
-    key, _ = unknown_top_up(desk)
-    assert desk.admit(desk.command(E_MONEY, Type.ADVICE, of=key, **OUTSIDER)) is None
+    harness = LedgerHarness()
+    key, _ = unknown_top_up(harness)
+    assert harness.admit(harness.command(E_MONEY, Type.ADVICE, of=key, **OUTSIDER)) is None
 
 
 def test_other_merchants_advice_already_in_the_log_keeps_its_decline_code():
-    desk = Desk()
-    key = desk.do(Service.CREDIT, Type.SALE).key
-    assert desk.do(E_MONEY, Type.ADVICE, of=key, **OUTSIDER).response_code == "57"
+    harness = LedgerHarness()
+    key = harness.do(Service.CREDIT, Type.SALE).key
+    assert harness.do(E_MONEY, Type.ADVICE, of=key, **OUTSIDER).response_code == "57"
 
 
 async def test_concurrent_advices_from_another_merchant_are_all_refused_at_admission(tmp_path):
-    desk = Desk()
+    harness = LedgerHarness()
     async with leading(tmp_path) as engine:
-        sale = await engine.submit(desk.command(Service.CREDIT, Type.SALE))
+        sale = await engine.submit(harness.command(Service.CREDIT, Type.SALE))
         advices = [
-            desk.command(E_MONEY, Type.ADVICE, of=key, **OUTSIDER) for key in [sale.key, ABSENT] * 2
+            harness.command(E_MONEY, Type.ADVICE, of=key, **OUTSIDER)
+            for key in [sale.key, ABSENT] * 2
         ]
         responses = await asyncio.gather(*map(engine.submit, advices))
     assert [type(each) for each in responses] == [Refusal] * 4

@@ -15,48 +15,48 @@ from node.ledger.audit import differences, digest, rederive, totals, unlogged, v
 from node.ledger.commands import CardWrite, Service, Type, encode_batch
 from node.ledger.tables import MemoryStorage, Table, decode_record, encode
 from tests.node.ledger.days import Batches, days
-from tests.node.ledger.desk import Desk, approved
+from tests.node.ledger.harness import LedgerHarness, approved
 
 
 @pytest.fixture
-def busy(desk: Desk) -> Desk:
+def populated(harness: LedgerHarness) -> LedgerHarness:
     """A ledger with rows in most tables and transactions of most kinds."""
-    sale = approved(desk.do(Service.CREDIT, Type.SALE))
-    approved(desk.do(Service.CREDIT, Type.REFUND, 300, of=sale.key))
-    hold = approved(desk.do(Service.DCC, Type.AUTHORISE))
-    approved(desk.do(Service.DCC, Type.CAPTURE, 900, of=hold.key))
-    approved(desk.do(Service.E_MONEY, Type.TOP_UP, 5000))
-    tap = approved(desk.do(Service.E_MONEY, Type.SALE))
-    approved(desk.do(0, Type.CLOSE, token=""))
-    approved(desk.do(Service.E_MONEY, Type.ADVICE, of=tap.key, write=CardWrite.NOT_WRITTEN))
-    approved(desk.do(Service.POINT, Type.EARN, 50))
-    coupon = approved(desk.do(Service.COUPON, Type.REDEEM, 100))
-    approved(desk.do(Service.COUPON, Type.CANCEL, 100, of=coupon.key))
-    approved(desk.do(Service.COUPON, Type.REDEEM, 100))
-    approved(desk.do(Service.CREDIT, Type.REVERSAL, of="T1.20261123.900000.0200"))
-    desk.do(Service.CREDIT, Type.SALE, token="tok-DECLINE05")
-    approved(desk.do(Service.POINT, Type.CLOSE, token=""))
-    return desk
+    sale = approved(harness.do(Service.CREDIT, Type.SALE))
+    approved(harness.do(Service.CREDIT, Type.REFUND, 300, of=sale.key))
+    hold = approved(harness.do(Service.DCC, Type.AUTHORISE))
+    approved(harness.do(Service.DCC, Type.CAPTURE, 900, of=hold.key))
+    approved(harness.do(Service.E_MONEY, Type.TOP_UP, 5000))
+    tap = approved(harness.do(Service.E_MONEY, Type.SALE))
+    approved(harness.do(0, Type.CLOSE, token=""))
+    approved(harness.do(Service.E_MONEY, Type.ADVICE, of=tap.key, write=CardWrite.NOT_WRITTEN))
+    approved(harness.do(Service.POINT, Type.EARN, 50))
+    coupon = approved(harness.do(Service.COUPON, Type.REDEEM, 100))
+    approved(harness.do(Service.COUPON, Type.CANCEL, 100, of=coupon.key))
+    approved(harness.do(Service.COUPON, Type.REDEEM, 100))
+    approved(harness.do(Service.CREDIT, Type.REVERSAL, of="T1.20261123.900000.0200"))
+    harness.do(Service.CREDIT, Type.SALE, token="tok-DECLINE05")
+    approved(harness.do(Service.POINT, Type.CLOSE, token=""))
+    return harness
 
 
 @pytest.mark.parametrize("table", list(Table))
-def test_audit_detects_any_missing_row(busy: Desk, table: Table) -> None:
-    for lost, _ in busy.storage.scan(table):
+def test_audit_detects_any_missing_row(populated: LedgerHarness, table: Table) -> None:
+    for lost, _ in populated.storage.scan(table):
         less = MemoryStorage()
         for each in Table:
-            rows = [row for row in busy.storage.scan(each) if (each, row[0]) != (table, lost)]
+            rows = [row for row in populated.storage.scan(each) if (each, row[0]) != (table, lost)]
             less.put(each, rows)
-        found = verify(less) + differences(less, busy.storage)
+        found = verify(less) + differences(less, populated.storage)
         assert any(lost in problem for problem in found), lost
-        assert digest(less) != digest(busy.storage)
+        assert digest(less) != digest(populated.storage)
 
 
 @pytest.mark.parametrize(("table", "place"), [(Table.TOTAL, 1), (Table.CLOSING, 3)])
 def test_audit_detects_a_total_that_differs_from_its_transactions(
-    busy: Desk, table: Table, place: int
+    populated: LedgerHarness, table: Table, place: int
 ) -> None:
-    for key, row in busy.storage.scan(table):
-        changed = MemoryStorage(busy.storage)
+    for key, row in populated.storage.scan(table):
+        changed = MemoryStorage(populated.storage)
         value = msgspec.msgpack.decode(row, strict=False)
         part = value[1] if table is Table.TOTAL else value[2]
         part[place + 2 if table is Table.TOTAL else place] += 1
@@ -65,17 +65,19 @@ def test_audit_detects_a_total_that_differs_from_its_transactions(
 
 
 @pytest.mark.parametrize("change", [-1, 1])
-def test_audit_detects_a_balance_that_differs_from_its_records(busy: Desk, change: int) -> None:
-    (key, row), *_ = (each for each in busy.storage.scan(Table.BALANCE) if each[0][0] == "4")
+def test_audit_detects_a_balance_that_differs_from_its_records(
+    populated: LedgerHarness, change: int
+) -> None:
+    (key, row), *_ = (each for each in populated.storage.scan(Table.BALANCE) if each[0][0] == "4")
     balance, holder = msgspec.msgpack.decode(row)
-    changed = MemoryStorage(busy.storage)
+    changed = MemoryStorage(populated.storage)
     changed.put(Table.BALANCE, [(key, msgspec.msgpack.encode([balance + change, holder]))])
     assert any(key in problem for problem in verify(changed))
 
 
-def test_audit_names_an_undecodable_row(busy: Desk) -> None:
+def test_audit_names_an_undecodable_row(populated: LedgerHarness) -> None:
     for table in Table:
-        changed = MemoryStorage(busy.storage)
+        changed = MemoryStorage(populated.storage)
         changed.put(table, [("spoilt", b"\xc1")])
         assert any("spoilt" in problem for problem in verify(changed))
 
@@ -89,8 +91,8 @@ def test_ledger_digest_distinguishes_table_key_and_value_boundaries() -> None:
     assert len({digest(first), digest(second), digest(third), digest(MemoryStorage())}) == 4
 
 
-def test_replaying_the_log_reproduces_the_ledger(busy: Desk) -> None:
-    assert rederive(busy.storage, busy.log) == []
+def test_replaying_the_log_reproduces_the_ledger(populated: LedgerHarness) -> None:
+    assert rederive(populated.storage, populated.log) == []
 
 
 @given(days(), st.data())
@@ -115,8 +117,8 @@ def test_audit_checks_each_record_against_its_entry_when_the_log_is_pruned(
             assert any(key in problem for problem in unlogged(now, cut, less))
 
 
-def test_audit_totals_split_closed_and_open_amounts_by_service(busy: Desk) -> None:
-    sums = totals(busy.storage)
+def test_audit_totals_split_closed_and_open_amounts_by_service(populated: LedgerHarness) -> None:
+    sums = totals(populated.storage)
     assert set(sums) == {service.name for service in Service}
     credit = sums["CREDIT"]
     assert (credit["captured_minor"], credit["refunded_minor"]) == (1000, 300)

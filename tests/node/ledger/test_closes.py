@@ -9,48 +9,48 @@ from node.ledger.admission import admit
 from node.ledger.commands import CardWrite, Outcome, Receipt, Service, ServiceTotal, Type
 from node.ledger.tables import Table
 from tests.node.driver.alone import leading
-from tests.node.driver.test_under_way import asked
-from tests.node.ledger.desk import Desk, approved, declined
+from tests.node.driver.test_in_flight import make_command
+from tests.node.ledger.harness import LedgerHarness, approved, declined
 
 CREDIT, POINT = Service.CREDIT, Service.POINT
 
 
 def close(
-    desk: Desk,
+    harness: LedgerHarness,
     service: Service | int = 0,
     *,
     terminal: str = "T1",
     expected: tuple[ServiceTotal, ...] | None = None,
 ) -> Receipt:
-    return desk.do(service, Type.CLOSE, terminal=terminal, token="", expected=expected)
+    return harness.do(service, Type.CLOSE, terminal=terminal, token="", expected=expected)
 
 
-def test_close_covers_one_service_or_all_services_in_order(desk: Desk) -> None:
-    approved(desk.do(POINT, Type.EARN, 10))
-    approved(desk.do(CREDIT, Type.SALE))
-    assert approved(close(desk, POINT)).totals == (ServiceTotal(POINT, 1, 10),)
-    assert desk.open() == (ServiceTotal(CREDIT, 1, 1000),)
-    approved(desk.do(POINT, Type.EARN, 10))
-    assert [total.service for total in approved(close(desk)).totals] == [CREDIT, POINT]
+def test_close_covers_one_service_or_all_services_in_order(harness: LedgerHarness) -> None:
+    approved(harness.do(POINT, Type.EARN, 10))
+    approved(harness.do(CREDIT, Type.SALE))
+    assert approved(close(harness, POINT)).totals == (ServiceTotal(POINT, 1, 10),)
+    assert harness.open() == (ServiceTotal(CREDIT, 1, 1000),)
+    approved(harness.do(POINT, Type.EARN, 10))
+    assert [total.service for total in approved(close(harness)).totals] == [CREDIT, POINT]
 
 
-def test_close_without_transactions_is_approved_with_empty_totals(desk: Desk) -> None:
-    assert approved(close(desk)).totals == ()
-    assert approved(close(desk, CREDIT)).totals == (ServiceTotal(CREDIT),)
-    assert not list(desk.storage.scan(Table.CLOSING))
+def test_close_without_transactions_is_approved_with_empty_totals(harness: LedgerHarness) -> None:
+    assert approved(close(harness)).totals == ()
+    assert approved(close(harness, CREDIT)).totals == (ServiceTotal(CREDIT),)
+    assert not list(harness.storage.scan(Table.CLOSING))
 
 
-def test_reading_interim_totals_does_not_reset_them(desk: Desk) -> None:
+def test_reading_interim_totals_does_not_reset_them(harness: LedgerHarness) -> None:
     """The totals exclude declines, balance inquiries and authorisations."""
-    desk.do(CREDIT, Type.SALE, token="tok-DECLINE05")
-    desk.do(POINT, Type.BALANCE)
-    desk.do(CREDIT, Type.AUTHORISE)
-    assert desk.open() == ()
-    approved(desk.do(CREDIT, Type.SALE))
-    assert desk.open() == desk.open() == (ServiceTotal(CREDIT, 1, 1000),)
-    assert desk.open(CREDIT) == (ServiceTotal(CREDIT, 1, 1000),)
-    assert desk.open(POINT) == (ServiceTotal(POINT),)
-    assert desk.open(terminal="T-NEW") == ()
+    harness.do(CREDIT, Type.SALE, token="tok-DECLINE05")
+    harness.do(POINT, Type.BALANCE)
+    harness.do(CREDIT, Type.AUTHORISE)
+    assert harness.open() == ()
+    approved(harness.do(CREDIT, Type.SALE))
+    assert harness.open() == harness.open() == (ServiceTotal(CREDIT, 1, 1000),)
+    assert harness.open(CREDIT) == (ServiceTotal(CREDIT, 1, 1000),)
+    assert harness.open(POINT) == (ServiceTotal(POINT),)
+    assert harness.open(terminal="T-NEW") == ()
 
 
 @pytest.mark.parametrize(
@@ -61,11 +61,11 @@ def test_reading_interim_totals_does_not_reset_them(desk: Desk) -> None:
     ],
 )
 def test_close_is_approved_when_the_expected_totals_match(
-    desk: Desk, expected: tuple[ServiceTotal, ...]
+    harness: LedgerHarness, expected: tuple[ServiceTotal, ...]
 ) -> None:
-    approved(desk.do(CREDIT, Type.SALE))
-    approved(close(desk, expected=expected))
-    assert desk.open() == ()
+    approved(harness.do(CREDIT, Type.SALE))
+    approved(close(harness, expected=expected))
+    assert harness.open() == ()
 
 
 @pytest.mark.parametrize(
@@ -79,53 +79,53 @@ def test_close_is_approved_when_the_expected_totals_match(
     ],
 )
 def test_mismatched_close_returns_both_totals_and_resets_nothing(
-    desk: Desk, expected: tuple[ServiceTotal, ...]
+    harness: LedgerHarness, expected: tuple[ServiceTotal, ...]
 ) -> None:
-    approved(desk.do(CREDIT, Type.SALE))
-    command = desk.command(0, Type.CLOSE, token="", expected=expected)
-    (receipt,) = desk.apply(command)
+    approved(harness.do(CREDIT, Type.SALE))
+    command = harness.command(0, Type.CLOSE, token="", expected=expected)
+    (receipt,) = harness.apply(command)
     assert (receipt.outcome, receipt.response_code) == (Outcome.MISMATCH, "95")
     assert receipt.totals == (ServiceTotal(CREDIT, 1, 1000),)
     assert receipt.expected == expected
     assert receipt.reason
-    assert desk.open() == receipt.totals
-    (again,) = admit(desk.storage, (command,))
+    assert harness.open() == receipt.totals
+    (again,) = admit(harness.storage, (command,))
     assert isinstance(again, Receipt)
     assert (again.replayed, again.totals, again.expected) == (True, receipt.totals, expected)
-    assert approved(close(desk)).totals == receipt.totals, "a new key closes what is there"
+    assert approved(close(harness)).totals == receipt.totals, "a new key closes what is there"
 
 
-def test_a_terminal_id_changes_merchant_only_after_its_totals_are_closed(desk):
-    sale = approved(desk.do(CREDIT, Type.SALE, 50_000, merchant="M42"))
-    assert declined(desk.do(0, Type.CLOSE, merchant="M43"), "58").totals == ()
-    foreign = declined(desk.do(POINT, Type.EARN, merchant="M43"), "58")
-    approved(desk.do(POINT, Type.REVERSAL, of=foreign.key, merchant="M43"))
-    assert desk.do(0, Type.CLOSE, merchant="M42").totals == (ServiceTotal(CREDIT, 1, 50_000),)
+def test_a_terminal_id_changes_merchant_only_after_its_totals_are_closed(harness):
+    sale = approved(harness.do(CREDIT, Type.SALE, 50_000, merchant="M42"))
+    assert declined(harness.do(0, Type.CLOSE, merchant="M43"), "58").totals == ()
+    foreign = declined(harness.do(POINT, Type.EARN, merchant="M43"), "58")
+    approved(harness.do(POINT, Type.REVERSAL, of=foreign.key, merchant="M43"))
+    assert harness.do(0, Type.CLOSE, merchant="M42").totals == (ServiceTotal(CREDIT, 1, 50_000),)
 
-    approved(desk.do(CREDIT, Type.SALE, 700, merchant="M43"))
+    approved(harness.do(CREDIT, Type.SALE, 700, merchant="M43"))
     for kind in (Type.REFUND, Type.VOID, Type.REVERSAL):
-        declined(desk.do(CREDIT, kind, 50_000, of=sale.key, merchant="M42"), "58")
-    approved(desk.do(CREDIT, Type.VOID, 50_000, of=sale.key, merchant="M42", terminal="T2"))
-    assert desk.do(0, Type.CLOSE, merchant="M43").totals == (ServiceTotal(CREDIT, 1, 700),)
+        declined(harness.do(CREDIT, kind, 50_000, of=sale.key, merchant="M42"), "58")
+    approved(harness.do(CREDIT, Type.VOID, 50_000, of=sale.key, merchant="M42", terminal="T2"))
+    assert harness.do(0, Type.CLOSE, merchant="M43").totals == (ServiceTotal(CREDIT, 1, 700),)
 
 
-def test_a_shared_terminal_authorises_for_any_merchant(desk):
-    approved(desk.do(CREDIT, Type.SALE, merchant="M42"))
-    hold = approved(desk.do(CREDIT, Type.AUTHORISE, merchant="M43"))
-    declined(desk.do(CREDIT, Type.CAPTURE, of=hold.key, merchant="M43"), "58")
-    approved(desk.do(CREDIT, Type.CAPTURE, of=hold.key, merchant="M43", terminal="T2"))
+def test_a_shared_terminal_authorises_for_any_merchant(harness):
+    approved(harness.do(CREDIT, Type.SALE, merchant="M42"))
+    hold = approved(harness.do(CREDIT, Type.AUTHORISE, merchant="M43"))
+    declined(harness.do(CREDIT, Type.CAPTURE, of=hold.key, merchant="M43"), "58")
+    approved(harness.do(CREDIT, Type.CAPTURE, of=hold.key, merchant="M43", terminal="T2"))
 
 
-def test_another_merchants_advice_does_not_take_over_the_terminal(desk):
-    key = approved(desk.do(Service.E_MONEY, Type.TOP_UP)).key
-    approved(desk.do(Service.E_MONEY, Type.ADVICE, of=key, write=CardWrite.UNKNOWN))
+def test_another_merchants_advice_does_not_take_over_the_terminal(harness):
+    key = approved(harness.do(Service.E_MONEY, Type.TOP_UP)).key
+    approved(harness.do(Service.E_MONEY, Type.ADVICE, of=key, write=CardWrite.UNKNOWN))
     elsewhere = {"merchant": "M43", "terminal": "T2", "write": CardWrite.NOT_WRITTEN}
-    approved(desk.do(Service.E_MONEY, Type.ADVICE, of=key, **elsewhere))
-    assert desk.do(0, Type.CLOSE).totals == (ServiceTotal(Service.E_MONEY, 2, 1000, 1000),)
+    approved(harness.do(Service.E_MONEY, Type.ADVICE, of=key, **elsewhere))
+    assert harness.do(0, Type.CLOSE).totals == (ServiceTotal(Service.E_MONEY, 2, 1000, 1000),)
 
 
 async def test_interim_totals_are_hidden_from_another_merchant(tmp_path):
     async with leading(tmp_path) as engine:
-        await engine.submit(asked(1, merchant_id="M42", terminal_id="T7"))
+        await engine.submit(make_command(1, merchant_id="M42", terminal_id="T7"))
         found = await engine.interim("T7", 0)
     assert [len(interim_reply(found, each).totals) for each in ("M42", "M43")] == [1, 0]

@@ -9,15 +9,15 @@ from node.ledger.admission import Refusal, RefusalKind
 from node.ledger.apply import apply_payload
 from node.ledger.audit import digest
 from node.ledger.commands import PayloadError, Service, ServiceTotal, Type, encode_batch
-from tests.node.ledger.desk import Desk, approved, declined
+from tests.node.ledger.harness import LedgerHarness, approved, declined
 
 CREDIT = Service.CREDIT
 
 
-def test_empty_epoch_start_entry_leaves_the_ledger_unchanged(desk: Desk) -> None:
-    before = digest(desk.storage)
-    assert apply_payload(desk.storage, 1, b"") == ()
-    assert digest(desk.storage) == before
+def test_empty_epoch_start_entry_leaves_the_ledger_unchanged(harness: LedgerHarness) -> None:
+    before = digest(harness.storage)
+    assert apply_payload(harness.storage, 1, b"") == ()
+    assert digest(harness.storage) == before
 
 
 @pytest.mark.parametrize(
@@ -32,33 +32,36 @@ def test_empty_epoch_start_entry_leaves_the_ledger_unchanged(desk: Desk) -> None
     ],
 )
 def test_applying_a_malformed_payload_raises_payload_error(
-    desk: Desk, payload: bytes, what: str | None
+    harness: LedgerHarness, payload: bytes, what: str | None
 ) -> None:
     with pytest.raises(PayloadError, match=what):
-        apply_payload(desk.storage, 1, payload)
+        apply_payload(harness.storage, 1, payload)
 
 
-def test_duplicate_command_in_one_entry_is_applied_once(desk: Desk) -> None:
-    command = desk.command(CREDIT, Type.SALE)
-    first, second = desk.apply(command, command)
+def test_duplicate_command_in_one_entry_is_applied_once(harness: LedgerHarness) -> None:
+    command = harness.command(CREDIT, Type.SALE)
+    first, second = harness.apply(command, command)
     assert (first.replayed, second.replayed) == (False, True)
     assert second == msgspec.structs.replace(first, replayed=True)
-    assert desk.open() == (ServiceTotal(CREDIT, 1, 1000),)
+    assert harness.open() == (ServiceTotal(CREDIT, 1, 1000),)
 
 
-def test_a_key_reused_with_other_content_is_refused(desk: Desk) -> None:
-    approved(desk.do(CREDIT, Type.SALE, stan=7))
-    answer = desk.admit(desk.command(CREDIT, Type.SALE, 1001, stan=7))
+def test_a_key_reused_with_other_content_is_refused(harness: LedgerHarness) -> None:
+    approved(harness.do(CREDIT, Type.SALE, stan=7))
+    answer = harness.admit(harness.command(CREDIT, Type.SALE, 1001, stan=7))
     assert isinstance(answer, Refusal)
     assert (answer.kind, answer.response_code) == (RefusalKind.KEY_REUSED, "12")
 
 
-def test_key_reused_within_one_entry_is_declined_and_keeps_the_first_result(desk: Desk) -> None:
-    first, second = desk.apply(
-        desk.command(CREDIT, Type.SALE, stan=7), desk.command(CREDIT, Type.REFUND, 1001, stan=7)
+def test_key_reused_within_one_entry_is_declined_and_keeps_the_first_result(
+    harness: LedgerHarness,
+) -> None:
+    first, second = harness.apply(
+        harness.command(CREDIT, Type.SALE, stan=7),
+        harness.command(CREDIT, Type.REFUND, 1001, stan=7),
     )
     assert first.key == second.key
     declined(second, "12")
     assert not second.replayed
-    assert desk.inquire(first.key).receipt == first
-    assert desk.open() == (ServiceTotal(CREDIT, 1, 1000),)
+    assert harness.inquire(first.key).receipt == first
+    assert harness.open() == (ServiceTotal(CREDIT, 1, 1000),)

@@ -19,7 +19,7 @@ from node.ledger.commands import LOG_FORMATS, Dcc, Service, Type, encode_batch, 
 from node.ledger.references import failover_offset
 from node.ledger.tables import MemoryStorage, Table
 from tests.node.ledger.days import day
-from tests.node.ledger.desk import OFFER
+from tests.node.ledger.harness import OFFER
 
 
 def fixture_path(log_format):

@@ -35,11 +35,11 @@ from node.ledger.tables import (
 from tests.node.ledger.days import TERMINALS, Batches, day, days, run
 
 
-def new_approvals(heard: list[tuple[Command, Receipt]]) -> list[tuple[Command, Receipt]]:
+def new_approvals(results: list[tuple[Command, Receipt]]) -> list[tuple[Command, Receipt]]:
     """Return the approvals that are not replays."""
     return [
         (command, receipt)
-        for command, receipt in heard
+        for command, receipt in results
         if receipt.outcome == Outcome.APPROVED and not receipt.replayed
     ]
 
@@ -49,10 +49,10 @@ def test_generated_days_cover_every_transaction_type_decline_code_and_state() ->
     codes: Counter[str] = Counter()
     states: Counter[int] = Counter()
     for seed in range(60):
-        storage, heard = run(day(seed, 100))
-        for command, _ in new_approvals(heard):
+        storage, results = run(day(seed, 100))
+        for command, _ in new_approvals(results):
             approvals[command.service, command.type] += 1
-        codes.update(receipt.response_code for _, receipt in heard)
+        codes.update(receipt.response_code for _, receipt in results)
         states.update(decode_record(row).state for _, row in storage.scan(Table.RECORD))
     for service, kinds in ALLOWED.items():
         assert all(approvals[service, kind] >= 3 for kind in kinds), service.name
@@ -73,10 +73,10 @@ def test_ledger_passes_the_audit_after_every_entry(batches: Batches) -> None:
 def test_approved_amounts_equal_closed_plus_open_totals(
     batches: Batches,
 ) -> None:
-    storage, heard = run(batches)
+    storage, results = run(batches)
     sums: dict[int, int] = defaultdict(int)
     captured: dict[str, int] = {}
-    for command, receipt in new_approvals(heard):
+    for command, receipt in new_approvals(results):
         kind, amount = command.type, command.amount_minor
         if kind in (Type.SALE, Type.TOP_UP, Type.EARN, Type.REDEEM):
             captured[command.key] = amount
@@ -116,10 +116,10 @@ def _net(total: ServiceTotal) -> int:
 
 @given(days())
 def test_balances_match_the_approved_transactions_and_are_never_negative(batches: Batches) -> None:
-    _, heard = run(batches)
+    _, results = run(batches)
     balances: dict[tuple[int, str], int] = defaultdict(int)
     begun: dict[str, tuple[int, int]] = {}
-    for command, receipt in new_approvals(heard):
+    for command, receipt in new_approvals(results):
         if command.service not in (Service.E_MONEY, Service.POINT) or command.type == Type.CLOSE:
             continue
         account = (command.service, command.card_token)
@@ -145,10 +145,10 @@ def test_balances_match_the_approved_transactions_and_are_never_negative(batches
 def test_merchant_can_resolve_another_merchants_payment_only_while_it_is_unknown(
     batches: Batches,
 ) -> None:
-    _, heard = run(batches)
+    _, results = run(batches)
     begun: dict[str, Command] = {}
     unknown: set[str] = set()
-    for command, _ in new_approvals(heard):
+    for command, _ in new_approvals(results):
         original = begun.get(command.original_key)
         if original is None or command.type == Type.EARN:
             begun[command.key] = command
@@ -163,10 +163,10 @@ def test_merchant_can_resolve_another_merchants_payment_only_while_it_is_unknown
 
 @given(days())
 def test_reapplying_the_log_replays_its_receipts_and_changes_nothing(batches: Batches) -> None:
-    storage, heard = run(batches)
+    storage, results = run(batches)
     before = digest(storage)
     first: dict[str, Receipt] = {}
-    for _, receipt in heard:
+    for _, receipt in results:
         if receipt.response_code != "12":
             first.setdefault(receipt.key, msgspec.structs.replace(receipt, replayed=True))
     for index, (stamp, batch) in enumerate(batches, 100):
@@ -181,7 +181,7 @@ def test_results_do_not_depend_on_batch_boundaries(batches: Batches) -> None:
     _, together = run(batches)
     _, alone = run([(stamp, [command]) for stamp, batch in batches for command in batch])
 
-    def judged(heard: list[tuple[Command, Receipt]]) -> list[tuple[object, ...]]:
+    def outcomes(results: list[tuple[Command, Receipt]]) -> list[tuple[object, ...]]:
         return [
             (
                 receipt.key,
@@ -191,10 +191,10 @@ def test_results_do_not_depend_on_batch_boundaries(batches: Batches) -> None:
                 receipt.replayed,
                 receipt.totals,
             )
-            for _, receipt in heard
+            for _, receipt in results
         ]
 
-    assert judged(together) == judged(alone)
+    assert outcomes(together) == outcomes(alone)
 
 
 @given(days())

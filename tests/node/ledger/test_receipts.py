@@ -6,49 +6,52 @@ from node.api.messages import settle_command
 from node.ledger.audit import verify
 from node.ledger.commands import Service, Type
 from node.ledger.tables import MemoryStorage, Table, claim_key, encode
-from tests.node.api.front import sale
+from tests.node.api.fake_server import sale
 from tests.node.driver.alone import leading
-from tests.node.ledger.desk import DATE, START_MS, approved, declined
+from tests.node.ledger.harness import DATE, START_MS, approved, declined
 
 CREDIT, POINT = Service.CREDIT, Service.POINT
 
 
-def earn(desk, receipt_key, **fields):
-    return desk.do(POINT, Type.EARN, 10, of=receipt_key, **fields)
+def earn(harness, receipt_key, **fields):
+    return harness.do(POINT, Type.EARN, 10, of=receipt_key, **fields)
 
 
-def test_a_sales_receipt_earns_points_once_from_any_terminal_of_the_merchant(desk):
-    receipt = approved(desk.do(CREDIT, Type.SALE, token="tok-card")).key
-    declined(earn(desk, receipt, merchant="SHOP-2", terminal="T9"), "25")
-    first, second = (desk.command(POINT, Type.EARN, 10, of=receipt, terminal="T2") for _ in "12")
-    assert desk.admit(first) is None
-    assert [each.response_code for each in desk.apply(first, second)] == ["00", "94"]
-    assert desk.admit(first).replayed
-    assert first.key in declined(earn(desk, receipt, token="tok-other"), "94").reason
-    assert desk.balance(POINT) == 10
+def test_a_sales_receipt_earns_points_once_from_any_terminal_of_the_merchant(harness):
+    receipt = approved(harness.do(CREDIT, Type.SALE, token="tok-card")).key
+    declined(earn(harness, receipt, merchant="SHOP-2", terminal="T9"), "25")
+    first, second = (harness.command(POINT, Type.EARN, 10, of=receipt, terminal="T2") for _ in "12")
+    assert harness.admit(first) is None
+    assert [each.response_code for each in harness.apply(first, second)] == ["00", "94"]
+    assert harness.admit(first).replayed
+    assert first.key in declined(earn(harness, receipt, token="tok-other"), "94").reason
+    assert harness.balance(POINT) == 10
 
 
-def test_the_receipt_of_a_reversed_earn_can_still_be_used(desk):
-    refused = desk.command(POINT, Type.EARN, 10)
-    approved(desk.do(POINT, Type.REVERSAL, 10, of=refused.key))
-    approved(earn(desk, refused.key))
+def test_the_receipt_of_a_reversed_earn_can_still_be_used(harness):
+    refused = harness.command(POINT, Type.EARN, 10)
+    approved(harness.do(POINT, Type.REVERSAL, 10, of=refused.key))
+    approved(earn(harness, refused.key))
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_an_earn_of_unknown_outcome_and_its_receipt_award_points_once(desk, order):
-    delayed = desk.command(POINT, Type.EARN, 10)
-    later = desk.command(POINT, Type.EARN, 10, of=delayed.key)
-    assert [desk.apply(each)[0].response_code for each in (delayed, later)[::order]] == ["00", "94"]
+def test_an_earn_of_unknown_outcome_and_its_receipt_award_points_once(harness, order):
+    delayed = harness.command(POINT, Type.EARN, 10)
+    later = harness.command(POINT, Type.EARN, 10, of=delayed.key)
+    assert [harness.apply(each)[0].response_code for each in (delayed, later)[::order]] == [
+        "00",
+        "94",
+    ]
 
 
 @pytest.mark.parametrize("undo", [Type.CANCEL, Type.REVERSAL])
-def test_receipt_can_be_claimed_again_after_a_declined_or_undone_earn(desk, undo):
-    receipt = approved(desk.do(CREDIT, Type.SALE)).key
-    declined(earn(desk, receipt, token="tok-LOST41"), "41")
-    mistake = approved(earn(desk, receipt)).key
-    approved(desk.do(POINT, undo, 10, of=mistake))
-    declined(earn(desk, mistake), "57")
-    approved(earn(desk, receipt))
+def test_receipt_can_be_claimed_again_after_a_declined_or_undone_earn(harness, undo):
+    receipt = approved(harness.do(CREDIT, Type.SALE)).key
+    declined(earn(harness, receipt, token="tok-LOST41"), "41")
+    mistake = approved(earn(harness, receipt)).key
+    approved(harness.do(POINT, undo, 10, of=mistake))
+    declined(earn(harness, mistake), "57")
+    approved(earn(harness, receipt))
 
 
 @pytest.mark.parametrize(
@@ -60,21 +63,21 @@ def test_receipt_can_be_claimed_again_after_a_declined_or_undone_earn(desk, undo
         (Type.REVERSAL, 1000, "00"),
     ],
 )
-def test_a_returned_purchase_earns_no_points(desk, kind, amount, code):
-    receipt = approved(desk.do(CREDIT, Type.SALE)).key
-    approved(desk.do(CREDIT, kind, amount, of=receipt))
-    assert earn(desk, receipt).response_code == code
+def test_a_returned_purchase_earns_no_points(harness, kind, amount, code):
+    receipt = approved(harness.do(CREDIT, Type.SALE)).key
+    approved(harness.do(CREDIT, kind, amount, of=receipt))
+    assert earn(harness, receipt).response_code == code
 
 
-def test_points_cannot_be_claimed_for_a_receipt_older_than_30_days(desk):
-    approved(earn(desk, "T1.20261024.000001.0200"))
-    declined(earn(desk, "T1.20261023.000001.0200"), "57")
+def test_points_cannot_be_claimed_for_a_receipt_older_than_30_days(harness):
+    approved(earn(harness, "T1.20261024.000001.0200"))
+    declined(earn(harness, "T1.20261023.000001.0200"), "57")
 
 
-def test_audit_detects_a_corrupt_points_claim(desk):
-    receipt = approved(desk.do(CREDIT, Type.SALE)).key
-    approved(earn(desk, receipt))
-    damaged = MemoryStorage(desk.storage)
+def test_audit_detects_a_corrupt_points_claim(harness):
+    receipt = approved(harness.do(CREDIT, Type.SALE)).key
+    approved(earn(harness, receipt))
+    damaged = MemoryStorage(harness.storage)
     damaged.put(Table.CLAIM, [(claim_key("SHOP-1", receipt), encode(""))])
     assert any(receipt in problem for problem in verify(damaged))
 

@@ -14,65 +14,65 @@ from node.ledger.contracts import RegistryView, contracted_only, interim_refusal
 from node.ledger.registry import Contract, Merchant
 from node.ledger.tables import Table
 from node.ledger.windows import TERMINAL_ACTS, Act, Stop, Window, Windows
-from tests.node.ledger.desk import START_MS, Desk, approved, declined
+from tests.node.ledger.harness import START_MS, LedgerHarness, approved, declined
 
 MERCHANTS = {
     "MARKET": Merchant("", (Contract.CREDIT, Contract.E_MONEY, Contract.TRANSIT_IC)),
     "KIOSK": Merchant("", (Contract.TRANSIT_IC,)),
     "HOTEL": Merchant("", (Contract.CREDIT,)),
 }
-TOWN = Registry(MERCHANTS, {f"{name}-1": name for name in MERCHANTS})
+SAMPLE_REGISTRY = Registry(MERCHANTS, {f"{name}-1": name for name in MERCHANTS})
 
 
-def update(desk, wanted):
-    head, current = download(desk.storage.get)
+def update(harness, wanted):
+    head, current = download(harness.storage.get)
     parts = split(current, wanted, head.revision, message_bytes=340)
     return [registry.update_command(registry.decode_part(each)) for each in parts]
 
 
-def register(desk, wanted):
-    for command in update(desk, wanted):
-        approved(*desk.apply(command))
+def register(harness, wanted):
+    for command in update(harness, wanted):
+        approved(*harness.apply(command))
 
 
-def code(desk, merchant, service, kind, terminal="", **more):
+def code(harness, merchant, service, kind, terminal="", **more):
     terminal = terminal or f"{merchant}-1"
-    command = desk.command(service, kind, merchant=merchant, terminal=terminal, **more)
-    view = RegistryView(desk.storage.get)
-    checked = contracted_only(lambda: view, lambda commands: admit(desk.storage, commands))
-    at = windows.within_hours(lambda: windows.stored(desk.storage), checked, view.contracts)
-    return (at([command], desk.now_ms)[0] or desk.apply(command)[0]).response_code
+    command = harness.command(service, kind, merchant=merchant, terminal=terminal, **more)
+    view = RegistryView(harness.storage.get)
+    checked = contracted_only(lambda: view, lambda commands: admit(harness.storage, commands))
+    at = windows.within_hours(lambda: windows.stored(harness.storage), checked, view.contracts)
+    return (at([command], harness.now_ms)[0] or harness.apply(command)[0]).response_code
 
 
 def schedule(acts, *services):
     return Windows(1, (Window("w", 0, 2 * START_MS, (Stop(0, acts, services),)),))
 
 
-def test_a_registered_terminal_serves_only_its_merchant_and_contracts(desk):
-    register(desk, TOWN)
-    assert code(desk, "HOTEL", Service.CREDIT, Type.SALE) == "00"
-    assert code(desk, "HOTEL", Service.UNIONPAY, Type.SALE) == "57"
-    assert code(desk, "KIOSK", Service.E_MONEY, Type.TOP_UP) == "00"
-    assert code(desk, "HOTEL", Service.CREDIT, Type.AUTHORISE, "MARKET-1") == "58"
-    assert code(desk, "HOTEL", 0, Type.CLOSE, "MARKET-1") == "58"
-    assert code(desk, "HOTEL", Service.CREDIT, Type.AUTHORISE, "PHONE") == "00"
-    assert code(desk, "UNLISTED", Service.UNIONPAY, Type.SALE) == "00"
+def test_a_registered_terminal_serves_only_its_merchant_and_contracts(harness):
+    register(harness, SAMPLE_REGISTRY)
+    assert code(harness, "HOTEL", Service.CREDIT, Type.SALE) == "00"
+    assert code(harness, "HOTEL", Service.UNIONPAY, Type.SALE) == "57"
+    assert code(harness, "KIOSK", Service.E_MONEY, Type.TOP_UP) == "00"
+    assert code(harness, "HOTEL", Service.CREDIT, Type.AUTHORISE, "MARKET-1") == "58"
+    assert code(harness, "HOTEL", 0, Type.CLOSE, "MARKET-1") == "58"
+    assert code(harness, "HOTEL", Service.CREDIT, Type.AUTHORISE, "PHONE") == "00"
+    assert code(harness, "UNLISTED", Service.UNIONPAY, Type.SALE) == "00"
 
 
-def test_a_sale_can_be_replayed_and_refunded_after_its_contract_ends(desk):
-    sale = desk.do(Service.UNIONPAY, Type.SALE, merchant="HOTEL", terminal="HOTEL-1")
-    register(desk, TOWN)
-    assert code(desk, "HOTEL", Service.UNIONPAY, Type.SALE, stan=1) == "00"
-    assert code(desk, "HOTEL", Service.UNIONPAY, Type.REFUND, of=sale.key) == "00"
+def test_a_sale_can_be_replayed_and_refunded_after_its_contract_ends(harness):
+    sale = harness.do(Service.UNIONPAY, Type.SALE, merchant="HOTEL", terminal="HOTEL-1")
+    register(harness, SAMPLE_REGISTRY)
+    assert code(harness, "HOTEL", Service.UNIONPAY, Type.SALE, stan=1) == "00"
+    assert code(harness, "HOTEL", Service.UNIONPAY, Type.REFUND, of=sale.key) == "00"
 
 
-def test_the_previous_merchant_can_reverse_and_close_at_a_moved_terminal(desk):
-    sale = desk.do(Service.CREDIT, Type.SALE, merchant="OLD", terminal="HOTEL-1")
-    register(desk, TOWN)
-    assert code(desk, "HOTEL", Service.CREDIT, Type.SALE) == "58"
-    assert code(desk, "OLD", Service.CREDIT, Type.REVERSAL, "HOTEL-1", of=sale.key) == "00"
-    assert code(desk, "OLD", 0, Type.CLOSE, "HOTEL-1") == "00"
-    assert code(desk, "HOTEL", Service.CREDIT, Type.SALE) == "00"
+def test_the_previous_merchant_can_reverse_and_close_at_a_moved_terminal(harness):
+    sale = harness.do(Service.CREDIT, Type.SALE, merchant="OLD", terminal="HOTEL-1")
+    register(harness, SAMPLE_REGISTRY)
+    assert code(harness, "HOTEL", Service.CREDIT, Type.SALE) == "58"
+    assert code(harness, "OLD", Service.CREDIT, Type.REVERSAL, "HOTEL-1", of=sale.key) == "00"
+    assert code(harness, "OLD", 0, Type.CLOSE, "HOTEL-1") == "00"
+    assert code(harness, "HOTEL", Service.CREDIT, Type.SALE) == "00"
 
 
 @pytest.mark.parametrize(
@@ -80,32 +80,32 @@ def test_the_previous_merchant_can_reverse_and_close_at_a_moved_terminal(desk):
     [([Service.E_MONEY], {"MARKET", "UNLISTED"}), ([], {*MERCHANTS, "UNLISTED"})],
 )
 def test_close_of_all_services_is_refused_only_if_a_contracted_service_is_stopped(
-    desk, services, refused
+    harness, services, refused
 ):
-    register(desk, TOWN)
-    desk.apply(windows.order(schedule(TERMINAL_ACTS, *services)))
+    register(harness, SAMPLE_REGISTRY)
+    harness.apply(windows.order(schedule(TERMINAL_ACTS, *services)))
     for name in (*MERCHANTS, "UNLISTED"):
-        assert code(desk, name, 0, Type.CLOSE) == ("91" if name in refused else "00")
-        assert bool(interim_refusal(desk.storage, f"{name}-1", 0, START_MS)) == (name in refused)
-    assert code(desk, "KIOSK", Service.E_MONEY, Type.TOP_UP) == "91"
+        assert code(harness, name, 0, Type.CLOSE) == ("91" if name in refused else "00")
+        assert bool(interim_refusal(harness.storage, f"{name}-1", 0, START_MS)) == (name in refused)
+    assert code(harness, "KIOSK", Service.E_MONEY, Type.TOP_UP) == "91"
 
 
-def test_contracts_apply_to_the_interim_totals_of_an_unlisted_terminal(desk):
-    register(desk, Registry(MERCHANTS))
+def test_contracts_apply_to_the_interim_totals_of_an_unlisted_terminal(harness):
+    register(harness, Registry(MERCHANTS))
     for name in ("HOTEL", "MARKET"):
-        assert code(desk, name, Service.CREDIT, Type.SALE) == "00"
-    desk.apply(windows.order(schedule(TERMINAL_ACTS, Service.E_MONEY)))
-    assert not interim_refusal(desk.storage, "HOTEL-1", 0, START_MS)
-    assert interim_refusal(desk.storage, "MARKET-1", 0, START_MS)
+        assert code(harness, name, Service.CREDIT, Type.SALE) == "00"
+    harness.apply(windows.order(schedule(TERMINAL_ACTS, Service.E_MONEY)))
+    assert not interim_refusal(harness.storage, "HOTEL-1", 0, START_MS)
+    assert interim_refusal(harness.storage, "MARKET-1", 0, START_MS)
 
 
-def test_interleaved_repeated_and_abandoned_registry_updates_are_atomic(desk):
+def test_interleaved_repeated_and_abandoned_registry_updates_are_atomic(harness):
     rng, live, outcomes = random.Random(1), Registry(), set()
 
     def draw():
         owners = {f"T{n}": rng.choice(list(MERCHANTS)) for n in rng.sample(range(12), 8)}
         wanted = Registry(MERCHANTS, owners)
-        return wanted, update(desk, wanted)
+        return wanted, update(harness, wanted)
 
     uploads = [draw(), draw()]
     for _ in range(45):
@@ -113,52 +113,54 @@ def test_interleaved_repeated_and_abandoned_registry_updates_are_atomic(desk):
             uploads.reverse()
         wanted, commands = uploads[0]
         command = commands.pop(0)
-        (receipt,) = desk.apply(command)
-        assert desk.apply(command)[0].replayed
+        (receipt,) = harness.apply(command)
+        assert harness.apply(command)[0].replayed
         outcomes.add(receipt.reason)
         if not commands and not receipt.reason:
             live = wanted
-        view = RegistryView(desk.storage.get)
+        view = RegistryView(harness.storage.get)
         assert all(view.merchant_of(f"T{n}") == live.terminals.get(f"T{n}", "") for n in range(12))
         if not commands or receipt.reason:
             uploads[0] = draw()
     assert len(outcomes) == 3
-    assert download(desk.storage.get)[1] == live != Registry()
-    assert rederive(desk.storage, desk.log) == []
+    assert download(harness.storage.get)[1] == live != Registry()
+    assert rederive(harness.storage, harness.log) == []
 
 
-def test_registry_update_with_a_lost_or_malformed_part_does_not_commit(desk):
-    first, _, *rest = update(desk, TOWN)
-    approved(*desk.apply(first))
+def test_registry_update_with_a_lost_or_malformed_part_does_not_commit(harness):
+    first, _, *rest = update(harness, SAMPLE_REGISTRY)
+    approved(*harness.apply(first))
     misplaced = '{"upload":"a","base":0,"number":0,"last":true,"terminals":{"4096":{"T":"M"}}}'
     for command in (*rest, control_command("registry.a-0", misplaced)):
-        declined(*desk.apply(command), "57")
-    assert download(desk.storage.get)[1] == Registry()
+        declined(*harness.apply(command), "57")
+    assert download(harness.storage.get)[1] == Registry()
 
 
 def test_audit_detects_a_lost_registry_shard():
-    desk = Desk()
-    register(desk, TOWN)
-    key = registry.read_head(desk.storage.get).key(registry.merchant_shard("KIOSK"))
-    desk.storage.put(Table.REGISTRY, [(key, msgspec.msgpack.encode({}))])
-    assert "registry: terminal KIOSK-1 belongs to unknown merchant KIOSK" in verify(desk.storage)
+    harness = LedgerHarness()
+    register(harness, SAMPLE_REGISTRY)
+    key = registry.read_head(harness.storage.get).key(registry.merchant_shard("KIOSK"))
+    harness.storage.put(Table.REGISTRY, [(key, msgspec.msgpack.encode({}))])
+    assert "registry: terminal KIOSK-1 belongs to unknown merchant KIOSK" in verify(harness.storage)
 
 
-def test_registry_and_window_history_are_not_written_until_the_upgrade_is_finished(desk):
-    (answer,) = supported_only(lambda: 3, lambda commands: [None])(update(desk, TOWN)[:1])
+def test_registry_and_window_history_are_not_written_until_the_upgrade_is_finished(harness):
+    (answer,) = supported_only(lambda: 3, lambda commands: [None])(
+        update(harness, SAMPLE_REGISTRY)[:1]
+    )
     assert isinstance(answer, Refusal)
     assert "upgrade finish" in answer.message
     assert "upgrade finish" in Windows().refusal(schedule((Act.WEB,)), 0, log_format=3)
-    desk.apply(windows.order(schedule(TERMINAL_ACTS)), log_format=3)
-    assert not list(desk.storage.scan(Table.HISTORY))
-    assert b"rolled_back" not in windows.encode_windows(windows.stored(desk.storage))
+    harness.apply(windows.order(schedule(TERMINAL_ACTS)), log_format=3)
+    assert not list(harness.storage.scan(Table.HISTORY))
+    assert b"rolled_back" not in windows.encode_windows(windows.stored(harness.storage))
 
 
-def test_registry_rows_of_log_format_4_keep_their_digest(desk):
+def test_registry_rows_of_log_format_4_keep_their_digest(harness):
     text = (
         '{"upload":"a","base":0,"number":0,"last":true,"terminals":{"6752":{"T":"M"}},'
         '"merchants":{"672":{"M":["店",[1,100],[["fax","0300000000"]],"ja"]}}}'
     )
-    approved(*desk.apply(control_command("registry.a-0", text), log_format=4))
-    desk.apply(windows.order(schedule((Act.WEB,))), log_format=4)
-    assert digest(desk.storage).hex()[:32] == "6079a407c25c2c9621943f54fe3f13db"
+    approved(*harness.apply(control_command("registry.a-0", text), log_format=4))
+    harness.apply(windows.order(schedule((Act.WEB,))), log_format=4)
+    assert digest(harness.storage).hex()[:32] == "6079a407c25c2c9621943f54fe3f13db"

@@ -21,7 +21,7 @@ from node.ledger.commands import (
     Type,
 )
 from node.ledger.services import AUTHORISATION_LIFE_MS
-from tests.node.ledger.desk import OFFER, Desk, approved, declined
+from tests.node.ledger.harness import OFFER, LedgerHarness, approved, declined
 
 AUTHORISE, CAPTURE, SALE, VOID = Type.AUTHORISE, Type.CAPTURE, Type.SALE, Type.VOID
 REFUND, REVERSAL, CANCEL = Type.REFUND, Type.REVERSAL, Type.CANCEL
@@ -37,25 +37,27 @@ SELLING = (*CARDS, Service.J_DEBIT, E_MONEY)
 FILLED_BY = {E_MONEY: TOP_UP, POINT: EARN}
 
 
-def asked(desk: Desk, act: Act, **fields: Any) -> Command:
+def command_for(harness: LedgerHarness, act: Act, **fields: Any) -> Command:
     """Build the command for a step of a payment's history."""
     if isinstance(act, CardWrite):
-        return desk.command(**{"kind": Type.ADVICE, "write": act, **fields})
+        return harness.command(**{"kind": Type.ADVICE, "write": act, **fields})
     kind, amount = act if isinstance(act, tuple) else (act, None)
-    return desk.command(**{"kind": kind, "amount": amount, **fields})
+    return harness.command(**{"kind": kind, "amount": amount, **fields})
 
 
-def lived(desk: Desk, service: Service, acts: list[Act]) -> str:
+def apply_history(harness: LedgerHarness, service: Service, acts: list[Act]) -> str:
     """Apply a payment and its follow-ups, and return the payment's key.
 
     Where an account is kept it held 5,000; nothing else is open at the terminal.
     """
     if service in FILLED_BY:
-        approved(desk.do(service, FILLED_BY[service], 5000))
-        approved(desk.do(0, Type.CLOSE, token=""))
-    begun = approved(desk.apply(asked(desk, acts[0], service=service))[0])
+        approved(harness.do(service, FILLED_BY[service], 5000))
+        approved(harness.do(0, Type.CLOSE, token=""))
+    begun = approved(harness.apply(command_for(harness, acts[0], service=service))[0])
     for act in acts[1:]:
-        receipt = approved(desk.apply(asked(desk, act, service=service, of=begun.key))[0])
+        receipt = approved(
+            harness.apply(command_for(harness, act, service=service, of=begun.key))[0]
+        )
         assert receipt.state == State.DONE
     return begun.key
 
@@ -89,7 +91,7 @@ def lived(desk: Desk, service: Service, acts: list[Act]) -> str:
     ],
 )
 def test_follow_ups_update_the_payment_state_totals_and_balance(
-    desk: Desk,
+    harness: LedgerHarness,
     services: tuple[Service, ...],
     acts: list[Act],
     state: State,
@@ -97,9 +99,9 @@ def test_follow_ups_update_the_payment_state_totals_and_balance(
     change: int,
 ) -> None:
     for service in services:
-        record = desk.inquire(lived(desk, service, acts))
+        record = harness.inquire(apply_history(harness, service, acts))
         open_ = ServiceTotal(service, *total)
-        assert (record.state, desk.open(service)) == (state, (open_,))
+        assert (record.state, harness.open(service)) == (state, (open_,))
         assert (record.captured_minor, record.refunded_minor) == (
             open_.captured_minor,
             open_.refunded_minor,
@@ -107,10 +109,10 @@ def test_follow_ups_update_the_payment_state_totals_and_balance(
         writes = [act for act in acts if isinstance(act, CardWrite)]
         assert record.card_write == (writes[-1] if writes else 0)
         if service in FILLED_BY:
-            assert desk.balance(service) == 5000 + change
+            assert harness.balance(service) == 5000 + change
 
 
-Said = tuple[RefusalKind, str, str]
+Expected = tuple[RefusalKind, str, str]
 """Kind and field of the refusal; the code of the decline where it is found only at apply."""
 
 MUCH = (RefusalKind.EXCEEDS_REMAINING, "amount_minor", "61")
@@ -126,20 +128,20 @@ MEANING = (RefusalKind.NOT_ALLOWED, "card_write", "57")
 STRANGE = "T1.20261123.000777.0100"
 
 
-def refused(desk: Desk, command: Command, said: Said) -> None:
+def assert_refused(harness: LedgerHarness, command: Command, refusal: Expected) -> None:
     """Assert that admission refuses the command, and that apply declines it with no effect."""
-    answer = desk.admit(command)
+    answer = harness.admit(command)
     assert isinstance(answer, Refusal), answer
-    assert (answer.kind, answer.field) == said[:2], answer
-    assert answer.response_code == ("25" if said in (NOT_FOUND, HIDDEN) else "30")
-    before = desk.open()
-    declined(desk.apply(command)[0], said[2])
-    assert desk.open() == before
+    assert (answer.kind, answer.field) == refusal[:2], answer
+    assert answer.response_code == ("25" if refusal in (NOT_FOUND, HIDDEN) else "30")
+    before = harness.open()
+    declined(harness.apply(command)[0], refusal[2])
+    assert harness.open() == before
 
 
 # What the payment has seen, what is asked of it then, and what is said of that.
 @pytest.mark.parametrize(
-    ("service", "acts", "act", "more", "said"),
+    ("service", "acts", "act", "more", "refusal"),
     [
         (CREDIT, [AUTHORISE], (CAPTURE, 1001), {}, MUCH),
         (CREDIT, [AUTHORISE, (CAPTURE, 1)], (CAPTURE, 1), {}, STATE),
@@ -187,38 +189,47 @@ def refused(desk: Desk, command: Command, said: Said) -> None:
     ],
 )
 def test_follow_up_that_conflicts_with_the_original_payment_is_refused(
-    desk: Desk, service: Service, acts: list[Act], act: Act, more: dict[str, Any], said: Said
+    harness: LedgerHarness,
+    service: Service,
+    acts: list[Act],
+    act: Act,
+    more: dict[str, Any],
+    refusal: Expected,
 ) -> None:
-    key = lived(desk, service, acts)
-    refused(desk, asked(desk, act, **{"service": service, "of": key, **more}), said)
+    key = apply_history(harness, service, acts)
+    assert_refused(
+        harness, command_for(harness, act, **{"service": service, "of": key, **more}), refusal
+    )
 
 
-def test_follow_up_of_a_capture_is_refused_with_the_key_of_the_authorisation(desk: Desk) -> None:
-    original = approved(desk.do(CREDIT, AUTHORISE))
-    captured = approved(desk.do(CREDIT, CAPTURE, of=original.key))
+def test_follow_up_of_a_capture_is_refused_with_the_key_of_the_authorisation(
+    harness: LedgerHarness,
+) -> None:
+    original = approved(harness.do(CREDIT, AUTHORISE))
+    captured = approved(harness.do(CREDIT, CAPTURE, of=original.key))
     for kind in (VOID, REFUND, REVERSAL):
-        command = desk.command(CREDIT, kind, of=captured.key)
-        answer = desk.admit(command)
+        command = harness.command(CREDIT, kind, of=captured.key)
+        answer = harness.admit(command)
         assert isinstance(answer, Refusal)
         assert original.key in answer.message
-        refused(desk, command, KIND)
+        assert_refused(harness, command, KIND)
 
 
 def test_any_terminal_of_the_merchant_can_capture_an_authorisation_until_it_expires(
-    desk: Desk,
+    harness: LedgerHarness,
 ) -> None:
     """Expiry uses the log entry's timestamp, because admission has no clock."""
-    fresh, stale = (approved(desk.do(CREDIT, AUTHORISE)) for _ in range(2))
-    desk.now_ms = fresh.settled_at_ms + AUTHORISATION_LIFE_MS - 2
-    approved(desk.do(CREDIT, CAPTURE, of=fresh.key, terminal="T2"))
-    assert desk.open(terminal="T1") == ()
-    assert desk.open(terminal="T2") == (ServiceTotal(CREDIT, 1, 1000),)
-    desk.now_ms = stale.settled_at_ms + AUTHORISATION_LIFE_MS - 1
-    command = desk.command(CREDIT, CAPTURE, of=stale.key)
-    assert desk.admit(command) is None
-    declined(desk.apply(command)[0], "21")
-    assert desk.state(stale.key) is State.EXPIRED
-    refused(desk, desk.command(CREDIT, CAPTURE, of=stale.key), STATE)
+    fresh, stale = (approved(harness.do(CREDIT, AUTHORISE)) for _ in range(2))
+    harness.now_ms = fresh.settled_at_ms + AUTHORISATION_LIFE_MS - 2
+    approved(harness.do(CREDIT, CAPTURE, of=fresh.key, terminal="T2"))
+    assert harness.open(terminal="T1") == ()
+    assert harness.open(terminal="T2") == (ServiceTotal(CREDIT, 1, 1000),)
+    harness.now_ms = stale.settled_at_ms + AUTHORISATION_LIFE_MS - 1
+    command = harness.command(CREDIT, CAPTURE, of=stale.key)
+    assert harness.admit(command) is None
+    declined(harness.apply(command)[0], "21")
+    assert harness.state(stale.key) is State.EXPIRED
+    assert_refused(harness, harness.command(CREDIT, CAPTURE, of=stale.key), STATE)
 
 
 # -- reversals -----------------------------------------------------------------------------------
@@ -236,100 +247,109 @@ def test_any_terminal_of_the_merchant_can_capture_an_authorisation_until_it_expi
 )
 @pytest.mark.parametrize("service", [CREDIT, Service.DCC])
 def test_reversal_of_a_declined_or_undone_payment_is_approved_with_no_effect(
-    desk: Desk, service: Service, begins: Type, token: str, undone_by: Type | None
+    harness: LedgerHarness, service: Service, begins: Type, token: str, undone_by: Type | None
 ) -> None:
-    original = desk.do(service, begins, token=token)
+    original = harness.do(service, begins, token=token)
     if undone_by:
-        approved(desk.do(service, undone_by, of=original.key))
-    before = desk.open(), desk.state(original.key)
-    command = desk.command(service, REVERSAL, of=original.key, token=token)
-    assert desk.admit(command) is None
-    approved(desk.apply(command)[0])
-    assert (desk.open(), desk.state(original.key)) == before
+        approved(harness.do(service, undone_by, of=original.key))
+    before = harness.open(), harness.state(original.key)
+    command = harness.command(service, REVERSAL, of=original.key, token=token)
+    assert harness.admit(command) is None
+    approved(harness.apply(command)[0])
+    assert (harness.open(), harness.state(original.key)) == before
 
 
-def test_log_format_2_declines_the_reversal_of_an_expired_or_declined_payment(desk: Desk) -> None:
+def test_log_format_2_declines_the_reversal_of_an_expired_or_declined_payment(
+    harness: LedgerHarness,
+) -> None:
     """A replica of an older release applies the same entry and must get the same result."""
-    hold = approved(desk.do(CREDIT, AUTHORISE))
-    desk.now_ms += AUTHORISATION_LIFE_MS
-    late = desk.command(CREDIT, REVERSAL, of=hold.key)
-    declined(desk.apply(late, log_format=2)[0], "21")
-    assert desk.state(hold.key) is State.EXPIRED
-    original = declined(desk.do(CREDIT, SALE, token="tok-DECLINE05"), "05")
-    command = desk.command(CREDIT, REVERSAL, of=original.key, token="tok-DECLINE05")
-    declined(desk.apply(command, log_format=2)[0], "21")
+    hold = approved(harness.do(CREDIT, AUTHORISE))
+    harness.now_ms += AUTHORISATION_LIFE_MS
+    late = harness.command(CREDIT, REVERSAL, of=hold.key)
+    declined(harness.apply(late, log_format=2)[0], "21")
+    assert harness.state(hold.key) is State.EXPIRED
+    original = declined(harness.do(CREDIT, SALE, token="tok-DECLINE05"), "05")
+    command = harness.command(CREDIT, REVERSAL, of=original.key, token="tok-DECLINE05")
+    declined(harness.apply(command, log_format=2)[0], "21")
 
 
-def test_early_reversal_declines_its_original_when_that_arrives(desk: Desk) -> None:
+def test_early_reversal_declines_its_original_when_that_arrives(harness: LedgerHarness) -> None:
     """Only another reversal may refer to the tombstone."""
-    late = desk.command(CREDIT, SALE)
+    late = harness.command(CREDIT, SALE)
     for _ in range(2):
-        reversal = desk.command(CREDIT, REVERSAL, of=late.key)
-        assert desk.admit(reversal) is None
-        approved(desk.apply(reversal)[0])
-        assert desk.state(late.key) is State.REVERSED
+        reversal = harness.command(CREDIT, REVERSAL, of=late.key)
+        assert harness.admit(reversal) is None
+        approved(harness.apply(reversal)[0])
+        assert harness.state(late.key) is State.REVERSED
     for kind in (VOID, REFUND):
-        refused(desk, desk.command(CREDIT, kind, of=late.key), STATE)
-    refused(desk, desk.command(CREDIT, REVERSAL, of=late.key, terminal="T2"), STATE)
+        assert_refused(harness, harness.command(CREDIT, kind, of=late.key), STATE)
+    assert_refused(harness, harness.command(CREDIT, REVERSAL, of=late.key, terminal="T2"), STATE)
 
-    answer = desk.admit(late)
+    answer = harness.admit(late)
     assert isinstance(answer, Receipt)
     declined(answer, "21")
     assert (answer.key, answer.replayed) == (late.key, True)
-    assert desk.apply(late)[0] == answer, "apply says the same"
-    assert desk.apply(late)[0] == answer, "and again"
-    assert desk.inquire(late.key).receipt.outcome == Outcome.DECLINED
-    assert desk.open() == ()
+    assert harness.apply(late)[0] == answer, "apply says the same"
+    assert harness.apply(late)[0] == answer, "and again"
+    assert harness.inquire(late.key).receipt.outcome == Outcome.DECLINED
+    assert harness.open() == ()
 
 
 # -- the holder's currency -----------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("kind", [CAPTURE, REFUND, VOID, REVERSAL])
-def test_dcc_follow_up_must_use_the_currency_and_rate_of_the_offer(desk: Desk, kind: Type) -> None:
+def test_dcc_follow_up_must_use_the_currency_and_rate_of_the_offer(
+    harness: LedgerHarness, kind: Type
+) -> None:
     """Another rate would charge an amount that the cardholder did not accept."""
-    original = approved(desk.do(Service.DCC, AUTHORISE if kind is CAPTURE else SALE))
+    original = approved(harness.do(Service.DCC, AUTHORISE if kind is CAPTURE else SALE))
     for other, field in (
         (Dcc(617, "EUR", "0.00617"), "dcc.card_currency"),
         (Dcc(66_700, "USD", "0.667"), "dcc.rate"),
     ):
-        command = desk.command(Service.DCC, kind, of=original.key, dcc=other)
-        refused(desk, command, (RefusalKind.ORIGINAL_DIFFERS, field, "57"))
-    approved(desk.do(Service.DCC, kind, of=original.key, dcc=OFFER))
+        command = harness.command(Service.DCC, kind, of=original.key, dcc=other)
+        assert_refused(harness, command, (RefusalKind.ORIGINAL_DIFFERS, field, "57"))
+    approved(harness.do(Service.DCC, kind, of=original.key, dcc=OFFER))
 
 
-def holders(desk: Desk, receipt: Receipt) -> int:
+def cardholder_amount(harness: LedgerHarness, receipt: Receipt) -> int:
     """Return a transaction's recorded amount in the cardholder's currency."""
-    dcc = desk.inquire(receipt.key).dcc
+    dcc = harness.inquire(receipt.key).dcc
     assert dcc is not None
     assert (dcc.card_currency, dcc.rate) == (OFFER.card_currency, OFFER.rate)
     return dcc.card_amount_minor
 
 
 def test_cardholder_amount_is_computed_from_the_dcc_offer_not_taken_from_the_terminal(
-    desk: Desk,
+    harness: LedgerHarness,
 ) -> None:
-    original = approved(desk.do(Service.DCC, AUTHORISE))
+    original = approved(harness.do(Service.DCC, AUTHORISE))
     stated = Dcc(601, "USD", "0.00667")
-    capture = desk.do(Service.DCC, CAPTURE, 900, of=original.key, dcc=stated)
-    assert holders(desk, approved(capture)) == 600
-    assert holders(desk, approved(desk.do(Service.DCC, VOID, 900, of=original.key))) == 600
-    sale = approved(desk.do(Service.DCC, SALE))
-    assert holders(desk, approved(desk.do(Service.DCC, VOID, of=sale.key))) == 667
+    capture = harness.do(Service.DCC, CAPTURE, 900, of=original.key, dcc=stated)
+    assert cardholder_amount(harness, approved(capture)) == 600
+    assert (
+        cardholder_amount(harness, approved(harness.do(Service.DCC, VOID, 900, of=original.key)))
+        == 600
+    )
+    sale = approved(harness.do(Service.DCC, SALE))
+    assert cardholder_amount(harness, approved(harness.do(Service.DCC, VOID, of=sale.key))) == 667
 
 
 @given(st.lists(st.integers(1, 400), min_size=1, max_size=12), st.integers(1, 1000))
 def test_dcc_partial_refunds_sum_to_exactly_the_charged_amount(
     amounts: list[int], captured: int
 ) -> None:
-    desk = Desk()
-    original = approved(desk.do(Service.DCC, AUTHORISE))
-    charged = holders(desk, approved(desk.do(Service.DCC, CAPTURE, captured, of=original.key)))
+    harness = LedgerHarness()
+    original = approved(harness.do(Service.DCC, AUTHORISE))
+    charged = cardholder_amount(
+        harness, approved(harness.do(Service.DCC, CAPTURE, captured, of=original.key))
+    )
     left, given_back = captured, 0
     for amount in [*amounts, 1000]:
         if left:
-            refund = desk.do(Service.DCC, REFUND, min(amount, left), of=original.key)
-            given_back += holders(desk, approved(refund))
+            refund = harness.do(Service.DCC, REFUND, min(amount, left), of=original.key)
+            given_back += cardholder_amount(harness, approved(refund))
             left -= min(amount, left)
             assert given_back <= charged
     assert given_back == charged

@@ -13,7 +13,7 @@ from node.ledger.apply import approval_code
 from node.ledger.commands import Command, Receipt, Service, State, Type
 from node.ledger.services import AMOUNT_MAX_MINOR, SUM_MAX_MINOR, WORDINGS
 from node.ledger.tables import MemoryStorage, Table
-from tests.node.ledger.desk import Desk, approved, declined
+from tests.node.ledger.harness import LedgerHarness, approved, declined
 
 CARD = {Type.AUTHORISE, Type.CAPTURE, Type.SALE, Type.VOID, Type.REFUND, Type.REVERSAL}
 TABLE = {
@@ -37,20 +37,20 @@ ALL = [(service, kind) for service in Service for kind in Type if kind < Type.CL
 
 @pytest.mark.parametrize(("service", "kind"), ALL)
 def test_transaction_type_unsupported_by_the_service_is_refused_and_declined(
-    desk: Desk, service: Service, kind: Type
+    harness: LedgerHarness, service: Service, kind: Type
 ) -> None:
-    command = desk.command(service, kind, of="T1.20261123.999999.0200")
-    answer = desk.admit(command)
+    command = harness.command(service, kind, of="T1.20261123.999999.0200")
+    answer = harness.admit(command)
     refused = isinstance(answer, Refusal) and answer.kind is RefusalKind.NOT_ALLOWED
     assert refused == (kind not in TABLE[service])
     if refused:
-        declined(desk.apply(command)[0], "57")
+        declined(harness.apply(command)[0], "57")
 
 
 def test_rrn_and_approval_code_depend_only_on_the_log_position() -> None:
-    desk, other = Desk(), Desk()
-    first = desk.apply(*(desk.command(Service.CREDIT, Type.SALE) for _ in range(3)))
-    second = desk.apply(desk.command(Service.CREDIT, Type.SALE))
+    harness, other = LedgerHarness(), LedgerHarness()
+    first = harness.apply(*(harness.command(Service.CREDIT, Type.SALE) for _ in range(3)))
+    second = harness.apply(harness.command(Service.CREDIT, Type.SALE))
     references = [receipt.rrn for receipt in (*first, *second)]
     assert references == ["000000001000", "000000001001", "000000001002", "000000002000"]
     codes = [receipt.approval_code for receipt in (*first, *second)]
@@ -83,47 +83,51 @@ def test_approval_codes_are_unique_across_16_full_batches() -> None:
     ],
 )
 def test_a_test_token_is_declined_with_the_code_it_ends_with(
-    desk: Desk, service: Service, kind: Type, ending: str
+    harness: LedgerHarness, service: Service, kind: Type, ending: str
 ) -> None:
-    receipt = declined(desk.do(service, kind, token=f"tok-7f-{ending}"), ending[-2:])
+    receipt = declined(harness.do(service, kind, token=f"tok-7f-{ending}"), ending[-2:])
     assert receipt.state == State.DECLINED
     assert receipt.approval_code == ""
     assert receipt.reason
-    assert desk.state(receipt.key) is State.DECLINED
-    assert desk.open() == ()
+    assert harness.state(receipt.key) is State.DECLINED
+    assert harness.open() == ()
 
 
 @pytest.mark.parametrize("amount", [0, -1, AMOUNT_MAX_MINOR + 1, 2**63 - 1, -(2**63)])
-def test_an_amount_out_of_range_that_reached_the_log_is_a_decline(desk: Desk, amount: int) -> None:
-    declined(desk.do(Service.CREDIT, Type.SALE, amount), "13")
+def test_an_amount_out_of_range_that_reached_the_log_is_a_decline(
+    harness: LedgerHarness, amount: int
+) -> None:
+    declined(harness.do(Service.CREDIT, Type.SALE, amount), "13")
 
 
-def test_payment_that_would_overflow_a_total_is_declined(desk: Desk) -> None:
-    sale = approved(desk.do(Service.CREDIT, Type.SALE, AMOUNT_MAX_MINOR))
+def test_payment_that_would_overflow_a_total_is_declined(harness: LedgerHarness) -> None:
+    sale = approved(harness.do(Service.CREDIT, Type.SALE, AMOUNT_MAX_MINOR))
     full = SUM_MAX_MINOR - 5
-    storage = MemoryStorage(desk.storage)
+    storage = MemoryStorage(harness.storage)
     storage.put(Table.TOTAL, [("T1", msgspec.msgpack.encode({1: [1, 1, 1, full, full, full]}))])
-    desk.storage, kept = storage, desk.storage
-    declined(desk.do(Service.CREDIT, Type.SALE, 6), "61")
-    declined(desk.do(Service.CREDIT, Type.VOID, AMOUNT_MAX_MINOR, of=sale.key), "61")
-    declined(desk.do(Service.CREDIT, Type.REFUND, 6, of=sale.key), "61")
-    hold = approved(desk.do(Service.CREDIT, Type.AUTHORISE, 6))
-    declined(desk.do(Service.CREDIT, Type.CAPTURE, 6, of=hold.key), "61")
-    approved(desk.do(Service.CREDIT, Type.SALE, 5))
-    desk.storage = kept
+    harness.storage, kept = storage, harness.storage
+    declined(harness.do(Service.CREDIT, Type.SALE, 6), "61")
+    declined(harness.do(Service.CREDIT, Type.VOID, AMOUNT_MAX_MINOR, of=sale.key), "61")
+    declined(harness.do(Service.CREDIT, Type.REFUND, 6, of=sale.key), "61")
+    hold = approved(harness.do(Service.CREDIT, Type.AUTHORISE, 6))
+    declined(harness.do(Service.CREDIT, Type.CAPTURE, 6, of=hold.key), "61")
+    approved(harness.do(Service.CREDIT, Type.SALE, 5))
+    harness.storage = kept
 
 
-def judged(desk: Desk, command: Command, offered: Sequence[str] = ("CREDIT",)) -> object:
+def admit_at_site(
+    harness: LedgerHarness, command: Command, offered: Sequence[str] = ("CREDIT",)
+) -> object:
     """Return the admission result at site b, which offers only these services."""
-    ask: Admit = partial(admit, desk.storage)
+    ask: Admit = partial(admit, harness.storage)
     (answer,) = offered_only("b", offered, ask)([command])
     return answer
 
 
 @pytest.mark.parametrize("service", [each for each in Service if each is not Service.CREDIT])
 def test_service_not_offered_by_the_site_is_refused_with_fallback_advice(service: Service) -> None:
-    desk = Desk()
-    refused = judged(desk, desk.command(service, Type.SALE))
+    harness = LedgerHarness()
+    refused = admit_at_site(harness, harness.command(service, Type.SALE))
     assert isinstance(refused, Refusal)
     assert refused.kind is RefusalKind.SERVICE_NOT_OFFERED
     assert (refused.response_code, refused.field) == ("91", "")
@@ -140,17 +144,17 @@ def test_service_not_offered_by_the_site_is_refused_with_fallback_advice(service
 
 
 def test_site_accepts_retries_reversals_and_closes_of_a_service_it_does_not_offer() -> None:
-    desk = Desk()
-    topped_up = desk.command(Service.E_MONEY, Type.TOP_UP)
-    desk.apply(topped_up)
-    again = judged(desk, topped_up)
+    harness = LedgerHarness()
+    topped_up = harness.command(Service.E_MONEY, Type.TOP_UP)
+    harness.apply(topped_up)
+    again = admit_at_site(harness, topped_up)
     assert isinstance(again, Receipt)
     assert again.replayed
-    reversal = desk.command(Service.E_MONEY, Type.REVERSAL, of="T1.20261123.000009.0200")
-    close = desk.command(0, Type.CLOSE, 0)
-    assert judged(desk, reversal) is judged(desk, close) is None
+    reversal = harness.command(Service.E_MONEY, Type.REVERSAL, of="T1.20261123.000009.0200")
+    close = harness.command(0, Type.CLOSE, 0)
+    assert admit_at_site(harness, reversal) is admit_at_site(harness, close) is None
 
 
 def test_site_offers_every_service_if_none_is_listed() -> None:
-    desk = Desk()
-    assert judged(desk, desk.command(Service.E_MONEY, Type.SALE), ()) is None
+    harness = LedgerHarness()
+    assert admit_at_site(harness, harness.command(Service.E_MONEY, Type.SALE), ()) is None

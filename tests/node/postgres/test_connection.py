@@ -27,7 +27,7 @@ from node.postgres.connection import (
 from node.postgres.errors import DatabaseError
 from node.postgres.locks import LEDGER_LOCK
 from node.postgres.session import Session
-from tests.node.ledger.desk import Desk, approved
+from tests.node.ledger.harness import LedgerHarness, approved
 from tests.node.postgres.nodes import CLUSTER, writer
 from tests.pki import minimal_pair
 from tests.ports import free_port
@@ -147,7 +147,9 @@ async def test_each_missing_privilege_is_named_before_any_payment(postgres, empt
         postgres.execute(f"GRANT {grant} TO limited")
     schema.initialise(dsn, CLUSTER)
     with closing(writer(dsn)) as node:
-        approved(*(await node.commit(Work([Desk().command(Service.CREDIT, Type.SALE)]))).answers)
+        approved(
+            *(await node.commit(Work([LedgerHarness().command(Service.CREDIT, Type.SALE)]))).answers
+        )
 
 
 @pytest.fixture
@@ -168,10 +170,10 @@ def server_ca(postgres):
 async def test_large_batches_commit_over_verified_tls(
     database, server_ca, tmp_path, monkeypatch, is_system_ca
 ):
-    desk, root = Desk(), tmp_path / "root.crt"
+    harness, root = LedgerHarness(), tmp_path / "root.crt"
     monkeypatch.setattr(ssl, "get_default_verify_paths", lambda: SimpleNamespace(cafile=None))
     monkeypatch.setattr(servers, "SYSTEM_CA_FILES", (str(tmp_path / "missing"), str(root)))
-    work = Work([desk.command(Service.CREDIT, Type.SALE) for _ in range(1000)])
+    work = Work([harness.command(Service.CREDIT, Type.SALE) for _ in range(1000)])
     dsn = f"{database} sslmode=verify-full sslrootcert={'system' if is_system_ca else root}"
     with closing(writer(dsn)) as node:
         root.write_bytes(minimal_pair("CN=B", x509.BasicConstraints(True, 0)).certificate_pem)

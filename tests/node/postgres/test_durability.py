@@ -20,11 +20,11 @@ from node.postgres.durability import ServerSettings, check_durability, parse_sta
 from node.postgres.errors import CommitInDoubt, DatabaseError
 from node.postgres.position import Position
 from node.settings import Postgres
-from tests.node.ledger.desk import Desk, approved
+from tests.node.ledger.harness import LedgerHarness, approved
 from tests.node.postgres.nodes import CLUSTER, eventually, require_standby, serving, writer
 from tests.postgres_server import PostgresServer
 
-SALE = Desk().command(Service.CREDIT, Type.SALE)
+SALE = LedgerHarness().command(Service.CREDIT, Type.SALE)
 WAITING = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 
 
@@ -239,7 +239,9 @@ async def test_an_audit_and_an_export_read_the_server_that_the_node_commits_to(p
     dsn = f"{primary.dsn()} {both} load_balance_hosts=disable"
     async with serving(dsn) as node:
         standby.promote()
-        sale = approved(await node.submit(Desk().command(Service.CREDIT, Type.SALE, terminal="C")))
+        sale = approved(
+            await node.submit(LedgerHarness().command(Service.CREDIT, Type.SALE, terminal="C"))
+        )
         assert (await node.audit(0)).index == sale.index
         assert sale.key in "".join([line async for chunk in node.export(0) for line in chunk])
 
@@ -248,7 +250,7 @@ async def test_a_role_that_cannot_see_replication_progress_still_commits(primary
     primary.execute(f"CREATE ROLE plain LOGIN PASSWORD '{primary.password}'")
     primary.execute("GRANT pg_read_all_data, pg_write_all_data TO plain")
     require_standby(primary, standby.name.upper())
-    sale = Desk().command(Service.CREDIT, Type.SALE, terminal="PLAIN")
+    sale = LedgerHarness().command(Service.CREDIT, Type.SALE, terminal="PLAIN")
     with closing(writer(primary.dsn(user="plain"), copies_min=2)) as node:
         approved(*(await node.commit(Work([sale]))).answers)
 
@@ -280,7 +282,9 @@ async def test_deposed_primary_acknowledges_nothing_even_if_its_commit_is_cancel
 ):
     monkeypatch.setattr("node.postgres.committer.HEARTBEAT_S", 3600)
     monkeypatch.setattr("node.postgres.writer.check_standbys", lambda *_: None)  # not yet noticed
-    kept, lost = (Desk().command(Service.CREDIT, Type.SALE, terminal=name) for name in "AB")
+    kept, lost = (
+        LedgerHarness().command(Service.CREDIT, Type.SALE, terminal=name) for name in "AB"
+    )
     async with serving(primary.dsn(), "a1") as one, serving(primary.dsn(), "a2") as other:
         before = approved(await one.submit(kept))
         standby.promote()

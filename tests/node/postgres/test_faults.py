@@ -15,12 +15,12 @@ from node.postgres.durability import Safeguards, ServerSettings, check_standbys
 from node.postgres.errors import DatabaseError
 from node.postgres.numbering import SKIP_MAX
 from node.settings import Postgres
-from tests.node.ledger.desk import Desk, approved
+from tests.node.ledger.harness import LedgerHarness, approved
 from tests.node.postgres.nodes import CLUSTER, eventually, serving, sql, writer
 
 
 def sale(terminal):
-    return Desk().command(Service.CREDIT, Type.SALE, terminal=terminal)
+    return LedgerHarness().command(Service.CREDIT, Type.SALE, terminal=terminal)
 
 
 @pytest.mark.parametrize("replaced", [False, True])
@@ -86,7 +86,7 @@ async def test_damaged_row_fails_only_its_terminal(database):
     async with serving(database) as node:
         await node.submit(sale("A"))
         sql(database, "UPDATE kessai.ledger SET value = 'x' WHERE tab = 'total'")
-        again = Desk().command(Service.CREDIT, Type.SALE, terminal="A", stan=9)
+        again = LedgerHarness().command(Service.CREDIT, Type.SALE, terminal="A", stan=9)
         calls = [node.submit(each) for each in (sale("B"), again, sale("C"))]
         first, failed, last = await asyncio.gather(*calls, return_exceptions=True)
         assert isinstance(failed, StorageDown)

@@ -21,7 +21,7 @@ from node.storage import StoreRefused, offline
 from node.storage.recovery import Lock
 from tests.deploy.local.test_migrations import SECOND, unpack
 from tests.node.driver.alone import leading
-from tests.node.ledger.desk import Desk, approved
+from tests.node.ledger.harness import LedgerHarness, approved
 from tests.node.postgres.nodes import CLUSTER, serving, sql, writer
 from tests.node.storage.parts import sale
 from tests.node.storage.restoring import restore_disks
@@ -78,16 +78,16 @@ async def test_an_interrupted_import_serves_nothing_and_can_be_repeated(
             assert (receipt.rrn, receipt.replayed) == (each["reply"]["rrn"], True)
         sale = (await node.inquire("T0001.20261225.000001.0200")).record
         fields = {"of": sale.receipt.key, "merchant": sale.merchant, "token": ""}
-        refund = await node.submit(Desk().command(sale.service, Type.REFUND, **fields))
+        refund = await node.submit(LedgerHarness().command(sale.service, Type.REFUND, **fields))
         assert approved(refund).rrn > newest_rrn
 
 
 async def test_import_uses_the_replica_with_the_longest_log(empty_database, tmp_path):
     for name, sales in (("a1", 1), ("a2", 3), ("a3", 2)):
-        desk = Desk()
+        harness = LedgerHarness()
         async with leading(tmp_path / name, eviction_ms=600_000) as engine:
             for _ in range(sales):
-                await engine.submit(desk.command(Service.CREDIT, Type.SALE))
+                await engine.submit(harness.command(Service.CREDIT, Type.SALE))
     move.import_ledger(*replicas(tmp_path), empty_database, CLUSTER)
     assert snapshot.audit(empty_database).records == 3
 
@@ -144,7 +144,7 @@ async def test_merchants_and_window_history_survive_import_and_dump(empty_databa
     expected = digest_of(tmp_path / "a1")
     move.import_ledger(*replicas(tmp_path), empty_database, CLUSTER)
     async with serving(empty_database) as node:
-        refused = await node.submit(Desk().command(Service.CREDIT, Type.SALE))
+        refused = await node.submit(LedgerHarness().command(Service.CREDIT, Type.SALE))
         assert refused.kind == RefusalKind.NOT_CONTRACTED
         assert await node.read_rows(Table.HISTORY, [windows.revision_key(1)])
     move.dump_ledger(empty_database, CLUSTER, tmp_path / "dump")

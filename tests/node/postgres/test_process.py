@@ -37,7 +37,7 @@ from node.storage.recovery import make_disk
 from tests.compatibility.command_line import kessai
 from tests.deploy.local.test_migrations import SECOND, only, send, unpack
 from tests.deploy.runbooks import Checkout
-from tests.node.api.front import sale
+from tests.node.api.fake_server import sale
 from tests.node.postgres.nodes import CLUSTER, DEFAULTS, sql, writer
 from tests.ports import free_addresses
 from tests.waiting import LIMIT_S, until

@@ -13,11 +13,11 @@ from node.ledger.commands import Service, Type
 from node.postgres import schema, snapshot
 from node.postgres.batch import Work
 from node.postgres.errors import DatabaseError
-from tests.node.ledger.desk import Desk, approved
+from tests.node.ledger.harness import LedgerHarness, approved
 from tests.node.postgres.nodes import CLUSTER, serving, sql, writer
 
 FIXTURES = Path(__file__).parent / "fixtures"
-SALE = Desk().command(Service.CREDIT, Type.SALE)
+SALE = LedgerHarness().command(Service.CREDIT, Type.SALE)
 LAYOUT = """
 SELECT concat_ws(' ', table_name, column_name, ordinal_position, data_type, collation_name)
 FROM information_schema.columns WHERE table_schema = 'kessai'
@@ -36,7 +36,7 @@ async def test_a_dump_of_every_schema_version_migrates_and_serves(database, vers
     assert f"-- Ledger digest: {report.ledger_digest.hex()}" in dump
     async with serving(database) as node:
         assert (await node.submit(SALE)).replayed
-        refund = Desk().command(Service.CREDIT, Type.REFUND, 1, of=SALE.key, stan=99)
+        refund = LedgerHarness().command(Service.CREDIT, Type.REFUND, 1, of=SALE.key, stan=99)
         assert approved(await node.submit(refund)).index > report.index
 
 
@@ -100,11 +100,11 @@ async def test_unusable_database_reports_the_same_cause_after_reconnecting(datab
 
 
 async def test_payments_table_mirrors_the_ledger_records(database):
-    desk = Desk()
+    harness = LedgerHarness()
     async with serving(database) as node:
-        sale = await node.submit(desk.command(Service.CREDIT, Type.SALE))
-        await node.submit(desk.command(Service.CREDIT, Type.REFUND, 300, of=sale.key))
-        await node.submit(desk.command(0, Type.CLOSE))
+        sale = await node.submit(harness.command(Service.CREDIT, Type.SALE))
+        await node.submit(harness.command(Service.CREDIT, Type.REFUND, 300, of=sale.key))
+        await node.submit(harness.command(0, Type.CLOSE))
     first, second, close = sql(database, "SELECT * FROM kessai.payments ORDER BY rrn")
     assert first[:-1] == (
         *(sale.key, "SHOP-1", "T1", date(2026, 11, 23), "CREDIT", None, "SALE", "REFUNDED", "00"),

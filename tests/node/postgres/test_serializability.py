@@ -18,7 +18,7 @@ from node.postgres.errors import CommitInDoubt
 from node.postgres.position import Position
 from node.postgres.writer import Writer
 from tests.node.ledger.days import day
-from tests.node.ledger.desk import START_MS, Desk, approved
+from tests.node.ledger.harness import START_MS, LedgerHarness, approved
 from tests.node.postgres.nodes import eventually, serving, sql, writer
 
 BLOCKED = "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
@@ -58,31 +58,33 @@ async def test_concurrent_batches_on_four_nodes_equal_a_serial_replay(database):
     assert equals_serial_replay(database, history)
 
 
-def same_card(desk):
-    sales = [desk.command(Service.E_MONEY, Type.SALE, 600, terminal=name) for name in ("T2", "T3")]
-    return [desk.command(Service.E_MONEY, Type.TOP_UP)], *sales
+def same_card(harness):
+    sales = [
+        harness.command(Service.E_MONEY, Type.SALE, 600, terminal=name) for name in ("T2", "T3")
+    ]
+    return [harness.command(Service.E_MONEY, Type.TOP_UP)], *sales
 
 
-def sale_and_close(desk):
-    return [], desk.command(Service.CREDIT, Type.SALE), desk.command(0, Type.CLOSE)
+def sale_and_close(harness):
+    return [], harness.command(Service.CREDIT, Type.SALE), harness.command(0, Type.CLOSE)
 
 
-def two_refunds(desk):
-    sale = desk.command(Service.CREDIT, Type.SALE)
+def two_refunds(harness):
+    sale = harness.command(Service.CREDIT, Type.SALE)
     refund = (Service.CREDIT, Type.REFUND)
-    return [sale], *(desk.command(*refund, of=sale.key, terminal=name) for name in ("T2", "T3"))
+    return [sale], *(harness.command(*refund, of=sale.key, terminal=name) for name in ("T2", "T3"))
 
 
-def window_and_sale(desk):
-    return [], window_change(1), desk.command(Service.CREDIT, Type.SALE)
+def window_and_sale(harness):
+    return [], window_change(1), harness.command(Service.CREDIT, Type.SALE)
 
 
-def released_receipt(desk):
+def released_receipt(harness):
     """The cancellation names neither the receipt, its terminal, nor the other card."""
-    sale = desk.command(Service.CREDIT, Type.SALE)
-    earn = desk.command(Service.POINT, Type.EARN, of=sale.key, terminal="T2")
-    cancel = desk.command(Service.POINT, Type.CANCEL, of=earn.key, terminal="T2")
-    again = desk.command(Service.POINT, Type.EARN, of=sale.key, terminal="T3", token="tok-two")
+    sale = harness.command(Service.CREDIT, Type.SALE)
+    earn = harness.command(Service.POINT, Type.EARN, of=sale.key, terminal="T2")
+    cancel = harness.command(Service.POINT, Type.CANCEL, of=earn.key, terminal="T2")
+    again = harness.command(Service.POINT, Type.EARN, of=sale.key, terminal="T3", token="tok-two")
     return [sale, earn], cancel, again
 
 
@@ -111,7 +113,7 @@ async def test_conflicting_batches_are_serializable_only_with_locking(
         monkeypatch.setattr(Writer, "_lock", lambda *_: ())
     elif not locking:
         monkeypatch.setattr("node.postgres.writer.row_locks", lambda keys: [])
-    before, *racing = conflict(Desk())
+    before, *racing = conflict(LedgerHarness())
     works = [Work(before), *(Work([command]) for command in racing)]
     with closing(writer(database, "a1")) as one, closing(writer(database, "a2")) as other:
         prepared = await one.commit(works[0])
@@ -137,7 +139,7 @@ async def overlapping(dsn, one, first, other, second):
 
 
 async def test_same_key_sent_to_two_nodes_is_charged_once(database):
-    sale = Desk().command(Service.CREDIT, Type.SALE)
+    sale = LedgerHarness().command(Service.CREDIT, Type.SALE)
     async with serving(database, "a1") as one, serving(database, "a2") as other:
         first, second = await overlapping(database, one, sale, other, sale)
     assert not approved(first).replayed
@@ -146,18 +148,18 @@ async def test_same_key_sent_to_two_nodes_is_charged_once(database):
 
 
 async def test_one_balance_is_not_spent_twice_at_two_nodes(database):
-    desk = Desk()
-    (top_up,), here, there = same_card(desk)
+    harness = LedgerHarness()
+    (top_up,), here, there = same_card(harness)
     async with serving(database, "a1") as one, serving(database, "a2") as other:
         await one.submit(top_up)
         receipts = await overlapping(database, one, here, other, there)
-        balance = await other.submit(desk.command(Service.E_MONEY, Type.BALANCE))
+        balance = await other.submit(harness.command(Service.E_MONEY, Type.BALANCE))
     assert sorted(each.response_code for each in receipts) == ["00", "51"]
     assert balance.balance_minor == 400
 
 
 async def test_a_frozen_node_loses_its_locks_and_its_batch(database):
-    work = Work([Desk().command(Service.CREDIT, Type.SALE)])
+    work = Work([LedgerHarness().command(Service.CREDIT, Type.SALE)])
     with closing(writer(database, "a1")) as frozen, closing(writer(database, "a2")) as other:
         paused, resume = pause_before_commit(frozen)
         stuck = asyncio.create_task(frozen.commit(work))

@@ -18,11 +18,11 @@ ENTRIES = 12
 def crashed_once(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A disk whose last entries are only in the write-ahead log, left behind by a crash."""
     root = tmp_path_factory.mktemp("crashed")
-    store, ear, _ = opened(root / "live")
+    store, listener, _ = opened(root / "live")
     entries = log(ENTRIES)
-    settle(store, ear, entries[:3])
+    settle(store, listener, entries[:3])
     flush(store)  # brings ledger rows to the disk
-    settle(store, ear, entries[3:], first_number=4)
+    settle(store, listener, entries[3:], first_number=4)
     image = crash_image(root / "live", root / "image")
     store.close()
     return image
@@ -32,8 +32,8 @@ def crashed_once(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def stopped_once(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A disk left behind by a clean stop: everything is in the database file."""
     folder = tmp_path_factory.mktemp("stopped") / "live"
-    store, ear, _ = opened(folder)
-    settle(store, ear, log(ENTRIES))
+    store, listener, _ = opened(folder)
+    settle(store, listener, log(ENTRIES))
     store.close()
     return folder
 

@@ -60,11 +60,11 @@ def log(
     return entries
 
 
-class Ear:
+class RecordingListener:
     """A store listener that records its callbacks and lets a test wait for them."""
 
     def __init__(self) -> None:
-        self.heard = threading.Condition()
+        self.changed = threading.Condition()
         self.number = 0
         self.index = 0
         self.receipts: list[tuple[int, tuple[Receipt, ...]]] = []
@@ -74,52 +74,54 @@ class Ear:
         self.on_failed: Callable[[], None] = lambda: None
 
     def persisted(self, number: int) -> None:
-        with self.heard:
+        with self.changed:
             self.number = number
             self.order.append(f"persisted {number}")
-            self.heard.notify_all()
+            self.changed.notify_all()
 
     def applied(self, index: int, receipts: list[tuple[int, tuple[Receipt, ...]]]) -> None:
         self.on_applied(index)
-        with self.heard:
+        with self.changed:
             self.index = index
             self.receipts += receipts
             self.order.append(f"applied {index}")
-            self.heard.notify_all()
+            self.changed.notify_all()
 
     def failed(self, reason: str) -> None:
-        with self.heard:
+        with self.changed:
             self.failures.append(reason)
             self.order.append("failed")
             self.on_failed()
-            self.heard.notify_all()
+            self.changed.notify_all()
 
-    def until(self, met: Callable[[Ear], bool]) -> None:
+    def until(self, met: Callable[[RecordingListener], bool]) -> None:
         """Waits; fails the test when it takes too long or the store fails meanwhile."""
-        with self.heard:
-            self.heard.wait_for(lambda: met(self) or bool(self.failures), WAIT_S)
-            assert met(self), f"heard {self.order}, failures {self.failures}"
+        with self.changed:
+            self.changed.wait_for(lambda: met(self) or bool(self.failures), WAIT_S)
+            assert met(self), f"received {self.order}, failures {self.failures}"
 
     def until_failed(self) -> str:
-        with self.heard:
-            assert self.heard.wait_for(lambda: bool(self.failures), WAIT_S)
+        with self.changed:
+            assert self.changed.wait_for(lambda: bool(self.failures), WAIT_S)
             return self.failures[0]
 
 
-def opened(folder: Path, **options: object) -> tuple[Store, Ear, Recovered]:
+def opened(folder: Path, **options: object) -> tuple[Store, RecordingListener, Recovered]:
     store, recovered = Store.open(folder, node="a1", **options)  # type: ignore[arg-type]
     OPENED.append(store)
-    ear = Ear()
-    store.start(ear)
-    return store, ear, recovered
+    listener = RecordingListener()
+    store.start(listener)
+    return store, listener, recovered
 
 
-def settle(store: Store, ear: Ear, entries: list[Entry], *, first_number: int = 1) -> None:
+def settle(
+    store: Store, listener: RecordingListener, entries: list[Entry], *, first_number: int = 1
+) -> None:
     """Writes and applies entries one commit each, and waits for the last."""
     for number, entry in enumerate(entries, first_number):
         store.write(Write(number, entry.epoch, 1, None, (entry,)))
         store.apply([entry])
-        ear.until(lambda e, n=number, i=entry.index: e.number >= n and e.index >= i)  # type: ignore[misc]
+        listener.until(lambda e, n=number, i=entry.index: e.number >= n and e.index >= i)  # type: ignore[misc]
 
 
 def crash_image(folder: Path, to: Path) -> Path:
@@ -128,14 +130,14 @@ def crash_image(folder: Path, to: Path) -> Path:
     return to
 
 
-def settled_and_flushed(folder: Path, count: int) -> tuple[Store, Ear, list[Entry]]:
+def settled_and_flushed(folder: Path, count: int) -> tuple[Store, RecordingListener, list[Entry]]:
     """A store of cluster "tokyo" that has settled `count` entries, all its rows on disk."""
-    store, ear, _ = opened(folder)
+    store, listener, _ = opened(folder)
     store.bind_cluster("tokyo")
     entries = log(count)
-    settle(store, ear, entries)
+    settle(store, listener, entries)
     flush(store)
-    return store, ear, entries
+    return store, listener, entries
 
 
 def flush(store: Store) -> None:
@@ -171,11 +173,11 @@ def reopened(folder: Path, **options: object) -> Recovered:
     return recovered
 
 
-def put_an_older_copy_back(folder: Path, entries: list[Entry], at: int) -> None:
+def restore_older_copy(folder: Path, entries: list[Entry], at: int) -> None:
     """Apply all entries, then restore the database file as it was after entry `at`."""
     for some in (entries[:at], entries[at:]):
-        store, ear, _ = opened(folder)
-        settle(store, ear, some, first_number=some[0].index)
+        store, listener, _ = opened(folder)
+        settle(store, listener, some, first_number=some[0].index)
         store.close()
         if some[0].index == 1:
             older = (folder / DATABASE).read_bytes()
@@ -199,7 +201,7 @@ def fetched(
     return Install(number, promised, revision, offer), part
 
 
-def counted(store: Store) -> int:
+def open_transaction_count(store: Store) -> int:
     """Return the number of open transactions at the first terminal."""
     found = store.interim("T0000001", 1)
     assert isinstance(found, Interim)

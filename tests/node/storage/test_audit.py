@@ -29,13 +29,13 @@ from tests.node.storage.parts import (
 
 def test_audit_at_a_future_index_sees_the_ledger_at_exactly_that_index(tmp_path: Path) -> None:
     """This holds even if the entries around that index are applied in one call."""
-    store, ear, _ = opened(tmp_path)
+    store, listener, _ = opened(tmp_path)
     entries = log(10)
     asked = {index: store.audit(index) for index in (7, 3, 10)}
     twice = store.audit(7)
     store.write(Write(1, 1, 1, None, tuple(entries)))
     store.apply(entries)
-    ear.until(lambda e: e.index == 10)
+    listener.until(lambda e: e.index == 10)
     memory = MemoryStorage()
     for entry in entries:
         apply_payload(memory, entry.index, entry.payload)
@@ -48,10 +48,10 @@ def test_audit_at_a_future_index_sees_the_ledger_at_exactly_that_index(tmp_path:
 
 
 def test_pending_audit_can_be_cancelled_and_fails_when_the_store_closes(tmp_path: Path) -> None:
-    store, ear, _ = opened(tmp_path)
+    store, listener, _ = opened(tmp_path)
     report = store.audit(2)
     assert report.cancel()
-    settle(store, ear, log(3))
+    settle(store, listener, log(3))
     never = store.audit(99)
     store.close()
     with pytest.raises(StoreClosed):
@@ -59,10 +59,10 @@ def test_pending_audit_can_be_cancelled_and_fails_when_the_store_closes(tmp_path
 
 
 def test_export_contains_consistent_entries_records_and_totals(tmp_path: Path) -> None:
-    store, ear, _ = opened(tmp_path)
+    store, listener, _ = opened(tmp_path)
     store.bind_cluster("tokyo")
     entries = log(3)
-    settle(store, ear, entries)
+    settle(store, listener, entries)
     lines = [json.loads(line) for line in store.export(0).result(20)]
     store.close()
     meta = lines[0]
@@ -82,8 +82,8 @@ def test_export_contains_consistent_entries_records_and_totals(tmp_path: Path) -
 
 
 def test_closing_an_export_early_releases_its_read_transaction(tmp_path: Path) -> None:
-    store, ear, _ = opened(tmp_path)
-    settle(store, ear, log(3))
+    store, listener, _ = opened(tmp_path)
+    settle(store, listener, log(3))
     lines = store.export(0).result(20)
     next(lines)
     lines.close()
@@ -94,11 +94,11 @@ def test_closing_an_export_early_releases_its_read_transaction(tmp_path: Path) -
 
 def test_pruned_replica_and_snapshot_restored_replica_give_equal_audits(tmp_path: Path) -> None:
     first, _, entries = settled_and_flushed(tmp_path / "a1", 8)
-    second, ear, _ = settled_and_flushed(tmp_path / "a2", 2)
+    second, listener, _ = settled_and_flushed(tmp_path / "a2", 2)
     second.install(*fetched(second, first.make_snapshot().result(20), number=3))
-    ear.until(lambda e: e.number == 3)
+    listener.until(lambda e: e.number == 3)
     more = log(2, after=entries[-1])
-    settle(second, ear, more, first_number=4)
+    settle(second, listener, more, first_number=4)
     first.prune(5)
     pruned_to(first, 5)
     for number, entry in enumerate(more, 9):
@@ -119,8 +119,8 @@ def test_audit_reports_ledger_rows_that_the_log_does_not_produce(
         "node.storage.rounds.apply_payload",
         lambda rows, index, payload: apply_payload(rows, index, other if index == 5 else payload),
     )
-    store, ear, _ = opened(tmp_path)
-    settle(store, ear, log(6))
+    store, listener, _ = opened(tmp_path)
+    settle(store, listener, log(6))
     key = "T0000001.20261123.000001.0200"
     assert f"{key}: not in the log" in store.audit(0).result(20).problem
     store.prune(4)

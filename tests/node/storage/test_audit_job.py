@@ -20,7 +20,7 @@ from node.storage.audit_checkpoint import open_checkpoint
 from node.storage.schema import connect
 from node.storage.snapshot import freeze
 from tests.node.api.fake_engine import FakeEngine
-from tests.node.api.front import front
+from tests.node.api.fake_server import api_channel
 from tests.node.storage.parts import DATABASE, WAIT_S, log, opened, settle
 from tests.waiting import until
 
@@ -44,9 +44,9 @@ def workers():
 
 @pytest.mark.parametrize("incremental", [False, True])
 def test_audit_worker_sees_the_requested_index_while_payments_continue(tmp_path, incremental):
-    store, ear, _ = opened(tmp_path, flush_rows=1)
+    store, listener, _ = opened(tmp_path, flush_rows=1)
     entries, future = log(20), store.audit(5, AuditJob(incremental=incremental))
-    settle(store, ear, entries)
+    settle(store, listener, entries)
     report = future.result(WAIT_S)
     assert (report.chain_hash, report.records, report.problem) == (entries[4].hash, 10, "")
     assert (report.incremental, store.audit_progress) == (incremental, "")
@@ -54,12 +54,12 @@ def test_audit_worker_sees_the_requested_index_while_payments_continue(tmp_path,
 
 
 def test_damage_found_by_the_audit_worker_halts_the_store(stopped):
-    store, ear, _ = opened(stopped)
+    store, listener, _ = opened(stopped)
     with closing(connect(stopped / DATABASE, None, 64)) as connection:
         connection.execute("UPDATE ledger SET crc = 1 WHERE rowid = 3").fetchall()
     with pytest.raises(StoreFailed, match="checksum of row"):
         store.audit(0).result(WAIT_S)
-    ear.until_failed()
+    listener.until_failed()
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def test_damage_found_by_the_audit_worker_halts_the_store(stopped):
     [("cancel", "cancelled"), ("close", "cancelled"), ("kill", "status -9"), ("fill", "filling")],
 )
 def test_an_interrupted_audit_leaves_no_worker_and_a_healthy_store(blocked, monkeypatch, how, why):
-    store, ear, _ = opened(blocked)
+    store, listener, _ = opened(blocked)
     future = store.audit(0, job := AuditJob(incremental=True))
     (worker,) = until(workers)
     until(lambda: worker.nice() > min(os.nice(0), 18))
@@ -80,7 +80,7 @@ def test_an_interrupted_audit_leaves_no_worker_and_a_healthy_store(blocked, monk
     with pytest.raises(AuditFailed, match=why):
         future.result(WAIT_S)
     store.close()
-    assert (worker.is_running(), ear.failures) == (False, [])
+    assert (worker.is_running(), listener.failures) == (False, [])
 
 
 async def test_an_audit_stops_when_its_caller_disconnects(blocked):
@@ -90,7 +90,7 @@ async def test_an_audit_stops_when_its_caller_disconnects(blocked):
         async def audit(self, at_index, incremental=False):
             return await audit(store, "a1", at_index, incremental)
 
-    async with front(Engine()) as channel:
+    async with api_channel(Engine()) as channel:
         call = ControlStub(channel).Audit(AuditRequest(incremental=True))
         (worker,) = await asyncio.to_thread(until, workers)
         assert not call.done()
@@ -108,8 +108,8 @@ def test_audit_worker_exits_when_the_node_dies(blocked):
 
 
 def test_a_full_audit_reports_rising_progress(tmp_path):
-    store, ear, _ = opened(tmp_path)
-    settle(store, ear, log(4, commands=250))
+    store, listener, _ = opened(tmp_path)
+    settle(store, listener, log(4, commands=250))
     store.close()
     reported = []
     with closing(freeze(tmp_path / DATABASE, None)) as view:
@@ -121,8 +121,8 @@ def test_a_full_audit_reports_rising_progress(tmp_path):
 def test_audit_checkpoints_the_wal_that_accumulated_while_it_ran(tmp_path, monkeypatch):
     monkeypatch.setattr(audit_job, "WAL_BYTES_KEPT", 0)
     monkeypatch.setattr(audit_job, "MIN_FREE_BYTES", 0)
-    store, ear, _ = opened(tmp_path)
-    settle(store, ear, log(3, commands=50))
+    store, listener, _ = opened(tmp_path)
+    settle(store, listener, log(3, commands=50))
     before = (tmp_path / DATABASE).stat().st_size
     store.audit(0).result(WAIT_S)
     assert (tmp_path / DATABASE).stat().st_size > before

@@ -70,9 +70,9 @@ def large_disk_without_background_scans(monkeypatch):
 def template(tmp_path_factory):
     """A stopped replica with every kind of page."""
     folder = tmp_path_factory.mktemp("template")
-    store, ear, _ = opened(folder)
+    store, listener, _ = opened(folder)
     store.bind_cluster("tokyo")
-    settle(store, ear, ENTRIES[:FLUSHED])
+    settle(store, listener, ENTRIES[:FLUSHED])
     store.audit(0, AuditJob(incremental=True)).result(WAIT_S)
     store.prune(PRUNED)
     pruned_to(store, PRUNED)
@@ -94,9 +94,9 @@ class Replica:
 
     def __init__(self, template, folder):
         self.folder = Path(shutil.copytree(template, folder))
-        self.store, self.ear, _ = opened(folder, entries_in_memory=1)
+        self.store, self.listener, _ = opened(folder, entries_in_memory=1)
         self.offered = self.store.make_snapshot().result(WAIT_S)
-        settle(self.store, self.ear, ENTRIES[FLUSHED:])
+        settle(self.store, self.listener, ENTRIES[FLUSHED:])
 
     def damage(self, kind, pages, draw):
         disk = self.folder / "disk"
@@ -118,9 +118,9 @@ class Replica:
         self.store.close()
         for name in ("settlement.db", "settlement.db-wal", "high-water", "audit.db"):
             (self.folder / "disk" / name).write_bytes((copy / "disk" / name).read_bytes())
-        self.store, self.ear, recovered = opened(self.folder, entries_in_memory=1)
+        self.store, self.listener, recovered = opened(self.folder, entries_in_memory=1)
         self.store.apply(ENTRIES[recovered.meta.applied_index :])
-        self.ear.until(lambda ear: ear.index == WRITTEN or ear.failures)
+        self.listener.until(lambda listener: listener.index == WRITTEN or listener.failures)
         self.offered = self.store.make_snapshot().result(WAIT_S)
 
     def answer_retries(self):
@@ -158,10 +158,10 @@ class Replica:
         entry = Entry(WRITTEN + 1, 1, payload, chain_hash(last.hash, WRITTEN + 1, 1, payload))
         self.store.write(Write(99, 1, 1, None, (entry,)))
         self.store.apply([entry])
-        self.ear.until(lambda ear: ear.index == entry.index or ear.failures)
-        if self.ear.index != entry.index:
-            raise StoreFailed(self.ear.failures[0])
-        return self.ear.receipts[-1]
+        self.listener.until(lambda listener: listener.index == entry.index or listener.failures)
+        if self.listener.index != entry.index:
+            raise StoreFailed(self.listener.failures[0])
+        return self.listener.receipts[-1]
 
     def scan(self):
         """Runs one page scan now, and returns what it reports."""
@@ -188,7 +188,7 @@ def run_trials(template, tmp_path, seeds):
     assert set(pages) == set(PAGE_KINDS)
     intact = Replica(template, tmp_path / "intact")
     expected = {name: getattr(intact, name)() for name in (*READS, "apply_retries")}
-    assert intact.scan() == intact.ear.failures == []
+    assert intact.scan() == intact.listener.failures == []
     intact.store.close()
 
     outcomes = Counter()

@@ -13,7 +13,13 @@ import pytest
 
 from node.replication.interface import Write
 from node.storage import AuditReport, SnapshotFile, Store
-from tests.node.storage.parts import Ear, crash_image, log, settle, settled_and_flushed
+from tests.node.storage.parts import (
+    RecordingListener,
+    crash_image,
+    log,
+    settle,
+    settled_and_flushed,
+)
 
 CHILD = """
 import sys
@@ -21,17 +27,17 @@ import time
 from pathlib import Path
 from node.replication.interface import Write
 from node.storage import Store
-from tests.node.storage.parts import Ear, log
+from tests.node.storage.parts import RecordingListener, log
 
-class Shout(Ear):
+class PrintingListener(RecordingListener):
     def persisted(self, number):
         print(number, flush=True)
         super().persisted(number)
 
 store, _ = Store.open(Path(sys.argv[1]), node="a1", flush_rows=8)
 keep = int(sys.argv[2])
-ear = Shout()
-store.start(ear)
+listener = PrintingListener()
+store.start(listener)
 for entry in log(5000):
     store.write(Write(entry.index, entry.index, 1, None, (entry,)))
     store.apply([entry])
@@ -39,7 +45,7 @@ for entry in log(5000):
         store.prune(entry.index - keep)
     while entry.index == keep + 15 and not store.prune_index:
         time.sleep(0.001)
-    ear.until(lambda e: e.number >= entry.index - 20)
+    listener.until(lambda e: e.number >= entry.index - 20)
 """
 
 
@@ -65,26 +71,26 @@ def test_writes_reported_as_persisted_survive_sigkill(
     assert recovered.entries == tuple(log(last)[recovered.meta.prune_index :])
     assert (recovered.meta.prune_index > 0) == (keep < 5000)
     report = store.audit(0)
-    store.start(Ear())
+    store.start(RecordingListener())
     assert report.result(20).problem == ""
     store.close()
 
 
-# One life after the other, in processes forked from this one: the first is killed before its first
+# One run after the other, in processes forked from this one: the first is killed before its first
 # step, the next before its second, and so on until one comes through. A step is a statement of the
 # writer, a move of the high-water record, a report, the removal of the file.
-LIVES = """
+KILL_AT_EACH_STEP = """
 import os, shutil, signal, sys
 from pathlib import Path
 from node.replication.messages import Offer
 from node.replication.interface import Install
 from node.storage import Store
 from node.storage.hard_state import HighWater
-from tests.node.storage.parts import Ear
+from tests.node.storage.parts import RecordingListener
 
 reference, folder, source, index, chain, promised = sys.argv[1:]
 
-def life(folder, last):
+def run_until_step(folder, last):
     steps = []
 
     def step(name):
@@ -93,7 +99,7 @@ def life(folder, last):
         if len(steps) > last:
             os.kill(os.getpid(), signal.SIGKILL)
 
-    class Marked(Ear):
+    class Marked(RecordingListener):
         def persisted(self, number):
             step(f"persisted {number}")
             super().persisted(number)
@@ -118,11 +124,11 @@ def life(folder, last):
     before(HighWater, "cover")
     before(Path, "unlink")
     store._database.connection.exec_trace = trace
-    ear = Marked()
+    listener = Marked()
     store.apply([e for e in recovered.entries if recovered.meta.applied_index < e.index <= 5])
     store.install(Install(7, int(promised), 4, offer), part)
-    store.start(ear)
-    ear.until(lambda e: e.number == 7)
+    store.start(listener)
+    listener.until(lambda e: e.number == 7)
     store.close()
     os._exit(0)
 
@@ -133,7 +139,7 @@ while code == -signal.SIGKILL:
     pid = os.fork()
     if not pid:
         try:
-            life(at, last)
+            run_until_step(at, last)
         finally:
             os._exit(1)
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
@@ -148,8 +154,8 @@ AFTER = 12
 def state(folder: Path) -> tuple[object, ...]:
     """Restart the store, reapply its log, and return the replica's state."""
     store, recovered = Store.open(folder, node="a1", entries_in_memory=100)
-    ear = Ear()
-    store.start(ear)
+    listener = RecordingListener()
+    store.start(listener)
     missing = recovered.entries[recovered.meta.applied_index - recovered.base.index :]
     store.apply([entry for entry in missing if entry.index <= BEFORE])
     report = store.audit(0).result(20)
@@ -171,11 +177,11 @@ def state(folder: Path) -> tuple[object, ...]:
 
 def replica(folder: Path, tail: int) -> None:
     """Create a crashed disk: 3 flushed entries, 2 unflushed ones and `tail` uncommitted ones."""
-    store, ear, entries = settled_and_flushed(folder.with_suffix(".live"), 3)
+    store, listener, entries = settled_and_flushed(folder.with_suffix(".live"), 3)
     more = log(BEFORE - 3, after=entries[-1])
-    settle(store, ear, more, first_number=4)
+    settle(store, listener, more, first_number=4)
     store.write(Write(6, 2, 1, None, tuple(log(tail, epoch=2, after=more[-1]))))
-    ear.until(lambda e: e.number == 6)
+    listener.until(lambda e: e.number == 6)
     crash_image(folder.with_suffix(".live"), folder)
     store.close()
 
@@ -186,13 +192,15 @@ def test_snapshot_install_is_atomic_under_sigkill_at_any_step(
 ) -> None:
     """The promised epoch never decreases, and a reported install is never lost."""
     made, expected = donor
-    reference, lives = tmp_path / "reference", tmp_path / "lives"
+    reference, runs = tmp_path / "reference", tmp_path / "runs"
     replica(reference, tail)
     old = state(Path(shutil.copytree(reference, tmp_path / "old")))
-    arguments = [reference, lives, made.path, made.index, made.hash.hex(), 6]
-    subprocess.run([sys.executable, "-c", LIVES, *map(str, arguments)], timeout=300, check=True)
+    arguments = [reference, runs, made.path, made.index, made.hash.hex(), 6]
+    subprocess.run(
+        [sys.executable, "-c", KILL_AT_EACH_STEP, *map(str, arguments)], timeout=300, check=True
+    )
     became: list[bool] = []
-    folders = sorted(lives.iterdir(), key=lambda folder: int(folder.name))
+    folders = sorted(runs.iterdir(), key=lambda folder: int(folder.name))
     for folder in folders:
         steps = (folder / "steps").read_text().splitlines()
         found = state(folder)

@@ -33,8 +33,8 @@ from tests.node.storage.parts import (
     flip,
     log,
     opened,
-    put_an_older_copy_back,
     reopened,
+    restore_older_copy,
     sale,
     settle,
     settled_and_flushed,
@@ -112,21 +112,21 @@ def test_bit_flip_in_the_write_ahead_log_never_silently_loses_an_entry(
 
 
 def test_store_refuses_a_database_replaced_by_an_older_copy(tmp_path: Path) -> None:
-    put_an_older_copy_back(tmp_path / "live", log(9), 6)
+    restore_older_copy(tmp_path / "live", log(9), 6)
     problem = refused(tmp_path / "live")
     assert problem.problem.startswith("the log ends at 6, but was confirmed up to 9")
 
 
 def test_crash_during_log_truncation_keeps_the_original_log(tmp_path: Path) -> None:
     """D5: the high-water mark is lowered before the truncation commits."""
-    store, ear, _ = opened(tmp_path / "live")
+    store, listener, _ = opened(tmp_path / "live")
     entries = log(6)
-    settle(store, ear, entries[:3])
+    settle(store, listener, entries[:3])
     store.write(Write(4, 1, 1, None, tuple(entries[3:])))
-    ear.until(lambda e: e.number == 4)
+    listener.until(lambda e: e.number == 4)
     before = shutil.copytree(tmp_path / "live", tmp_path / "before")
     store.write(Write(5, 2, 1, 3, tuple(log(1, epoch=2, after=entries[2]))))
-    ear.until(lambda e: e.number == 5)
+    listener.until(lambda e: e.number == 5)
     # Of the two slots, one holds the record lowered before the commit, the other the one after.
     slots = (tmp_path / "live" / HIGH_WATER).read_bytes()
     store.close()
@@ -193,10 +193,10 @@ def lose_a_row(folder: Path) -> None:
     change(folder, "DELETE FROM ledger WHERE key = ?", sale(100_011).key)
 
 
-def put_an_older_row_back(folder: Path) -> None:
+def restore_older_row(folder: Path) -> None:
     """Simulate a lost write: replace a row with an older version that has a valid checksum."""
-    store, ear, _ = opened(folder.parent / "other")
-    settle(store, ear, log(3))
+    store, listener, _ = opened(folder.parent / "other")
+    settle(store, listener, log(3))
     store.close()
     other = apsw.Connection(str(folder.parent / "other" / DATABASE))
     select = "SELECT value, crc FROM ledger WHERE tab = 3"
@@ -205,7 +205,7 @@ def put_an_older_row_back(folder: Path) -> None:
     change(folder, "UPDATE ledger SET value = ?, crc = ? WHERE tab = 3", *row)
 
 
-def promise_less(folder: Path) -> None:
+def lower_promised_epoch(folder: Path) -> None:
     connection = apsw.Connection(str(folder / DATABASE))
     meta = read_meta(connection)
     connection.close()
@@ -217,8 +217,8 @@ def promise_less(folder: Path) -> None:
     ("damage", "what"),
     [
         (lose_a_row, "ledger record: 23 rows"),
-        (put_an_older_row_back, "a row is missing or stale"),
-        (promise_less, "promises epoch 0, but 1 was promised"),
+        (restore_older_row, "a row is missing or stale"),
+        (lower_promised_epoch, "promises epoch 0, but 1 was promised"),
         (lambda f: change(f, "UPDATE ledger SET tab = 0 WHERE rowid = 3"), "unknown table number"),
         (lambda f: change(f, "DELETE FROM meta"), "table meta has no row"),
         (lambda f: change(f, "UPDATE meta SET crc = crc + 1"), "meta: the checksum"),

@@ -26,7 +26,7 @@ from node.storage.schema import connect
 from tests.node.storage.conftest import ENTRIES
 from tests.node.storage.parts import (
     DATABASE,
-    Ear,
+    RecordingListener,
     break_disk,
     fetched,
     log,
@@ -44,10 +44,10 @@ class FaultyStore:
     def __init__(self, folder: Path) -> None:
         self.file = folder / "faults.json"
         self.folder = folder / "data"
-        self.store, self.ear, _ = opened(self.folder, fault_file=self.file)
+        self.store, self.listener, _ = opened(self.folder, fault_file=self.file)
         self.entries = log(8)
 
-    def now(self, **fault: object) -> None:
+    def inject(self, **fault: object) -> None:
         break_disk(self.file, **fault)
 
 
@@ -62,27 +62,27 @@ class FaultyStore:
 def test_disk_failure_halts_the_store_without_acknowledging_the_write(
     tmp_path: Path, fault: dict[str, object], reason: str
 ) -> None:
-    at = FaultyStore(tmp_path)
-    settle(at.store, at.ear, at.entries[:3])
-    at.now(**fault)
-    at.store.write(Write(4, 9, 1, None, (at.entries[3],)))
-    assert reason in at.ear.until_failed()
-    assert at.store.is_full == ("full" in fault)
-    at.now()
-    at.store.write(Write(5, 9, 1, None, tuple(at.entries[3:5])))
-    at.store.apply(at.entries[3:4])
+    faulty = FaultyStore(tmp_path)
+    settle(faulty.store, faulty.listener, faulty.entries[:3])
+    faulty.inject(**fault)
+    faulty.store.write(Write(4, 9, 1, None, (faulty.entries[3],)))
+    assert reason in faulty.listener.until_failed()
+    assert faulty.store.is_full == ("full" in fault)
+    faulty.inject()
+    faulty.store.write(Write(5, 9, 1, None, tuple(faulty.entries[3:5])))
+    faulty.store.apply(faulty.entries[3:4])
     for ask in (
-        lambda: at.store.inquire("k"),
-        lambda: at.store.read_log(1, 10),
-        lambda: at.store.bind_cluster("tokyo"),
-        lambda: at.store.audit(0),
+        lambda: faulty.store.inquire("k"),
+        lambda: faulty.store.read_log(1, 10),
+        lambda: faulty.store.bind_cluster("tokyo"),
+        lambda: faulty.store.audit(0),
     ):
         with pytest.raises(StoreFailed, match=reason):
             ask()
-    at.store.close()
-    assert at.ear.order[-2:] == ["persisted 3", "failed"]
-    recovered = reopened(at.folder)
-    assert recovered.entries == tuple(at.entries[:3])
+    faulty.store.close()
+    assert faulty.listener.order[-2:] == ["persisted 3", "failed"]
+    recovered = reopened(faulty.folder)
+    assert recovered.entries == tuple(faulty.entries[:3])
     assert recovered.meta.promised == 1
 
 
@@ -93,46 +93,46 @@ def test_write_is_not_acknowledged_if_the_high_water_sync_fails(stopped: Path) -
         def before_sync(self) -> None:
             raise OSError(errno.EIO, "no sync")
 
-    store, ear, recovered = opened(stopped)
+    store, listener, recovered = opened(stopped)
     store._database.high_water._faults = NoSync(None)
     store.write(Write(1, 1, 1, None, tuple(log(1, after=recovered.entries[-1]))))
-    assert "no sync" in ear.until_failed()
+    assert "no sync" in listener.until_failed()
     store.close()
-    assert ear.order == ["failed"]
+    assert listener.order == ["failed"]
 
 
 def test_slow_disk_delays_writes_without_failing_the_store(tmp_path: Path) -> None:
-    at = FaultyStore(tmp_path)
-    at.now(slow_sync_ms=40)
-    settle(at.store, at.ear, at.entries[:2])
-    assert at.store.fsync_seconds >= 4 * 0.040
-    assert at.ear.failures == []
+    faulty = FaultyStore(tmp_path)
+    faulty.inject(slow_sync_ms=40)
+    settle(faulty.store, faulty.listener, faulty.entries[:2])
+    assert faulty.store.fsync_seconds >= 4 * 0.040
+    assert faulty.listener.failures == []
 
 
 def test_a_disk_that_cannot_be_read_is_refused_at_start(tmp_path: Path) -> None:
-    at = FaultyStore(tmp_path)
-    settle(at.store, at.ear, at.entries)
-    at.store.close()
-    at.now(read_error=True)
+    faulty = FaultyStore(tmp_path)
+    settle(faulty.store, faulty.listener, faulty.entries)
+    faulty.store.close()
+    faulty.inject(read_error=True)
     with pytest.raises(StoreRefused, match=r"settlement\.db: SQLite cannot"):
-        Store.open(at.folder, node="a1", fault_file=at.file)
-    at.file.unlink()
-    recovered = reopened(at.folder, fault_file=at.file)
+        Store.open(faulty.folder, node="a1", fault_file=faulty.file)
+    faulty.file.unlink()
+    recovered = reopened(faulty.folder, fault_file=faulty.file)
     assert len(recovered.entries) == 8
 
 
 def test_a_read_error_while_running_stops_the_store(tmp_path: Path) -> None:
-    at = FaultyStore(tmp_path)
-    settle(at.store, at.ear, at.entries)
-    at.now(read_error=True)
+    faulty = FaultyStore(tmp_path)
+    settle(faulty.store, faulty.listener, faulty.entries)
+    faulty.inject(read_error=True)
     with pytest.raises(StoreFailed, match="cannot be read"):
-        at.store.read_log(1, 10_000)
-    assert "cannot be read" in at.ear.until_failed()
+        faulty.store.read_log(1, 10_000)
+    assert "cannot be read" in faulty.listener.until_failed()
 
 
 @pytest.mark.parametrize("how", ["inquire", "audit", "export", "apply"])
 def test_row_corrupted_at_runtime_halts_the_store_on_any_read_path(stopped: Path, how: str) -> None:
-    store, ear, recovered = opened(stopped)
+    store, listener, recovered = opened(stopped)
     other = connect(stopped / "disk" / "settlement.db", None, 1024)
     other.execute("UPDATE ledger SET crc = crc + 1 WHERE tab = 1").fetchall()
     other.close()
@@ -151,7 +151,7 @@ def test_row_corrupted_at_runtime_halts_the_store_on_any_read_path(stopped: Path
     else:
         with pytest.raises(StoreFailed, match=named):
             reads[how]()
-    assert re.search(named, ear.until_failed())
+    assert re.search(named, listener.until_failed())
 
 
 def test_an_entry_that_cannot_be_applied_stops_the_store(
@@ -164,20 +164,20 @@ def test_an_entry_that_cannot_be_applied_stops_the_store(
         return receipts
 
     monkeypatch.setattr("node.storage.rounds.apply_payload", poisoned)
-    store, ear, _ = opened(tmp_path)
+    store, listener, _ = opened(tmp_path)
     entries = log(3)
-    settle(store, ear, entries[:2])
+    settle(store, listener, entries[:2])
     store.write(Write(3, 1, 1, None, (entries[2],)))
     store.apply(entries[2:])
-    assert "PayloadError: unreadable" in ear.until_failed()
+    assert "PayloadError: unreadable" in listener.until_failed()
     store.close()
-    assert ear.index == 2
+    assert listener.index == 2
     recovered = reopened(tmp_path)
     assert recovered.meta.applied_index < 3
 
 
 def test_exception_in_the_listener_halts_the_store(tmp_path: Path) -> None:
-    class Broken(Ear):
+    class Broken(RecordingListener):
         def persisted(self, number: int) -> None:
             raise RuntimeError("the loop is closed")
 
@@ -186,24 +186,24 @@ def test_exception_in_the_listener_halts_the_store(tmp_path: Path) -> None:
             raise RuntimeError("still closed")
 
     store, _ = Store.open(tmp_path, node="a1")
-    ear = Broken()
-    store.start(ear)
+    listener = Broken()
+    store.start(listener)
     entry: Entry = log(1)[0]
     store.write(Write(1, 1, 1, None, (entry,)))
-    assert "the loop is closed" in ear.until_failed()
+    assert "the loop is closed" in listener.until_failed()
     store.close()
-    assert len(ear.failures) == 1
+    assert len(listener.failures) == 1
 
 
 def test_close_returns_while_the_store_is_failing(tmp_path: Path) -> None:
     store, _ = Store.open(tmp_path, node="a1")
-    ear = Ear()
+    listener = RecordingListener()
     store.write(Write(1, 1, 1, None, tuple(log(2)[1:])))
     waiting = store.audit(7)
     closing = threading.Thread(target=store.close)
-    ear.on_failed = closing.start
-    store.start(ear)
-    ear.until_failed()
+    listener.on_failed = closing.start
+    store.start(listener)
+    listener.until_failed()
     closing.join(20)
     assert not closing.is_alive()
     with pytest.raises(StoreFailed, match="entry 2 does not follow 0"):
@@ -213,7 +213,7 @@ def test_close_returns_while_the_store_is_failing(tmp_path: Path) -> None:
 
 
 @contextlib.contextmanager
-def no_descriptor_left() -> Iterator[None]:
+def exhausted_descriptors() -> Iterator[None]:
     """Exhaust the process's file descriptors, as a burst of connections after a failover can."""
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     taken: list[int] = []
@@ -230,16 +230,16 @@ def no_descriptor_left() -> Iterator[None]:
 
 
 def test_file_descriptor_exhaustion_does_not_halt_the_store(tmp_path: Path) -> None:
-    store, ear, _ = opened(tmp_path)
+    store, listener, _ = opened(tmp_path)
     entries = log(3)
-    settle(store, ear, entries[:2])
-    with no_descriptor_left():
+    settle(store, listener, entries[:2])
+    with exhausted_descriptors():
         assert store.inquire(sale(100_002).key) is not None
         assert store.read_log(1, 1_000_000) == tuple(entries[:2])
         for ask in (store.audit(0), store.export(0), store.make_snapshot()):
             with pytest.raises(SnapshotFailed, match="cannot be opened"):
                 ask.result(20)
-    settle(store, ear, entries[2:], first_number=3)
+    settle(store, listener, entries[2:], first_number=3)
     assert store.audit(0).result(20).problem == ""
 
 
@@ -248,7 +248,7 @@ def test_large_flush_needs_no_new_file_descriptor(tmp_path: Path) -> None:
     store, _ = Store.open(tmp_path, node="a1")
     rows = {f"{number * 7919 % 100_003:06d}": bytes(200) for number in range(5000)}
     store._database.flush(0, {Table.RECORD: rows})
-    with no_descriptor_left():
+    with exhausted_descriptors():
         store._database.flush(0, {Table.RECORD: dict.fromkeys(list(rows)[::40], bytes(201))})
     store.close()
 
@@ -257,30 +257,32 @@ def test_large_flush_needs_no_new_file_descriptor(tmp_path: Path) -> None:
 
 
 def test_full_disk_halts_the_store_without_losing_data(tmp_path: Path) -> None:
-    at = FaultyStore(tmp_path)
-    settle(at.store, at.ear, at.entries[:3])
-    part = at.store.snapshot_part(9, b"\1" * 32)
+    faulty = FaultyStore(tmp_path)
+    settle(faulty.store, faulty.listener, faulty.entries[:3])
+    part = faulty.store.snapshot_part(9, b"\1" * 32)
     part.write_bytes(b"half")
-    at.now(full=True)
-    at.store.write(Write(4, 9, 1, None, (at.entries[3],)))
-    assert at.ear.until_failed().startswith(f"the disk is full: {at.folder / 'disk'} has no space")
-    at.store.close()
-    before = (at.folder / DATABASE).read_bytes()
+    faulty.inject(full=True)
+    faulty.store.write(Write(4, 9, 1, None, (faulty.entries[3],)))
+    assert faulty.listener.until_failed().startswith(
+        f"the disk is full: {faulty.folder / 'disk'} has no space"
+    )
+    faulty.store.close()
+    before = (faulty.folder / DATABASE).read_bytes()
     for _ in range(3):
         with pytest.raises(
             StoreFull, match="the disk is full: free disk space; the data is intact"
         ):
-            Store.open(at.folder, node="a1", fault_file=at.file)
-    assert (at.folder / DATABASE).read_bytes() == before
+            Store.open(faulty.folder, node="a1", fault_file=faulty.file)
+    assert (faulty.folder / DATABASE).read_bytes() == before
     assert not part.exists()  # it can be fetched again
-    at.now()
-    store, ear, recovered = opened(at.folder, fault_file=at.file)
-    assert recovered.entries == tuple(at.entries[:3])
+    faulty.inject()
+    store, listener, recovered = opened(faulty.folder, fault_file=faulty.file)
+    assert recovered.entries == tuple(faulty.entries[:3])
     assert recovered.meta.promised == 1
-    store.apply(at.entries[recovered.meta.applied_index : 3])
-    store.write(Write(1, 1, 1, None, (at.entries[3],)))
-    store.apply(at.entries[3:4])
-    ear.until(lambda e: e.number == 1 and e.index == 4)
+    store.apply(faulty.entries[recovered.meta.applied_index : 3])
+    store.write(Write(1, 1, 1, None, (faulty.entries[3],)))
+    store.apply(faulty.entries[3:4])
+    listener.until(lambda e: e.number == 1 and e.index == 4)
 
 
 def test_cleanly_stopped_store_refuses_to_open_on_a_full_disk(
@@ -304,7 +306,7 @@ def test_snapshot_is_rejected_until_there_is_disk_space_to_install_it(
     """The store keeps running, and accepts the same file later."""
     donor, _, _ = settled_and_flushed(tmp_path / "donor", 9)
     made = donor.make_snapshot().result(20)
-    store, ear, _ = settled_and_flushed(tmp_path / "here", 2)
+    store, listener, _ = settled_and_flushed(tmp_path / "here", 2)
     install, part = fetched(store, made, number=3)
     with monkeypatch.context() as patched:
         patched.setattr("node.storage.errors.free_bytes", lambda folder: 1)
@@ -312,7 +314,7 @@ def test_snapshot_is_rejected_until_there_is_disk_space_to_install_it(
             store.check_snapshot(part, install.offer)
     store.check_snapshot(part, install.offer)
     store.install(install, part)
-    ear.until(lambda e: e.number == 3)
+    listener.until(lambda e: e.number == 3)
 
 
 def test_only_out_of_space_errors_raise_store_full(tmp_path: Path) -> None:

@@ -11,53 +11,53 @@ from tests.waiting import until
 
 def written(folder, entries):
     """A store whose writer is idle, and the threads on which it reports applied entries."""
-    store, ear, _ = opened(folder)
+    store, listener, _ = opened(folder)
     threads = []
-    ear.on_applied = lambda index: threads.append(threading.current_thread())
+    listener.on_applied = lambda index: threads.append(threading.current_thread())
     store.write(Write(1, 1, 1, None, tuple(entries)))
-    ear.until(lambda ear: ear.number == 1)
+    listener.until(lambda listener: listener.number == 1)
     until(lambda: not store._working.locked())
-    return store, ear, threads
+    return store, listener, threads
 
 
 def test_idle_store_applies_on_the_calling_thread_without_an_fsync(tmp_path):
     entries = log(2)
-    store, ear, threads = written(tmp_path, entries)
+    store, listener, threads = written(tmp_path, entries)
     fsyncs = store.fsyncs
     store.apply(entries, inline=True)
     assert threads == [threading.current_thread()]
-    assert (ear.index, store.fsyncs) == (2, fsyncs)
-    assert store.inquire(ear.receipts[0][1][0].key) is not None
+    assert (listener.index, store.fsyncs) == (2, fsyncs)
+    assert store.inquire(listener.receipts[0][1][0].key) is not None
     assert store.read_committed(None, 1024)[0] == 2
 
 
 def test_busy_store_queues_the_entries_in_order(tmp_path):
     entries = log(2)
-    store, ear, _ = written(tmp_path, entries)
+    store, listener, _ = written(tmp_path, entries)
     entered, release = threading.Event(), threading.Event()
-    ear.on_applied = lambda index: (entered.set(), release.wait(WAIT_S))
+    listener.on_applied = lambda index: (entered.set(), release.wait(WAIT_S))
     store.apply(entries[:1])
     assert entered.wait(WAIT_S)
     store.apply(entries[1:], inline=True)
-    assert ear.index == 0
+    assert listener.index == 0
     release.set()
-    ear.until(lambda ear: ear.index == 2)
-    assert [index for index, _ in ear.receipts] == [1, 2]
+    listener.until(lambda listener: listener.index == 2)
+    assert [index for index, _ in listener.receipts] == [1, 2]
 
 
 def test_inline_apply_does_not_skip_an_audit_that_waits_for_an_index(tmp_path):
     entries = log(3)
-    store, ear, _ = written(tmp_path, entries)
+    store, listener, _ = written(tmp_path, entries)
     audit = store.audit(2)
     until(lambda: store._rounds._reads and not store._working.locked())
     store.apply(entries, inline=True)
     assert audit.result(WAIT_S).index == 2
-    ear.until(lambda ear: ear.index == 3)
+    listener.until(lambda listener: listener.index == 3)
 
 
 def test_inline_apply_error_halts_the_store_before_later_writes(tmp_path, monkeypatch):
     entries = log(3)
-    store, ear, _ = written(tmp_path / "node", entries[:2])
+    store, listener, _ = written(tmp_path / "node", entries[:2])
 
     def fail(*_):
         raise StoreDamaged("a bad row")
@@ -67,7 +67,7 @@ def test_inline_apply_error_halts_the_store_before_later_writes(tmp_path, monkey
         store.apply(entries[:1], inline=True)
     store.apply(entries[1:2], inline=True)
     store.write(Write(2, 1, 1, None, (entries[2],)))
-    assert "a bad row" in ear.until_failed()
-    assert ear.order == ["persisted 1", "failed"]
+    assert "a bad row" in listener.until_failed()
+    assert listener.order == ["persisted 1", "failed"]
     _, _, recovered = opened(crash_image(tmp_path / "node", tmp_path / "copy"))
     assert (recovered.end.index, recovered.meta.applied_index) == (2, 0)

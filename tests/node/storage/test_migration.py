@@ -74,8 +74,8 @@ def test_released_disk_is_migrated_once(released):
 
 def test_database_larger_than_the_cache_gets_a_checksum_in_every_page(tmp_path, monkeypatch):
     monkeypatch.setattr(migration, "_CACHE_KIB", 16)
-    store, ear, _ = opened(tmp_path)
-    settle(store, ear, log(40, commands=250))
+    store, listener, _ = opened(tmp_path)
+    settle(store, listener, log(40, commands=250))
     store.close()
     run_earlier_release(tmp_path)
     assert (tmp_path / DATABASE).stat().st_size > 3_000_000  # SQLite's default cache is 2 MB
@@ -142,11 +142,11 @@ def test_disk_is_migrated_again_after_a_rollback(released):
 def test_node_runs_without_checksums_if_there_is_no_space_to_migrate(released, monkeypatch):
     with monkeypatch.context() as patched:
         patched.setattr(errors, "free_bytes", lambda folder: errors.LOG_BYTES + 1)
-        store, ear, recovered = opened(released)
+        store, listener, recovered = opened(released)
         assert "page checksums are off" in recovered.notes[0]
         assert not store.has_checksums
         assert_same_answers(store, released)
-        settle(store, ear, log(1, epoch=recovered.meta.promised, after=recovered.end))
+        settle(store, listener, log(1, epoch=recovered.meta.promised, after=recovered.end))
         store.close()
     assert MIGRATED in reopened(released).notes[0]
 

@@ -17,7 +17,7 @@ from node.storage.schema import pack_meta, read_meta
 from tests.node.storage.parts import (
     DATABASE,
     STAMP_MS,
-    Ear,
+    RecordingListener,
     crash_image,
     fetched,
     log,
@@ -30,7 +30,7 @@ from tests.node.storage.parts import (
 
 
 def test_pruning_removes_only_the_requested_entries_and_survives_a_restart(tmp_path: Path) -> None:
-    store, ear, entries = settled_and_flushed(tmp_path, 10)
+    store, listener, entries = settled_and_flushed(tmp_path, 10)
     assert store.prune_index == 0
     store.prune(6)
     pruned_to(store, 6)
@@ -43,28 +43,28 @@ def test_pruning_removes_only_the_requested_entries_and_survives_a_restart(tmp_p
     assert (recovered.base.epoch, recovered.base.hash) == (1, entries[5].hash)
     assert store.prune_stamp_ms == recovered.meta.prune_stamp_ms == STAMP_MS + 6
     assert recovered.entries == tuple(entries[6:])
-    store.start(Ear())
+    store.start(RecordingListener())
     assert store.audit(0).result(20).chain_hash == entries[-1].hash
     meta, *rest = map(json.loads, store.export(0).result(20))
     assert (meta["prune_index"], meta["prune_hash"]) == (6, entries[5].hash.hex())
     assert [line["index"] for line in rest if line["kind"] == "entry"] == [7, 8, 9, 10]
     store.close()
-    assert ear.failures == []
+    assert listener.failures == []
 
 
 def test_fully_pruned_log_accepts_appends_and_truncations(tmp_path: Path) -> None:
-    store, ear, entries = settled_and_flushed(tmp_path, 5)
+    store, listener, entries = settled_and_flushed(tmp_path, 5)
     store.prune(5)
     pruned_to(store, 5)
     store.write(Write(6, 1, 1, None, tuple(log(3, after=entries[-1]))))
     newer = log(2, epoch=4, after=entries[-1])
     store.write(Write(7, 4, 1, 5, tuple(newer)))
     store.write(Write(8, 4, 1, 5))
-    ear.until(lambda e: e.number == 8)
+    listener.until(lambda e: e.number == 8)
     assert store.read_log(6, 10**6) == ()
     store.write(Write(9, 4, 1, None, tuple(newer)))
     store.apply(newer)
-    ear.until(lambda e: e.number == 9 and e.index == 7)
+    listener.until(lambda e: e.number == 9 and e.index == 7)
     image = crash_image(tmp_path, tmp_path.parent / (tmp_path.name + "-image"))
     store.close()
     for folder in (image, tmp_path):
@@ -74,14 +74,14 @@ def test_fully_pruned_log_accepts_appends_and_truncations(tmp_path: Path) -> Non
 
 
 def test_nothing_above_the_applied_index_on_disk_is_pruned(tmp_path: Path) -> None:
-    store, ear, entries = settled_and_flushed(tmp_path, 4)
+    store, listener, entries = settled_and_flushed(tmp_path, 4)
     store.write(Write(5, 1, 1, None, tuple(log(3, after=entries[-1]))))
     store.apply(log(2, after=entries[-1]))
     store.prune(10**6)
-    ear.until(lambda e: e.number == 5 and e.index == 6)
+    listener.until(lambda e: e.number == 5 and e.index == 6)
     pruned_to(store, 4)
     store.write(Write(6, 1, 1))
-    ear.until(lambda e: e.number == 6)
+    listener.until(lambda e: e.number == 6)
     assert store.prune_index == 4
     store.audit(0).result(20)  # brings the ledger's rows to the disk: now it may go on
     pruned_to(store, 6)
@@ -92,36 +92,36 @@ def test_nothing_above_the_applied_index_on_disk_is_pruned(tmp_path: Path) -> No
 
 def test_last_timestamp_is_kept_after_pruning_entries_without_one(tmp_path: Path) -> None:
     """C3: the log ends with a timestamped entry followed by two empty ones."""
-    store, ear, entries = settled_and_flushed(tmp_path, 3)
+    store, listener, entries = settled_and_flushed(tmp_path, 3)
     chain, starts = entries[-1].hash, []
     for index in (4, 5):
         chain = chain_hash(chain, index, index, EPOCH_START)
         starts.append(Entry(index, index, EPOCH_START, chain))
-    settle(store, ear, starts, first_number=4)
+    settle(store, listener, starts, first_number=4)
     store.audit(0).result(20)
     for index in (2, 4, 5):
         store.prune(index)
         pruned_to(store, index)
     assert store.prune_stamp_ms == STAMP_MS + 3
-    other, ear, _ = settled_and_flushed(tmp_path.parent / (tmp_path.name + "-other"), 1)
+    other, listener, _ = settled_and_flushed(tmp_path.parent / (tmp_path.name + "-other"), 1)
     other.install(*fetched(other, store.make_snapshot().result(20), number=2))
-    ear.until(lambda e: e.number == 2)
+    listener.until(lambda e: e.number == 2)
     assert (other.prune_index, other.prune_stamp_ms) == (5, STAMP_MS + 3)
 
 
 def test_large_prune_proceeds_in_chunks_while_writes_continue(tmp_path: Path) -> None:
-    store, ear, _ = opened(tmp_path)
+    store, listener, _ = opened(tmp_path)
     entries = log(6 * PRUNE_ENTRIES, commands=1)
     store.write(Write(1, 1, 1, None, tuple(entries)))
     store.apply(entries)
-    ear.until(lambda e: e.index == 6 * PRUNE_ENTRIES)
+    listener.until(lambda e: e.index == 6 * PRUNE_ENTRIES)
     store.audit(0).result(20)
     seen = set()
     store.prune(5 * PRUNE_ENTRIES + 7)
     more = log(40, after=entries[-1])
     for number, entry in enumerate(more, 2):
         store.write(Write(number, 1, 1, None, (entry,)))
-        ear.until(lambda e, n=number: e.number == n)  # type: ignore[misc]
+        listener.until(lambda e, n=number: e.number == n)  # type: ignore[misc]
         seen.add(store.prune_index)
     pruned_to(store, 5 * PRUNE_ENTRIES + 7)
     assert seen <= {*range(0, 5 * PRUNE_ENTRIES + 1, PRUNE_ENTRIES), 5 * PRUNE_ENTRIES + 7}

@@ -23,12 +23,12 @@ def test_restored_disks_have_the_ledger_under_new_ids(donor, tmp_path):
     assert meta.cluster_id != "tokyo"
     disk_ids = set()
     for folder in folders:
-        store, ear, recovered = opened(folder)
+        store, listener, recovered = opened(folder)
         disk_ids.add(recovered.meta.disk_id)
         assert recovered.restored == (meta.cluster_id, made.index + INDEX_GAP)
         report = store.audit(0).result(WAIT_S)
         assert (report.ledger_digest, report.problem) == (original.ledger_digest, "")
-        settle(store, ear, log(1, commands=1, after=recovered.end))
+        settle(store, listener, log(1, commands=1, after=recovered.end))
         store.close()
         assert not opened(folder)[2].restored
     assert len(disk_ids) == 2
@@ -64,9 +64,9 @@ def test_restore_is_refused_if_reference_numbers_would_overflow(donor, tmp_path)
 
 
 def test_a_backup_reads_no_uncommitted_entry(tmp_path):
-    store, ear, entries = settled_and_flushed(tmp_path, 3)
+    store, listener, entries = settled_and_flushed(tmp_path, 3)
     store.write(Write(4, 1, 1, None, tuple(log(1, after=entries[-1]))))
-    ear.until(lambda heard: heard.number == 4)
+    listener.until(lambda heard: heard.number == 4)
     committed, (base, *rest) = store.read_committed(1, 10**6)
     assert (committed, base.hash, rest) == (3, entries[0].hash, entries[1:])
     assert store.read_committed(4, 10**6) == (3, ())

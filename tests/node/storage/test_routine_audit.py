@@ -36,7 +36,7 @@ from tests.node.storage.parts import (
 class Replica:
     def __init__(self, folder):
         self.file = folder / DATABASE
-        self.store, self.ear, _ = opened(folder)
+        self.store, self.listener, _ = opened(folder)
         self.store.bind_cluster("tokyo")
         self.index, self.chain = 0, GENESIS_HASH
 
@@ -45,7 +45,7 @@ class Replica:
         self.index += 1
         self.chain = chain_hash(self.chain, self.index, 1, payload)
         entry = Entry(self.index, 1, payload, self.chain)
-        settle(self.store, self.ear, [entry], first_number=self.index)
+        settle(self.store, self.listener, [entry], first_number=self.index)
 
     def flush(self):
         next(self.store.export(0).result(WAIT_S))

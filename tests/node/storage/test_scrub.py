@@ -37,8 +37,8 @@ KILLED = """
 import os, sys
 from pathlib import Path
 from tests.node.storage.parts import log, opened, settle
-store, ear, _ = opened(Path(sys.argv[1]))
-settle(store, ear, log(5))
+store, listener, _ = opened(Path(sys.argv[1]))
+settle(store, listener, log(5))
 os.kill(os.getpid(), 9)
 """
 
@@ -51,7 +51,7 @@ def killed(tmp_path: Path) -> Path:
     return folder
 
 
-def reads_all(folder: Path) -> bool:
+def opens_with_full_scan(folder: Path) -> bool:
     """Open and close the store, and return whether it ran a full scan."""
     read: list[apsw.Connection] = []
     with pytest.MonkeyPatch.context() as patched:
@@ -72,9 +72,9 @@ def test_background_scrub_halts_the_store_on_damage(stopped: Path, damage: str, 
     connection = apsw.Connection(str(stopped / DATABASE))
     connection.execute(damage).fetchall()
     connection.close()
-    store, ear, recovered = opened(stopped, entries_in_memory=3)
+    store, listener, recovered = opened(stopped, entries_in_memory=3)
     assert len(recovered.entries) == 3
-    assert what in ear.until_failed()
+    assert what in listener.until_failed()
     store.close()
     with pytest.raises(StoreRefused, match=what):
         Store.open(stopped, node="a1")
@@ -90,23 +90,23 @@ def test_scrub_detects_a_row_missing_from_the_index(stopped: Path) -> None:
         "WHERE name = 'ledger_key'"
     ).fetchall()
     connection.close()
-    _, ear, _ = opened(stopped)
-    assert "1 rows are missing from the index" in ear.until_failed()
+    _, listener, _ = opened(stopped)
+    assert "1 rows are missing from the index" in listener.until_failed()
 
 
 def test_scrub_reports_no_damage_during_concurrent_writes_and_pruning(tmp_path: Path) -> None:
-    store, ear, _ = opened(tmp_path)
+    store, listener, _ = opened(tmp_path)
     entries = log(40)
-    settle(store, ear, entries[:20])
+    settle(store, listener, entries[:20])
     store.close()
-    store, ear, _ = opened(tmp_path, entries_in_memory=2, flush_rows=4)
+    store, listener, _ = opened(tmp_path, entries_in_memory=2, flush_rows=4)
     store.prune(10)
     pruned_to(store, 10)
-    settle(store, ear, entries[20:])
+    settle(store, listener, entries[20:])
     await_pass(store._scanners[0])
     assert store.inquire(sale(100_010).key) is not None
     store.close()
-    assert ear.failures == []
+    assert listener.failures == []
 
 
 def test_start_after_sigkill_skips_the_full_scan_unless_the_disk_was_copied(
@@ -114,9 +114,9 @@ def test_start_after_sigkill_skips_the_full_scan_unless_the_disk_was_copied(
 ) -> None:
     """A copy of a disk that was in use may be inconsistent."""
     copy = Path(shutil.copytree(killed, tmp_path / "copy"))
-    assert not reads_all(killed)
-    assert reads_all(copy)
-    assert not reads_all(copy)
+    assert not opens_with_full_scan(killed)
+    assert opens_with_full_scan(copy)
+    assert not opens_with_full_scan(copy)
 
 
 @pytest.fixture
@@ -133,8 +133,8 @@ def powered_off(tmp_path, monkeypatch):
 
 
 def test_a_start_after_a_power_loss_does_not_read_everything(powered_off, tmp_path):
-    assert reads_all(Path(shutil.copytree(powered_off, tmp_path / "copy")))
-    assert not reads_all(powered_off)
+    assert opens_with_full_scan(Path(shutil.copytree(powered_off, tmp_path / "copy")))
+    assert not opens_with_full_scan(powered_off)
 
 
 @pytest.mark.parametrize(
@@ -157,17 +157,17 @@ def test_store_refuses_to_open_if_a_power_loss_damaged_recent_writes(powered_off
 def test_older_damage_is_found_in_the_background_after_a_power_loss(powered_off):
     with closing(apsw.Connection(str(powered_off / DATABASE))) as connection:
         connection.execute("UPDATE ledger SET value = x'00' WHERE rowid = 2").fetchall()
-    _, ear, _ = opened(powered_off)
-    assert "checksum of row" in ear.until_failed()
+    _, listener, _ = opened(powered_off)
+    assert "checksum of row" in listener.until_failed()
 
 
 def test_storage_error_forces_full_scan_at_next_start(stopped: Path) -> None:
-    store, ear, _ = opened(stopped)
+    store, listener, _ = opened(stopped)
     store.write(Write(1, 0, 0))
-    assert "promise 0 is below 1" in ear.until_failed()
+    assert "promise 0 is below 1" in listener.until_failed()
     store.close()
-    assert reads_all(stopped)
-    assert not reads_all(stopped)
+    assert opens_with_full_scan(stopped)
+    assert not opens_with_full_scan(stopped)
 
 
 def test_scrub_is_postponed_while_the_write_ahead_log_is_large(
@@ -186,10 +186,10 @@ def test_scrub_is_postponed_while_the_write_ahead_log_is_large(
         check_pages(connection)
 
     monkeypatch.setattr(scrub, "check_pages", look)
-    store, ear, _ = opened(stopped)
+    store, listener, _ = opened(stopped)
     await_pass(store._scanners[0])
     assert looks == 3
-    assert ear.failures == []
+    assert listener.failures == []
 
 
 def test_closing_the_store_interrupts_a_running_scrub(
@@ -197,6 +197,6 @@ def test_closing_the_store_interrupts_a_running_scrub(
 ) -> None:
     monkeypatch.setattr(scrub, "_POLL_STEPS", 1)
     monkeypatch.setattr(scrub, "SHARE", 1e-9)  # it would rest for hours
-    store, ear, _ = opened(stopped)
+    store, listener, _ = opened(stopped)
     store.close()
-    assert ear.failures == []
+    assert listener.failures == []

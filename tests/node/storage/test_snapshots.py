@@ -40,10 +40,10 @@ def offer_of(made: SnapshotFile) -> Offer:
 
 
 def test_snapshot_contains_only_the_ledger_at_its_index(tmp_path: Path) -> None:
-    store, ear, entries = settled_and_flushed(tmp_path, 4)
+    store, listener, entries = settled_and_flushed(tmp_path, 4)
     store.write(Write(5, 7, 3, None, tuple(log(2, after=entries[-1]))))
     store.apply(log(1, after=entries[-1]))
-    ear.until(lambda e: e.index == 5)
+    listener.until(lambda e: e.index == 5)
     made = store.make_snapshot().result(20)
     assert (made.index, made.epoch) == (5, 1)
     assert made.hash == log(1, after=entries[-1])[0].hash
@@ -66,12 +66,12 @@ def test_snapshot_is_consistent_despite_concurrent_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("node.storage.snapshot._ROWS", 70)  # piece by piece, the last one not full
-    store, ear, _ = opened(tmp_path, flush_rows=20)
+    store, listener, _ = opened(tmp_path, flush_rows=20)
     store.bind_cluster("tokyo")
     entries = log(60, commands=20)
-    settle(store, ear, entries[:30])
+    settle(store, listener, entries[:30])
     making = store.make_snapshot()
-    settle(store, ear, entries[30:], first_number=31)
+    settle(store, listener, entries[30:], first_number=31)
     made = making.result(20)
     store.check_snapshot(made.path, offer_of(made))
     connection = apsw.Connection(str(made.path))
@@ -82,9 +82,9 @@ def test_snapshot_is_consistent_despite_concurrent_writes(
 
 
 def test_snapshot_is_reused_until_the_log_after_it_is_pruned(tmp_path: Path) -> None:
-    store, ear, entries = settled_and_flushed(tmp_path, 6)
+    store, listener, entries = settled_and_flushed(tmp_path, 6)
     first = store.make_snapshot().result(20)
-    settle(store, ear, log(4, after=entries[-1]), first_number=7)
+    settle(store, listener, log(4, after=entries[-1]), first_number=7)
     store.audit(0).result(20)
     store.prune(6)
     pruned_to(store, 6)
@@ -146,8 +146,8 @@ def test_partial_snapshot_download_is_kept_only_for_the_same_offer(tmp_path: Pat
 def test_closing_the_store_aborts_snapshot_creation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store, ear, _ = opened(tmp_path)
-    settle(store, ear, log(10))
+    store, listener, _ = opened(tmp_path)
+    settle(store, listener, log(10))
     copying, go_on = threading.Event(), threading.Event()
 
     def hold(*_: object) -> None:
@@ -199,7 +199,7 @@ def test_damaged_snapshot_is_rejected_with_its_path_and_deleted(
     tmp_path: Path, donor: tuple[SnapshotFile, AuditReport], damage: str
 ) -> None:
     content, offer = donor[0].path.read_bytes(), offer_of(donor[0])
-    store, ear, entries = settled_and_flushed(tmp_path, 2)
+    store, listener, entries = settled_and_flushed(tmp_path, 2)
     before = (tmp_path / DATABASE).read_bytes()
     part = store.snapshot_part(offer.index, offer.hash)
     part.write_bytes(content)
@@ -211,7 +211,7 @@ def test_damaged_snapshot_is_rejected_with_its_path_and_deleted(
     assert str(part) in str(caught.value)
     assert not part.exists()
     assert (tmp_path / DATABASE).read_bytes() == before
-    settle(store, ear, log(1, after=entries[-1]), first_number=3)
+    settle(store, listener, log(1, after=entries[-1]), first_number=3)
 
 
 def test_closing_the_store_aborts_snapshot_verification(

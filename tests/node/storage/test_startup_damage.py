@@ -17,11 +17,11 @@ ENTRIES = log(6, commands=20)
 @pytest.fixture
 def disks(tmp_path):
     """A crashed disk with entries in its write-ahead log, and its database after a checkpoint."""
-    store, ear, _ = opened(tmp_path / "live")
-    settle(store, ear, ENTRIES[:3])
+    store, listener, _ = opened(tmp_path / "live")
+    settle(store, listener, ENTRIES[:3])
     store.close()
-    store, ear, _ = opened(tmp_path / "live")
-    settle(store, ear, ENTRIES[3:])
+    store, listener, _ = opened(tmp_path / "live")
+    settle(store, listener, ENTRIES[3:])
     crashed = crash_image(tmp_path / "live", tmp_path / "crashed")
     store.close()
     twin = crash_image(crashed, tmp_path / "twin")

@@ -14,16 +14,25 @@ from node.replication.interface import Write
 from node.replication.log import GENESIS_HASH, Entry
 from node.storage import Store, StoreClosed, StoreRefused
 from node.storage.snapshot import freeze
-from tests.node.storage.parts import Ear, counted, crash_image, log, opened, reopened, sale, settle
+from tests.node.storage.parts import (
+    RecordingListener,
+    crash_image,
+    log,
+    open_transaction_count,
+    opened,
+    reopened,
+    sale,
+    settle,
+)
 
 
 def test_log_and_metadata_survive_a_restart(tmp_path: Path) -> None:
-    store, ear, recovered = opened(tmp_path)
+    store, listener, recovered = opened(tmp_path)
     assert (recovered.entries, recovered.base.hash) == ((), GENESIS_HASH)
     entries = log(5)
-    settle(store, ear, entries)
+    settle(store, listener, entries)
     store.write(Write(6, 7, 3))
-    ear.until(lambda e: e.number == 6)
+    listener.until(lambda e: e.number == 6)
     store.close()
 
     again = reopened(tmp_path)
@@ -38,7 +47,7 @@ def test_log_and_metadata_survive_a_restart(tmp_path: Path) -> None:
 
 
 def test_queued_writes_share_one_commit(tmp_path: Path) -> None:
-    store, ear, _ = opened(tmp_path)
+    store, listener, _ = opened(tmp_path)
     entries = log(21)
     busy, go_on = threading.Event(), threading.Event()
 
@@ -46,40 +55,40 @@ def test_queued_writes_share_one_commit(tmp_path: Path) -> None:
         busy.set()
         go_on.wait(20)
 
-    ear.on_applied = hold
+    listener.on_applied = hold
     store.write(Write(1, 1, 1, None, (entries[0],)))
     store.apply(entries[:1])
     assert busy.wait(20)
-    ear.on_applied = lambda index: None
+    listener.on_applied = lambda index: None
     for number, entry in enumerate(entries[1:], 2):
         store.write(Write(number, 1, 1, None, (entry,)))
         store.apply([entry])
     go_on.set()
-    ear.until(lambda e: e.number == 21)
+    listener.until(lambda e: e.number == 21)
     assert store.fsyncs == 2
-    assert ear.order == ["applied 1", "persisted 1", "applied 21", "persisted 21"]
-    assert [index for index, _ in ear.receipts] == list(range(1, 22))
+    assert listener.order == ["applied 1", "persisted 1", "applied 21", "persisted 21"]
+    assert [index for index, _ in listener.receipts] == list(range(1, 22))
 
 
 def test_applied_rows_are_readable_before_they_are_flushed(tmp_path: Path) -> None:
-    store, ear, _ = opened(tmp_path)
+    store, listener, _ = opened(tmp_path)
     entries = log(2)
-    settle(store, ear, entries[:1])
+    settle(store, listener, entries[:1])
     seen: dict[str, Any] = {}
 
     def look(index: int) -> None:
         committed = freeze(tmp_path / "disk" / "settlement.db", None)
         seen["committed"] = committed.last.index
         committed.close()
-        seen["inquiry"] = store.inquire(ear.receipts[-1][1][0].key)
+        seen["inquiry"] = store.inquire(listener.receipts[-1][1][0].key)
         seen["new"] = store.inquire(sale(100_004).key)
         seen["admitted"] = store.admit([sale(100_004), sale(999)])
-        seen["interim"] = counted(store)
+        seen["interim"] = open_transaction_count(store)
 
-    ear.on_applied = look
+    listener.on_applied = look
     store.write(Write(2, 1, 1, None, (entries[1],)))
     store.apply(entries[1:])
-    ear.until(lambda e: e.index == 2)
+    listener.until(lambda e: e.index == 2)
     store.close()
     assert seen["committed"] == 0
     assert seen["new"] is not None
@@ -90,15 +99,15 @@ def test_applied_rows_are_readable_before_they_are_flushed(tmp_path: Path) -> No
 
 
 def test_log_truncation_and_append_share_one_commit(tmp_path: Path) -> None:
-    store, ear, _ = opened(tmp_path)
+    store, listener, _ = opened(tmp_path)
     entries = log(6)
-    settle(store, ear, entries[:3])
+    settle(store, listener, entries[:3])
     store.write(Write(4, 1, 1, None, tuple(entries[3:])))
-    ear.until(lambda e: e.number == 4)
+    listener.until(lambda e: e.number == 4)
     others = log(2, epoch=9, after=entries[3])
     commits = store.fsyncs
     store.write(Write(5, 9, 1, 4, tuple(others)))
-    ear.until(lambda e: e.number == 5)
+    listener.until(lambda e: e.number == 5)
     assert store.fsyncs == commits + 1
     assert store.read_log(4, 10**6) == (entries[3], *others)
     store.close()
@@ -108,7 +117,7 @@ def test_log_truncation_and_append_share_one_commit(tmp_path: Path) -> None:
 
 def test_queued_truncations_and_appends_merge_into_one_commit(tmp_path: Path) -> None:
     store, _ = Store.open(tmp_path, node="a1")
-    ear = Ear()
+    listener = RecordingListener()
     entries = log(4)
     newer = log(1, epoch=2, after=entries[1])
     newest = log(3, epoch=3, after=entries[0])
@@ -116,8 +125,8 @@ def test_queued_truncations_and_appends_merge_into_one_commit(tmp_path: Path) ->
     store.write(Write(2, 2, 1, 2, tuple(newer)))
     store.write(Write(3, 3, 1, 1, tuple(newest)))
     store.write(Write(4, 3, 1, 3))
-    store.start(ear)
-    ear.until(lambda e: e.number == 4)
+    store.start(listener)
+    listener.until(lambda e: e.number == 4)
     assert store.fsyncs == 1
     store.close()
     recovered = reopened(tmp_path)
@@ -127,26 +136,26 @@ def test_queued_truncations_and_appends_merge_into_one_commit(tmp_path: Path) ->
 
 def test_applying_entries_needs_no_fsync(tmp_path: Path) -> None:
     """The log is durable, so the ledger's rows can be flushed later."""
-    store, ear, _ = opened(tmp_path)
+    store, listener, _ = opened(tmp_path)
     entries = log(4)
     store.write(Write(1, 1, 1, None, tuple(entries)))
-    ear.until(lambda e: e.number == 1)
+    listener.until(lambda e: e.number == 1)
     commits = store.fsyncs
     store.apply(entries)
-    ear.until(lambda e: e.index == 4)
+    listener.until(lambda e: e.index == 4)
     assert store.fsyncs == commits
-    assert store.inquire(ear.receipts[3][1][0].key) is not None
+    assert store.inquire(listener.receipts[3][1][0].key) is not None
 
 
 @pytest.mark.parametrize("on_disk", [0, 5, 9])
 def test_reapplying_the_log_after_a_crash_gives_the_same_receipts_and_rows(
     tmp_path: Path, on_disk: int
 ) -> None:
-    store, ear, _ = opened(tmp_path / "live")
+    store, listener, _ = opened(tmp_path / "live")
     entries = log(9)
-    settle(store, ear, entries[:on_disk])
+    settle(store, listener, entries[:on_disk])
     store.audit(0).result(20)  # brings the ledger's rows to the disk
-    settle(store, ear, entries[on_disk:], first_number=on_disk + 1)
+    settle(store, listener, entries[on_disk:], first_number=on_disk + 1)
     image = crash_image(tmp_path / "live", tmp_path / "image")
     whole = store.audit(0).result(20)
     store.close()
@@ -156,15 +165,15 @@ def test_reapplying_the_log_after_a_crash_gives_the_same_receipts_and_rows(
     assert recovered.meta.applied_index == on_disk
     store.apply(entries[on_disk:])
     assert store.audit(9).result(20) == whole
-    assert again.receipts == ear.receipts[on_disk:]
+    assert again.receipts == listener.receipts[on_disk:]
 
 
 def test_recovered_log_tail_includes_every_unapplied_entry(tmp_path: Path) -> None:
-    store, ear, _ = opened(tmp_path)
+    store, listener, _ = opened(tmp_path)
     entries = log(10)
-    settle(store, ear, entries[:4])
+    settle(store, listener, entries[:4])
     store.write(Write(5, 1, 1, None, tuple(entries[4:])))
-    ear.until(lambda e: e.number == 5)
+    listener.until(lambda e: e.number == 5)
     store.close()
     for in_memory, base in ((2, 4), (8, 2), (100, 0)):
         recovered = reopened(tmp_path, entries_in_memory=in_memory)
@@ -175,9 +184,9 @@ def test_recovered_log_tail_includes_every_unapplied_entry(tmp_path: Path) -> No
 
 
 def test_read_log_respects_its_byte_limit_but_returns_at_least_one_entry(tmp_path: Path) -> None:
-    store, ear, _ = opened(tmp_path)
+    store, listener, _ = opened(tmp_path)
     entries = log(6)
-    settle(store, ear, entries)
+    settle(store, listener, entries)
     size = len(entries[0].payload)
     assert store.read_log(2, 2 * size) == tuple(entries[1:3])
     assert store.read_log(2, 1) == (entries[1],)
@@ -188,7 +197,7 @@ def test_read_log_respects_its_byte_limit_but_returns_at_least_one_entry(tmp_pat
 def test_disk_cannot_be_bound_to_a_second_cluster(tmp_path: Path, started: bool) -> None:
     store, _ = Store.open(tmp_path, node="a1")
     if started:
-        store.start(Ear())
+        store.start(RecordingListener())
     store.bind_cluster("tokyo")
     store.bind_cluster("tokyo")
     with pytest.raises(StoreRefused, match="belongs to cluster tokyo, not to osaka"):
@@ -214,40 +223,40 @@ def test_write_that_violates_a_protocol_invariant_halts_the_store(
     tmp_path: Path, asked: Write | list[Entry], reason: str
 ) -> None:
     """M2: an applied entry is never truncated."""
-    store, ear, _ = opened(tmp_path)
-    settle(store, ear, log(3))
+    store, listener, _ = opened(tmp_path)
+    settle(store, listener, log(3))
     if isinstance(asked, Write):
         store.write(asked)
     else:
         store.apply(asked)
-    assert reason in ear.until_failed()
-    assert ear.number == 3
+    assert reason in listener.until_failed()
+    assert listener.number == 3
     store.close()
     recovered = reopened(tmp_path)
     assert len(recovered.entries) == 3
 
 
 def test_close_finishes_queued_writes_and_rejects_later_reads(tmp_path: Path) -> None:
-    store, ear, _ = opened(tmp_path)
+    store, listener, _ = opened(tmp_path)
     entries = log(50)
     for number, entry in enumerate(entries, 1):
         store.write(Write(number, 1, 1, None, (entry,)))
     store.close()
     store.close()
-    assert ear.number == 50
+    assert listener.number == 50
     with pytest.raises(StoreClosed):
         store.read_log(1, 100)
 
 
 def test_interim_totals_match_their_reported_index_and_time_during_apply(tmp_path: Path) -> None:
-    store, ear, _ = opened(tmp_path)
+    store, listener, _ = opened(tmp_path)
     entries = log(400, commands=3)
     store.write(Write(1, 1, 1, None, tuple(entries)))
     seen: list[Interim | Refusal] = []
     for entry in entries:
         store.apply([entry])
         seen.append(store.interim("T0000001", 1))
-    ear.until(lambda e: e.index == 400)
+    listener.until(lambda e: e.index == 400)
     seen.append(store.interim("T0000001", 1))
     store.close()
     for read in seen:

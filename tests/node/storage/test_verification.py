@@ -22,7 +22,7 @@ from tests.node.storage.parts import (
     settle,
     settled_and_flushed,
 )
-from tests.node.storage.test_scrub import reads_all
+from tests.node.storage.test_scrub import opens_with_full_scan
 
 WAL = f"{DATABASE}-wal"
 
@@ -49,11 +49,11 @@ def execute(folder, statement):
 )
 @pytest.mark.parametrize("reader", ["peer", "backup"])
 def test_damaged_log_entry_halts_the_store_instead_of_being_sent(tmp_path, damage, reader):
-    store, ear, _ = settled_and_flushed(tmp_path, 8)
+    store, listener, _ = settled_and_flushed(tmp_path, 8)
     execute(tmp_path, damage)
     with pytest.raises(StoreFailed):
         store.read_log(4, 10**6) if reader == "peer" else store.read_committed(3, 10**6)
-    assert ear.until_failed().startswith(DAMAGED)
+    assert listener.until_failed().startswith(DAMAGED)
 
 
 @pytest.mark.parametrize(
@@ -65,11 +65,11 @@ def test_damaged_row_halts_the_store_instead_of_entering_a_snapshot(
     tmp_path, monkeypatch, damage, reader, inline_bytes
 ):
     monkeypatch.setattr(snapshot_check, "INLINE_BYTES", inline_bytes)
-    store, ear, _ = settled_and_flushed(tmp_path, 4)
+    store, listener, _ = settled_and_flushed(tmp_path, 4)
     execute(tmp_path, damage)
     with pytest.raises(StoreFailed):
         (store.make_snapshot() if reader == "peer" else store.open_snapshot()).result(WAIT_S)
-    assert ear.until_failed().startswith(DAMAGED)
+    assert listener.until_failed().startswith(DAMAGED)
     assert not list(tmp_path.glob("disk/snapshots/*"))
 
 
@@ -80,19 +80,19 @@ def test_intact_snapshot_passes_the_worker_process(tmp_path, monkeypatch):
 
 
 def test_checkpoint_of_a_damaged_frame_halts_the_store(tmp_path):
-    store, ear, _ = opened(tmp_path)
-    settle(store, ear, log(4))
+    store, listener, _ = opened(tmp_path)
+    settle(store, listener, log(4))
     flip(tmp_path / WAL, 32 + 24 + 2000)
     store.export(0)  # flushes the ledger, and so causes a checkpoint
-    assert "write-ahead log" in ear.until_failed()
+    assert "write-ahead log" in listener.until_failed()
 
 
 def test_audit_halts_the_store_on_a_damaged_frame_before_reading_it(tmp_path):
-    store, ear, entries = settled_and_flushed(tmp_path, 4)
+    store, listener, entries = settled_and_flushed(tmp_path, 4)
     flip(tmp_path / WAL, (tmp_path / WAL).read_bytes().rindex(entries[-1].payload) + 40, 0x80)
     with pytest.raises(StoreFailed):
         store.audit(0).result(WAIT_S)
-    assert ear.until_failed().startswith(DAMAGED)
+    assert listener.until_failed().startswith(DAMAGED)
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -120,24 +120,24 @@ def test_dropped_wal_transaction_forces_a_full_scan_at_start(tmp_path, monkeypat
     store._failure = "killed"  # so that it closes without a checkpoint
     store.close()
     flip(tmp_path / WAL, (tmp_path / WAL).stat().st_size - 100)
-    assert reads_all(tmp_path)
+    assert opens_with_full_scan(tmp_path)
 
 
 def test_page_scan_repeats_and_halts_the_store_on_later_damage(tmp_path, monkeypatch):
     monkeypatch.setattr(scrub, "FIRST_PAGE_SCAN_S", 0.01)
     monkeypatch.setattr(scrub, "PAGE_SCAN_PAUSE_S", 0.01)
-    store, ear, _ = settled_and_flushed(tmp_path, 12)
+    store, listener, _ = settled_and_flushed(tmp_path, 12)
     await_pass(store._scanners[1], 3)
-    assert ear.failures == []
+    assert listener.failures == []
     flip(tmp_path / DATABASE, (tmp_path / DATABASE).stat().st_size - 2000)
-    assert ear.until_failed().startswith(DAMAGED)
+    assert listener.until_failed().startswith(DAMAGED)
 
 
 def test_page_scan_rechecks_ledger_pages_that_a_reader_keeps_in_the_wal(tmp_path, monkeypatch):
     monkeypatch.setattr(scrub, "PAGE_SCAN_PAUSE_S", 0.0)
-    store, ear, entries = settled_and_flushed(tmp_path, 4)
+    store, listener, entries = settled_and_flushed(tmp_path, 4)
     older, _ = store.open_view().result(WAIT_S)
-    settle(store, ear, log(2, after=entries[-1]), first_number=5)
+    settle(store, listener, log(2, after=entries[-1]), first_number=5)
     store.audit(0).result(WAIT_S)
     scanner, pauses = store._scanners[1], []
 
@@ -154,10 +154,10 @@ def test_page_scan_rechecks_ledger_pages_that_a_reader_keeps_in_the_wal(tmp_path
 def test_row_scan_repeats_and_halts_the_store_on_later_damage(tmp_path, monkeypatch):
     monkeypatch.setattr(scrub, "SCRUB_PAUSE_S", 0.01)
     monkeypatch.setattr(scrub, "SHARE", 1.0)
-    store, ear, _ = settled_and_flushed(tmp_path, 12)
+    store, listener, _ = settled_and_flushed(tmp_path, 12)
     await_pass(store._scanners[0], 2)
     execute(tmp_path, "DELETE FROM ledger WHERE rowid = 7")
-    assert "a row is missing or stale" in ear.until_failed()
+    assert "a row is missing or stale" in listener.until_failed()
 
 
 def test_page_scan_pauses_for_the_bytes_that_it_reads(stopped):

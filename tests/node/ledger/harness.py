@@ -30,7 +30,7 @@ OFFER = Dcc(667, "USD", "0.00667")
 """1,000 JPY in dollars, within a cent."""
 
 
-class Desk:
+class LedgerHarness:
     """An in-memory ledger. Each command that it builds gets the next STAN."""
 
     def __init__(self) -> None:
@@ -128,7 +128,7 @@ class Desk:
         assert receipt.balance_minor is not None
         return receipt.balance_minor
 
-    def adds_up(self) -> None:
+    def assert_consistent(self) -> None:
         """Assert that the ledger passes the audit."""
         assert verify(self.storage) == []
 

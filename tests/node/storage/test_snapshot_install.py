@@ -13,10 +13,17 @@ from node.replication.interface import Install, Write
 from node.replication.messages import Offer
 from node.storage import AuditReport, IndexPassed, SnapshotFile, Store
 from tests.node.storage.conftest import ENTRIES
-from tests.node.storage.parts import Ear, crash_image, fetched, log, reopened, settled_and_flushed
+from tests.node.storage.parts import (
+    RecordingListener,
+    crash_image,
+    fetched,
+    log,
+    reopened,
+    settled_and_flushed,
+)
 
 
-def same_ledger(store: Store, expected: AuditReport) -> None:
+def assert_same_ledger(store: Store, expected: AuditReport) -> None:
     found = store.audit(0).result(20)
     assert (found.index, found.chain_hash) == (expected.index, expected.chain_hash)
     assert found.ledger_digest == expected.ledger_digest
@@ -28,23 +35,23 @@ def test_snapshot_install_replaces_ledger_and_log_but_keeps_the_disk_identity(
     tmp_path: Path, donor: tuple[SnapshotFile, AuditReport], own: int
 ) -> None:
     made, expected = donor
-    store, ear, _ = settled_and_flushed(tmp_path, own)
+    store, listener, _ = settled_and_flushed(tmp_path, own)
     disk_id = json.loads(next(iter(store.export(0).result(20))))["disk_id"]
     install, part = fetched(store, made, number=own + 1, promised=8, revision=5)
     store.install(install, part)
-    ear.until(lambda e: e.number == own + 1)
-    assert ear.order[-1] == f"persisted {own + 1}"
-    assert ear.index == own
+    listener.until(lambda e: e.number == own + 1)
+    assert listener.order[-1] == f"persisted {own + 1}"
+    assert listener.index == own
     assert store.prune_index == ENTRIES
     assert store.read_log(1, 10**6) == ()
-    same_ledger(store, expected)
+    assert_same_ledger(store, expected)
     assert not part.exists()
     image = crash_image(tmp_path, tmp_path.parent / (tmp_path.name + "-image"))
     store.close()
     for folder in (image, tmp_path):
         store, found = Store.open(folder, node="a1")
-        store.start(Ear())
-        same_ledger(store, expected)
+        store.start(RecordingListener())
+        assert_same_ledger(store, expected)
         store.close()
         assert (found.meta.disk_id, found.meta.cluster_id) == (disk_id, "tokyo")
         assert (found.meta.promised, found.meta.configuration_revision) == (8, 5)
@@ -56,7 +63,7 @@ def test_writes_queued_around_a_snapshot_install_are_applied_in_order(
     tmp_path: Path, donor: tuple[SnapshotFile, AuditReport]
 ) -> None:
     made, _ = donor
-    store, ear, entries = settled_and_flushed(tmp_path / "live", 3)
+    store, listener, entries = settled_and_flushed(tmp_path / "live", 3)
     install, part = fetched(store, made, number=5, promised=2)
     last = log(ENTRIES)[-1]
     after = log(3, after=last)
@@ -66,11 +73,11 @@ def test_writes_queued_around_a_snapshot_install_are_applied_in_order(
     store.install(install, part)
     store.write(Write(6, 3, 1, None, tuple(after)))
     store.apply(after[:2])
-    ear.until(lambda e: e.number == 6 and e.index == 14)
-    assert ear.order.index("persisted 4") < ear.order.index("persisted 5")
+    listener.until(lambda e: e.number == 6 and e.index == 14)
+    assert listener.order.index("persisted 4") < listener.order.index("persisted 5")
     assert store.read_log(13, 10**6) == tuple(after)
     twin, _, _ = settled_and_flushed(tmp_path / "twin", 14)
-    same_ledger(store, twin.audit(0).result(20))
+    assert_same_ledger(store, twin.audit(0).result(20))
     twin.close()
     store.close()
     assert reopened(tmp_path / "live").entries == tuple(after)
@@ -81,22 +88,22 @@ def test_snapshot_install_waits_for_an_active_reader(
 ) -> None:
     """A reader may hold unflushed rows of the old ledger, which must not overlay the new one."""
     made, _ = donor
-    store, ear, _ = settled_and_flushed(tmp_path, 3)
+    store, listener, _ = settled_and_flushed(tmp_path, 3)
     install, part = fetched(store, made, number=4)
     with store._reading() as rows:
         store.install(install, part)
         store.write(Write(5, 1, 1))
         time.sleep(0.05)
-        assert ear.number == 3
+        assert listener.number == 3
         assert rows.changes is store._rounds.rows.changes
-    ear.until(lambda e: e.number == 5)
+    listener.until(lambda e: e.number == 5)
 
 
 def test_pending_audit_fails_if_a_snapshot_install_skips_its_index(
     tmp_path: Path, donor: tuple[SnapshotFile, AuditReport]
 ) -> None:
     made, expected = donor
-    store, ear, _ = settled_and_flushed(tmp_path, 3)
+    store, listener, _ = settled_and_flushed(tmp_path, 3)
     between: Future[AuditReport] = store.audit(7)
     exactly, later = store.audit(ENTRIES), store.audit(13)
     install, part = fetched(store, made, number=4)
@@ -108,7 +115,7 @@ def test_pending_audit_fails_if_a_snapshot_install_skips_its_index(
     store.write(Write(5, 1, 1, None, tuple(after)))
     store.apply(after)
     assert later.result(20).index == 13
-    assert ear.failures == []
+    assert listener.failures == []
 
 
 @pytest.mark.parametrize(
@@ -124,11 +131,11 @@ def test_invalid_snapshot_install_halts_the_store_and_changes_nothing(
     tmp_path: Path, donor: tuple[SnapshotFile, AuditReport], changed: Install, reason: str
 ) -> None:
     made, _ = donor
-    store, ear, entries = settled_and_flushed(tmp_path, 3)
+    store, listener, entries = settled_and_flushed(tmp_path, 3)
     _, part = fetched(store, made, number=4)
     store.install(changed, part)
-    assert reason in ear.until_failed()
-    assert ear.number == 3
+    assert reason in listener.until_failed()
+    assert listener.number == 3
     store.close()
     recovered = reopened(tmp_path)
     assert recovered.entries == tuple(entries)
@@ -139,12 +146,12 @@ def test_store_restored_from_a_snapshot_can_serve_one_to_another_store(
     tmp_path: Path, donor: tuple[SnapshotFile, AuditReport]
 ) -> None:
     made, expected = donor
-    store, ear, _ = settled_and_flushed(tmp_path / "first", 0)
+    store, listener, _ = settled_and_flushed(tmp_path / "first", 0)
     store.install(*fetched(store, made, number=1))
-    ear.until(lambda e: e.number == 1)
+    listener.until(lambda e: e.number == 1)
     handed_on = store.make_snapshot().result(20)
     assert (handed_on.index, handed_on.epoch, handed_on.hash) == (12, 1, made.hash)
-    other, ear, _ = settled_and_flushed(tmp_path / "second", 5)
+    other, listener, _ = settled_and_flushed(tmp_path / "second", 5)
     other.install(*fetched(other, handed_on, number=6))
-    ear.until(lambda e: e.number == 6)
-    same_ledger(other, expected)
+    listener.until(lambda e: e.number == 6)
+    assert_same_ledger(other, expected)

@@ -11,13 +11,13 @@ from kessai_wire import settlement_pb2 as pb
 from node.api import messages
 from node.ledger.apply import Interim
 from node.ledger.commands import Command, Receipt, Type
-from tests.node.api.front import sale
+from tests.node.api.fake_server import sale
 from tests.node.driver.alone import leading
 
 SALE = "T0001.20261123.000001.0200"
 
 
-def asked(stan: int, kind: Type = Type.SALE, **fields: object) -> Command:
+def make_command(stan: int, kind: Type = Type.SALE, **fields: object) -> Command:
     """Build a validated command. The default is a credit sale."""
     command = messages.settle_command(sale(stan=stan, type=int(kind), **fields))
     assert isinstance(command, Command), command
@@ -30,10 +30,10 @@ async def test_C5_in_flight_sale_can_be_voided_refunded_or_reversed(
     tmp_path: Path, kind: Type, queued: bool
 ) -> None:
     async with leading(tmp_path) as engine:
-        selling = engine.submit(asked(1))
+        selling = engine.submit(make_command(1))
         if not queued:
             await asyncio.sleep(0)  # it is on its way into the log
-        undone = await engine.submit(asked(2, kind, original_key=SALE))
+        undone = await engine.submit(make_command(2, kind, original_key=SALE))
         assert (await selling).response_code == "00"
         assert isinstance(undone, Receipt), undone
         assert undone.response_code == "00"
@@ -42,10 +42,10 @@ async def test_C5_in_flight_sale_can_be_voided_refunded_or_reversed(
 async def test_C5_in_flight_capture_can_be_voided(tmp_path: Path) -> None:
     """Until the capture is applied, the stored authorisation cannot be voided."""
     async with leading(tmp_path) as engine:
-        hold = asked(1, Type.AUTHORISE)
+        hold = make_command(1, Type.AUTHORISE)
         await engine.submit(hold)
-        capturing = engine.submit(asked(2, Type.CAPTURE, original_key=hold.key))
-        voided = await engine.submit(asked(3, Type.VOID, original_key=hold.key))
+        capturing = engine.submit(make_command(2, Type.CAPTURE, original_key=hold.key))
+        voided = await engine.submit(make_command(3, Type.VOID, original_key=hold.key))
         captured = await capturing
         assert captured.response_code == "00"
         assert isinstance(voided, Receipt), voided
@@ -60,9 +60,9 @@ async def test_C5_concurrent_sale_close_and_void_apply_in_submission_order(tmp_p
             )
         )
         assert isinstance(closing, Command)
-        engine.submit(asked(1))
+        engine.submit(make_command(1))
         closed = engine.submit(closing)
-        voided = await engine.submit(asked(3, Type.VOID, original_key=SALE))
+        voided = await engine.submit(make_command(3, Type.VOID, original_key=SALE))
         assert isinstance(voided, Receipt), voided
         total = await closed
         assert isinstance(total, Receipt), total
@@ -75,7 +75,7 @@ async def test_C5_concurrent_sale_close_and_void_apply_in_submission_order(tmp_p
 
 async def test_C5_inquiry_waits_for_an_in_flight_payment(tmp_path: Path) -> None:
     async with leading(tmp_path) as engine:
-        selling = engine.submit(asked(1))
+        selling = engine.submit(make_command(1))
         found = (await engine.inquire(SALE)).record
         assert found is not None
         assert found.receipt == await selling

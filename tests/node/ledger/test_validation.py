@@ -42,7 +42,7 @@ ORIGINAL = "T0001.20261123.000041.0200"
 PAN = "4111111111111111"
 
 
-def fields(**changes: Any) -> list[str]:
+def invalid_fields(**changes: Any) -> list[str]:
     """Return the names of the invalid fields in a sale with these changes."""
     return [problem.field for problem in check_settle(**(SALE | changes))]
 
@@ -93,7 +93,7 @@ AT_THEIR_BOUNDS = {
 def test_validation_reports_all_invalid_fields_together(
     changes: dict[str, Any], at_fault: list[str]
 ) -> None:
-    assert fields(**changes) == at_fault
+    assert invalid_fields(**changes) == at_fault
 
 
 @pytest.mark.parametrize(
@@ -117,12 +117,12 @@ def test_validation_reports_all_invalid_fields_together(
 )
 def test_validation_names_an_out_of_range_field(field: str, values: list[object]) -> None:
     for value in values:
-        assert fields(**{field: value}) == [field], value
+        assert invalid_fields(**{field: value}) == [field], value
 
 
 @pytest.mark.parametrize("kind", [0, 13, 20, -5])
 def test_validation_rejects_an_unknown_transaction_type(kind: int) -> None:
-    assert "type" in fields(kind=kind)
+    assert "type" in invalid_fields(kind=kind)
 
 
 def test_unsupported_transaction_type_error_lists_the_supported_types() -> None:
@@ -143,9 +143,9 @@ def test_unsupported_transaction_type_error_lists_the_supported_types() -> None:
 def test_follow_up_transaction_requires_a_well_formed_original_key(
     service: Service, kind: Type
 ) -> None:
-    assert fields(service=service, kind=kind, original_key=ORIGINAL) == []
+    assert invalid_fields(service=service, kind=kind, original_key=ORIGINAL) == []
     for key in ("", "T0001", ORIGINAL + "0", "T0001.20261123.41.0200", "." + ORIGINAL):
-        assert fields(service=service, kind=kind, original_key=key) == ["original_key"]
+        assert invalid_fields(service=service, kind=kind, original_key=key) == ["original_key"]
 
 
 # --- the holder's currency ---------------------------------------------------------------------
@@ -171,7 +171,7 @@ def test_follow_up_transaction_requires_a_well_formed_original_key(
 )
 def test_validation_names_the_invalid_field_of_a_dcc_offer(field: str, offers: list[Dcc]) -> None:
     for dcc in offers:
-        assert fields(service=Service.DCC, dcc=dcc) == [f"dcc.{field}"], dcc
+        assert invalid_fields(service=Service.DCC, dcc=dcc) == [f"dcc.{field}"], dcc
 
 
 @given(
@@ -188,7 +188,7 @@ def test_dcc_amount_may_be_rounded_up_or_down(
     for card_amount in {exact, exact + (rest > 0)}:
         if 0 < card_amount <= AMOUNT_MAX_MINOR:
             dcc = Dcc(card_amount, currency, text)
-            assert fields(service=Service.DCC, amount_minor=amount, dcc=dcc) == []
+            assert invalid_fields(service=Service.DCC, amount_minor=amount, dcc=dcc) == []
 
 
 # --- card numbers ------------------------------------------------------------------------------
@@ -210,7 +210,7 @@ def test_dcc_amount_may_be_rounded_up_or_down(
 def test_card_number_in_a_memo_is_detected_despite_separators_or_full_width_digits(
     text: str,
 ) -> None:
-    assert fields(memo=text) == ["memo"]
+    assert invalid_fields(memo=text) == ["memo"]
 
 
 def test_card_number_detection_ignores_other_digit_strings() -> None:
@@ -225,9 +225,9 @@ def test_card_number_detection_ignores_other_digit_strings() -> None:
 
 
 def test_card_number_is_rejected_in_the_brand_and_card_token() -> None:
-    assert fields(brand=f"VISA-{PAN}") == ["brand"]
+    assert invalid_fields(brand=f"VISA-{PAN}") == ["brand"]
     for token in (PAN, f"tok-{PAN}", "tok_4111-1111-1111-1111", f"{PAN}D25121010000000F"):
-        assert fields(card_token=token) == ["card_token"], token
+        assert invalid_fields(card_token=token) == ["card_token"], token
 
 
 def test_card_number_search_is_bounded_for_long_fields(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -240,7 +240,7 @@ def test_card_number_search_is_bounded_for_long_fields(monkeypatch: pytest.Monke
     monkeypatch.setattr(validation, "holds_card_number", search)
     texts = [name for name, value in SALE.items() if isinstance(value, str)]
     for part in ("1", "1 ", "4111-", "T1.", "あ"):
-        assert set(fields(**dict.fromkeys(texts, part * 5_000))) == set(texts)
+        assert set(invalid_fields(**dict.fromkeys(texts, part * 5_000))) == set(texts)
     assert searched
     assert all(len(text) <= validation.SEARCHED_CHARACTERS for text in searched)
 
@@ -251,9 +251,9 @@ def test_merchant_and_terminal_ids_that_pass_the_luhn_check_are_accepted() -> No
         terminal, merchant = str(4_970_100_000_000 + number), str(378_282_246_310_000 + number)
         key = f"{terminal}.20261123.000041.0200"
         ids = {"terminal_id": terminal, "merchant_id": merchant}
-        assert fields(**ids) == []
-        assert fields(**ids, kind=Type.REFUND, original_key=key) == []
-        assert close_fields(**ids) == []
+        assert invalid_fields(**ids) == []
+        assert invalid_fields(**ids, kind=Type.REFUND, original_key=key) == []
+        assert invalid_close_fields(**ids) == []
         assert check_interim(merchant, terminal, 0) == []
         assert check_key(key) == []
 
@@ -262,13 +262,13 @@ def test_merchant_and_terminal_ids_that_pass_the_luhn_check_are_accepted() -> No
 @example("11111111-1111-4111-8111-411111111111")
 @example("4111111111111111" * 4)
 def test_uuid_or_hash_token_is_not_mistaken_for_a_card_number(token: object) -> None:
-    assert fields(card_token=str(token)) == []
+    assert invalid_fields(card_token=str(token)) == []
 
 
 def test_long_dcc_rate_is_not_mistaken_for_a_card_number() -> None:
     for rate in range(100):
         dcc = Dcc(667, "USD", f"0.006670000000{rate:02d}")
-        assert fields(service=Service.DCC, dcc=dcc) == []
+        assert invalid_fields(service=Service.DCC, dcc=dcc) == []
 
 
 @given(st.text("0123456789", min_size=11, max_size=18), st.sampled_from(["", " ", "-", "　"]))
@@ -282,7 +282,7 @@ def test_any_luhn_valid_number_is_detected_as_a_card_number(digits: str, between
 # --- closes, interim totals, inquiries -----------------------------------------------------------
 
 
-def close_fields(**changes: Any) -> list[str]:
+def invalid_close_fields(**changes: Any) -> list[str]:
     close: dict[str, Any] = {
         "merchant_id": "SHOP-1",
         "terminal_id": "T0001",
@@ -312,7 +312,7 @@ def close_fields(**changes: Any) -> list[str]:
 def test_close_validation_checks_the_service_and_expected_totals(
     service: int, expected: tuple[ServiceTotal, ...], at_fault: list[str]
 ) -> None:
-    assert close_fields(service=service, expected=expected) == at_fault
+    assert invalid_close_fields(service=service, expected=expected) == at_fault
 
 
 def test_interim_validation_checks_merchant_terminal_and_service() -> None:
@@ -327,11 +327,13 @@ def test_inquiry_requires_a_complete_idempotency_key() -> None:
         assert [problem.field for problem in check_key(key)] == ["idempotency_key"]
 
 
-def test_a_withdrawn_currency_is_refused_for_new_payments_only(desk):
+def test_a_withdrawn_currency_is_refused_for_new_payments_only(harness):
     lev = Dcc(1100, "BGN", "0.011")
-    earlier = desk.command(Service.DCC, Type.SALE, dcc=lev)
-    desk.apply(earlier, log_format=3)
+    earlier = harness.command(Service.DCC, Type.SALE, dcc=lev)
+    harness.apply(earlier, log_format=3)
     for kind in (Type.SALE, Type.AUTHORISE):
-        assert desk.admit(desk.command(Service.DCC, kind, dcc=lev)).field == "dcc.card_currency"
-    assert desk.admit(earlier).replayed
-    assert desk.admit(desk.command(Service.DCC, Type.REFUND, of=earlier.key, dcc=lev)) is None
+        assert (
+            harness.admit(harness.command(Service.DCC, kind, dcc=lev)).field == "dcc.card_currency"
+        )
+    assert harness.admit(earlier).replayed
+    assert harness.admit(harness.command(Service.DCC, Type.REFUND, of=earlier.key, dcc=lev)) is None

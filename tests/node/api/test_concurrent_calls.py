@@ -12,7 +12,7 @@ from coordinator.tls import dial
 from kessai_wire import settlement_pb2 as pb
 from kessai_wire.settlement_pb2_grpc import SettlementStub
 from node.__main__ import raise_file_limit
-from tests.node.api.front import sale, served
+from tests.node.api.fake_server import sale, served
 from tests.node.driver.alone import leading
 
 CONNECTION = (("grpc.use_local_subchannel_pool", 1),)

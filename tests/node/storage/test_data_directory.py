@@ -32,9 +32,9 @@ def test_set_aside_keeps_the_damaged_disk_and_allows_a_new_one(stopped: Path) ->
     kept = set_aside(stopped)
     assert kept == stopped / "aside-1"
     assert (kept / "settlement.db").read_bytes() == damaged
-    store, ear, recovered = opened(stopped)
+    store, listener, recovered = opened(stopped)
     assert recovered.entries == ()
-    settle(store, ear, log(1))
+    settle(store, listener, log(1))
     store.close()
     kept.rename(stopped / "aside-1.for-the-auditors")
     assert set_aside(stopped) == stopped / "aside-2"

@@ -17,7 +17,7 @@ from node.replication.messages import Fence, Message, Promise
 from node.timestamps import MAX_CLOCK_AHEAD_MS, TimestampSource
 from tests.node.driver import alone
 from tests.node.driver.alone import leading
-from tests.node.driver.test_under_way import asked
+from tests.node.driver.test_in_flight import make_command
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
@@ -108,12 +108,12 @@ async def test_C3_brief_forward_clock_jump_does_not_expire_an_authorisation(
     ahead_ms = 0
     told: list[Event] = []
     async with leading(tmp_path, lambda: wall_ms() + ahead_ms, told.append) as engine:
-        hold = asked(1, Type.AUTHORISE)
+        hold = make_command(1, Type.AUTHORISE)
         await engine.submit(hold)
         ahead_ms = 8 * DAY_MS
-        await engine.submit(asked(2))
+        await engine.submit(make_command(2))
         ahead_ms = 0
-        captured = await engine.submit(asked(3, Type.CAPTURE, original_key=hold.key))
+        captured = await engine.submit(make_command(3, Type.CAPTURE, original_key=hold.key))
     assert isinstance(captured, Receipt)
     assert (captured.response_code, captured.reason) == ("00", "")
     assert [event.kind for event in told].count("alarm") == 1
@@ -148,7 +148,7 @@ async def test_C3_promise_carries_the_peers_wall_clock_to_the_new_leader(
 
     monkeypatch.setattr(alone, "_answer", hear)
     async with leading(tmp_path, lambda: wall_ms() + 8 * DAY_MS, peers=("a2", "a3")) as engine:
-        receipt = await engine.submit(asked(1))
+        receipt = await engine.submit(make_command(1))
         assert isinstance(receipt, Receipt)
         assert receipt.settled_at_ms < wall_ms() + DAY_MS
         engine.driver.hear(ReplicaId("a2", "da2"), (Fence(1000, 5),))

@@ -26,7 +26,7 @@ MESSAGE_BYTES = 65536
 
 
 @dataclass
-class Tally:
+class CountingObserver:
     """Counts the settlements and refusals that the service reports."""
 
     settlements: Counter[tuple[int, int]] = field(default_factory=Counter)
@@ -41,8 +41,8 @@ class Tally:
 
 
 @asynccontextmanager
-async def front(
-    engine: FakeEngine, tally: Tally | None = None, *, stream_requests: int = 1024
+async def api_channel(
+    engine: FakeEngine, tally: CountingObserver | None = None, *, stream_requests: int = 1024
 ) -> AsyncIterator[grpc.aio.Channel]:
     """Serve every service of a node over `engine`; yields a channel to it."""
     async with (
@@ -55,13 +55,15 @@ async def front(
 @asynccontextmanager
 async def served(
     engine: Engine,
-    tally: Tally | None = None,
+    tally: CountingObserver | None = None,
     *,
     stream_requests: int = 1024,
     address: str = "127.0.0.1:0",
 ) -> AsyncIterator[str]:
     """Serve every service of a node over `engine`; yields the address."""
-    settlement = SettlementService(engine, tally or Tally(), stream_requests=stream_requests)
+    settlement = SettlementService(
+        engine, tally or CountingObserver(), stream_requests=stream_requests
+    )
     # These two have no store here, so they can only reject malformed requests.
     readers = sales.handler(None, (), None), BackupHandler(None, engine.status, None, 1).handler()
     server = build_server(
