@@ -116,9 +116,9 @@ def test_reproduction_command_includes_every_plan_setting() -> None:
 # --- what comes of it -----------------------------------------------------------------------------
 
 
-def test_comparison_summarises_results_before_and_after(told: DrillReport) -> None:
+def test_comparison_summarises_results_before_and_after(drill_report: DrillReport) -> None:
     bad = {"ruling": Ruling.FAIL, "lost": 117, "gap_ended": DowntimeEnd.OPERATORS}
-    found, order = played(told, ComparisonPlan((CRASH, LOSS), OLD, NEW), loss_before=bad)
+    found, order = played(drill_report, ComparisonPlan((CRASH, LOSS), OLD, NEW), loss_before=bad)
     assert len(order) == 4
     comparison = found.comparison()
     assert comparison.renewal is not None
@@ -130,9 +130,9 @@ def test_comparison_summarises_results_before_and_after(told: DrillReport) -> No
     assert comparison.renewal.command in shown(found)
 
 
-def test_losses_of_different_drills_are_not_added_up(told: DrillReport) -> None:
+def test_losses_of_different_drills_are_not_added_up(drill_report: DrillReport) -> None:
     plan = ComparisonPlan((CRASH, LOSS), OLD, NEW)
-    found, _ = played(told, plan, crash_before={"lost": 100}, loss_before={"lost": 117})
+    found, _ = played(drill_report, plan, crash_before={"lost": 100}, loss_before={"lost": 117})
     assert "up to 117 lost payments" in shown(found)
 
 
@@ -141,13 +141,13 @@ def shown(found: ComparisonRun) -> str:
 
 
 def test_drill_is_skipped_without_failure_if_the_topology_lacks_equipment(
-    told: DrillReport,
+    drill_report: DrillReport,
 ) -> None:
-    found, order = played(told, ComparisonPlan((CRASH, SECOND), OLD, NEW))
+    found, order = played(drill_report, ComparisonPlan((CRASH, SECOND), OLD, NEW))
     assert order == ["crash", "crash", "switch-2"]
     assert "| before | not applicable: site a has no switch 2: it has 1" in shown(found)
     assert exit_status(found.comparison()) == ALL_GOOD
-    found, _ = played(told, ComparisonPlan((SECOND,), NEW, OLD))
+    found, _ = played(drill_report, ComparisonPlan((SECOND,), NEW, OLD))
     assert exit_status(found.comparison()) == NOT_KNOWN  # nothing was judged of the new system
 
 
@@ -163,15 +163,17 @@ def test_drill_is_skipped_without_failure_if_the_topology_lacks_equipment(
     ],
 )
 def test_exit_status_reflects_new_system_failures_and_inconclusive_runs(
-    told: DrillReport, ends: dict[str, object], status: int
+    drill_report: DrillReport, ends: dict[str, object], status: int
 ) -> None:
-    found, _ = played(told, ComparisonPlan((CRASH,), OLD, NEW), **ends)
+    found, _ = played(drill_report, ComparisonPlan((CRASH,), OLD, NEW), **ends)
     assert exit_status(found.comparison()) == status
 
 
-def test_markdown_has_the_results_table_and_the_reproduction_command(told: DrillReport) -> None:
+def test_markdown_has_the_results_table_and_the_reproduction_command(
+    drill_report: DrillReport,
+) -> None:
     plan = ComparisonPlan((CRASH, LOSS), OLD, NEW)
-    found, _ = played(told, plan, loss_before={"ruling": Ruling.FAIL, "lost": 5})
+    found, _ = played(drill_report, plan, loss_before={"ruling": Ruling.FAIL, "lost": 5})
     written = compare.lines(found.comparison(), datetime.date(2026, 11, 23))
     rows = [line.split(" | ") for line in written if line.startswith("| ")]
     assert len(rows) == 1 + 2 * 2
@@ -184,9 +186,9 @@ def test_markdown_has_the_results_table_and_the_reproduction_command(told: Drill
     assert (filled[:4], filled[-4:]) == ("head", "tail")
 
 
-def test_comparison_lists_regressions(told: DrillReport) -> None:
+def test_comparison_lists_regressions(drill_report: DrillReport) -> None:
     found, _ = played(
-        told,
+        drill_report,
         ComparisonPlan((CRASH, LOSS), OLD, NEW),
         crash_before={"gap_ms": 100.0},
         crash_after={"gap_ms": 300.0},  # two playings of one system differ by as much
@@ -203,9 +205,11 @@ def test_comparison_lists_regressions(told: DrillReport) -> None:
     assert "判定 合格 → 不合格、" in renewal.worse[0].ja
 
 
-def test_html_and_json_reports_contain_both_topologies(told: DrillReport, tmp_path: Path) -> None:
+def test_html_and_json_reports_contain_both_topologies(
+    drill_report: DrillReport, tmp_path: Path
+) -> None:
     found, _ = played(
-        told, ComparisonPlan((CRASH, LOSS), OLD, NEW), loss_before={"ruling": Ruling.FAIL}
+        drill_report, ComparisonPlan((CRASH, LOSS), OLD, NEW), loss_before={"ruling": Ruling.FAIL}
     )
     out = tmp_path / "new" / "comparison.html"
     page.write(found.comparison(), out)
@@ -216,9 +220,9 @@ def test_html_and_json_reports_contain_both_topologies(told: DrillReport, tmp_pa
     assert "Before and after the upgrade" in out.read_text(encoding="utf-8")
 
 
-def test_interrupted_comparison_keeps_completed_runs(told: DrillReport) -> None:
+def test_interrupted_comparison_keeps_completed_runs(drill_report: DrillReport) -> None:
     found, order = played(
-        told, ComparisonPlan((CRASH, LOSS), OLD, NEW), loss_before=KeyboardInterrupt()
+        drill_report, ComparisonPlan((CRASH, LOSS), OLD, NEW), loss_before=KeyboardInterrupt()
     )
     assert found.interrupted
     assert order == ["crash", "crash", "loss"]
