@@ -17,31 +17,43 @@ _Mean = Annotated[float, msgspec.Meta(ge=1, le=YEAR_S)]
 _Pause = Annotated[float, msgspec.Meta(ge=0, le=3600)]
 
 
-class _Table(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class _AssumptionTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """Base class of the TOML tables in an assumptions file."""
+
     measured: str = ""  # the source of the values; empty if they are assumed
 
 
-class _Traffic(_Table, frozen=True):
+class _Traffic(_AssumptionTable, frozen=True):
+    """The `[traffic]` assumptions: the payment rate."""
+
     payments_per_s: Annotated[float, msgspec.Meta(gt=0)]
 
 
-class _Operator(_Table, frozen=True):
+class _Operator(_AssumptionTable, frozen=True):
+    """The `[operator]` assumptions: how quickly operators respond."""
+
     response_s: _Mean
 
 
-class _Backup(_Table, frozen=True):
+class _Backup(_AssumptionTable, frozen=True):
     duration_s: _Mean
 
 
-class _Event(_Table, frozen=True):
+class _Event(_AssumptionTable, frozen=True):
+    """The assumed frequency of one kind of event."""
+
     per_year: Annotated[float, msgspec.Meta(ge=0, le=1000)]
 
 
 class _Outage(_Event, frozen=True):
+    """The assumed frequency and duration of one kind of outage."""
+
     duration_s: _Mean
 
 
-class _Failover(_Table, frozen=True):
+class _Failover(_AssumptionTable, frozen=True):
+    """The `[failover]` assumptions: downtime per kind of failover."""
+
     leader_s: _Pause
     follower_s: _Pause
     handover_s: _Pause
@@ -50,15 +62,15 @@ class _Failover(_Table, frozen=True):
     standby_s: _Pause
 
 
-class _Disk(_Table, frozen=True):
+class _Disk(_AssumptionTable, frozen=True):
     share: Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
-class _OldServers(_Table, frozen=True):
+class _OldServers(_AssumptionTable, frozen=True):
     failure_ratio: Annotated[float, msgspec.Meta(ge=1, le=100)]
 
 
-class _Silent(_Table, frozen=True):
+class _Silent(_AssumptionTable, frozen=True):
     share: Annotated[float, msgspec.Meta(ge=0, le=1)]
     leader_s: _Pause
     site_s: _Pause
@@ -105,7 +117,7 @@ class Assumptions(_File, frozen=True):
     sources: dict[str, str] = {}  # by dotted key, for the values that the user measured
 
     def inputs(self) -> dict[str, Input]:
-        """Every number by its dotted key. A default is never labelled as measured."""
+        """Return each value by its dotted key. A default is never labelled as measured."""
         found = {}
         for name in TABLES:
             for key, value in msgspec.structs.asdict(getattr(self, name)).items():
@@ -153,7 +165,7 @@ class Assumptions(_File, frozen=True):
         return msgspec.structs.replace(self, **changed, sources=sources)
 
 
-def _check_time_down(table: _Table, key: str) -> None:
+def _check_time_down(table: _AssumptionTable, key: str) -> None:
     """Refuse a component that is down more than it is up, which the model cannot solve in time."""
     if isinstance(table, _Outage) and table.per_year * table.duration_s >= YEAR_S:
         days = table.per_year * table.duration_s / 86_400

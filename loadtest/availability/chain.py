@@ -54,7 +54,7 @@ class Chain:
             found = [(each, -negated) for each in recoveries(rules, state)]
             healthy = not found  # there are several such states if the servers differ
             for failure in failures(rules.topology, state):
-                odds = _odds(failure, values)
+                odds = _failure_odds(failure, values)
                 likely = -negated * odds >= _NEGLIGIBLE and len(self.states) < _MAX_STATES
                 if odds and (healthy or likely):
                     found.append((fail(rules, state, failure), -negated * odds))
@@ -75,15 +75,16 @@ class Chain:
         """The long-run share of time in each state, and each transition's count per year."""
         if not self.transitions:
             return np.ones(1), np.zeros(0)
-        per_year = np.array([_rate(key, values) for key in self._drivers])
+        per_year = np.array([_yearly_rate(key, values) for key in self._drivers])
         if (key := per_year.tobytes()) not in self._solutions:  # many inputs change no rate
             self._solutions[key] = self._solve(per_year)
         return self._solutions[key]
 
     def _solve(self, per_year: Vector) -> tuple[Vector, Vector]:
+        """Return each state's share of time and each transition's yearly count, given the rates."""
         rates = self._weights * per_year[self._driver_of]
         leaving = np.bincount(self._sources, rates)
-        shares = self._visits(rates / leaving[self._sources]) / leaving
+        shares = self._stationary_distribution(rates / leaving[self._sources]) / leaving
         shares /= shares.sum()
         return shares, shares[self._sources] * rates
 
@@ -91,7 +92,7 @@ class Chain:
         """A first-order estimate of the share of time in the states that were left out."""
         return min(1.0, float(sum(shares[index] * odds for index, odds in self._omitted.items())))
 
-    def _visits(self, probabilities: Vector) -> Vector:
+    def _stationary_distribution(self, probabilities: Vector) -> Vector:
         """The stationary distribution of the jump chain.
 
         Power iteration is fast and, having no subtraction, accurate for rare states. It is damped
@@ -113,7 +114,7 @@ class Chain:
         return np.asarray(np.linalg.solve(balance, np.eye(1, size)[0]).clip(0), dtype=np.float64)
 
     def _aggregate(self, visits: Vector, probabilities: Vector) -> Vector:
-        """Balance the groups, which single steps do only slowly (aggregation-disaggregation)."""
+        """Speed up convergence by solving between groups of states (aggregation-disaggregation)."""
         group_of, count = self._group_of, self._group_of.max() + 1
         cells = group_of[self._sources] * count + group_of[self._targets]
         flows = np.bincount(cells, visits[self._sources] * probabilities, count * count)
@@ -141,7 +142,7 @@ def _group_by_longest_fault(states: list[State], values: Values) -> list[int]:
     return [numbers.setdefault(key(state), len(numbers)) for state in states]
 
 
-def _rate(driver: str, values: Values) -> float:
+def _yearly_rate(driver: str, values: Values) -> float:
     """Events per year spent in a state from which they can occur."""
     if driver == "planned_stop.per_year":  # a calendar: all of them start between the stops
         between = 1 - values[driver] * values["planned_stop.duration_s"] / YEAR_S
@@ -149,8 +150,8 @@ def _rate(driver: str, values: Values) -> float:
     return values[driver] if "per_year" in driver else YEAR_S / values[driver]
 
 
-def _odds(failure: Failure, values: Values) -> float:
+def _failure_odds(failure: Failure, values: Values) -> float:
     """Time with this failure in addition, relative to the time without it."""
     repair = "node" if failure.kind == "rack" else failure.kind
-    per_year = failure.weight * _rate(f"{failure.kind}.per_year", values)
+    per_year = failure.weight * _yearly_rate(f"{failure.kind}.per_year", values)
     return per_year * values[f"{repair}.duration_s"] / YEAR_S

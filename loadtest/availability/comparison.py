@@ -27,20 +27,20 @@ def majority_alternative(
 
 def assumptions_for(subject: MeasuredTopology, assumptions: Assumptions) -> Assumptions:
     """The shared assumptions, overridden by those of the subject's design and then by its own."""
-    return assumptions.for_topologies(*_names(subject))
+    return assumptions.for_topologies(*_topology_aliases(subject))
 
 
 def unused_overrides(
     subjects: Sequence[MeasuredTopology], assumptions: Assumptions
 ) -> Iterator[str]:
     """A warning for each `[topology.NAME]` table that applies to none of the subjects."""
-    known = sorted({name for each in subjects for name in _names(each) if name})
+    known = sorted({name for each in subjects for name in _topology_aliases(each) if name})
     for name in assumptions.topology:
         if name not in known:
             hint = did_you_mean(name, known)
             yield f"the assumptions for topology {name!r} were not used: it is not estimated{hint}"
 
 
-def _names(subject: MeasuredTopology) -> tuple[str, ...]:
-    """A file is also known by its name without the directory and `.toml`."""
+def _topology_aliases(subject: MeasuredTopology) -> tuple[str, ...]:
+    """Return the names that select a topology's overrides: as given, and its file's stem."""
     return subject.design, PurePath(subject.name).name.removesuffix(".toml"), subject.name

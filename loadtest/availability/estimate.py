@@ -84,7 +84,7 @@ class Estimate(msgspec.Struct, frozen=True):
 def estimate(
     name: str, topology: Topology, assumptions: Assumptions, measured: Mapping[str, Measurement]
 ) -> Estimate:
-    """Solve the model. Failover times are the user's measurements, the drills', or assumed."""
+    """Solve the Markov model for a topology's yearly downtime and lost payments."""
     modelled_only, inputs = is_majority_layout(topology), assumptions.inputs()
     rules = MajorityRules(topology) if modelled_only else rules_for(topology)
     scenarios: dict[str, tuple[str, ...]] = {f"failover.{kind}_s": (kind,) for kind in measured}
@@ -152,7 +152,7 @@ class Model:
         return found
 
     def downtime_s(self, values: Values) -> float:
-        """The sum over all causes."""
+        """Return the expected downtime in seconds per year, over all causes."""
         return min(YEAR_S, sum(self.downtime_by_cause(values).values()))
 
     def reduced_service_s(self, shares: Vector) -> float:
@@ -199,6 +199,7 @@ class Model:
 
 
 def _is_down(state: State) -> bool:
+    """Whether no payment can be settled in this state."""
     return not state.serving or any(each.kind in _CLUSTER_WIDE for each in state.faults)
 
 

@@ -43,7 +43,7 @@ _LABELS: Final = {
 
 
 def causes_label(causes: Sequence[str], separator: str = " + ") -> BilingualText:
-    """The label of a contributor."""
+    """Return the bilingual label for a combination of faults that causes downtime."""
     pairs = [_LABELS[each] for each in causes] or [("no write quorum", "同期先不足")]
     return BilingualText(*map(separator.join, zip(*pairs, strict=True)))
 

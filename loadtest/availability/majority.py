@@ -45,7 +45,7 @@ def name_of(topology: Topology) -> str:
 
 
 def layout(counts: Sequence[int] = DEFAULT_COUNTS) -> Topology:
-    """Three locations with these numbers of servers, two switches each, and no etcd."""
+    """Build a three-location topology with these numbers of servers and no etcd."""
     sites = tuple(
         Site(place, tuple(Node(f"{place}{number + 1}", "", "", "") for number in range(count)))
         for place, count in zip(_LOCATIONS, counts, strict=True)
@@ -77,12 +77,14 @@ class MajorityRules(Rules):
                 inputs[key] = Input(each.value)
 
     def _recover(self, state: State, network: Connectivity) -> State:
+        """Elect a leader in any location that reaches a majority, preferring the active one."""
         for site in (state.active, *_LOCATIONS):
             if elected := self._elect(state, network, site):
                 return elected
         return state._replace(servers=tuple(each._replace(leader=False) for each in state.servers))
 
     def _switch(self, state: State, network: Connectivity, force: bool) -> State | None:
+        """Return the state with the leader moved to the standby location, if possible."""
         return self._elect(state, network, self.standby(state))
 
     def _elect(self, state: State, network: Connectivity, site: str) -> State | None:
@@ -95,4 +97,5 @@ class MajorityRules(Rules):
         return with_roles(state, leader, reached, serving=True)
 
     def _standby_outage(self, state: State, network: Connectivity) -> str:
+        """Return "": a majority layout has no standby that can fall behind."""
         return ""  # there is no standby to promote

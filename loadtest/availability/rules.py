@@ -49,13 +49,13 @@ class Rules(ABC):
             for each in state.servers
         )
         state = self._recover(state._replace(servers=servers, serving=False), network)
-        return self._finish(state, network)
+        return self._normalise(state, network)
 
     def switch(self, state: State, *, force: bool = False) -> State | None:
         """The state after an operator activates the standby; None unless it then serves."""
         network = Connectivity(self.topology, state)
         switched = self._switch(state, network, force) if self.standby(state) else None
-        return self._finish(switched, network) if switched and switched.serving else None
+        return self._normalise(switched, network) if switched and switched.serving else None
 
     def timeouts_s(self) -> dict[str, float]:
         """Lower bounds on assumed failover times, by kind."""
@@ -76,7 +76,8 @@ class Rules(ABC):
     def _switch(self, state: State, network: Connectivity, force: bool) -> State | None:
         """Move the leader to the standby site, with `force` even if that loses payments."""
 
-    def _finish(self, state: State, network: Connectivity) -> State:
+    def _normalise(self, state: State, network: Connectivity) -> State:
+        """Sort the servers, and record which fault, if any, leaves the standby stale."""
         stale = self._standby_outage(state, network) if state.serving else state.stale
         return state._replace(servers=tuple(sorted(state.servers)), stale=stale)
 
@@ -116,6 +117,7 @@ class QuorumLogRules(Rules):
         self._ids = [ReplicaId(str(index), "disk") for index in range(len(topology.nodes))]
 
     def _recover(self, state: State, network: Connectivity) -> State:
+        """Elect a leader, or fail over to the standby site if the coordinators agree."""
         state = self._lead(state, network, self._configuration(state), leader_index(state)) or state
         if not state.serving and self._coordinators_agree(state, network):
             switched = self._switch(state, network, force=False)
@@ -124,6 +126,7 @@ class QuorumLogRules(Rules):
         return state
 
     def _coordinators_agree(self, state: State, network: Connectivity) -> bool:
+        """Whether a majority of coordinators can vote for an automatic site failover."""
         topology, standby = self.topology, self.standby(state)
         if not standby or topology.switching.mode is not Mode.AUTOMATIC:
             return False
@@ -132,6 +135,7 @@ class QuorumLogRules(Rules):
         return votes >= quorums.majority(len(topology.sites) + 1)
 
     def _switch(self, state: State, network: Connectivity, force: bool) -> State | None:
+        """Activate the standby site, with data loss if `force`; None if that is refused."""
         current, to = self._configuration(state), self.standby(state)
         with suppress(quorums.SwitchRefused):
             if not force:
@@ -141,6 +145,7 @@ class QuorumLogRules(Rules):
         return None
 
     def _configuration(self, state: State) -> Configuration:
+        """Convert a model state to the protocol's `Configuration` of in-sync sets."""
         in_sync = {
             site.name: frozenset(
                 replica
@@ -162,14 +167,15 @@ class QuorumLogRules(Rules):
             if not (has_etcd and quorums.is_takeover_quorum(current, site, live)):
                 return None
             leader = max(map(self._ids.index, current.active_set & live.keys()))
-        while has_etcd and (changed := self._next_change(current, live)):
+        while has_etcd and (changed := self._next_set_change(current, live)):
             current = changed
         serving = quorums.is_write_quorum(current, live) and current.copies() >= current.copies_min
         return with_roles(state, leader, set(map(self._ids.index, current.members)), serving)
 
-    def _next_change(
+    def _next_set_change(
         self, current: Configuration, live: Mapping[ReplicaId, str]
     ) -> Configuration | None:
+        """Return the configuration after the next possible eviction or admission, if any."""
         members = current.members
         batched = {
             replica
@@ -189,7 +195,7 @@ class PatroniRules(Rules):
     """
 
     def timeouts_s(self) -> dict[str, float]:
-        """The leader key must expire, or the connection to a silent standby time out."""
+        """Return Patroni's timeouts, which are lower bounds on its failover times."""
         assert self.topology.patroni is not None
         ttl_s, loop_s = self.topology.patroni.ttl_s, self.topology.patroni.loop_wait_s
         return {
@@ -201,6 +207,7 @@ class PatroniRules(Rules):
         }
 
     def _recover(self, state: State, network: Connectivity) -> State:
+        """Keep the primary if it can still serve, or else promote a synchronous standby."""
         primary = leader_index(state)
         if primary is not None:
             if network.has_etcd(state.active):
@@ -214,6 +221,7 @@ class PatroniRules(Rules):
         return state._replace(servers=tuple(each._replace(leader=False) for each in state.servers))
 
     def _switch(self, state: State, network: Connectivity, force: bool) -> State | None:
+        """Promote a server in the standby site: one that is in sync, unless `force`."""
         for index in self._electable(state, network):
             server = state.servers[index]
             if server.site != state.active and (force or server.in_sync):
@@ -224,16 +232,17 @@ class PatroniRules(Rules):
         """The running servers that reach etcd, by priority."""
         sites = {site.name for site in self.topology.sites if network.has_etcd(site.name)}
         running = (i for i, s in enumerate(state.servers) if s.site in sites and not s.down)
-        return self._by_priority(state, running)
+        return self._sort_by_priority(state, running)
 
     def _lead(self, state: State, network: Connectivity, primary: int) -> State:
-        """Patroni names as many synchronous standbys as are configured, or all that are left."""
+        """Make a server the primary, with as many synchronous standbys as Patroni would name."""
         streaming = (i for i in network.visible(state.servers[primary].site) if i != primary)
-        standbys = self._by_priority(state, streaming)[: synchronous_count(self.topology)]
+        standbys = self._sort_by_priority(state, streaming)[: synchronous_count(self.topology)]
         in_sync = {primary, *standbys}
         return with_roles(state, primary, in_sync, len(in_sync) >= self.topology.copies_min)
 
-    def _by_priority(self, state: State, indexes: Iterable[int]) -> list[int]:
+    def _sort_by_priority(self, state: State, indexes: Iterable[int]) -> list[int]:
+        """Sort servers for promotion: the preferred site first, then those in sync."""
         servers, preferred = state.servers, self.topology.active_site
         return sorted(indexes, key=lambda i: (servers[i].site != preferred, not servers[i].in_sync))
 

@@ -54,13 +54,14 @@ def failures(topology: Topology, state: State) -> Iterator[Failure]:
             for group, count in Counter(combinations(up, size)).items():
                 share = count / comb(len(up), size)
                 yield Failure("rack", share, state.with_down(group, "node"), site.name, group)
-    for fault, installed in _components(topology, state).items():
+    for fault, installed in _working_components(topology, state).items():
         working = installed - state.faults.count(fault)
         if working > 0 and (healthy or fault.kind not in MAINTENANCE):
             yield Failure(fault.kind, working, state.with_fault(fault), fault.place)
 
 
-def _components(topology: Topology, state: State) -> Counter[Fault]:
+def _working_components(topology: Topology, state: State) -> Counter[Fault]:
+    """Count the components other than servers that can still fail, by kind and place."""
     found = Counter(Fault("etcd", place) for place in etcd_places(topology))
     found.subtract(Fault("etcd", each.site) for each in state.servers if each.hosts_etcd)
     found[Fault("software")] = found[Fault("planned_stop")] = 1
@@ -73,9 +74,9 @@ def _components(topology: Topology, state: State) -> Counter[Fault]:
 
 
 def fail(rules: Rules, state: State, failure: Failure) -> Transition:
-    """The transition that `failure` causes."""
+    """Return the Markov transition that `failure` causes, after the cluster has reacted."""
     target = rules.react(failure.after)
-    pause = _pause(state, failure, target) if target.serving else ""
+    pause = _failover_kind(state, failure, target) if target.serving else ""
     transition = Transition(target, f"{failure.kind}.per_year", failure.weight, pause)
     sites = rules.topology.sites
     if failure.kind == "disaster" and rules.forces_failover:
@@ -106,7 +107,8 @@ def _disks_holding_last_copies(state: State) -> int | None:
     return len(holders) if all(each.down == "node" for each in holders) else None
 
 
-def _pause(before: State, failure: Failure, after: State) -> str:
+def _failover_kind(before: State, failure: Failure, after: State) -> str:
+    """Name the kind of failover that briefly pauses payments after a failure, or return ""."""
     if after.active != before.active:
         return "site"
     if any(each.leader for each in failure.servers):
@@ -129,7 +131,7 @@ def recoveries(rules: Rules, state: State) -> Iterator[Transition]:
 
 
 def _repair(rules: Rules, repaired: State, kind: str, count: int) -> Transition:
-    """Operators fail back as soon as the primary site is healthy and in sync."""
+    """Return a repair's transition, with a failback once the primary site is in sync."""
     target, primary = rules.react(repaired), rules.topology.active_site
     due = target.active != primary and all(each.place != primary for each in target.all_faults())
     if due and target.serving and (back := rules.switch(target)):
@@ -138,7 +140,10 @@ def _repair(rules: Rules, repaired: State, kind: str, count: int) -> Transition:
 
 
 def _manual_failover(rules: Rules, state: State) -> Transition | None:
-    """Operators give up one replication batch to end an outage, and more only after a disaster."""
+    """Return the transition for an operator's site failover; None if there can be none.
+
+    Operators accept the loss of one replication batch, and more only after a disaster.
+    """
     topology, standby = rules.topology, rules.standby(state)
     network = Connectivity(topology, state)
     network_failure = state.active in network.isolated - network.unpowered

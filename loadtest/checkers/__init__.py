@@ -72,34 +72,34 @@ def checkers() -> dict[str, Checker]:
     return found
 
 
-def ask(checker: Checker, evidence: Evidence) -> Finding:
-    """Run one checker. Whatever it raises becomes UNKNOWN."""
+def run_checker(checker: Checker, evidence: Evidence) -> Finding:
+    """Run one checker on the evidence. An exception becomes the verdict UNKNOWN."""
     name, question = checker.name, checker.question[0]
     try:
-        doubts = checker.check(evidence)
+        result = checker.check(evidence)
     except Exception as problem:  # a crashed checker must not pass
         words = f"{type(problem).__name__}: {problem}"
         return Finding(name, question, Verdict.UNKNOWN, 0, (words,))
-    verdict = Verdict.FAIL if doubts.problems else Verdict.PASS
-    if verdict is Verdict.PASS and not doubts.looked_at:
+    verdict = Verdict.FAIL if result.problems else Verdict.PASS
+    if verdict is Verdict.PASS and not result.looked_at:
         nothing = ("there was no data to check",)
         return Finding(name, question, Verdict.UNKNOWN, 0, nothing)
-    notes = doubts.notes
+    notes = result.notes
     if verdict is Verdict.PASS and evidence.missing:
         # The other replicas prove nothing about one that was not exported.
         verdict = Verdict.UNKNOWN
         notes = (*notes, f"in sync, but not examined: {', '.join(evidence.missing)}")
     return Finding(
-        name, question, verdict, doubts.looked_at, doubts.problems, doubts.affected, notes
+        name, question, verdict, result.looked_at, result.problems, result.affected, notes
     )
 
 
-def ask_all(evidence: Evidence) -> tuple[Finding, ...]:
-    """Run every checker."""
-    return tuple(ask(checker, evidence) for checker in checkers().values())
+def run_checkers(evidence: Evidence) -> tuple[Finding, ...]:
+    """Run every checker on the evidence, and return their findings."""
+    return tuple(run_checker(checker, evidence) for checker in checkers().values())
 
 
-def compose(findings: Iterable[Finding]) -> Verdict:
+def combine_verdicts(findings: Iterable[Finding]) -> Verdict:
     """FAIL if any failed, else UNKNOWN if any is unknown or there is none, else PASS."""
     verdicts = [finding.verdict for finding in findings]
     if Verdict.FAIL in verdicts:
@@ -111,3 +111,6 @@ def compose(findings: Iterable[Finding]) -> Verdict:
 
 # Names from earlier releases.
 Doubts = CheckResult
+ask = run_checker
+ask_all = run_checkers
+compose = combine_verdicts

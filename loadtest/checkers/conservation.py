@@ -37,7 +37,7 @@ _Line = tuple[int, int, int, int]
 
 
 def check(evidence: Evidence) -> CheckResult:
-    """Problems name the replica and the terminal, key or account."""
+    """Check that each ledger's totals and balances equal the sum of its transactions."""
     problems: list[str] = []
     distinct: set[str] = set()
     looked_at = 0
@@ -45,22 +45,22 @@ def check(evidence: Evidence) -> CheckResult:
         looked_at += len(ledger.records)
         by_key = {record.key: record for record in ledger.records}
         found = [
-            *_totals(ledger, by_key),
-            *_originals(ledger, by_key),
-            *_cross_merchant(ledger, by_key),
-            *_merchants(ledger, by_key),
-            *_receipts(ledger),
-            *_dcc_amounts(ledger, by_key),
-            *_accounts(ledger, by_key),
-            *_coupons(ledger, by_key),
+            *_check_totals(ledger, by_key),
+            *_check_refunds(ledger, by_key),
+            *_check_cross_merchant(ledger, by_key),
+            *_check_close_merchants(ledger, by_key),
+            *_check_points_per_receipt(ledger),
+            *_check_dcc_amounts(ledger, by_key),
+            *_check_balances(ledger, by_key),
+            *_check_coupons(ledger, by_key),
         ]
         problems += [f"{ledger.name}: {words}" for words in found]
         distinct.update(found)
     return CheckResult(looked_at, tuple(problems), len(distinct))
 
 
-def _moves(record: Record, by_key: dict[str, Record]) -> _Line | None:
-    """What an approved record adds to its totals; None where no value moved."""
+def _totals_delta(record: Record, by_key: dict[str, Record]) -> _Line | None:
+    """Return what an approved record adds to its totals; None if no value moved."""
     amount = record.amount_minor
     if record.outcome != APPROVED:
         return None
@@ -79,22 +79,22 @@ def _moves(record: Record, by_key: dict[str, Record]) -> _Line | None:
     return (1, 0, amount, 0)
 
 
-def _booked_at(record: Record) -> str:
+def _booking_terminal(record: Record) -> str:
     """The terminal whose totals include the record; for an advice, that of its original."""
     key = record.original_key if record.type == Type.ADVICE else record.key
     return key.partition(".")[0]
 
 
-def _totals(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
-    """Each transaction is in exactly one close or open total, and these contain nothing else."""
+def _check_totals(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
+    """Check that the closed and open totals count each transaction exactly once."""
     sums: dict[tuple[str, int, int], _Line] = defaultdict(lambda: (0, 0, 0, 0))
     for record in ledger.records:
-        moved = _moves(record, by_key)
+        moved = _totals_delta(record, by_key)
         if (moved is None) != (record.close_number == 0):
             yield f"{record.key} moved {'nothing' if moved is None else 'value'}, unlike its close"
         if moved is not None:
-            place = (_booked_at(record), record.service, record.close_number)
-            sums[place] = _plus(sums[place], moved)
+            place = (_booking_terminal(record), record.service, record.close_number)
+            sums[place] = _add_totals(sums[place], moved)
     held: dict[tuple[str, int, int], _Line] = {}
     rows: list[Closing | Total] = [*ledger.closings, *ledger.totals]
     for row in rows:
@@ -112,8 +112,8 @@ def _totals(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
             )
 
 
-def _originals(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
-    """Nothing is given back twice or beyond what was taken."""
+def _check_refunds(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
+    """Check that no payment is cancelled twice or refunded beyond its amount."""
     refunded: dict[str, int] = defaultdict(int)
     captured: dict[str, int] = defaultdict(int)
     undone: set[str] = set()
@@ -127,7 +127,7 @@ def _originals(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
             refunded[record.original_key] += record.amount_minor
         elif record.type == Type.CAPTURE:
             captured[record.original_key] += record.amount_minor
-        elif _moves(record, by_key) is not None:
+        elif _totals_delta(record, by_key) is not None:
             if record.original_key in undone:
                 yield f"{record.original_key} was undone twice"
             undone.add(record.original_key)
@@ -150,7 +150,7 @@ def _originals(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
             )
 
 
-def _cross_merchant(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
+def _check_cross_merchant(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
     """A merchant may act on another's payment only while its outcome is unknown (処理未了)."""
     unknown: set[str] = set()
     for record in sorted(ledger.records, key=lambda record: record.rrn):
@@ -165,20 +165,20 @@ def _cross_merchant(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
                 unknown.add(record.original_key)
 
 
-def _merchants(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
+def _check_close_merchants(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
     """A close holds only the transactions of the merchant that requested it."""
     closes = {
         (row.terminal, row.service, row.close_number): by_key.get(row.close_key)
         for row in ledger.closings
     }
     for record in ledger.records:
-        close = closes.get((_booked_at(record), record.service, record.close_number))
+        close = closes.get((_booking_terminal(record), record.service, record.close_number))
         booked = by_key.get(record.original_key, record) if record.type == Type.ADVICE else record
         if close is not None and close.merchant != booked.merchant:
             yield f"{record.key} of {booked.merchant} was closed by {close.merchant}"
 
 
-def _receipts(ledger: Ledger) -> Iterator[str]:
+def _check_points_per_receipt(ledger: Ledger) -> Iterator[str]:
     """Points are awarded once per receipt. An EARN that names no receipt is its own."""
     awarded: dict[tuple[str, str], str] = {}
     for record in ledger.records:
@@ -189,7 +189,7 @@ def _receipts(ledger: Ledger) -> Iterator[str]:
                 yield f"points for receipt {receipt} were awarded by {first} and by {record.key}"
 
 
-def _dcc_amounts(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
+def _check_dcc_amounts(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
     """DCC amounts in the card's currency never exceed the accepted offer."""
     sums: dict[tuple[str, int], int] = defaultdict(int)
     for record in ledger.records:
@@ -208,7 +208,7 @@ def _dcc_amounts(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
             yield f"{key}: {Type(kind).name} totals {made} in the card currency, above {agreed}"
 
 
-def _accounts(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
+def _check_balances(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
     """Each balance equals the sum of its movements, and was never negative."""
     running: dict[tuple[int, str], int] = defaultdict(int)
     settled = sorted(
@@ -217,7 +217,7 @@ def _accounts(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
     )
     for record in settled:
         account = (record.service, record.card_token)
-        running[account] += _value(record, by_key)
+        running[account] += _balance_change(record, by_key)
         if running[account] < 0:
             yield f"{record.key} left {running[account]} on {record.card_token}"
         if record.balance_minor is not None and record.balance_minor != running[account]:
@@ -238,9 +238,9 @@ def _accounts(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
             )
 
 
-def _value(record: Record, by_key: dict[str, Record]) -> int:
-    """What a record moved on its account: positive is value put in."""
-    if _moves(record, by_key) is None:
+def _balance_change(record: Record, by_key: dict[str, Record]) -> int:
+    """Return how much a record changed its account's balance; positive is a credit."""
+    if _totals_delta(record, by_key) is None:
         return 0
     if record.type in _ADDS:
         return record.amount_minor
@@ -252,7 +252,7 @@ def _value(record: Record, by_key: dict[str, Record]) -> int:
     return record.amount_minor * (-1 if original.type in _ADDS else 1)
 
 
-def _coupons(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
+def _check_coupons(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
     """A coupon is used at most once at a time, and its row names who used it."""
     users: dict[str, str] = {}
     settled = sorted(
@@ -260,7 +260,7 @@ def _coupons(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
         key=lambda record: record.rrn,
     )
     for record in settled:
-        if _moves(record, by_key) is None:
+        if _totals_delta(record, by_key) is None:
             continue
         if record.type == Type.REDEEM:
             if users.get(record.card_token):
@@ -277,5 +277,5 @@ def _coupons(ledger: Ledger, by_key: dict[str, Record]) -> Iterator[str]:
             )
 
 
-def _plus(one: _Line, other: _Line) -> _Line:
+def _add_totals(one: _Line, other: _Line) -> _Line:
     return (one[0] + other[0], one[1] + other[1], one[2] + other[2], one[3] + other[3])

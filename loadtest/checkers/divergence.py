@@ -32,7 +32,7 @@ _NO_LOG: Final = "the PostgreSQL engine has no log to cross-check the ledger aga
 
 
 def check(evidence: Evidence) -> CheckResult:
-    """Problems name both replicas and the index or row. Needs two exports or more."""
+    """Check that the replicas' logs, ledgers and audits agree with each other."""
     given_up = [each for each in evidence.ledgers if each.replica in evidence.given_up]
     ledgers = [each for each in evidence.ledgers if each not in given_up]
     if [each.meta.source for each in ledgers] == ["database"]:
@@ -43,21 +43,21 @@ def check(evidence: Evidence) -> CheckResult:
     compared = 0
     apart: list[str] = []
     for ledger in ledgers:
-        problems += _chain(ledger)
+        problems += _check_log_continuity(ledger)
     for one, other in itertools.combinations(ledgers, 2):
-        shared, found = _logs(one, other)
+        shared, found = _compare_logs(one, other)
         problems += found
         if one.meta.index == other.meta.index:
             shared += 1 + len(one.records)
-            problems += [*_ends(one, other), *_ledgers(one, other)]
+            problems += [*_compare_final_hashes(one, other), *_compare_ledgers(one, other)]
         elif _has_whole_run(one) and _has_whole_run(other):
             shared += len(one.records)
-            problems += _ledgers(one, other)
+            problems += _compare_ledgers(one, other)
         if not shared and one.in_sync and other.in_sync:
             apart.append(f"{one.name} and {other.name}")
         compared += shared
     names = {each.name for each in given_up}
-    problems += _audits([audit for audit in evidence.audits if audit.node not in names])
+    problems += _compare_audits([audit for audit in evidence.audits if audit.node not in names])
     if apart and not problems:
         raise InsufficientEvidence(f"nothing in common to compare: {', '.join(apart)}")
     notes = [f"{each.name}: discarded by a forced failover, not compared" for each in given_up]
@@ -75,17 +75,18 @@ def _check_primary(audits: Sequence[Audit]) -> CheckResult:
     """Kessai reaches only the primary of a user's database, so only its audit can be checked."""
     if not any(each.records or each.problem for each in audits):
         raise InsufficientEvidence("no records of the database were audited")
-    problems = _audits(audits)
+    problems = _compare_audits(audits)
     notes = ("only the primary was audited; the database's standbys were not compared", _NO_LOG)
     return CheckResult(audits[0].records, tuple(problems), len(problems), notes)
 
 
 def _has_whole_run(ledger: Ledger) -> bool:
-    """Such exports must have equal rows, even if other traffic has moved their indexes apart."""
+    """Whether an export covers the whole run, so that its rows can be compared at any index."""
     return ledger.meta.run_end_index is not None and ledger.meta.index >= ledger.meta.run_end_index
 
 
-def _chain(ledger: Ledger) -> list[str]:
+def _check_log_continuity(ledger: Ledger) -> list[str]:
+    """Check that a log has no gaps, ends at its chain hash and has ordered epochs."""
     expected = range(ledger.meta.prune_index + 1, ledger.meta.index + 1)
     if [entry.index for entry in ledger.entries] != list(expected):
         return [f"{ledger.name}: its log has gaps from {expected.start} to {expected.stop - 1}"]
@@ -97,7 +98,7 @@ def _chain(ledger: Ledger) -> list[str]:
     return []
 
 
-def _ends(one: Ledger, other: Ledger) -> list[str]:
+def _compare_final_hashes(one: Ledger, other: Ledger) -> list[str]:
     """Compare the final chain hashes, which works even if pruning left no entry in common."""
     if one.meta.chain_hash == other.meta.chain_hash:
         return []
@@ -105,7 +106,8 @@ def _ends(one: Ledger, other: Ledger) -> list[str]:
     return [f"{one.name} and {other.name} differ at index {one.meta.index}: {hashes}"]
 
 
-def _logs(one: Ledger, other: Ledger) -> tuple[int, list[str]]:
+def _compare_logs(one: Ledger, other: Ledger) -> tuple[int, list[str]]:
+    """Compare two replicas' common log entries. Return their number and any difference."""
     theirs = {entry.index: entry for entry in other.entries}
     shared = [entry for entry in one.entries if entry.index in theirs]
     for entry in shared:
@@ -116,7 +118,8 @@ def _logs(one: Ledger, other: Ledger) -> tuple[int, list[str]]:
     return len(shared), []
 
 
-def _ledgers(one: Ledger, other: Ledger) -> list[str]:
+def _compare_ledgers(one: Ledger, other: Ledger) -> list[str]:
+    """Describe the rows in which two replicas' ledgers differ."""
     pairs: tuple[tuple[str, Sequence[object], Sequence[object]], ...] = (
         ("records", one.records, other.records),
         ("balances", one.balances, other.balances),
@@ -137,7 +140,8 @@ def _ledgers(one: Ledger, other: Ledger) -> list[str]:
     return problems
 
 
-def _audits(audits: Sequence[Audit]) -> list[str]:
+def _compare_audits(audits: Sequence[Audit]) -> list[str]:
+    """Describe failed audits, and differences between audits at the same index."""
     problems = [f"{audit.node}'s own audit: {audit.problem}" for audit in audits if audit.problem]
     for one, other in itertools.combinations(audits, 2):
         if one.index != other.index:

@@ -36,7 +36,7 @@ _REVERSED: Final = 5
 
 
 def check(evidence: Evidence) -> CheckResult:
-    """Problems name the replica and the key."""
+    """Check that no payment took effect twice, or without a terminal's request."""
     intended = {intent.key for intent in evidence.history.intents if intent.key}
     terminals = {intent.request.terminal for intent in evidence.history.intents}
     refused = _only_refused(evidence.history)
@@ -45,7 +45,7 @@ def check(evidence: Evidence) -> CheckResult:
     looked_at = 0
     for ledger in evidence.counting():
         looked_at += len(ledger.records)
-        found = [*_twice(ledger), *_against_log(ledger)]
+        found = [*_find_duplicates(ledger), *_compare_with_log(ledger)]
         for record in ledger.records:
             if record.terminal in terminals and record.key not in intended:
                 found.append(f"{record.key} is settled, but no terminal sent it")
@@ -57,7 +57,7 @@ def check(evidence: Evidence) -> CheckResult:
         reissued = reissued_references(evidence.history, evidence.counting())
         problems += reissued
         distinct.update(reissued)
-    return CheckResult(looked_at, tuple(problems), len(distinct), _unseen(evidence))
+    return CheckResult(looked_at, tuple(problems), len(distinct), _pruned_entries_note(evidence))
 
 
 def reissued_references(history: History, ledgers: Iterable[Ledger]) -> list[str]:
@@ -99,7 +99,7 @@ def _only_refused(history: History) -> set[str]:
     return refused - others
 
 
-def _unseen(evidence: Evidence) -> tuple[str, ...]:
+def _pruned_entries_note(evidence: Evidence) -> tuple[str, ...]:
     """A note on the log entries that every replica has pruned."""
     ledgers = evidence.counting()
     gone = min(ledger.meta.prune_index for ledger in ledgers)
@@ -109,7 +109,8 @@ def _unseen(evidence: Evidence) -> tuple[str, ...]:
     return (f"entries 1 to {gone} are in no log: {records} records checked without them",)
 
 
-def _twice(ledger: Ledger) -> Iterator[str]:
+def _find_duplicates(ledger: Ledger) -> Iterator[str]:
+    """Describe the keys, reference numbers and follow-ups that occur twice in a ledger."""
     records = [record for record in ledger.records if record.type != _TOMBSTONE]
     keys = Counter(record.key for record in ledger.records)
     yield from (f"{key} has {count} records" for key, count in keys.items() if count > 1)
@@ -125,8 +126,8 @@ def _twice(ledger: Ledger) -> Iterator[str]:
             yield f"{Type(type_).name} of {original} took effect {count} times"
 
 
-def _against_log(ledger: Ledger) -> Iterator[str]:
-    """Each record comes from the first entry that holds its key."""
+def _compare_with_log(ledger: Ledger) -> Iterator[str]:
+    """Check that each record comes from the first log entry that holds its key."""
     first: dict[str, tuple[int, Command]] = {}
     for entry in ledger.entries:
         for command in entry.commands:

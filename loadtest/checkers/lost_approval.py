@@ -43,7 +43,7 @@ _OUTCOMES: Final = {
 
 
 def check(evidence: Evidence) -> CheckResult:
-    """Problems name the key, the replica and what differs."""
+    """Check that every acknowledged transaction is in every in-sync replica's ledger."""
     asked = {intent.ask: intent.request for intent in evidence.history.intents}
     told = [line for line in evidence.history.heard if line.result in SETTLED]
     problems: dict[str, str] = {}
@@ -71,12 +71,14 @@ def check(evidence: Evidence) -> CheckResult:
 def _mismatches(
     record: Record | None, line: ResultRecord, reply: Reply, request: Request
 ) -> list[str]:
+    """Describe how a ledger record differs from the request and its acknowledged response."""
     if record is None:
         return [f"{line.result} at {reply.index} is missing"]
-    return [*_against_answer(record, line, reply), *_against_request(record, request)]
+    return [*_compare_with_response(record, line, reply), *_compare_with_request(record, request)]
 
 
-def _against_answer(record: Record, line: ResultRecord, reply: Reply) -> list[str]:
+def _compare_with_response(record: Record, line: ResultRecord, reply: Reply) -> list[str]:
+    """Describe how a ledger record differs from the response that the terminal received."""
     found = []
     if record.outcome != _OUTCOMES[line.result]:
         found.append(f"acknowledged {line.result}, the ledger holds outcome {record.outcome}")
@@ -87,7 +89,8 @@ def _against_answer(record: Record, line: ResultRecord, reply: Reply) -> list[st
     return found
 
 
-def _against_request(record: Record, request: Request) -> list[str]:
+def _compare_with_request(record: Record, request: Request) -> list[str]:
+    """Describe how a ledger record differs from the request that the terminal sent."""
     asked_type = CLOSE_TYPE if request.call is Call.CLOSE else request.type
     pairs: list[tuple[str, object, object]] = [
         ("terminal", request.terminal, record.terminal),

@@ -27,7 +27,7 @@ _NOT_FOUND: Final = "NOT_FOUND"
 
 
 def check(evidence: Evidence) -> CheckResult:
-    """Problems name the key, the node and both times."""
+    """Check that no read missed a transaction that was acknowledged before it was sent."""
     heard_at: dict[str, float] = {}
     for line in evidence.history.heard:
         if line.result in SETTLED:
@@ -38,7 +38,7 @@ def check(evidence: Evidence) -> CheckResult:
     looked_at = len(heard_at)
     for line in evidence.history.heard:
         request = asked.get(line.ask)
-        key = _denied(line, request) if request is not None else ""
+        key = _key_not_found(line, request) if request is not None else ""
         looked_at += bool(key)
         if key in heard_at and heard_at[key] < line.sent_ms:
             denied.add(key)
@@ -49,7 +49,7 @@ def check(evidence: Evidence) -> CheckResult:
     return CheckResult(looked_at, tuple(problems), len(denied))
 
 
-def _denied(line: ResultRecord, request: Request) -> str:
+def _key_not_found(line: ResultRecord, request: Request) -> str:
     """The key that this response reports as not found; else empty."""
     if request.call is Call.INQUIRE:
         return request.target if line.result is Result.READ and line.reply is None else ""

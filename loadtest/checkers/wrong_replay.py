@@ -37,7 +37,7 @@ _HELD: Final = ("outcome", "response_code", "rrn", "approval_code", "index", "se
 
 
 def check(evidence: Evidence) -> CheckResult:
-    """Problems name the key, the field and both values."""
+    """Check that all responses for an idempotency key match each other and the ledger."""
     answers: dict[str, list[Reply]] = {}
     as_new: dict[str, int] = {}
     for line in evidence.history.heard:
@@ -51,18 +51,19 @@ def check(evidence: Evidence) -> CheckResult:
     affected = 0
     for key, replies in answers.items():
         first = replies[0]
-        found = [words for other in replies[1:] for words in _between(key, first, other)]
+        found = [words for other in replies[1:] for words in _compare_responses(key, first, other)]
         if as_new.get(key, 0) > 1:
             found.append(f"{key}: answered as new {as_new[key]} times")
         if key in records:
-            found += _against(key, first, records[key])
+            found += _compare_with_record(key, first, records[key])
         problems += found
         affected += bool(found)
     looked_at = sum(len(replies) for replies in answers.values())
     return CheckResult(looked_at, tuple(problems), affected)
 
 
-def _between(key: str, first: Reply, other: Reply) -> list[str]:
+def _compare_responses(key: str, first: Reply, other: Reply) -> list[str]:
+    """Describe the fields in which two responses for one key differ."""
     return [
         f"{key}: {word} was {getattr(first, word)!r}, then {getattr(other, word)!r}"
         for word in _WORDS
@@ -70,7 +71,8 @@ def _between(key: str, first: Reply, other: Reply) -> list[str]:
     ]
 
 
-def _against(key: str, reply: Reply, record: Record) -> list[str]:
+def _compare_with_record(key: str, reply: Reply, record: Record) -> list[str]:
+    """Describe the fields in which a response differs from the ledger's record."""
     return [
         f"{key}: {word} was received as {getattr(reply, word)!r}, "
         f"the ledger holds {getattr(record, word)!r}"

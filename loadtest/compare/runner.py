@@ -78,7 +78,7 @@ class ComparisonPlan:
         return replace(drill, on=Kind.NETNS, topology=system, load=load)
 
     def lacking(self) -> dict[tuple[str, str], str]:
-        """The missing equipment, by drill and system."""
+        """Return why a drill cannot run on a topology, for each pair that lacks equipment."""
         return {
             (drill.name, system): absent
             for drill in self.drills
@@ -111,7 +111,7 @@ def comparable(drills: Sequence[Drill]) -> tuple[Drill, ...]:
 
 
 def chosen(drills: Sequence[Drill], names: Sequence[str], *, quick: bool) -> tuple[Drill, ...]:
-    """The drills asked for by name, else the quick ones, else every one that is comparable.
+    """Select the drills to compare: those named, else the quick ones, else all comparable.
 
     Raises `DrillError` for a name that is not among them.
     """
@@ -160,6 +160,7 @@ class ClusterDrillRunner:
         return min(self.plan.rate, float(round(min(rates))))
 
     def _calibrate(self, system: str) -> RunSummary:
+        """Run a short trial on one topology to find the load that this machine sustains."""
         folder = self._run(self.plan.on(system, _TRIAL), self.plan.seed, fitted=False)
         return record.read_verdict(folder).course
 

@@ -31,7 +31,7 @@ _HEADS: Final = (
 
 
 def sentence(comparison: Comparison) -> str:
-    """The verdict in one line."""
+    """Summarise the comparison's result in one line."""
     assert comparison.renewal is not None, "a comparison of before and after"
     return f"**{comparison.renewal.sentence.en}**"
 
@@ -51,7 +51,9 @@ def lines(comparison: Comparison, played: datetime.date) -> list[str]:
         "",
         sentence(comparison),
         "",
-        *markdown(_HEADS, [row for line in comparison.lines for row in _rows(line)]),
+        *markdown(
+            _HEADS, [row for line in comparison.lines for row in _before_and_after_rows(line)]
+        ),
         "",
         *unplayed,
         "",
@@ -66,7 +68,7 @@ def lines(comparison: Comparison, played: datetime.date) -> list[str]:
 
 
 def machine() -> str:
-    """Describes this machine."""
+    """Describe this machine, for the note under the comparison table."""
     try:
         system = platform.freedesktop_os_release()["PRETTY_NAME"]
     except (OSError, KeyError):
@@ -75,13 +77,14 @@ def machine() -> str:
     return f"a machine with {cores} processor core{'s' * (cores != 1)} ({system})"
 
 
-def _rows(line: ComparisonRow) -> Iterator[tuple[str, ...]]:
+def _before_and_after_rows(line: ComparisonRow) -> Iterator[tuple[str, ...]]:
     names = (escape_markdown(line.title.en), f"`{line.name}`")
     for name, side, cell in zip(names, ("before", "**after**"), line.cells, strict=True):
-        yield name, side, *_cell(cell)
+        yield name, side, *_result_columns(cell)
 
 
-def _cell(cell: ComparisonCell) -> tuple[str, ...]:
+def _result_columns(cell: ComparisonCell) -> tuple[str, ...]:
+    """Format one drill's results on one topology as table cells."""
     if not cell.reports:
         said = filled("absent", cell.absent).en if cell.absent else word("not_played").en
         return escape_markdown(said), *[""] * 6

@@ -14,7 +14,7 @@ import msgspec
 from deploy.clusters.interface import Cluster
 from deploy.topology import Topology
 from deploy.topology import decode as decode_topology
-from loadtest.checkers import ask_all
+from loadtest.checkers import run_checkers
 from loadtest.client import history_file
 from loadtest.client.history import History
 from loadtest.client.history_file import HistoryError
@@ -126,7 +126,7 @@ def _journal(folder: Path, offset_ms: float) -> tuple[Entry, ...]:
     found = [
         msgspec.structs.replace(entry, at_ms=entry.at_ms - skew_ms.get(entry.who, 0) - offset_ms)
         for path in sorted(folder.glob("log-*.txt"))
-        for entry in events.journal(path.read_bytes())
+        for entry in events.parse_process_log(path.read_bytes())
     ]
     if old_layout.is_first_release(folder):
         found = [old_layout.add_facts(entry) for entry in found]
@@ -185,7 +185,7 @@ def judge_evidence(
     if thresholds.p50_ratio is not None:
         payments, after_ms = metrics.payments_of(told.history), thresholds.p50_after_ms
         course = verdict.with_fault_medians(course, payments, after_ms, figures.stopped_ms)
-    findings = ask_all(replace(told, before_format_3=evidence_format < 3))
+    findings = run_checkers(replace(told, before_format_3=evidence_format < 3))
     return verdict.judge(thresholds, figures, course, findings, evidence_format)
 
 

@@ -30,7 +30,7 @@ from loadtest.evidence.events import (
     Observed,
     RateChanged,
     ServicesProbed,
-    journal,
+    parse_process_log,
 )
 from loadtest.runs.watch import (
     POLL_INTERVAL_S,
@@ -418,7 +418,7 @@ def installed(log: bytes) -> int:
 
     Polling the status would miss a small snapshot.
     """
-    return max((int(each.facts.get("installing", 0)) for each in journal(log)), default=0)
+    return max((int(each.facts.get("installing", 0)) for each in parse_process_log(log)), default=0)
 
 
 def _if_required(required: bool, context: StepContext, wait: Callable[[], None]) -> None:

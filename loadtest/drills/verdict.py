@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from loadtest.checkers import Finding, Verdict, compose
+from loadtest.checkers import Finding, Verdict, combine_verdicts
 from loadtest.client.services import OFFERED
 from loadtest.drills.drill import Thresholds
 from loadtest.evidence.breakdown import LatencyBreakdown
@@ -196,7 +196,7 @@ def judge(
 ) -> DrillVerdict:
     """The verdict by the rules of `evidence_format`. Without figures there is nothing to pass."""
     rows = _rows(thresholds, figures, course, findings, evidence_format > 1) if figures else ()
-    proven = compose(findings)
+    proven = combine_verdicts(findings)
     # A cluster cannot be blamed for not reacting to a fault that had no effect.
     ineffective = any(each.took_effect is False for each in course.observed)
     if proven is Verdict.FAIL or (course.broken and not ineffective):

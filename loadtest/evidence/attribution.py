@@ -116,21 +116,22 @@ class _Attributor:
 
     def first_result(self, record: ResultRecord) -> tuple[AttributedRequest, Causes]:
         """Attribute the result that frees a terminal. Also returns the causes of its late start."""
-        terminal = self._terminal(record)
+        terminal = self._terminal_state(record)
         wait = terminal.attribute_wait(record)
         stages, service, is_slow = self._split_service(record, terminal.node)
         terminal.free_at_ms, terminal.wait = record.heard_ms, wait
         terminal.service = service if is_slow else _HEALTHY_SERVICE
         if record.stages:
             terminal.node = record.stages.node
-        return _combine(record, wait, stages, service), wait
+        return _attributed_request(record, wait, stages, service), wait
 
     def late_result(self, record: ResultRecord, wait: Causes) -> AttributedRequest:
         """Attribute the result of a request that had timed out."""
         stages, service, _ = self._split_service(record, "")
-        return _combine(record, wait, stages, service)
+        return _attributed_request(record, wait, stages, service)
 
-    def _terminal(self, record: ResultRecord) -> _Terminal:
+    def _terminal_state(self, record: ResultRecord) -> _Terminal:
+        """Return the attribution state of the terminal that sent a request."""
         name = record.ask.partition("/")[0]
         return self._terminals.get(name) or self._terminals.setdefault(name, _Terminal())
 
@@ -175,7 +176,7 @@ class _Attributor:
 
 
 def attribute(history: History) -> Iterator[AttributedRequest]:
-    """Yield every request that has a result, except automatic reversals."""
+    """Yield each completed request with its latency split by stage and by cause."""
     attributor = _Attributor()
     timed_out: dict[str, Causes] = {}
     for record in history.heard:
@@ -197,6 +198,7 @@ def attribute(history: History) -> Iterator[AttributedRequest]:
 
 
 def _batch_causes(node: NodeStages) -> Causes:
+    """Split the time that a node spent committing a batch by cause, such as disk."""
     if node.fsync_ms is None or node.replication_ms is None:
         return {Cause.DATABASE_COMMIT: node.commit_ms, Cause.DATABASE_READS: node.apply_ms}
     other_ms = node.commit_ms + node.apply_ms - node.fsync_ms - node.replication_ms
@@ -207,9 +209,10 @@ def _batch_causes(node: NodeStages) -> Causes:
     }
 
 
-def _combine(
+def _attributed_request(
     record: ResultRecord, wait: Causes, stages: dict[Stage, float], service: Causes
 ) -> AttributedRequest:
+    """Combine the causes of a request's queueing time and service time into one result."""
     stages[Stage.GENERATOR] = max(0.0, record.sent_ms - record.intended_ms)
     causes = dict(service)
     for cause, ms in wait.items():

@@ -154,6 +154,7 @@ class _Totals:
     resources: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
 
     def add(self, request: AttributedRequest) -> None:
+        """Add one request's stage and cause times to the sums."""
         self.requests += 1
         for stage, ms in request.stages.items():
             self.stages[stage] += ms
@@ -178,6 +179,8 @@ class _Totals:
         return merged
 
     def means(self) -> StageMeans:
+        """Return the mean time per stage over the requests in this group."""
+
         def mean(total_ms: float | None) -> float | None:
             return None if total_ms is None else round(total_ms / self.requests, 2)
 
@@ -194,7 +197,7 @@ class _Totals:
 def break_down(
     history: History, began_ms: float, from_ms: float | None = None
 ) -> LatencyBreakdown | None:
-    """Explain the requests scheduled from `from_ms` on, by default from `began_ms`.
+    """Summarise by stage and cause the latency from `from_ms` (default: `began_ms`) on.
 
     Inquiries and refusals have no stages, so they can be among the slowest requests but are not in
     the means. Returns None if there is no other request.
@@ -215,7 +218,7 @@ def break_down(
     descending = [buckets[each] for each in sorted(buckets, reverse=True)]
     overall = _Totals.merge(descending)
     slow = _Totals.merge(descending, SLOW_SHARE * overall.requests)
-    stage, largest = _dominant(slow.stages, slow.causes)
+    stage, largest = _dominant_stage_and_cause(slow.stages, slow.causes)
     means = slow.means()
     cause = largest if means.latency_ms >= UNREMARKABLE_MS else None
     queues = (Stage.GENERATOR, Stage.RETRIES, Stage.QUEUE)
@@ -229,24 +232,27 @@ def break_down(
         overall=overall.means(),
         slow=means,
         slowest=tuple(
-            _describe(request, began_ms, unix_at_zero_ms)
+            _to_slow_request(request, began_ms, unix_at_zero_ms)
             for *_, request in sorted(slowest, reverse=True)
         ),
     )
 
 
-def _dominant(stages: Mapping[Stage, float], causes: Mapping[Cause, float]) -> tuple[Stage, Cause]:
+def _dominant_stage_and_cause(
+    stages: Mapping[Stage, float], causes: Mapping[Cause, float]
+) -> tuple[Stage, Cause]:
     """The largest cause, and the stage in which it delays requests directly."""
     cause = max(causes, key=causes.__getitem__)
     longer = max(Stage.COMMIT, Stage.APPLY, key=lambda stage: stages.get(stage, 0.0))
     return _STAGE_OF.get(cause, longer), cause
 
 
-def _describe(
+def _to_slow_request(
     request: AttributedRequest, began_ms: float, unix_at_zero_ms: float | None
 ) -> SlowRequest:
+    """Build the report's entry for one slow request, with its main cause."""
     record = request.record
-    stage, cause = _dominant(request.stages, request.causes)
+    stage, cause = _dominant_stage_and_cause(request.stages, request.causes)
     return SlowRequest(
         key=record.key,
         at_s=round((record.intended_ms - began_ms) / 1000, 3),

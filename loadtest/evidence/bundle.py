@@ -74,7 +74,7 @@ class Manifest(msgspec.Struct, frozen=True):
 
 
 def read(folder: Path) -> Evidence:
-    """Everything the checkers need. Raises `EvidenceError` where a file is missing or broken."""
+    """Load the histories, ledgers and audits in an evidence folder. Raises `EvidenceError`."""
     try:
         told = history_file.read(sorted(folder.glob("history-*.ndjson")))
         replicas = _read_replicas(folder / REPLICAS)
@@ -89,6 +89,7 @@ def read(folder: Path) -> Evidence:
 
 
 def _read_replicas(path: Path) -> Replicas:
+    """Parse `replicas.json`, in the current format or the first release's."""
     content = msgspec.json.decode(path.read_bytes(), type=dict[str, Any])
     if isinstance(content.get("states"), list):  # the first release's layout
         states = msgspec.convert(content["states"], list[dict[str, Any]])
@@ -131,8 +132,8 @@ def to_ledger(lines: Iterable[bytes | str], in_sync: Iterable[str], where: str) 
 
 
 def seal(folder: Path, manifest: Manifest) -> None:
-    """Write the manifest over all files now in the folder."""
-    sealed = msgspec.structs.replace(manifest, files=_digests(folder))
+    """Write a manifest with the SHA-256 of every file now in the evidence folder."""
+    sealed = msgspec.structs.replace(manifest, files=_file_digests(folder))
     (folder / MANIFEST).write_bytes(msgspec.json.format(msgspec.json.encode(sealed), indent=2))
 
 
@@ -145,7 +146,7 @@ def read_json(path: Path, kind: type[_T]) -> _T:
 
 
 def read_manifest(folder: Path) -> Manifest:
-    """The manifest. Raises `EvidenceError`."""
+    """Read an evidence folder's manifest. Raises `EvidenceError`."""
     path = folder / MANIFEST
     manifest = read_json(path, Manifest)
     if not 1 <= manifest.format <= FORMAT:
@@ -158,14 +159,15 @@ def read_manifest(folder: Path) -> Manifest:
 
 def altered(folder: Path) -> dict[str, str]:
     """Label each file that is changed, missing or added since `seal`. Raises `EvidenceError`."""
-    sealed, now = read_manifest(folder).files, _digests(folder)
+    sealed, now = read_manifest(folder).files, _file_digests(folder)
     found = {name: "changed" for name in sealed if now.get(name, sealed[name]) != sealed[name]}
     found |= dict.fromkeys(sealed.keys() - now.keys(), "missing")
     found |= dict.fromkeys(now.keys() - sealed.keys(), "added")
     return dict(sorted(found.items()))
 
 
-def _digests(folder: Path) -> dict[str, str]:
+def _file_digests(folder: Path) -> dict[str, str]:
+    """Return the SHA-256 of every file in the folder except the manifest."""
     return {
         path.relative_to(folder).as_posix(): digest(path)
         for path in sorted(folder.rglob("*"))

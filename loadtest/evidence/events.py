@@ -266,17 +266,17 @@ class EventLog:
 
 
 def now_ms() -> float:
-    """Milliseconds of the clock that histories and events share."""
+    """Return the time in milliseconds on the clock that histories and events share."""
     return time.monotonic() * 1000.0
 
 
 def read(file: Path) -> tuple[AnyEvent, ...]:
-    """All events of a drill, in their order; a line cut short is left out.
+    """Read a drill's event log in order, skipping a truncated line.
 
     Raises `OSError`, `msgspec.MsgspecError`.
     """
     decode = msgspec.json.Decoder(AnyEvent).decode
-    return tuple(decode(line) for line in _whole_lines(file.read_bytes()))
+    return tuple(decode(line) for line in _complete_lines(file.read_bytes()))
 
 
 class Entry(msgspec.Struct, frozen=True):
@@ -298,10 +298,10 @@ class Entry(msgspec.Struct, frozen=True):
         return self.node or self.coordinator
 
 
-def journal(log: bytes) -> Iterator[Entry]:
+def parse_process_log(log: bytes) -> Iterator[Entry]:
     """Parse a process log, skipping unstructured lines such as tracebacks."""
     decode = msgspec.json.Decoder(Entry).decode
-    for line in _whole_lines(log):
+    for line in _complete_lines(log):
         # After a crash in mid-write, the restarted process continues on the torn line.
         for start in (0, line.rfind(b'{"at_ms":')):
             with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError):
@@ -309,7 +309,8 @@ def journal(log: bytes) -> Iterator[Entry]:
                 break
 
 
-def _whole_lines(data: bytes) -> list[bytes]:
+def _complete_lines(data: bytes) -> list[bytes]:
+    """Split data into lines, dropping an unterminated last one."""
     whole, _, _ = data.rpartition(b"\n")
     return [line for line in whole.split(b"\n") if line]
 
@@ -320,5 +321,6 @@ Typed = OperatorCommand
 Carried = CapacityMeasured
 Stepped = CutoverStepDone
 Surveyed = ServicesProbed
+journal = parse_process_log
 Broken = CheckFailed
 Fitted = LoadFitted

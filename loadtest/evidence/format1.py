@@ -14,7 +14,7 @@ from loadtest.evidence.metrics import Figures, acknowledgements, longest_gap, qu
 
 
 def measure(history: History, steady_ms: float | None, disturbed: tuple[float, float]) -> Figures:
-    """`metrics.measure` as format 1 defined it."""
+    """Compute a run's metrics by the definitions of evidence format 1."""
     figures = metrics.measure(history, steady_ms, disturbed)
     from_ms = figures.began_ms if steady_ms is None else steady_ms
     first_ms, last_ms = disturbed
@@ -43,7 +43,7 @@ def measure(history: History, steady_ms: float | None, disturbed: tuple[float, f
 
 
 def resumed(history: History, healed_ms: float | None) -> float | None:
-    """`metrics.resumed` as format 1 defined it."""
+    """Return the time from the first repair to recovery, as evidence format 1 defined it."""
     if healed_ms is None:
         return None
     return next((at - healed_ms for at in acknowledgements(history) if at >= healed_ms), None)

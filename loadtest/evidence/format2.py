@@ -18,7 +18,7 @@ def measure(
     steady_ms: float | None = None,
     disturbed: tuple[float, float] = (-math.inf, math.inf),
 ) -> Figures:
-    """`metrics.measure` as format 2 defined it."""
+    """Compute a run's metrics by the definitions of evidence format 2."""
     figures = metrics.measure(history, steady_ms, disturbed)
     from_ms = figures.began_ms if steady_ms is None else steady_ms
     first_ms, last_ms = disturbed

@@ -42,7 +42,7 @@ class FaultLatency:
 
     @property
     def periods(self) -> tuple[Latency | None, ...]:
-        """Before, during and after."""
+        """The latencies before, during and after the fault."""
         return self.before, self.during, self.after
 
 
@@ -58,7 +58,7 @@ def latency_between(payments: Iterable[Payment], from_ms: float, to_ms: float) -
 def around_faults(
     payments: Sequence[Payment], events: Sequence[AnyEvent], stopped_ms: float
 ) -> Iterator[FaultLatency]:
-    """Yields one result per injected fault, in order."""
+    """Yield the payment latency before, during and after each injected fault."""
     faults = [each for each in events if isinstance(each, Injected)]
     changes = [each.at_ms for each in events if isinstance(each, Steady | Injected | Healed)]
     for fault in faults:
@@ -82,6 +82,7 @@ def around_faults(
 
 
 def _repaired_at(fault: Injected, events: Sequence[AnyEvent], stopped_ms: float) -> float:
+    """Return when a fault's last target was repaired, or the end of the load if never."""
     if not fault.lasts:
         return fault.at_ms + _OPERATION_MS
     repairs = {

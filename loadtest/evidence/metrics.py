@@ -38,7 +38,7 @@ class Spread:
 
     @classmethod
     def of(cls, values: Sequence[float]) -> Spread:
-        """The spread of at least one value."""
+        """Return the median, minimum and maximum of at least one value."""
         return cls(statistics.median(values), min(values), max(values))
 
     @classmethod
@@ -163,13 +163,13 @@ def measure(
     steady_ms: float | None = None,
     disturbed: tuple[float, float] = (-math.inf, math.inf),
 ) -> Figures:
-    """The figures of a run. Raises `NothingMeasured` where no load began.
+    """Compute a run's downtime, latency and throughput. Raises `NothingMeasured`.
 
     Downtime, latency and throughput are measured from `steady_ms` (the first steady state) if it is
     given, and the longest wait over the payments scheduled while the cluster was `disturbed`.
     Counts cover the whole run. Downtime continues after arrivals have stopped (`downtime_horizon`).
     """
-    began_ms, stopped_ms = _window(history)
+    began_ms, stopped_ms = _load_interval(history)
     from_ms = began_ms if steady_ms is None else steady_ms
     first_ms, last_ms = disturbed
     first: dict[str, ResultRecord] = {}
@@ -263,8 +263,8 @@ def longest_gap(heard_ms: list[float], began_ms: float, stopped_ms: float) -> tu
     return max((after - before, before) for before, after in pairwise(moments))
 
 
-def _window(history: History) -> tuple[float, float]:
-    """From when load began to when arrivals stopped; with several processes, of all of them."""
+def _load_interval(history: History) -> tuple[float, float]:
+    """Return when the load began and when arrivals stopped, over all load processes."""
     began = [mark.at_ms for mark in history.marks if mark.name == "load began"]
     if not began:
         raise NothingMeasured("no load began")

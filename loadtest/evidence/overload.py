@@ -37,7 +37,7 @@ class OverloadResult:
 
     @property
     def inconclusive(self) -> str:
-        """Why this was not the intended overload; empty if it was."""
+        """Why the experiment did not produce the intended overload; empty if it did."""
         if self.offered < _MIN_OFFERED_SHARE * self.target:
             return f"the generator sent only {self.offered:,.0f} of {self.target:,.0f} requests/s"
         if not self.shed and not self.timed_out:

@@ -30,7 +30,7 @@ class RunScope:
 
     @classmethod
     def of(cls, history: History, start_index: int, end_index: int) -> RunScope:
-        """The scope of the requests in a history."""
+        """Build the scope that selects a history's terminals and accounts from a ledger."""
         requests = [intent.request for intent in history.intents]
         return cls(
             frozenset(each.terminal for each in requests),
@@ -50,12 +50,13 @@ class RunScope:
             if row == End(count):
                 yield msgspec.json.encode(End(kept)).decode()
                 return
-            if (reduced := self._reduce(row)) is not None:
+            if (reduced := self._filter_row(row)) is not None:
                 kept += 1
                 yield line if reduced is row else msgspec.json.encode(reduced).decode()
         raise EvidenceError("the export is truncated")
 
-    def _reduce(self, row: LedgerLine) -> LedgerLine | None:
+    def _filter_row(self, row: LedgerLine) -> LedgerLine | None:
+        """Return the part of an exported row that belongs to the run, or None."""
         match row:
             case Meta():
                 omitted = max(row.prune_index, min(self.start_index, row.index))

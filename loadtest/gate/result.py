@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from loadtest.checkers import Finding, Verdict, ask_all
+from loadtest.checkers import Finding, Verdict, run_checkers
 from loadtest.client import history_file
 from loadtest.client.history import History, Result
 from loadtest.evidence import bundle, events, format2
@@ -126,7 +126,7 @@ def evaluate(folder: Path, criteria: Criteria, evidence_format: int = bundle.FOR
 def _check_ledgers(folder: Path, evidence_format: int) -> tuple[tuple[Finding, ...], list[Check]]:
     gaps = [each.why for each in _read_events(folder) if isinstance(each, Stopped)]
     try:
-        findings = ask_all(replace(bundle.read(folder), before_format_3=evidence_format < 3))
+        findings = run_checkers(replace(bundle.read(folder), before_format_3=evidence_format < 3))
     except EvidenceError as problem:
         findings, gaps = (), gaps or [str(problem)]
     checks = [Check(_RULINGS[each.verdict], _describe(each)) for each in findings]

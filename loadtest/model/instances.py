@@ -211,7 +211,7 @@ INSTANCES: Final = (
 
 
 def find(name: str) -> Instance:
-    """The instance of that name. Raises `KeyError`."""
+    """Return the model instance with this name. Raises `KeyError`."""
     return {instance.name: instance for instance in INSTANCES}[name]
 
 
@@ -230,7 +230,7 @@ class ModelMutant:
 
     @property
     def rule(self) -> str:
-        """The rule's name."""
+        """The name of the protocol rule that this mutant breaks."""
         return self.macro.split("_")[1]
 
 

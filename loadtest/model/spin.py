@@ -17,7 +17,7 @@ from loadtest.model.instances import Instance
 
 
 def compiler() -> str:
-    """The C compiler. Raises `ToolMissing`."""
+    """Return the path of the C compiler that builds Spin's verifier. Raises `ToolMissing`."""
     found = shutil.which("gcc")
     if found is None:
         raise ToolMissing("Spin needs gcc to compile the model; install gcc")
@@ -36,13 +36,13 @@ def version(spin: Path) -> str | None:
     return match.group(1) if match else None
 
 
-def _check(spin: Path) -> None:
+def _require_working_spin(spin: Path) -> None:
     if version(spin) is None:
         raise ToolMissing(f"{spin} is not a working Spin binary")
 
 
 find: Final = Tool(
-    packages=("spin",), inside="usr/bin/spin", check=_check, variable="KESSAI_SPIN"
+    packages=("spin",), inside="usr/bin/spin", check=_require_working_spin, variable="KESSAI_SPIN"
 ).find
 
 
@@ -96,14 +96,14 @@ def explore(instance: Instance, spin: Path, *bugs: str) -> SpinResult:
     effort = "-O0" if bugs else "-O1"
     with tempfile.TemporaryDirectory(prefix="kessai-model-") as folder:
         work = Path(folder)
-        _run([str(spin), "-a", *instance.definitions(*bugs), str(MODEL)], work)
-        _run([compiler(), effort, *_OPTIONS, "-o", "pan", "pan.c"], work)
+        _run_tool([str(spin), "-a", *instance.definitions(*bugs), str(MODEL)], work)
+        _run_tool([compiler(), effort, *_OPTIONS, "-o", "pan", "pan.c"], work)
         began = time.monotonic()
-        output = _run([str(work / "pan"), "-E", "-n", f"-m{_MAX_DEPTH}"], work)
+        output = _run_tool([str(work / "pan"), "-E", "-n", f"-m{_MAX_DEPTH}"], work)
         found = parse(output, time.monotonic() - began)
         if not found.violated:
             return found
-        replay = _run([str(work / "pan"), "-r", "-S", f"{MODEL.name}.trail"], work)
+        replay = _run_tool([str(work / "pan"), "-r", "-S", f"{MODEL.name}.trail"], work)
         return parse(output, found.seconds, trail(replay))
 
 
@@ -120,11 +120,11 @@ def parse(output: str, seconds: float, trail: tuple[str, ...] = ()) -> SpinResul
     for name, pattern in numbers.items():
         match = re.search(pattern, output, re.MULTILINE)
         if match is None:
-            raise SpinFailed(f"the verifier did not report {name}: {_tail(output)}")
+            raise SpinFailed(f"the verifier did not report {name}: {_last_lines(output)}")
         found[name] = match.group(1)
     failed = re.search(r"assertion violated \(?(\w+)", output)
     if int(found["errors"]) and failed is None:
-        raise SpinFailed(f"the verifier failed, but no assertion did: {_tail(output)}")
+        raise SpinFailed(f"the verifier failed, but no assertion did: {_last_lines(output)}")
     violated = failed.group(1) if failed else ""
     return SpinResult(
         states=int(float(found["states"])),
@@ -140,27 +140,31 @@ def parse(output: str, seconds: float, trail: tuple[str, ...] = ()) -> SpinResul
 
 
 def trail(replay: str) -> tuple[str, ...]:
-    """The steps of a replayed run, one sentence each."""
+    """Turn Spin's replay of a counterexample into one sentence per step."""
     steps: list[str] = []
     for line in replay.splitlines():
         if line.startswith(("pan:", "spin:")):
             break
         if line.strip() and not line.startswith("witness: "):
-            line = re.sub(r"\[(\d+)\]", lambda match: _log(match.group(1)), line)
-            steps.append(re.sub(r"\{(\d+)\}", lambda match: _members(int(match.group(1))), line))
+            line = re.sub(r"\[(\d+)\]", lambda match: _format_log(match.group(1)), line)
+            steps.append(
+                re.sub(r"\{(\d+)\}", lambda match: _format_members(int(match.group(1))), line)
+            )
     return tuple(steps)
 
 
-def _log(digits: str) -> str:
+def _format_log(digits: str) -> str:
     """Format a packed log as its entries' epochs. The model stores the first entry lowest."""
     return f"[{' '.join(reversed(digits.lstrip('0')))}]"
 
 
-def _members(mask: int) -> str:
+def _format_members(mask: int) -> str:
+    """Format a bit mask of replicas as a set, such as `{R0 R2}`."""
     return "{" + " ".join(f"R{bit}" for bit in range(8) if mask >> bit & 1) + "}"
 
 
-def _run(command: list[str], work: Path) -> str:
+def _run_tool(command: list[str], work: Path) -> str:
+    """Run Spin, the compiler or the verifier and return its output. Raises `SpinFailed`."""
     try:
         done = subprocess.run(
             command,
@@ -176,10 +180,11 @@ def _run(command: list[str], work: Path) -> str:
     if done.returncode != 0:
         raise SpinFailed(
             f"{Path(command[0]).name} exited with status {done.returncode}: "
-            f"{_tail(done.stdout + done.stderr)}"
+            f"{_last_lines(done.stdout + done.stderr)}"
         )
     return done.stdout + done.stderr
 
 
-def _tail(text: str) -> str:
+def _last_lines(text: str) -> str:
+    """Join the last five lines of a tool's output, for an error message."""
     return " / ".join(line.strip() for line in text.splitlines()[-5:] if line.strip())

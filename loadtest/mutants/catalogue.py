@@ -19,5 +19,5 @@ DRILLED: Final = tuple(each for each in MUTANTS if each.drill)
 
 
 def find(name: str) -> Mutant:
-    """The mutant of this name. Raises `KeyError`."""
+    """Return the mutant with this name. Raises `KeyError`."""
     return {each.name: each for each in MUTANTS}[name]

@@ -68,6 +68,7 @@ def standby_back_too_early(
 def _cover_the_active_site(
     change: membership.Change, durable: Mapping[ReplicaId, int], cover: int, now: float
 ) -> None:
+    """Mutant: send a set change once only the active site's majority has caught up."""
     active = change.target.active_set
     covered = sum(durable.get(member, 0) >= cover for member in active) * 2 > len(active)
     if change.sent_at is None and covered:

@@ -36,13 +36,13 @@ class Mutant:
     simulated: bool = True
 
     def also(self, name: str, *owners: object) -> Callable[[object], object]:
-        """The decorated function replaces `name` of `owners` as well."""
+        """Return a decorator that adds another patch, of `name` on `owners`, to this mutant."""
 
-        def put(into: object) -> object:
+        def add_patch(into: object) -> object:
             self.changes.extend(Patch(owner, name, into) for owner in owners)
             return into
 
-        return put
+        return add_patch
 
 
 def mutant(
@@ -59,7 +59,7 @@ def mutant(
     The function's name and docstring become the mutant's name and description.
     """
 
-    def make(into: object) -> Mutant:
+    def make_mutant(into: object) -> Mutant:
         called = getattr(into, "__name__", "").replace("_", "-")
         wrong = " ".join((inspect.getdoc(into) or "").split()).rstrip(".")
         wrong = wrong[:1].lower() + wrong[1:]
@@ -67,7 +67,7 @@ def mutant(
         made.also(name, *owners)(into)
         return made
 
-    return make
+    return make_mutant
 
 
 @contextmanager

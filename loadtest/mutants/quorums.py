@@ -72,7 +72,8 @@ def ignores_fences(replica: Replica, sender: ReplicaId, message: Message, now: f
 
 
 @ignores_fences.also("_on_etcd", Replica)
-def _hear_no_end(replica: Replica, input: Input, now: float) -> None:
+def _ignore_deposition(replica: Replica, input: Input, now: float) -> None:
+    """Mutant: a leader ignores the etcd events that should make it step down."""
     ends = isinstance(input, LeaderSeen | ConfigurationSeen | GuardFailed)
     if not (ends and isinstance(replica.role, Leader)):
         _hear(replica, input, now)

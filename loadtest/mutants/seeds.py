@@ -57,14 +57,14 @@ class SearchResult:
         return (f"`{self.name}`", self.rule, self.wrong, *found)
 
 
-def seek(name: str, first: int, budget: int) -> SearchResult:
+def search_seeds(name: str, first: int, budget: int) -> SearchResult:
     """Simulate the mutant until it is detected, trying at most `budget` seeds from `first`.
 
     Skips seeds outside the mutant's fault profiles. A seed that also fails without the mutant is
     not a detection.
     """
     mutant = catalogue.find(name)
-    for days, seed in enumerate(_seeds(mutant, first, budget), 1):
+    for days, seed in enumerate(_candidate_seeds(mutant, first, budget), 1):
         with applied(mutant):
             violation = run.run_seed(seed).violation
         if violation is not None and run.run_seed(seed).violation is None:
@@ -73,14 +73,15 @@ def seek(name: str, first: int, budget: int) -> SearchResult:
     return SearchResult(name, mutant.rule, mutant.wrong, budget)
 
 
-def _seeds(mutant: Mutant, first: int, budget: int) -> Iterable[int]:
+def _candidate_seeds(mutant: Mutant, first: int, budget: int) -> Iterable[int]:
+    """Yield up to `budget` seeds whose fault profile suits the mutant."""
     fits = mutant.profiles
     return islice((s for s in count(first) if not fits or profile_of(s).name in fits), budget)
 
 
 def search(names: Iterable[str], *, first: int, budget: int, jobs: int) -> Iterator[SearchResult]:
-    """One row for each mutant named, in that order; `budget` seeds at most for each."""
-    one = partial(seek, first=first, budget=budget)
+    """Search for a detecting seed for each named mutant, trying at most `budget` seeds each."""
+    one = partial(search_seeds, first=first, budget=budget)
     if jobs == 1:
         yield from map(one, names)
     else:

@@ -60,6 +60,7 @@ def replay_applied_twice(command: Command, records: dict[str, bytes]) -> Receipt
 
 @replay_applied_twice.also("_again", apply)
 def _settle_again(sheet: WorkingSet, command: Command, known: Record) -> Receipt:
+    """Mutant: apply a repeated command again instead of replaying its stored result."""
     return _settle(sheet, command, int(sheet.rrn[-3:], 16))
 
 

@@ -99,10 +99,11 @@ def evaluate(trial: Trial, verdict: DrillVerdict, seconds: float) -> TrialResult
 
 def table(rows: Sequence[TrialResult]) -> list[str]:
     """Format the results as a Markdown table."""
-    return markdown(_HEADS, [_cells(row) for row in rows])
+    return markdown(_HEADS, [_table_cells(row) for row in rows])
 
 
-def _cells(row: TrialResult) -> tuple[str, ...]:
+def _table_cells(row: TrialResult) -> tuple[str, ...]:
+    """Format one trial's result as the cells of a table row."""
     mutant = row.trial.mutant
     rule, wrong = (mutant.rule, mutant.wrong) if mutant is not None else ("", "none")
     return (

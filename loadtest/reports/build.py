@@ -83,19 +83,19 @@ def gap_ended(figures: Figures, events: Sequence[AnyEvent]) -> DowntimeEnd:
 
 
 def leader_terms(
-    journal: Sequence[Entry], done: Sequence[Span], topology: Topology
+    log_entries: Sequence[Entry], done: Sequence[Span], topology: Topology
 ) -> tuple[LeaderTerm, ...]:
     """Each leader's term, until it stepped down, was killed or was superseded."""
     starts = [
         (entry, epoch)
-        for entry in journal
+        for entry in log_entries
         if entry.event == "serving" and isinstance(epoch := entry.facts.get("epoch"), int)
     ]
     found = []
     for number, (entry, epoch) in enumerate(starts):
         ends = [
             later.at_ms
-            for later in journal
+            for later in log_entries
             if later.at_ms > entry.at_ms
             and later.who == entry.who
             and later.event in ("follower", "stopped", "halted", "started")
@@ -113,14 +113,14 @@ def leader_terms(
 
 
 def hit(target: str, topology: Topology) -> tuple[str, ...]:
-    """A fault's target and, if that is a site, all of its processes."""
+    """Return the names that a fault affects: its target and, for a site, all its processes."""
     place = target.removeprefix(SITE)
     if place == target or place not in topology.places():
         return (target,)
     return (target, *topology.at(place))
 
 
-def modes_in(journal: Iterable[Entry], topology: Topology) -> tuple[Span, ...]:
+def modes_in(log_entries: Iterable[Entry], topology: Topology) -> tuple[Span, ...]:
     """The inter-site replication modes that the leaders logged; empty for a single site."""
     if len(topology.sites) < 2:
         return ()
@@ -128,7 +128,9 @@ def modes_in(journal: Iterable[Entry], topology: Topology) -> tuple[Span, ...]:
         site.batch_every_ms for site in topology.sites if site.name != topology.active_site
     )
     turns = [(0.0, "batches" if by_batches else "in sync")]
-    turns += [(entry.at_ms, str(entry.facts["mode"])) for entry in journal if "mode" in entry.facts]
+    turns += [
+        (entry.at_ms, str(entry.facts["mode"])) for entry in log_entries if "mode" in entry.facts
+    ]
     ends: list[float | None] = [at for at, _ in turns[1:]]
     return tuple(
         Span(at, until, f"mode_{mode.replace(' ', '_')}")
@@ -140,37 +142,39 @@ _IN_RESPONSES_TABLE: Final = frozenset({"answered", "refused"})
 
 
 def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
-    """The report of one drill. `altered`: files that `loadtest.evidence.bundle.altered` found."""
+    """Build the report of one drill from its evidence, noting any `altered` files."""
     verdict, drill = evidence.verdict, evidence.drill
-    figures, course = verdict.figures, verdict.course
-    journal = _until(evidence.journal, figures)
+    figures, summary = verdict.figures, verdict.course
+    log_entries = _before_shutdown(evidence.journal, figures)
     done = faults(evidence.events)
-    found = recoveries(done, journal, evidence.history)
-    outcome = _outcome(evidence)
+    found = recoveries(done, log_entries, evidence.history)
+    outcome = _build_outcome(evidence)
     breakdown = plot = None
     if figures:  # from the history, because earlier verdicts have no breakdown
-        breakdown = break_down(evidence.history, figures.began_ms, course.steady_ms)
+        breakdown = break_down(evidence.history, figures.began_ms, summary.steady_ms)
         plot = plot_latency(evidence.history, figures.began_ms, figures.stopped_ms)
     return DrillReport(
         name=evidence.manifest.name,
         title=BilingualText(drill.title, drill.title_ja),
         about=drill.about,
         ruling=verdict.ruling,
-        sentence=_sentence(verdict, outcome),
-        reason="; ".join(filter(None, (course.broken, course.unplayed))),
+        sentence=_verdict_sentence(verdict, outcome),
+        reason="; ".join(filter(None, (summary.broken, summary.unplayed))),
         outcome=outcome,
         gap_limit_ms=drill.thresholds.longest_gap_ms,
         rows=tuple(row for row in verdict.rows if row.limit or row.what not in _IN_RESPONSES_TABLE),
-        timeline=_timeline(evidence, figures, journal, done) if figures else None,
+        timeline=_build_timeline(evidence, figures, log_entries, done) if figures else None,
         recoveries=tuple(
-            replace(each, at_s=_seconds(each.at_s, figures)) for each in found if figures
+            replace(each, at_s=_seconds_since_load_start(each.at_s, figures))
+            for each in found
+            if figures
         ),
         figures=figures,
         findings=verdict.findings,
         system=drill.topology,
         topology=evidence.topology,
         on=drill.on or Kind.PROCESSES,
-        rate=_rate(evidence),
+        rate=_actual_rate(evidence),
         terminals=sum(header.terminals for header in evidence.history.headers),
         folder=evidence.folder.name,
         manifest=evidence.manifest,
@@ -182,26 +186,28 @@ def build(evidence: DrillEvidence, altered: Iterable[str] = ()) -> DrillReport:
     )
 
 
-def _rate(evidence: DrillEvidence) -> float:
+def _actual_rate(evidence: DrillEvidence) -> float:
     """The rate at which the drill ran, after fitting."""
     fit = evidence.verdict.course.fit
     return fit.played if fit else sum(header.rate for header in evidence.history.headers)
 
 
-def _until(journal: Sequence[Entry], figures: Figures | None) -> tuple[Entry, ...]:
+def _before_shutdown(log_entries: Sequence[Entry], figures: Figures | None) -> tuple[Entry, ...]:
     """Drop the log entries written during cluster shutdown."""
     end_ms = figures.stopped_ms if figures else math.inf
-    return tuple(entry for entry in journal if entry.at_ms <= end_ms)
+    return tuple(entry for entry in log_entries if entry.at_ms <= end_ms)
 
 
 # Summary
 
 
-def _outcome(evidence: DrillEvidence) -> Outcome:
-    figures, course = evidence.verdict.figures, evidence.verdict.course
+def _build_outcome(evidence: DrillEvidence) -> Outcome:
+    """Extract a drill's headline metrics, such as downtime and lost payments."""
+    figures, summary = evidence.verdict.figures, evidence.verdict.course
     found = {finding.checker: finding for finding in evidence.verdict.findings}
 
     def affected(checker: str) -> int | None:
+        """Return how many payments a checker found affected; None if it has no verdict."""
         finding = found.get(checker)
         known = finding is not None and finding.verdict is not Verdict.UNKNOWN
         return finding.affected if finding is not None and known else None
@@ -212,33 +218,33 @@ def _outcome(evidence: DrillEvidence) -> Outcome:
         doubled=affected("double_effect"),
         unknown=figures.unknown_at_end if figures else None,
         p99_ms=figures.p99_ms if figures else None,
-        services=course.services,
-        operator_steps=course.operator_steps,
+        services=summary.services,
+        operator_steps=summary.operator_steps,
         gap_ended=gap_ended(figures, evidence.events) if figures else DowntimeEnd.ITSELF,
     )
 
 
-def _sentence(verdict: DrillVerdict, outcome: Outcome) -> BilingualText:
+def _verdict_sentence(verdict: DrillVerdict, outcome: Outcome) -> BilingualText:
     """The verdict in one line."""
-    ruling, course = verdict.ruling, verdict.course
+    ruling, summary = verdict.ruling, verdict.course
     if ruling is Ruling.INCONCLUSIVE:
-        why = course.unplayed or "a checker reached no result"
+        why = summary.unplayed or "a checker reached no result"
         return BilingualText(f"There is no verdict: {why}.", f"判定できません：{why}")
     if ruling is Ruling.FAIL:
         bad = [row for row in verdict.rows if row.good is False]
         en = [f"{row.label}: {row.value} (threshold {row.limit})" for row in bad]
         ja = [f"{row.what_ja} {row.value}（基準 {row.limit}）" for row in bad]
-        broken = [course.broken] if course.broken else []
+        broken = [summary.broken] if summary.broken else []
         breached = [each.checker for each in verdict.findings if each.verdict is Verdict.FAIL]
         broken += [f"{checker} ✗" for checker in breached]
         return BilingualText(
             f"Failed: {'; '.join([*broken, *en])}.",
             f"基準を満たしません。{'、'.join([*broken, *ja])}。",
         )
-    if course.carried:
-        en = [f"{'at least ' * c.lower_bound}{c.rate:,.0f} ({c.state})" for c in course.carried]
-        ja = [f"{c.rate:,.0f} 件{'以上' * c.lower_bound}（{c.state_ja}）" for c in course.carried]
-        peak = f"{course.carried[0].peak:,.0f}"
+    if summary.carried:
+        en = [f"{'at least ' * c.lower_bound}{c.rate:,.0f} ({c.state})" for c in summary.carried]
+        ja = [f"{c.rate:,.0f} 件{'以上' * c.lower_bound}（{c.state_ja}）" for c in summary.carried]
+        peak = f"{summary.carried[0].peak:,.0f}"
         return BilingualText(
             f"Capacity in requests/s: {', '.join(en)}. The planned peak is {peak}.",
             f"毎秒の処理能力は{'、'.join(ja)}。計画ピークは {peak} 件です。",
@@ -255,43 +261,47 @@ def _sentence(verdict: DrillVerdict, outcome: Outcome) -> BilingualText:
 # Timeline
 
 
-def _seconds(at_ms: float, figures: Figures | None) -> float:
+def _seconds_since_load_start(at_ms: float, figures: Figures | None) -> float:
     return (at_ms - figures.began_ms) / 1000.0 if figures else 0.0
 
 
-def _timeline(
-    evidence: DrillEvidence, figures: Figures, journal: Sequence[Entry], done: Sequence[Span]
+def _build_timeline(
+    evidence: DrillEvidence, figures: Figures, log_entries: Sequence[Entry], done: Sequence[Span]
 ) -> Timeline:
-    length_s = _seconds(figures.stopped_ms, figures)
+    """Build a drill's timeline of metrics, faults and leaders, clipped to the load."""
+    length_s = _seconds_since_load_start(figures.stopped_ms, figures)
 
-    def within(at_ms: float | None) -> float | None:
+    def clamp_to_load(at_ms: float | None) -> float | None:
         if at_ms is None:
             return None
-        return min(max(0.0, _seconds(at_ms, figures)), length_s)
+        return min(max(0.0, _seconds_since_load_start(at_ms, figures)), length_s)
 
-    def placed(span: Span) -> Span:
-        return replace(span, from_s=within(span.from_s) or 0.0, until_s=within(span.until_s))
+    def clamp_span(span: Span) -> Span:
+        return replace(
+            span, from_s=clamp_to_load(span.from_s) or 0.0, until_s=clamp_to_load(span.until_s)
+        )
 
-    def there(span: Span | LeaderTerm) -> bool:
+    def overlaps_load(span: Span | LeaderTerm) -> bool:
         ended = span.until_s is not None and span.until_s <= 0.0
         return not ended and span.from_s < length_s
 
     reigns = [
-        replace(each, from_s=within(each.from_s) or 0.0, until_s=within(each.until_s))
-        for each in leader_terms(journal, done, evidence.topology)
+        replace(each, from_s=clamp_to_load(each.from_s) or 0.0, until_s=clamp_to_load(each.until_s))
+        for each in leader_terms(log_entries, done, evidence.topology)
     ]
-    modes = [placed(span) for span in modes_in(journal, evidence.topology)]
+    modes = [clamp_span(span) for span in modes_in(log_entries, evidence.topology)]
     fit = evidence.verdict.course.fit
     return Timeline(
-        calibrated_s=within(fit.at_ms if fit else None) or 0.0,
+        calibrated_s=clamp_to_load(fit.at_ms if fit else None) or 0.0,
         length_s=length_s,
-        meant=_rate(evidence),
+        meant=_actual_rate(evidence),
         seconds=by_second(evidence.history, figures),
-        faults=tuple(placed(span) for span in done),
-        reigns=tuple(reign for reign in reigns if there(reign)),
-        modes=tuple(span for span in modes if there(span)),
+        faults=tuple(clamp_span(span) for span in done),
+        reigns=tuple(reign for reign in reigns if overlaps_load(reign)),
+        modes=tuple(span for span in modes if overlaps_load(span)),
         events=tuple(
-            (round(_seconds(event.at_ms, figures), 3), sentence(event)) for event in evidence.events
+            (round(_seconds_since_load_start(event.at_ms, figures), 3), sentence(event))
+            for event in evidence.events
         ),
     )
 
@@ -300,21 +310,21 @@ def by_second(history: History, figures: Figures) -> tuple[SecondMetrics, ...]:
     """Per-second metrics. The last partial second is omitted: it would look like a drop."""
     count = max(1, int((figures.stopped_ms - figures.began_ms) / 1000.0))
 
-    def at(moment_ms: float) -> int:
+    def second_of(moment_ms: float) -> int:
         return int((moment_ms - figures.began_ms) // 1000.0)
 
     completed = [each for each in payments_of(history) if each.completed]
-    settled = Counter(at(each.ended_ms) for each in completed)
+    settled = Counter(second_of(each.ended_ms) for each in completed)
     waits: dict[int, list[float]] = defaultdict(list)
     for each in completed:
-        waits[at(each.due_ms)].append(each.latency_ms)
+        waits[second_of(each.due_ms)].append(each.latency_ms)
     first = {line.ask: line.result for line in reversed(history.heard)}
     final = {ask: line.result for ask, line in history.final().items()}
     refused: Counter[int] = Counter()
     unknown: Counter[int] = Counter()
     for intent in history.customers():
-        refused[at(intent.intended_ms)] += final.get(intent.ask) is Result.REFUSED
-        unknown[at(intent.intended_ms)] += first.get(intent.ask) in (None, Result.UNKNOWN)
+        refused[second_of(intent.intended_ms)] += final.get(intent.ask) is Result.REFUSED
+        unknown[second_of(intent.intended_ms)] += first.get(intent.ask) in (None, Result.UNKNOWN)
     return tuple(
         SecondMetrics(
             at_s=second,
@@ -339,29 +349,32 @@ _CLOCK_MS: Final = 2.0
 
 
 def recoveries(
-    done: Sequence[Span], journal: Sequence[Entry], history: History
+    done: Sequence[Span], log_entries: Sequence[Entry], history: History
 ) -> tuple[Recovery, ...]:
     """One recovery for each fault that led to an election before the next fault."""
     found = []
     moments = sorted({span.from_s for span in done})
     for at_ms, until_ms in pairwise([*moments, math.inf]):
         spans = [span for span in done if span.from_s == at_ms]
-        phases = _phases(at_ms, _between(journal, at_ms, until_ms), history)
+        phases = _failover_phases(at_ms, _entries_between(log_entries, at_ms, until_ms), history)
         if phases:
             names = ", ".join(span.who for span in spans)
             found.append(Recovery(at_ms, spans[0].kind, names, phases))
     return tuple(found)
 
 
-def _between(journal: Sequence[Entry], from_ms: float, until_ms: float) -> list[Entry]:
-    return [entry for entry in journal if from_ms - _CLOCK_MS <= entry.at_ms < until_ms]
+def _entries_between(log_entries: Sequence[Entry], from_ms: float, until_ms: float) -> list[Entry]:
+    return [entry for entry in log_entries if from_ms - _CLOCK_MS <= entry.at_ms < until_ms]
 
 
-def _phases(at_ms: float, journal: Sequence[Entry], history: History) -> tuple[FailoverPhase, ...]:
-    serving = next((entry for entry in journal if entry.event == "serving"), None)
+def _failover_phases(
+    at_ms: float, log_entries: Sequence[Entry], history: History
+) -> tuple[FailoverPhase, ...]:
+    """Derive the phases of one failover from the process logs and the history."""
+    serving = next((entry for entry in log_entries if entry.event == "serving"), None)
     if serving is None:
         return ()
-    upto = [entry for entry in journal if entry.at_ms <= serving.at_ms]
+    upto = [entry for entry in log_entries if entry.at_ms <= serving.at_ms]
     won = next((e for e in reversed(upto) if e.event == "takeover" and e.who == serving.who), None)
     if won is None:
         return ()
@@ -371,27 +384,29 @@ def _phases(at_ms: float, journal: Sequence[Entry], history: History) -> tuple[F
             for e in upto
             if (e.event == "campaign" and e.who == serving.who)
             or e.event == _UNSERVED
-            or _planned(e)
+            or _starts_planned_move(e)
         ),
         None,
     )
-    decided = next((e for e in upto if _planned(e) or e.event == "site-switch"), None)
+    decided = next((e for e in upto if _starts_planned_move(e) or e.event == "site-switch"), None)
     stages = (
         (FailoverStage.NOTICED, noticed if noticed is not decided else None),
         (FailoverStage.DECIDED, decided),
         (FailoverStage.WON, won),
         (FailoverStage.RECOVERED, serving),
     )
-    phases = [_phase(stage, entry, at_ms) for stage, entry in stages if entry is not None]
-    return (*phases, *_of_terminals(at_ms, serving.at_ms - _CLOCK_MS, history))
+    phases = [
+        _phase_from_entry(stage, entry, at_ms) for stage, entry in stages if entry is not None
+    ]
+    return (*phases, *_terminal_phases(at_ms, serving.at_ms - _CLOCK_MS, history))
 
 
-def _planned(entry: Entry) -> bool:
+def _starts_planned_move(entry: Entry) -> bool:
     """Whether the entry starts a handover or switchover, as opposed to refusing one."""
     return entry.event in _PLANNED and "to" in entry.facts
 
 
-def _of_terminals(at_ms: float, from_ms: float, history: History) -> list[FailoverPhase]:
+def _terminal_phases(at_ms: float, from_ms: float, history: History) -> list[FailoverPhase]:
     """The phases that terminals see: the first response, and the end of the backlog."""
     first_ms = next((heard for heard in acknowledgements(history) if heard >= from_ms), None)
     if first_ms is None:
@@ -408,6 +423,7 @@ def _of_terminals(at_ms: float, from_ms: float, history: History) -> list[Failov
     ]
 
 
-def _phase(stage: FailoverStage, entry: Entry, at_ms: float) -> FailoverPhase:
+def _phase_from_entry(stage: FailoverStage, entry: Entry, at_ms: float) -> FailoverPhase:
+    """Build a failover phase from the log entry that marks it."""
     words = f"{entry.who}: {entry.event}" + (f", {entry.detail}" if entry.detail else "")
     return FailoverPhase(stage, max(0.0, entry.at_ms - at_ms), words)

@@ -88,7 +88,7 @@ class Chart:
 
 
 def round_step(rough: float) -> float:
-    """The next of 1, 2, 5, 10, 20, ... that is not below `rough`."""
+    """Round an axis step up to the next of 1, 2, 5, 10, 20 and so on."""
     scale = 10.0 ** math.floor(math.log10(max(rough, 0.1)))
     return next(scale * each for each in (1, 2, 5, 10, 20) if scale * each >= rough)
 
@@ -119,7 +119,7 @@ def lanes_of(timeline: Timeline) -> Iterator[Lane]:
             Bar(each.from_s, each.until_s, each.kind, word(each.kind)) for each in timeline.modes
         )
         yield Lane(word("lane_mode"), tuple(stood))
-    for number, spans in enumerate(_apart(timeline)):
+    for number, spans in enumerate(_pack_into_rows(timeline)):
         done = (
             Bar(each.from_s, each.until_s, "fault", fault_label(each.kind, each.who))
             for each in spans
@@ -127,7 +127,7 @@ def lanes_of(timeline: Timeline) -> Iterator[Lane]:
         yield Lane(BilingualText("", "") if number else word("lane_faults"), tuple(done))
 
 
-def _apart(timeline: Timeline) -> list[list[Span]]:
+def _pack_into_rows(timeline: Timeline) -> list[list[Span]]:
     """Pack the faults into rows so that their labels do not overlap."""
     room = timeline.length_s / 7.0  # a label's width, in seconds
     rows: list[list[Span]] = []

@@ -46,7 +46,7 @@ def verdict(cell: ComparisonCell) -> BilingualText:
 
 
 def gap(cell: ComparisonCell) -> str:
-    """The downtime and what ended it, in English."""
+    """Describe a cell's downtime and what ended it, in English."""
     ended = gap_ended(cell)
     return seconds(cell.gap_ms) + (f", {ended.en}" if ended else "")
 
@@ -69,7 +69,7 @@ def seconds(value: float | Spread | None) -> str:
 
 
 def count(value: int | None) -> str:
-    """A number; a dash where it is not known."""
+    """Format a count, or a dash if it is unknown."""
     return "–" if value is None else f"{value:,}"
 
 
@@ -92,7 +92,9 @@ def compare(
     equipment for which the drill was skipped.
     """
     columns = tuple(columns) or ("",)
-    return Comparison(columns, tuple(_line(each, columns, lacking) for each in _by_name(reports)))
+    return Comparison(
+        columns, tuple(_comparison_row(each, columns, lacking) for each in _group_by_drill(reports))
+    )
 
 
 def before_after(
@@ -116,31 +118,34 @@ def before_after(
         notes = [filled("patroni_timings", each.ttl_s, each.loop_wait_s, each.retry_timeout_s)]
     if decide_s is not None:
         notes.append(filled("people_decide", f"{decide_s:g}"))
-    worse = tuple(filter(None, map(_worse, found.lines)))
-    renewal = UpgradeSummary(_verdict(before, after), command, worse, tuple(notes), tuple(unplayed))
+    worse = tuple(filter(None, map(_describe_regressions, found.lines)))
+    renewal = UpgradeSummary(
+        _summary_sentence(before, after), command, worse, tuple(notes), tuple(unplayed)
+    )
     return replace(found, renewal=renewal)
 
 
 def _same_timings(reports: Sequence[DrillReport]) -> bool:
     """Whether each drill ran with the same timings on every topology."""
     return all(
-        len({each.topology.timings for each in repeats}) < 2 for repeats in _by_name(reports)
+        len({each.topology.timings for each in repeats}) < 2 for repeats in _group_by_drill(reports)
     )
 
 
-def _by_name(reports: Iterable[DrillReport]) -> list[list[DrillReport]]:
+def _group_by_drill(reports: Iterable[DrillReport]) -> list[list[DrillReport]]:
     found: dict[str, list[DrillReport]] = {}
     for report in reports:
         found.setdefault(report.name, []).append(report)
     return list(found.values())
 
 
-def _line(
+def _comparison_row(
     reports: Sequence[DrillReport], columns: Sequence[str], lacking: Mapping[tuple[str, str], str]
 ) -> ComparisonRow:
+    """Build one drill's row of the comparison, with a cell per topology."""
     name = reports[0].name
     cells = tuple(
-        _cell(
+        _comparison_cell(
             [report for report in reports if column in ("", report.system)],
             lacking.get((name, column), ""),
         )
@@ -149,7 +154,8 @@ def _line(
     return ComparisonRow(name, reports[0].title, cells)
 
 
-def _cell(reports: Sequence[DrillReport], absent: str) -> ComparisonCell:
+def _comparison_cell(reports: Sequence[DrillReport], absent: str) -> ComparisonCell:
+    """Aggregate the repeated runs of one drill on one topology."""
     if not reports:
         return ComparisonCell(absent=absent)
     outcomes = [report.outcome for report in reports]
@@ -169,7 +175,7 @@ def _cell(reports: Sequence[DrillReport], absent: str) -> ComparisonCell:
     )
 
 
-def _worse(line: ComparisonRow) -> BilingualText | None:
+def _describe_regressions(line: ComparisonRow) -> BilingualText | None:
     """Describe a drill's regressions; None if there are none."""
     before, after = line.cells
     if not before.reports or not after.reports:
@@ -206,8 +212,10 @@ def _in_sentence(name: str) -> str:
     return heading[0].lower() + heading[1:]
 
 
-def _verdict(before: Sequence[ComparisonCell], after: Sequence[ComparisonCell]) -> BilingualText:
-    """Both columns in one line. A drill that a topology has no equipment for is not counted."""
+def _summary_sentence(
+    before: Sequence[ComparisonCell], after: Sequence[ComparisonCell]
+) -> BilingualText:
+    """Summarise the old and new topology's results in one sentence."""
     new, old = _summarise_column(after), _summarise_column(before)
     return BilingualText(
         f"After the upgrade: {new.en}. Before: {old.en}.", f"更改後は{new.ja}。更改前は{old.ja}。"
@@ -215,20 +223,24 @@ def _verdict(before: Sequence[ComparisonCell], after: Sequence[ComparisonCell]) 
 
 
 def _summarise_column(column: Sequence[ComparisonCell]) -> BilingualText:
-    meant = [cell for cell in column if not cell.absent]
-    passed = sum(cell.ruling is Ruling.PASS for cell in meant)
-    counts = [(cell.lost, cell.doubled) for cell in meant]
+    """Describe one topology's passed drills, lost payments and duplicate charges."""
+    applicable = [cell for cell in column if not cell.absent]
+    passed = sum(cell.ruling is Ruling.PASS for cell in applicable)
+    counts = [(cell.lost, cell.doubled) for cell in applicable]
     # Not a sum: several drills can provoke the same event, such as a forced failover.
     lost = max((count or 0 for count, _ in counts), default=0)
     doubled = max((count or 0 for _, count in counts), default=0)
     # An inconclusive run must not be reported as having lost nothing.
-    judged = [cell for cell in meant if cell.ruling is not Ruling.INCONCLUSIVE]
-    unclear = len(meant) - sum(None not in (cell.lost, cell.doubled) for cell in judged)
-    en, ja = f"{passed} of {len(meant)} drills passed", f" {len(meant)} 件中 {passed} 件合格"
+    conclusive = [cell for cell in applicable if cell.ruling is not Ruling.INCONCLUSIVE]
+    unclear = len(applicable) - sum(None not in (cell.lost, cell.doubled) for cell in conclusive)
+    en, ja = (
+        f"{passed} of {len(applicable)} drills passed",
+        f" {len(applicable)} 件中 {passed} 件合格",
+    )
     if lost or doubled:
         en += f", up to {lost:,} lost payments and {doubled:,} duplicate charges per drill"
         ja += f"、訓練 1 件あたり最大で消失 {lost:,} 件、二重計上 {doubled:,} 件"
-    elif meant and not unclear:
+    elif applicable and not unclear:
         en, ja = en + ", no lost payments", ja + "、消失・二重計上なし"
     if unclear:
         en += f" ({unclear} inconclusive)"

@@ -17,7 +17,10 @@ _ILLEGAL_IN_XML: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\u
 
 
 def junit_xml(drills: Sequence[Document]) -> str:
-    """A drill that is inconclusive or did not run is an `error`: CI treats `skipped` as green."""
+    """Format drill results as JUnit XML, with an `error` for a drill that has no verdict.
+
+    It is not `skipped`, which CI treats as green.
+    """
     root = Element("testsuites", name="kessai")
     for drill in drills:
         name = drill["drill"]
@@ -31,7 +34,7 @@ def junit_xml(drills: Sequence[Document]) -> str:
             mean_s = f"{drill['elapsed_s'] / len(runs):.3f}"
             case = SubElement(suite, "testcase", classname="drills", name=title, time=mean_s)
             if run["ruling"] != "pass":
-                reasons = list(_reasons(run)) or [run["ruling"]]
+                reasons = list(_failure_reasons(run)) or [run["ruling"]]
                 tag = "failure" if run["ruling"] == "fail" else "error"
                 problem = SubElement(case, tag, type=run["ruling"], message=reasons[0])
                 problem.text = "\n".join(reasons)
@@ -42,7 +45,7 @@ def junit_xml(drills: Sequence[Document]) -> str:
 
 
 def load_junit_xml(checks: Sequence[Check], summary: str = "", elapsed_s: float = 0.0) -> str:
-    """An inconclusive check is an `error`, as for drills."""
+    """Format a load test's checks as JUnit XML, with an `error` for an inconclusive one."""
     root = Element("testsuites", name="kessai")
     suite = SubElement(root, "testsuite", name="load", time=f"{elapsed_s:.3f}")
     for check in checks:
@@ -56,6 +59,7 @@ def load_junit_xml(checks: Sequence[Check], summary: str = "", elapsed_s: float 
 
 
 def _serialise(root: Element) -> str:
+    """Fill in the test counts and return the tree as a JUnit XML document."""
     for element in (root, *root):
         for key, tag in (("tests", "testcase"), ("failures", "failure"), ("errors", "error")):
             element.set(key, str(len(element.findall(f".//{tag}"))))
@@ -64,7 +68,8 @@ def _serialise(root: Element) -> str:
     return f'<?xml version="1.0" encoding="UTF-8"?>\n{body}\n'
 
 
-def _reasons(run: Document) -> Iterator[str]:
+def _failure_reasons(run: Document) -> Iterator[str]:
+    """Yield the reasons why a drill run did not pass."""
     yield from filter(None, (run["broken"], run["unplayed"]))
     for row in run["rows"]:
         if row["good"] is False:

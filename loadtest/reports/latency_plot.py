@@ -75,6 +75,7 @@ def plot_latency(history: History, began_ms: float, stopped_ms: float) -> Latenc
     """Plot each request at its last result, without automatic reversals. None if there is none."""
 
     def points() -> Iterator[tuple[float, float, bool]]:
+        """Yield each request's start time, log10 latency and whether it failed."""
         for each in _last_results(history):
             if each.intended_ms >= began_ms and not each.ask.endswith("/reversal"):
                 exponent = math.log10(max(1.0, each.heard_ms - each.intended_ms))
@@ -104,7 +105,7 @@ def plot_latency(history: History, began_ms: float, stopped_ms: float) -> Latenc
 
 
 def _last_results(history: History) -> Iterator[ResultRecord]:
-    """Unlike `History.final`, this holds only the requests that timed out."""
+    """Yield each request's final result, keeping only timed-out requests in memory."""
     timed_out: dict[str, ResultRecord] = {}
     for each in history.heard:
         if each.result is Result.UNKNOWN:

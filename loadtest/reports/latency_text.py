@@ -50,11 +50,11 @@ def stage_table(breakdown: LatencyBreakdown) -> Table:
         filled("all_requests", f"{breakdown.overall.requests:,}"),
         filled("slow_requests", f"{breakdown.slow.requests:,}"),
     )
-    return [headings, *((word(name), *map(_milliseconds, values)) for name, values in rows)]
+    return [headings, *((word(name), *map(_format_ms, values)) for name, values in rows)]
 
 
 def request_table(requests: Sequence[SlowRequest]) -> Table:
-    """One row for each request."""
+    """Build the table of slow requests, one row each."""
     return [[word(f"request_{each}") for each in _REQUEST_HEADINGS], *map(_request_row, requests)]
 
 
@@ -64,6 +64,7 @@ def as_text(
     """The breakdown for a terminal or a CI log."""
 
     def aligned(table: Table) -> Iterator[str]:
+        """Yield a table's rows as text with aligned columns."""
         rows = [[translate(cell.en, cell.ja) for cell in row] for row in table]
         widths = [max(map(cell_len, column)) for column in zip(*rows, strict=True)]
         for first, *others in rows:
@@ -82,6 +83,7 @@ def as_text(
 
 
 def _request_row(request: SlowRequest) -> Sequence[BilingualText]:
+    """Format one slow request as the cells of a table row."""
     clock = "–"
     if request.unix_ms is not None:
         clock = f"{datetime.datetime.fromtimestamp(request.unix_ms / 1000, JST):%H:%M:%S}"
@@ -97,5 +99,5 @@ def _request_row(request: SlowRequest) -> Sequence[BilingualText]:
     )
 
 
-def _milliseconds(value: float | None) -> BilingualText:
+def _format_ms(value: float | None) -> BilingualText:
     return word("not_reported") if value is None else same(f"{value:,.1f} ms")

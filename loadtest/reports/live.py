@@ -105,6 +105,7 @@ class Recording:
                     self._add_line(_decode(line))
 
     def _add_line(self, line: Line) -> None:
+        """Update the pending and completed payments from one history record."""
         if isinstance(line, Intent):
             self.waiting.add(line.ask)
             if is_new_payment(line):
@@ -128,7 +129,7 @@ class Recording:
 
     def now_ms(self) -> float:
         """The recording's current time, which stops when the load ends."""
-        ended = next((each.at_ms for each in self.events if _ends(each)), None)
+        ended = next((each.at_ms for each in self.events if _is_final_event(each)), None)
         if ended is None and self.playing is not None:
             return time.monotonic() * 1000
         return ended or max(self.settled_ms, default=0.0)
@@ -140,7 +141,8 @@ class Recording:
         return {name for target in hurt for name in hit(target, self.topology)}
 
 
-def _ends(event: AnyEvent) -> bool:
+def _is_final_event(event: AnyEvent) -> bool:
+    """Whether an event marks the end of the drill."""
     return isinstance(event, Stopped) or (isinstance(event, Noted) and event.what == ENDED)
 
 
@@ -158,42 +160,44 @@ class RecordingFinder:
         """The refreshed recordings, old system first; empty if no drill has run."""
         kept = self._kept.glob("[0-9]*-[0-9]*-*/" + record.TOPOLOGY)
         # Prefer a running drill to a newer one that has finished.
-        folders = sorted(kept, key=_order, reverse=True)
-        newest = next(filter(None, (self._recording(each.parent) for each in folders)), None)
+        folders = sorted(kept, key=_recency_key, reverse=True)
+        newest = next(filter(None, (self._open_recording(each.parent) for each in folders)), None)
         if newest is None:
             return ()
         found = [newest]
         for path in folders:
             if not path.parent.name.endswith(f"-{newest.drill.name}"):
                 continue
-            other = self._recording(path.parent)
-            if other and _is_old(other) != _is_old(newest) and not other.playing:
+            other = self._open_recording(path.parent)
+            if other and _is_old_system(other) != _is_old_system(newest) and not other.playing:
                 found.append(other)
                 break
         self._open = {each.folder: each for each in found}
         for each in found:
             each.refresh()
-        return tuple(sorted(found, key=_is_old, reverse=True))
+        return tuple(sorted(found, key=_is_old_system, reverse=True))
 
-    def _recording(self, folder: Path) -> Recording | None:
+    def _open_recording(self, folder: Path) -> Recording | None:
         return self._open.get(folder) or Recording.of(folder)
 
 
-def _order(topology: Path) -> tuple[bool, str]:
+def _recency_key(topology: Path) -> tuple[bool, str]:
+    """Return a sort key that puts a running drill last, and the others in time order."""
     return record.run_status(topology.parent) is not None, topology.parent.name
 
 
-def _is_old(each: Recording) -> bool:
+def _is_old_system(each: Recording) -> bool:
+    """Whether a recording is of a drill on the legacy topology."""
     return each.drill.topology == _OLD
 
 
 def page(found: Sequence[Recording]) -> dict[str, Any]:
-    """The template context for drill.html."""
+    """Build the template context of the live page for a running or finished drill."""
     if not found:
         return {"d": None}
     playing = next((each for each in found if each.playing), None)
     main = playing or max(found, key=lambda each: each.folder.name)
-    elapsed_s = _since(main, main.now_ms())
+    elapsed_s = _seconds_since_fault(main, main.now_ms())
     to_s = next((each for each in _AFTER_S if each >= elapsed_s), _AFTER_S[-1])
     return {
         "d": {
@@ -201,23 +205,24 @@ def page(found: Sequence[Recording]) -> dict[str, Any]:
             "about": main.drill.about,
             "playing": playing.folder.name if playing else "",
             "clock": f"{max(0.0, elapsed_s):.1f}",
-            "steps": list(_steps(main)),
-            "systems": _on_one_scale(
-                [_system(each, to_s, elapsed_s if playing else None) for each in found]
+            "steps": list(_step_states(main)),
+            "systems": _share_rate_scale(
+                [_system_panel(each, to_s, elapsed_s if playing else None) for each in found]
             ),
-            "axis": _axis(to_s),
-            "rows": list(_rows(found)),
-            "events": [_event(main, each) for each in reversed(main.events[-_SHOWN:])],
+            "axis": _axis_ticks(to_s),
+            "rows": list(_verdict_rows(found)),
+            "events": [_event_row(main, each) for each in reversed(main.events[-_SHOWN:])],
         }
     }
 
 
-def _since(each: Recording, at_ms: float) -> float:
+def _seconds_since_fault(each: Recording, at_ms: float) -> float:
     """Seconds since the first fault; a negative placeholder before there is one."""
     return (at_ms - each.fault_ms) / 1000 if each.fault_ms is not None else _BEFORE_S / 2
 
 
-def _steps(each: Recording) -> Iterator[tuple[Pair, str]]:
+def _step_states(each: Recording) -> Iterator[tuple[Pair, str]]:
+    """Yield each drill step's label and its progress, for the live page."""
     playing = each.playing
     given_up = any(isinstance(event, CheckFailed | Stopped) for event in each.events)
     now = playing.step if playing else 0 if given_up else len(each.drill.steps) + 1
@@ -225,11 +230,11 @@ def _steps(each: Recording) -> Iterator[tuple[Pair, str]]:
         tag = str(step.__struct_config__.tag)
         words = _STEPS.get(tag, (describe_step(step),) * 2)
         if isinstance(step, Fault):
-            words = _pair(fault_label(tag, step.target))
+            words = _english_and_japanese(fault_label(tag, step.target))
         yield words, "done" if number < now else "now" if number == now else ""
 
 
-def _system(each: Recording, to_s: float, now_s: float | None) -> dict[str, Any]:
+def _system_panel(each: Recording, to_s: float, now_s: float | None) -> dict[str, Any]:
     """One system's panel. `now_s` cuts a recorded run off at the live run's position."""
     live, fault = each.playing is not None, each.fault_ms is not None
     end_ms = each.now_ms()
@@ -262,19 +267,23 @@ def _system(each: Recording, to_s: float, now_s: float | None) -> dict[str, Any]
         ],
         "bins": _BINS,
         "rate": bins,
-        "hole": (_at(max(from_s, _BEFORE_S), to_s), round(100 * gap_s / (to_s - _BEFORE_S), 2))
+        "hole": (
+            _axis_percent(max(from_s, _BEFORE_S), to_s),
+            round(100 * gap_s / (to_s - _BEFORE_S), 2),
+        )
         if fault and gap_s > 0.2
         else None,
-        "moment": _at(0.0, to_s) if fault else None,
-        "now": _at(now_s, to_s) if now_s is not None else None,
+        "moment": _axis_percent(0.0, to_s) if fault else None,
+        "now": _axis_percent(now_s, to_s) if now_s is not None else None,
         "tape": ("live", "実施中")
         if live
-        else (f"recorded {_clock(each)}", f"{_clock(each)} の記録"),
+        else (f"recorded {_start_time_label(each)}", f"{_start_time_label(each)} の記録"),
         "said": (f"downtime {gap_s:.1f} s", f"決済停止 {gap_s:.1f} 秒"),
     }
 
 
-def _on_one_scale(systems: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def _share_rate_scale(systems: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Scale the systems' throughput charts to a common maximum."""
     top = top_of((each for system in systems for each in system["rate"]), 50)
     grid = [(0, f"{top:g}"), (50, f"{top / 2:g}"), (100, "0")]
     sides = ("before", "after") if len(systems) > 1 else ("alone",)
@@ -284,26 +293,27 @@ def _on_one_scale(systems: list[dict[str, Any]]) -> list[dict[str, Any]]:
     ]
 
 
-def _clock(each: Recording) -> str:
+def _start_time_label(each: Recording) -> str:
     day, clock, *_ = each.folder.name.split("-")
     return f"{day[4:6]}/{day[6:]} {clock[:2]}:{clock[2:4]}"
 
 
-def _at(after_s: float, to_s: float) -> float:
+def _axis_percent(after_s: float, to_s: float) -> float:
     """A time's position on the axis, as a percentage."""
     return round(100 * min(1.0, (after_s - _BEFORE_S) / (to_s - _BEFORE_S)), 2)
 
 
-def _axis(to_s: float) -> list[tuple[float, str, str]]:
+def _axis_ticks(to_s: float) -> list[tuple[float, str, str]]:
+    """Return the position, label and text anchor of each tick on the time axis."""
     every = next(each for each in (2, 5, 10, 30, 60, 120) if to_s / each <= 10)
     marks = [
-        (_at(at, to_s), f"+{at} s" if at else "0", "middle")
+        (_axis_percent(at, to_s), f"+{at} s" if at else "0", "middle")
         for at in range(0, int(to_s) + 1, every)
     ]
     return [(at, words, "end" if at > 97 else anchor) for at, words, anchor in marks]
 
 
-def _rows(found: Sequence[Recording]) -> Iterator[tuple[Pair, str, list[tuple[str, Pair]]]]:
+def _verdict_rows(found: Sequence[Recording]) -> Iterator[tuple[Pair, str, list[tuple[str, Pair]]]]:
     """The verdict table: metric, threshold, and each system's value with its CSS class."""
     judged = [
         {row.what: row for row in each.verdict.rows if row.limit} if each.verdict else {}
@@ -311,26 +321,33 @@ def _rows(found: Sequence[Recording]) -> Iterator[tuple[Pair, str, list[tuple[st
     ]
     rows = {what: row for each in judged for what, row in each.items()}
     for what, row in rows.items():
-        yield (row.label, row.what_ja), row.limit, [_answer(each.get(what)) for each in judged]
+        yield (
+            (row.label, row.what_ja),
+            row.limit,
+            [_verdict_cell(each.get(what)) for each in judged],
+        )
     if rows:
         rulings = [each.verdict.ruling if each.verdict else None for each in found]
-        yield _pair(word("verdict")), "", [_ruling(each) for each in rulings]
+        yield _english_and_japanese(word("verdict")), "", [_ruling_cell(each) for each in rulings]
 
 
 _LATER: Final[tuple[str, Pair]] = ("quiet", ("pending", "終了後"))
 
 
-def _answer(row: Row | None) -> tuple[str, Pair]:
+def _verdict_cell(row: Row | None) -> tuple[str, Pair]:
+    """Return the CSS class and text for a threshold's result, or a placeholder."""
     return ("good" if row.good else "bad", (row.value,) * 2) if row else _LATER
 
 
-def _ruling(ruling: Ruling | None) -> tuple[str, Pair]:
+def _ruling_cell(ruling: Ruling | None) -> tuple[str, Pair]:
+    """Return the CSS class and text for the overall verdict, or a placeholder."""
     tones = {Ruling.PASS: "good", Ruling.FAIL: "bad", Ruling.INCONCLUSIVE: ""}
-    return (tones[ruling], _pair(word(ruling))) if ruling else _LATER
+    return (tones[ruling], _english_and_japanese(word(ruling))) if ruling else _LATER
 
 
-def _event(each: Recording, event: AnyEvent) -> tuple[str, Pair]:
-    at = f"{_since(each, event.at_ms):+.1f}" if each.fault_ms is not None else "–"
+def _event_row(each: Recording, event: AnyEvent) -> tuple[str, Pair]:
+    """Return an event's time since the fault and its bilingual description."""
+    at = f"{_seconds_since_fault(each, event.at_ms):+.1f}" if each.fault_ms is not None else "–"
     words = same(strip_disk_ids(sentence(event)))
     match event:
         case Injected(fault=kind, targets=targets):
@@ -339,10 +356,10 @@ def _event(each: Recording, event: AnyEvent) -> tuple[str, Pair]:
             words = fault_label("healed", target)
         case OperatorCommand(command):
             words = filled("typed", command)
-    return at, _pair(words)
+    return at, _english_and_japanese(words)
 
 
-def _pair(words: BilingualText) -> Pair:
+def _english_and_japanese(words: BilingualText) -> Pair:
     return words.en, words.ja
 
 

@@ -30,7 +30,7 @@ class Markers:
 
 def markdown(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
     """The lines of a Markdown table."""
-    return [_line(heads), "|" + "---|" * len(heads), *map(_line, rows)]
+    return [_table_row(heads), "|" + "---|" * len(heads), *map(_table_row, rows)]
 
 
 def escape_markdown(text: str) -> str:
@@ -38,5 +38,5 @@ def escape_markdown(text: str) -> str:
     return re.sub(r"([\\`*_\[\]<>&~])", r"\\\1", " ".join(text.splitlines()))
 
 
-def _line(cells: Sequence[str]) -> str:
+def _table_row(cells: Sequence[str]) -> str:
     return f"| {' | '.join(cell.replace('|', '&#124;') for cell in cells)} |"

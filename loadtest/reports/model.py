@@ -219,7 +219,7 @@ class Comparison:
 
     @property
     def reports(self) -> tuple[DrillReport, ...]:
-        """Every report, line by line, column by column."""
+        """Every drill report in the comparison, row by row."""
         return tuple(
             report for line in self.lines for cell in line.cells for report in cell.reports
         )

@@ -32,26 +32,28 @@ _BESIDE: Final = {
 
 
 def add_old_keys(comparison: _Json) -> _Json:
-    """Extends `msgspec.to_builtins` of a `Comparison` in place, and returns it."""
+    """Add the first release's keys to a comparison's JSON in place, and return it."""
     for line in comparison["lines"]:
-        line["beside"] = _beside(*line["cells"]) if len(line["cells"]) == 2 else None
+        line["beside"] = _old_comparison_label(*line["cells"]) if len(line["cells"]) == 2 else None
         for cell in line["cells"]:
             if gap := cell["gap_ms"]:
                 gap.update(middle=gap["median"], most=gap["greatest"])
             figures = [report["figures"] for report in cell["reports"] if report["figures"]]
-            cell["wait_ms"] = _spread([each["longest_wait_ms"] for each in figures])
+            cell["wait_ms"] = _old_spread([each["longest_wait_ms"] for each in figures])
             for report in cell["reports"]:
                 _extend_report(report, cell["absent"])
     return comparison
 
 
-def _beside(before: _Json, after: _Json) -> str:
+def _old_comparison_label(before: _Json, after: _Json) -> str:
+    """Classify a before-and-after pair of verdicts with the first release's labels."""
     if before["absent"] or after["absent"]:
         return "no_equipment"
     return _BESIDE.get((before["ruling"], after["ruling"]), "not_known")
 
 
-def _spread(values: list[float]) -> _Json | None:
+def _old_spread(values: list[float]) -> _Json | None:
+    """Return the minimum, median and maximum under the first release's keys."""
     if not values:
         return None
     spread = Spread.of(values)
@@ -59,11 +61,12 @@ def _spread(values: list[float]) -> _Json | None:
 
 
 def _extend_report(report: _Json, absent: str) -> None:
+    """Add the first release's keys to one drill report's JSON."""
     figures, manifest = report["figures"], report["manifest"]
     report["outcome"].update(wait_ms=figures and figures["longest_wait_ms"], absent=absent)
-    report["heard"] = figures and _responses(figures)
-    report["invariants"] = [_invariant(finding) for finding in report["findings"]]
-    report["grounds"] = _topology(report["system"], report["topology"])
+    report["heard"] = figures and _old_response_counts(figures)
+    report["invariants"] = [_old_finding(finding) for finding in report["findings"]]
+    report["grounds"] = _old_topology(report["system"], report["topology"])
     report["judged"] = [
         {
             "what": _bilingual(row["what"], row["what_ja"]),
@@ -88,10 +91,12 @@ def _extend_report(report: _Json, absent: str) -> None:
 
 
 def _bilingual(english: str, japanese: str = "") -> _Json:
+    """Return a text as a JSON object with `en` and `ja` keys."""
     return {"en": english, "ja": japanese or english}
 
 
-def _responses(figures: _Json) -> _Json:
+def _old_response_counts(figures: _Json) -> _Json:
+    """Return a run's response counts in the first release's JSON layout."""
     counts = {name: figures[_RENAMED_COUNTS.get(name, name)] for name in _COUNTS}
     return {
         "counts": [
@@ -103,25 +108,28 @@ def _responses(figures: _Json) -> _Json:
     }
 
 
-def _invariant(finding: _Json) -> _Json:
+def _old_finding(finding: _Json) -> _Json:
+    """Return a checker's finding in the first release's JSON layout."""
     checker = checkers().get(finding["checker"])
     if checker is None:
         return finding | {"question": _bilingual(finding["question"]), "how": _bilingual("")}
     return finding | {"question": _bilingual(*checker.question), "how": _bilingual(*checker.how)}
 
 
-def _topology(name: str, topology: _Json) -> _Json:
+def _old_topology(name: str, topology: _Json) -> _Json:
+    """Return a topology in the first release's JSON layout."""
     sites = {site["name"]: site for site in topology["sites"]}
     others = {each["place"]: None for each in (*topology["etcd"], *topology["coordinators"])}
     return {
         "topology": name,
         "copies_min": topology["copies_min"],
-        "places": [_place(each, sites.get(each, {}), topology) for each in sites | others],
+        "places": [_old_place(each, sites.get(each, {}), topology) for each in sites | others],
         "timings": list(topology["timings"].items()),
     }
 
 
-def _place(name: str, site: _Json, topology: _Json) -> _Json:
+def _old_place(name: str, site: _Json, topology: _Json) -> _Json:
+    """Return one failure domain in the first release's JSON layout."""
     return {
         "name": name,
         "active": name == topology["active_site"],

@@ -26,9 +26,9 @@ _SHOWN: Final = 10
 
 
 def html(comparison: Comparison) -> str:
-    """The whole page: the overview where there is more than one drill, then each drill."""
+    """Render the HTML report: an overview if there are several drills, then each drill."""
     counts = Counter(report.ruling for report in comparison.reports)
-    judged = counts if comparison.renewal is None else _of_last_column(comparison)
+    judged = counts if comparison.renewal is None else _new_system_verdicts(comparison)
     return (
         environment()
         .get_template("page.html")
@@ -37,14 +37,14 @@ def html(comparison: Comparison) -> str:
             reports=comparison.reports,
             passed=counts[Ruling.PASS],
             worst=worst(judged),
-            systems=_systems(comparison),
+            systems=_first_report_per_topology(comparison),
             shown=_SHOWN,
         )
     )
 
 
 def document(comparison: Comparison) -> bytes:
-    """The model as JSON; times and names as in `loadtest.reports.model`."""
+    """Serialise the report as a JSON document."""
     content = add_old_keys(msgspec.to_builtins(comparison))
     whole = {"format": FORMAT, "kind": "kessai drill report", "comparison": content}
     return msgspec.json.format(msgspec.json.encode(whole), indent=2)
@@ -71,20 +71,20 @@ def both(words: BilingualText) -> Markup:
     return Markup('<span lang="en">{}</span><span lang="ja">{}</span>').format(words.en, words.ja)
 
 
-def _of_last_column(comparison: Comparison) -> Counter[Ruling]:
+def _new_system_verdicts(comparison: Comparison) -> Counter[Ruling]:
     """Count only the new system's verdicts: the old one is expected to fail some drills."""
     column = [line.cells[-1] for line in comparison.lines]
     return Counter(cell.ruling for cell in column if cell.reports)
 
 
-def _systems(comparison: Comparison) -> list[DrillReport]:
+def _first_report_per_topology(comparison: Comparison) -> list[DrillReport]:
     """The first report of each column, from which its topology is shown."""
     found = {report.system: report for report in reversed(comparison.reports)}
     return [found[column] for column in comparison.columns if column in found]
 
 
-def _asked(finding: Finding) -> tuple[BilingualText, BilingualText]:
-    """A finding's question and method. Its checker may not exist in this release."""
+def _checker_description(finding: Finding) -> tuple[BilingualText, BilingualText]:
+    """Return the description of a finding's checker, which may not exist in this release."""
     checker = checkers().get(finding.checker)
     if checker is None:
         return same(finding.question), same("")
@@ -100,14 +100,14 @@ def environment(*folders: Path) -> jinja2.Environment:
         lstrip_blocks=True,
         undefined=jinja2.StrictUndefined,
     )
-    made.filters.update(both=both, ms=_ms, s=compare.seconds, n=compare.count)
+    made.filters.update(both=both, ms=_format_ms, s=compare.seconds, n=compare.count)
     made.globals.update(
         w=lambda name: both(word(name)),
         word=word,
         deed=fault_label,
         filled=filled,
         gap_ended=compare.gap_ended,
-        asked=_asked,
+        asked=_checker_description,
         style=Markup("".join(path.read_text(encoding="utf-8") for path in _STYLES)),
         script=Markup((_TEMPLATES / "switches.js").read_text(encoding="utf-8")),
         chart_of=charts.Chart,
@@ -124,5 +124,5 @@ def environment(*folders: Path) -> jinja2.Environment:
     return made
 
 
-def _ms(value: float | None) -> str:
+def _format_ms(value: float | None) -> str:
     return "–" if value is None else f"{value:,.0f} ms"

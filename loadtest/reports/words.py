@@ -43,13 +43,13 @@ def filled(name: str, *values: object) -> BilingualText:
 
 def fault_label(kind: str, names: str) -> BilingualText:
     """The label of a fault on the comma-separated targets in `names`."""
-    found = [_target(name) for name in names.split(", ")]
+    found = [_target_label(name) for name in names.split(", ")]
     en, ja = ", ".join(each.en for each in found), "、".join(each.ja for each in found)
     words = word(kind)
     return BilingualText(words.en.format(en), words.ja.format(ja))
 
 
-def _target(name: str) -> BilingualText:
+def _target_label(name: str) -> BilingualText:
     """The label of a process, site, link or network switch."""
     if name == BETWEEN_SITES:
         return BilingualText("the link between the sites", "サイト間回線")
@@ -66,5 +66,5 @@ def _target(name: str) -> BilingualText:
 
 
 def word(name: str) -> BilingualText:
-    """The words for `name`. Raises `KeyError` for a name that is not in the table."""
+    """Return the bilingual text for the key `name`. Raises `KeyError`."""
     return TABLE[name]

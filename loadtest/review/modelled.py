@@ -14,13 +14,13 @@ from loadtest.review.yearly import measurements
 
 
 def subjects(review: Review) -> list[MeasuredTopology]:
-    """Every system of the review, followed by the majority layout."""
+    """Return the systems to estimate: those in the review, then the majority layout."""
     measured = measurements(review)
     return [*measured, majority_alternative(majority.DEFAULT_NAME, majority.layout(), measured)]
 
 
 def estimates(review: Review, assumptions: Assumptions) -> dict[str, Estimate]:
-    """The estimates of all `subjects`, and of each of `server_comparison` with old servers."""
+    """Estimate each system's yearly availability, and for some also with old servers."""
     by_name = {each.name: each for each in subjects(review)}
     rates = {name: assumptions_for(each, assumptions) for name, each in by_name.items()}
     first = by_name[review.columns[0]]

@@ -116,7 +116,7 @@ def observe(evidence: DrillEvidence, batch: Sequence[Scenario]) -> dict[str, Obs
     """
     verdict = evidence.verdict
     if not _ledgers_checked(evidence):
-        failed = _impacts(evidence, batch) if verdict.course.broken else ()
+        failed = _measure_impacts(evidence, batch) if verdict.course.broken else ()
         return {name: impact for name, impact in failed if impact.failed_check}
     found: dict[str, Observation] = {}
     if STEADY in batch and (start_ms := verdict.course.steady_ms) is not None:
@@ -127,7 +127,7 @@ def observe(evidence: DrillEvidence, batch: Sequence[Scenario]) -> dict[str, Obs
     if CAPACITY in batch and verdict.course.carried and verdict.course.carried[0].rate:
         measured = verdict.course.carried[0]
         found[CAPACITY.name] = Capacity(measured.rate, measured.lower_bound)
-    return found | dict(_impacts(evidence, batch))
+    return found | dict(_measure_impacts(evidence, batch))
 
 
 def violations(evidence: DrillEvidence) -> tuple[str, ...]:
@@ -140,8 +140,10 @@ def violations(evidence: DrillEvidence) -> tuple[str, ...]:
 
 def failed_checks(evidence: DrillEvidence) -> str:
     """The step checks that failed, except after a fault that had no effect."""
-    starts = [each.at_ms for each in _only(Injected, evidence.events)]
-    ineffective = [e.at_ms for e in _only(Observed, evidence.events) if e.took_effect is False]
+    starts = [each.at_ms for each in _events_of_type(Injected, evidence.events)]
+    ineffective = [
+        e.at_ms for e in _events_of_type(Observed, evidence.events) if e.took_effect is False
+    ]
     first_ms = min(ineffective, default=None)
     if first_ms is None:
         return summarise_events(evidence.events).broken
@@ -150,12 +152,16 @@ def failed_checks(evidence: DrillEvidence) -> str:
 
 
 def _ledgers_checked(evidence: DrillEvidence) -> bool:
+    """Whether the drill has metrics and every checker reached a definite verdict."""
     verdicts = {finding.verdict for finding in evidence.verdict.findings}
     return bool(evidence.verdict.figures and verdicts) and Verdict.UNKNOWN not in verdicts
 
 
-def _impacts(evidence: DrillEvidence, batch: Sequence[Scenario]) -> Iterator[tuple[str, Impact]]:
-    starts = [each.at_ms for each in _only(Injected, evidence.events)]
+def _measure_impacts(
+    evidence: DrillEvidence, batch: Sequence[Scenario]
+) -> Iterator[tuple[str, Impact]]:
+    """Yield the name and measured impact of each failure scenario in a drill."""
+    starts = [each.at_ms for each in _events_of_type(Injected, evidence.events)]
     first = 0
     for scenario in (each for each in batch if each.faults):
         if first >= len(starts):
@@ -164,23 +170,25 @@ def _impacts(evidence: DrillEvidence, batch: Sequence[Scenario]) -> Iterator[tup
         end_ms = starts[following] if following < len(starts) else math.inf
         events = [each for each in evidence.events if starts[first] <= each.at_ms < end_ms]
         if _has_result(events):
-            yield scenario.name, _impact(evidence, events, end_ms)
+            yield scenario.name, _measure_impact(evidence, events, end_ms)
         first = following
 
 
 def _has_result(events: Sequence[AnyEvent]) -> bool:
     """Whether the faults took effect, and a check failed or a steady state followed."""
-    if any(each.took_effect is False for each in _only(Observed, events)):
+    if any(each.took_effect is False for each in _events_of_type(Observed, events)):
         return False
     if summarise_events(events).broken:
         return True
-    probes = _only(ServicesProbed, events)
-    return bool(probes) and any(each.at_ms > probes[0].at_ms for each in _only(Steady, events))
+    probes = _events_of_type(ServicesProbed, events)
+    return bool(probes) and any(
+        each.at_ms > probes[0].at_ms for each in _events_of_type(Steady, events)
+    )
 
 
-def _impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms: float) -> Impact:
-    """`end_ms` is the start of the next scenario, or infinite for the last one that began."""
-    history, fault = evidence.history, _only(Injected, events)[-1]
+def _measure_impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms: float) -> Impact:
+    """Measure one scenario's downtime and losses, up to the next scenario at `end_ms`."""
+    history, fault = evidence.history, _events_of_type(Injected, events)[-1]
     stopped_ms, everything = measure(history).stopped_ms, payments_of(history)
     # A probe that an earlier outage left unanswered would turn idle time into downtime.
     payments = [each for each in everything if each.due_ms >= events[0].at_ms - _ORDINARY_MS]
@@ -188,7 +196,9 @@ def _impact(evidence: DrillEvidence, events: Sequence[AnyEvent], end_ms: float) 
     unrecovered = failed_check and end_ms == math.inf and ends_in_outage(payments, stopped_ms)
     if end_ms == math.inf:
         end_ms = downtime_horizon(history, payments, stopped_ms)
-    probe = next(iter(_only(ServicesProbed, events)), ServicesProbed((), (), at_ms=end_ms))
+    probe = next(
+        iter(_events_of_type(ServicesProbed, events)), ServicesProbed((), (), at_ms=end_ms)
+    )
     ordinary_ms, _ = longest_downtime(payments, fault.at_ms - _ORDINARY_MS, fault.at_ms)
     failover_ms, start_ms = longest_downtime(payments, fault.at_ms, probe.at_ms)
     downtime_ms, _ = longest_downtime(payments, fault.at_ms, end_ms)
@@ -223,8 +233,9 @@ def _site_at(evidence: DrillEvidence, at_ms: float) -> str:
 
 
 def _was_forced(events: Sequence[AnyEvent]) -> bool:
-    return any(_FORCED in each.command for each in _only(OperatorCommand, events))
+    """Whether the operator ran a forced failover during these events."""
+    return any(_FORCED in each.command for each in _events_of_type(OperatorCommand, events))
 
 
-def _only(kind: type[_E], events: Sequence[AnyEvent]) -> list[_E]:
+def _events_of_type(kind: type[_E], events: Sequence[AnyEvent]) -> list[_E]:
     return [each for each in events if isinstance(each, kind)]

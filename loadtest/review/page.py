@@ -40,11 +40,13 @@ def write(review: Review, assumptions: Assumptions, folder: Path) -> dict[str, E
         "availability": estimates,
     }
     (folder / DOCUMENT).write_bytes(msgspec.json.format(msgspec.json.encode(document), indent=2))
-    (folder / PAGE).write_text(_html(review, estimates, assumptions), encoding="utf-8")
+    (folder / PAGE).write_text(_render_html(review, estimates, assumptions), encoding="utf-8")
     return estimates
 
 
-def _html(review: Review, estimates: Mapping[str, Estimate], assumptions: Assumptions) -> str:
+def _render_html(
+    review: Review, estimates: Mapping[str, Estimate], assumptions: Assumptions
+) -> str:
     template = environment(Path(__file__).parent / "templates").get_template("review.html")
     return template.render(
         review=review,

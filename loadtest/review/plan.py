@@ -62,13 +62,13 @@ class Plan(msgspec.Struct, frozen=True):
         if not self.topologies:
             sources = sources or (OLD_SYSTEM, design or DEFAULT.stem)
             design = design or sources[-1]
-        if design and design not in (*self.topologies, *map(_name_of, sources)):
+        if design and design not in (*self.topologies, *map(_topology_name, sources)):
             sources = (*sources, design)
         added: dict[str, Topology] = {}
         for source in sources:
-            _add(added, _name_of(source), find(source))
-        chosen = _name_of(design) if design else self.design
-        files = self.sources | {_name_of(each): each for each in sources}
+            _add_topology(added, _topology_name(source), find(source))
+        chosen = _topology_name(design) if design else self.design
+        files = self.sources | {_topology_name(each): each for each in sources}
         plan = replace(self, topologies=self.topologies | added, sources=files, design=chosen)
         for name, topology in plan.all_topologies().items():
             check(topology, Path(name))
@@ -100,19 +100,19 @@ class Plan(msgspec.Struct, frozen=True):
             counts = self.nodes if name == self.design else ()
             family = [(name, topology), *(resized(name, topology, count) for count in counts)]
             for member in sorted(family, key=lambda each: len(each[1].nodes)):
-                _add(columns, *member)
+                _add_topology(columns, *member)
         return columns
 
     def variants(self) -> tuple[Variant, ...]:
-        """The design without each of its changes."""
+        """Return the design's variants, each with one of its improvements removed."""
         found = variants(self.design, self.columns()[self.design]) if self.attribution else ()
-        return tuple(each for each in found if any(map(self._includes, each.scenarios)))
+        return tuple(each for each in found if any(map(self._includes_scenario, each.scenarios)))
 
     def all_topologies(self) -> dict[str, Topology]:
-        """The columns, followed by the variants."""
+        """Return every topology to run: the compared ones, then the design's variants."""
         topologies = self.columns()
         for variant in self.variants():
-            _add(topologies, variant.name, variant.topology)
+            _add_topology(topologies, variant.name, variant.topology)
         return topologies
 
     def scenarios(self, name: str) -> tuple[Scenario, ...]:
@@ -120,9 +120,9 @@ class Plan(msgspec.Struct, frozen=True):
         wanted = tuple(SCENARIOS.values())
         if name not in self.columns():
             wanted = next(each.scenarios for each in self.variants() if each.name == name)
-        return tuple(filter(self._includes, wanted))
+        return tuple(filter(self._includes_scenario, wanted))
 
-    def _includes(self, scenario: Scenario) -> bool:
+    def _includes_scenario(self, scenario: Scenario) -> bool:
         if self.chosen_scenarios:
             return scenario.name in self.chosen_scenarios
         return (scenario.quick or not self.quick) and (scenario.basic or not self.crashes_only)
@@ -145,11 +145,13 @@ class Plan(msgspec.Struct, frozen=True):
                 yield from (Job(name, topology, seed, each) for each in batches(wanted, topology))
 
 
-def _name_of(source: str) -> str:
+def _topology_name(source: str) -> str:
+    """Return the short name of a topology given as a built-in name or a file."""
     path = Path(source)
     return path.stem if path.suffix.lower() == ".toml" else path.name
 
 
-def _add(topologies: dict[str, Topology], name: str, topology: Topology) -> None:
+def _add_topology(topologies: dict[str, Topology], name: str, topology: Topology) -> None:
+    """Add a topology by name. Raises `ReviewError` if a different one has that name."""
     if topologies.setdefault(name, topology) != topology:
         raise ReviewError(f"two different topologies would be named {name!r}; rename the file")

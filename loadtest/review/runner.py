@@ -63,8 +63,8 @@ def run_missing(
 
     def next_jobs() -> Iterator[Job]:
         while queue:
-            pace = (time.monotonic() - started) / _estimate_s(done) if done else 1.0
-            minutes = math.ceil(pace * _estimate_s(queue) / 60)
+            pace = (time.monotonic() - started) / _estimate_duration_s(done) if done else 1.0
+            minutes = math.ceil(pace * _estimate_duration_s(queue) / 60)
             done.append(job := queue.popleft())
             position = f"[{len(done)}/{len(done) + len(queue)}]"
             say(f"{position} {job.name}, run {job.seed}; about {minutes} min left")
@@ -83,7 +83,7 @@ def run_missing(
             version=importlib.metadata.version("kessai"),
             busy_share=max(busy_before, busy_after),
         )
-        run = _record(job, run, evidence)
+        run = _complete_run(job, run, evidence)
         store.runs.append(run)
         store.save()
         for name, observation in run.observations.items():
@@ -93,10 +93,10 @@ def run_missing(
         if run.problem:
             say(f"  incomplete: {run.problem}")
         if len(done) <= planned:
-            queue += _retries(job, run)
+            queue += _retry_jobs(job, run)
 
 
-def _record(job: Job, run: Run, evidence: DrillEvidence | DrillNotRun) -> Run:
+def _complete_run(job: Job, run: Run, evidence: DrillEvidence | DrillNotRun) -> Run:
     """Complete `run` with the job's measurements, or with the reason why it has none."""
     if isinstance(evidence, DrillNotRun):
         return replace(run, problem=f"{type(evidence.error).__name__}: {evidence.error}")
@@ -122,8 +122,8 @@ def _record(job: Job, run: Run, evidence: DrillEvidence | DrillNotRun) -> Run:
     )
 
 
-def _retries(job: Job, run: Run) -> Iterator[Job]:
-    """Isolates the likely culprit, so that it cannot block the other scenarios again.
+def _retry_jobs(job: Job, run: Run) -> Iterator[Job]:
+    """Split a failed job so that its likely culprit cannot block the other scenarios again.
 
     That is the first one without a result, or the last one if no ledger could be checked.
     """
@@ -132,7 +132,8 @@ def _retries(job: Job, run: Run) -> Iterator[Job]:
     return (dataclasses.replace(job, batch=part) for part in (left[:cut], left[cut:]) if part)
 
 
-def _estimate_s(jobs: Iterable[Job]) -> float:
+def _estimate_duration_s(jobs: Iterable[Job]) -> float:
+    """Estimate how many seconds these jobs take to run."""
     return sum(
         _CLUSTER_S
         + sum(_CAPACITY_S if s is CAPACITY else _FAULT_S * (len(s.faults) or 1) for s in job.batch)

@@ -197,6 +197,7 @@ def batches(wanted: Collection[Scenario], topology: Topology) -> Iterator[tuple[
 
 
 def _forces_site_failover(scenario: Scenario, topology: Topology) -> bool:
+    """Whether a scenario moves this topology to its standby site."""
     site = topology.site(topology.active_site)
     if scenario is SWITCH:
         waits = (RecoveryPath.REPAIR, RecoveryPath.ONE_SITE)
@@ -209,10 +210,12 @@ def _forces_site_failover(scenario: Scenario, topology: Topology) -> bool:
 
 
 def drill_of(batch: Sequence[Scenario], name: str, topology: Topology, rate: float) -> Drill:
-    """The drill that runs a batch. It sets no downtime threshold: a review measures."""
+    """Build the drill that runs a batch. It has no downtime threshold: a review measures."""
     steps: list[Step | Fault] = [] if batch[0] is STEADY else [Steady(_BASELINE_S)]
     for scenario in batch:
-        steps += _steps(scenario, _failover_timeout_s(topology), last=scenario is batch[-1])
+        steps += _scenario_steps(
+            scenario, _failover_timeout_s(topology), last=scenario is batch[-1]
+        )
     return Drill(
         title=f"Design review of {name}",
         title_ja=f"{name} の設計レビュー",
@@ -245,7 +248,7 @@ def _failover_timeout_s(topology: Topology) -> float:
     return (timings.lease_ms + 2 * timings.eviction_ms + topology.switching.agree_ms) / 1000
 
 
-def _steps(scenario: Scenario, failover_s: float, *, last: bool) -> Iterator[Step | Fault]:
+def _scenario_steps(scenario: Scenario, failover_s: float, *, last: bool) -> Iterator[Step | Fault]:
     """A scenario's steps, which end in a steady state."""
     if scenario is STEADY:
         yield Steady(STEADY_STATE_S)

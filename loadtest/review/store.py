@@ -33,7 +33,7 @@ class ReviewStore:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        stored = _read(folder / RESULTS)
+        stored = _read_results(folder / RESULTS)
         self.plan, self.runs = stored.plan, stored.runs
 
     def save(self) -> None:
@@ -51,11 +51,12 @@ class ReviewStore:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise ReviewError(f"another review is running in {self.folder}") from None
-            self.runs = _read(self.folder / RESULTS).runs  # one may have just finished
+            self.runs = _read_results(self.folder / RESULTS).runs  # one may have just finished
             yield
 
 
-def _read(path: Path) -> _Results:
+def _read_results(path: Path) -> _Results:
+    """Read a review's stored results; empty if the file is missing. Raises `ReviewError`."""
     try:
         data = path.read_bytes()
         if not 1 <= (found := msgspec.json.decode(data, type=_Header).format) <= FORMAT:

@@ -40,7 +40,7 @@ class Outcome:
 
     @classmethod
     def of(cls, impacts: Sequence[Impact]) -> Outcome:
-        """Aggregates at least one run."""
+        """Aggregate the impacts of one failure over at least one run."""
         return cls(
             runs=len(impacts),
             downtime_ms=Spread.of([each.downtime_ms for each in impacts]),
@@ -130,7 +130,7 @@ class Attribution:
 
     @property
     def decisive(self) -> str:
-        """The failure in which the change buys most."""
+        """The failure in which the design change has the greatest benefit."""
         return min(self.benefits, key=lambda name: list(Benefit).index(self.benefits[name]))
 
 
@@ -184,10 +184,12 @@ class Review:
 
 
 def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
-    """The review of the runs that match the plan."""
+    """Aggregate the runs that match the plan into a `Review`."""
     runs = plan.current(runs)
     systems = {
-        name: _system(name, topology, plan.scenarios(name), [r for r in runs if r.name == name])
+        name: _summarise_system(
+            name, topology, plan.scenarios(name), [r for r in runs if r.name == name]
+        )
         for name, topology in plan.all_topologies().items()
     }
     design = systems[plan.design]
@@ -199,7 +201,7 @@ def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
         failures=failures,
         systems=systems,
         attribution=tuple(
-            _attribute(v, design, systems[v.name], failures) for v in plan.variants()
+            _attribute_benefits(v, design, systems[v.name], failures) for v in plan.variants()
         ),
         missing=sum(len(job.batch) for job in plan.missing(runs)),
         crashes_only=plan.crashes_only and not plan.chosen_scenarios,
@@ -209,7 +211,7 @@ def summarise(plan: Plan, runs: Sequence[Run]) -> Review:
 
 
 def samples(runs: Sequence[Run], scenario: Scenario, kind: type[_T]) -> list[_T]:
-    """The observations of one scenario."""
+    """Return one scenario's measurements from all runs."""
     return [each for run in runs if isinstance(each := run.observations.get(scenario.name), kind)]
 
 
@@ -224,6 +226,7 @@ def benefit(present: Outcome | None, absent: Outcome | None) -> Benefit:
 
 
 def _advantage(one: Outcome, other: Outcome) -> Benefit:
+    """Classify how the first outcome of a failure is better than the second, if at all."""
     if other.lost.greatest and not one.lost.greatest:
         return Benefit.NO_LOSS
     if _SEVERITY.index(one.ended_by) < _SEVERITY.index(other.ended_by):
@@ -241,9 +244,10 @@ def _advantage(one: Outcome, other: Outcome) -> Benefit:
     return Benefit.FASTER if min(one.runs, other.runs) > 1 else Benefit.FASTER_ONCE
 
 
-def _attribute(
+def _attribute_benefits(
     variant: Variant, design: System, without: System, failures: Sequence[str]
 ) -> Attribution:
+    """Determine the benefit of one design change in each failure."""
     compared = {each.name for each in variant.scenarios} - design.not_applicable.keys()
     benefits = {
         name: benefit(design.failures.get(name), without.failures.get(name))
@@ -253,7 +257,10 @@ def _attribute(
     return Attribution(variant.change, variant.name, variant.base or design.name, benefits)
 
 
-def _system(name: str, topology: Topology, wanted: Sequence[Scenario], runs: list[Run]) -> System:
+def _summarise_system(
+    name: str, topology: Topology, wanted: Sequence[Scenario], runs: list[Run]
+) -> System:
+    """Aggregate one topology's runs into its latency, capacity and failure outcomes."""
     latencies = [each.latency for each in samples(runs, STEADY, SteadyState)]
     failures = {s.name: Outcome.of(found) for s in wanted if (found := samples(runs, s, Impact))}
     applicable = (s.name for s in wanted if s.faults and not s.unsupported(topology))

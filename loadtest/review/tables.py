@@ -88,57 +88,72 @@ class Row:
 
 
 def summary(review: Review, estimates: Mapping[str, Estimate]) -> Iterator[Row]:
-    """Benefit and cost of each column."""
+    """Build the summary table: each topology's fault tolerance, downtime and cost."""
     columns = [_summary_cells(review.systems[name], estimates[name]) for name in review.columns]
     for key, *cells in zip(_SUMMARY, *columns, strict=True):
         yield Row(text(key), cells)
 
 
 def failures(review: Review) -> Iterator[Row]:
-    """RTO and RPO of each failure in each column."""
+    """Build the table of downtime (RTO) and lost payments (RPO) by failure and topology."""
     for name in review.failures:
         yield Row(
-            SCENARIOS[name].title, [_failure(review.systems[c], name) for c in review.columns]
+            SCENARIOS[name].title, [_failure_cell(review.systems[c], name) for c in review.columns]
         )
 
 
 def attribution(
     review: Review, change: Attribution, estimates: Mapping[str, Estimate]
 ) -> Iterator[Row]:
-    """The design without and with one change."""
-    pair = review.systems[change.without], review.systems[review.design]
+    """Build the table that compares the design without and with one change."""
+    old_and_new_estimates = review.systems[change.without], review.systems[review.design]
     for name, benefit in change.benefits.items():
-        yield Row(SCENARIOS[name].title, [_failure(each, name) for each in pair], benefit)
-    yield Row(text("yearly"), [_yearly(estimates[each.name]) for each in pair])
+        yield Row(
+            SCENARIOS[name].title,
+            [_failure_cell(each, name) for each in old_and_new_estimates],
+            benefit,
+        )
+    yield Row(
+        text("yearly"),
+        [_yearly_downtime_cell(estimates[each.name]) for each in old_and_new_estimates],
+    )
     if change.change.startswith("third_node"):
-        yield from _durability([estimates[each.name] for each in pair])
-    if all(each.p50_ms for each in pair):
-        yield Row(text("p50_ms"), [_cost(each, STEADY, each.p50_ms, " ms") for each in pair])
+        yield from _durability_rows([estimates[each.name] for each in old_and_new_estimates])
+    if all(each.p50_ms for each in old_and_new_estimates):
+        yield Row(
+            text("p50_ms"),
+            [_cost_cell(each, STEADY, each.p50_ms, " ms") for each in old_and_new_estimates],
+        )
 
 
 def reliable_servers(review: Review, estimates: Mapping[str, Estimate]) -> Iterator[Row]:
     """Yearly downtime with the old and the design's server failure rate. It needs attribution."""
 
-    def pair(name: str) -> tuple[Estimate, Estimate]:
+    def old_and_new_estimates(name: str) -> tuple[Estimate, Estimate]:
         return estimates[modelled.with_old_servers(name)], estimates[name]
 
-    rates = (f"{each.inputs['node.per_year'].value:g}" for each in pair(review.design))
+    rates = (
+        f"{each.inputs['node.per_year'].value:g}" for each in old_and_new_estimates(review.design)
+    )
     yield Row(text("server_rate"), [Cell(same(each), "input-node.per_year") for each in rates])
     for name in modelled.server_comparison(review):
-        yield Row(text("yearly_of", name), [_yearly(each) for each in pair(name)])
+        yield Row(
+            text("yearly_of", name),
+            [_yearly_downtime_cell(each) for each in old_and_new_estimates(name)],
+        )
 
 
 def against_majority(review: Review, estimates: Mapping[str, Estimate]) -> Iterator[Row]:
-    """The design, as measured, beside what the model predicts for a majority quorum."""
+    """Build the table that compares the design with a modelled majority quorum."""
     design, layout = review.systems[review.design], majority.layout()
     for scenario in (each for each in _AGAINST_MAJORITY if each.name in review.failures):
         recovers = model_recovers(majority.MajorityRules(layout), scenario)
         outcome = text("continues" if recovers else "until_repair")
         predicted = Cell(outcome, "availability", bad=not recovers)
-        yield Row(scenario.title, [_failure(design, scenario.name), predicted])
-    pair = [estimates[review.design], estimates[majority.DEFAULT_NAME]]
-    yield Row(text("yearly"), [_yearly(each) for each in pair])
-    yield from _durability(pair)
+        yield Row(scenario.title, [_failure_cell(design, scenario.name), predicted])
+    old_and_new_estimates = [estimates[review.design], estimates[majority.DEFAULT_NAME]]
+    yield Row(text("yearly"), [_yearly_downtime_cell(each) for each in old_and_new_estimates])
+    yield from _durability_rows(old_and_new_estimates)
     sources = anchor(design.name, "topology"), "majority"
     for key, counts in (
         ("servers", (design.servers, len(layout.nodes))),
@@ -149,32 +164,32 @@ def against_majority(review: Review, estimates: Mapping[str, Estimate]) -> Itera
 
 
 def unavoidable(estimates: Mapping[str, Estimate]) -> BilingualText | None:
-    """The note on the downtime that all yearly figures share, if there is any."""
+    """Return the note on yearly downtime that no topology prevents, if there is any."""
     common_s = min(each.unavoidable_s for each in estimates.values())
     return text("unavoidable", format_duration(float(f"{common_s:.2g}"))) if common_s else None
 
 
 def as_markdown(review: Review, estimates: Mapping[str, Estimate]) -> list[str]:
-    """The answer and all tables, for the terminal and docs/review.md."""
-    lines = _answer(review)
-    lines += _table([text("metric").en, *review.columns], summary(review, estimates))
+    """Format the review's conclusion and all its tables as Markdown."""
+    lines = _conclusion(review)
+    lines += _markdown_table([text("metric").en, *review.columns], summary(review, estimates))
     if note := unavoidable(estimates):
         lines += [note.en, ""]
     if review.failures:
-        lines += _table([text("failure").en, *review.columns], failures(review))
+        lines += _markdown_table([text("failure").en, *review.columns], failures(review))
     for index, change in enumerate(review.attribution):
         heads = [text(key).en for key in (change.change, "without", "with", "buys")]
         body = [
-            [*_plain(row), text(row.benefit).en if row.benefit else ""]
+            [*_row_as_text(row), text(row.benefit).en if row.benefit else ""]
             for row in attribution(review, change, estimates)
         ]
         lines += [*markdown(heads, body), ""]
         if index == reliable_servers_position(review):
             heads = [text(key).en for key in ("reliable_servers", "without", "with")]
-            lines += _table(heads, reliable_servers(review, estimates))
+            lines += _markdown_table(heads, reliable_servers(review, estimates))
     alternative = f"{majority.DEFAULT_NAME} ({text('modelled_only').en})"
     heads = [text("majority").en, review.design, alternative]
-    lines += _table(heads, against_majority(review, estimates))
+    lines += _markdown_table(heads, against_majority(review, estimates))
     return [*lines, words.conditions(review).en, ""] if review.runs else lines
 
 
@@ -184,7 +199,7 @@ def reliable_servers_position(review: Review) -> int:
 
 
 def headline(review: Review, estimates: Mapping[str, Estimate]) -> list[str]:
-    """The README's answer and table.
+    """Format the review's conclusion and main table for the README.
 
     The table has the first column, the design without its third node, and the design. Its failures
     include the design's worst ones.
@@ -197,18 +212,18 @@ def headline(review: Review, estimates: Mapping[str, Estimate]) -> list[str]:
     shown |= {name for name, each in design.failures.items() if not each.tolerated}
     rows = [Row(text("tolerated"), [worst_cases(each)[0] for each in systems])]
     rows += [
-        Row(SCENARIOS[name].title, [_failure(each, name) for each in systems])
+        Row(SCENARIOS[name].title, [_failure_cell(each, name) for each in systems])
         for name in review.failures
         if name in shown
     ]
     rows += [
-        Row(text("yearly"), [_yearly(estimates[name]) for name in names]),
-        Row(text("p50_ms"), [_cost(each, STEADY, each.p50_ms, " ms") for each in systems]),
+        Row(text("yearly"), [_yearly_downtime_cell(estimates[name]) for name in names]),
+        Row(text("p50_ms"), [_cost_cell(each, STEADY, each.p50_ms, " ms") for each in systems]),
     ]
-    return [*_answer(review), *_table([text("failures").en, *names], rows)]
+    return [*_conclusion(review), *_markdown_table([text("failures").en, *names], rows)]
 
 
-def _answer(review: Review) -> list[str]:
+def _conclusion(review: Review) -> list[str]:
     """The headline with its worst case, how it was measured, and the warnings."""
     design = review.systems[review.design]
     answer = [f"**{escape_markdown(words.headline(design).en)}**"]
@@ -217,29 +232,31 @@ def _answer(review: Review) -> list[str]:
     return [*answer, "", *(line for note in notes for line in (escape_markdown(note), ""))]
 
 
-def _table(heads: Sequence[str], rows: Iterable[Row]) -> list[str]:
-    return [*markdown(list(map(escape_markdown, heads)), list(map(_plain, rows))), ""]
+def _markdown_table(heads: Sequence[str], rows: Iterable[Row]) -> list[str]:
+    return [*markdown(list(map(escape_markdown, heads)), list(map(_row_as_text, rows))), ""]
 
 
-def _plain(row: Row) -> list[str]:
+def _row_as_text(row: Row) -> list[str]:
     return [escape_markdown(row.title.en), *map(str, row.cells)]
 
 
 def _summary_cells(system: System, estimate: Estimate) -> Iterator[Cell]:
+    """Yield one topology's cells of the summary table, from top to bottom."""
     yield from worst_cases(system)
-    yield _longest_tolerated(system, wait=False)
-    yield _longest_tolerated(system, wait=True)
-    yield _yearly(estimate)
+    yield _longest_tolerated_cell(system, wait=False)
+    yield _longest_tolerated_cell(system, wait=True)
+    yield _yearly_downtime_cell(estimate)
     yield Cell(same(str(system.topology.copies_min)), anchor(system.name, "topology"))
     yield Cell(same(str(system.servers)), anchor(system.name, "topology"))
-    yield _cost(system, STEADY, system.p50_ms, " ms")
-    yield _cost(system, STEADY, system.p99_ms, " ms")
-    capacity = _cost(system, CAPACITY, system.capacity, "/s")
+    yield _cost_cell(system, STEADY, system.p50_ms, " ms")
+    yield _cost_cell(system, STEADY, system.p99_ms, " ms")
+    capacity = _cost_cell(system, CAPACITY, system.capacity, "/s")
     is_bound = any(each.lower_bound for each in samples(system.runs, CAPACITY, Capacity))
     yield replace(capacity, details=(text("lower_bound"),)) if is_bound else capacity
 
 
-def _longest_tolerated(system: System, *, wait: bool) -> Cell:
+def _longest_tolerated_cell(system: System, *, wait: bool) -> Cell:
+    """Build the cell for the longest downtime, or wait, in a tolerated failure."""
     if (longest := system.longest_tolerated(wait=wait)) is None:
         return Cell(text("not_measured"), anchor(system.name, "evidence"))
     longest_ms, name = longest
@@ -247,7 +264,7 @@ def _longest_tolerated(system: System, *, wait: bool) -> Cell:
 
 
 def worst_cases(system: System) -> list[Cell]:
-    """Failures tolerated, worst downtime and worst loss."""
+    """Return the cells for failures tolerated, worst downtime and worst loss."""
     found, everything = system.failures, anchor(system.name, "evidence")
     if not found:
         return [Cell(text("not_measured"), everything)] * 3
@@ -270,7 +287,7 @@ def worst_cases(system: System) -> list[Cell]:
         Cell(
             words.downtime(worst),
             anchor(system.name, slowest),
-            (SCENARIOS[slowest].title, *_assumed(system, worst)),
+            (SCENARIOS[slowest].title, *_operator_delay_note(system, worst)),
             not worst.tolerated,
         ),
         Cell(
@@ -284,34 +301,37 @@ def worst_cases(system: System) -> list[Cell]:
     return [replace(cell, details=cell.details + gaps) for cell in cells]
 
 
-def _assumed(system: System, outcome: Outcome) -> tuple[BilingualText, ...]:
+def _operator_delay_note(system: System, outcome: Outcome) -> tuple[BilingualText, ...]:
     """The part of a downtime that is the scripted operator's delay."""
     manual = outcome.ended_by is DowntimeEnd.OPERATORS
     return (text("assumed_response", system.topology.operators.decide_s),) if manual else ()
 
 
-def _failure(system: System, name: str) -> Cell:
+def _failure_cell(system: System, name: str) -> Cell:
+    """Build the cell with one failure's downtime and consequences on one topology."""
     if name in system.not_applicable:
         return Cell(text("not_applicable"), anchor(system.name, "topology"))
     if (outcome := system.failures.get(name)) is None:
         return Cell(text("not_measured"), anchor(system.name, "evidence"))
-    details = (*_assumed(system, outcome), *words.consequences(outcome))
+    details = (*_operator_delay_note(system, outcome), *words.consequences(outcome))
     value, extent = words.downtime(outcome), words.downtime_extent(outcome)
     return Cell(value, anchor(system.name, name), details, not outcome.tolerated, extent)
 
 
-def _cost(system: System, scenario: Scenario, spread: Spread | None, unit: str) -> Cell:
+def _cost_cell(system: System, scenario: Scenario, spread: Spread | None, unit: str) -> Cell:
+    """Build the cell for a latency or capacity figure, with its range."""
     if spread is None:
         return Cell(text("not_measured"), anchor(system.name, "evidence"))
     value = same(f"{spread.median:,.0f}{unit}")
     return Cell(value, anchor(system.name, scenario.name), extent=words.extent(spread))
 
 
-def _yearly(estimate: Estimate) -> Cell:
+def _yearly_downtime_cell(estimate: Estimate) -> Cell:
     return Cell(same(format_duration(estimate.downtime_s)), "availability")
 
 
-def _durability(estimates: Sequence[Estimate]) -> Iterator[Row]:
+def _durability_rows(estimates: Sequence[Estimate]) -> Iterator[Row]:
+    """Yield the rows for payments lost per year and for time spent on a single copy."""
     lost = (format_count(each.lost_payments) for each in estimates)
     yield Row(text("yearly_lost"), [Cell(same(each), "availability") for each in lost])
     if any(each.single_copy_s for each in estimates):

@@ -41,7 +41,7 @@ def resized(name: str, topology: Topology, count: int) -> tuple[str, Topology]:
     if all(len(site.nodes) == count for site in topology.sites):
         return name, topology
     sites = tuple(
-        replace(site, nodes=tuple(itertools.islice(_nodes(site, topology), count)))
+        replace(site, nodes=tuple(itertools.islice(_extendable_nodes(site, topology), count)))
         for site in topology.sites
     )
     copies_min = min(topology.copies_min, majority(count))
@@ -52,7 +52,7 @@ def resized(name: str, topology: Topology, count: int) -> tuple[str, Topology]:
     )
 
 
-def _nodes(site: Site, topology: Topology) -> Iterator[Node]:
+def _extendable_nodes(site: Site, topology: Topology) -> Iterator[Node]:
     """The site's nodes, followed by any number of new ones."""
     yield from site.nodes
     for number in itertools.count(len(site.nodes) + 1):
@@ -62,20 +62,20 @@ def _nodes(site: Site, topology: Topology) -> Iterator[Node]:
 
 
 def variants(name: str, design: Topology) -> Iterator[Variant]:
-    """Yields a variant for each change that the design contains."""
+    """Yield one variant per design change, with that change removed."""
     active = design.site(design.active_site)
     if len(active.nodes) > 2:
-        yield from _two_nodes(name, design)
+        yield from _two_node_variants(name, design)
     if active.switches > 1:
         sites = tuple(replace(site, switches=1) for site in design.sites)
         affected = (scenarios.SWITCH, scenarios.LOSSY_SWITCH)
         yield Variant("second_switch", f"{name}-one-switch", replace(design, sites=sites), affected)
     if design.coordinators:
-        yield from _weaker_standby(name, design)
+        yield from _weaker_standby_variants(name, design)
 
 
-def _two_nodes(name: str, design: Topology) -> Iterator[Variant]:
-    """A pair must give up either availability or the second copy, so both choices are measured."""
+def _two_node_variants(name: str, design: Topology) -> Iterator[Variant]:
+    """Yield two-node variants: one that keeps availability, one that keeps two copies."""
     name, pair = resized(name, design, 2)
     affected = (
         scenarios.LEADER,
@@ -92,12 +92,15 @@ def _two_nodes(name: str, design: Topology) -> Iterator[Variant]:
         )
 
 
-def _weaker_standby(name: str, design: Topology) -> Iterator[Variant]:
+def _weaker_standby_variants(name: str, design: Topology) -> Iterator[Variant]:
+    """Yield variants with an asynchronous standby site or without automatic site failover."""
     manual = replace(design, switching=replace(design.switching, mode=Mode.MANUAL))
     if not any(site.batch_every_ms for site in design.sites):
         old = find(OLD_SYSTEM).sites[-1]
         # Coordinators never promote a standby that lacks data, so failover is manual too.
-        lagging = _with_standby(manual, batch_every_ms=old.batch_every_ms, services=old.services)
+        lagging = _with_standby_settings(
+            manual, batch_every_ms=old.batch_every_ms, services=old.services
+        )
         local_copies = majority(len(design.site(design.active_site).nodes))
         yield Variant(
             "synchronous_standby",
@@ -110,7 +113,7 @@ def _weaker_standby(name: str, design: Topology) -> Iterator[Variant]:
         yield Variant("automatic_failover", f"{name}-manual", manual, affected)
 
 
-def _with_standby(topology: Topology, **settings: Any) -> Topology:
+def _with_standby_settings(topology: Topology, **settings: Any) -> Topology:
     sites = (
         s if s.name == topology.active_site else replace(s, **settings) for s in topology.sites
     )

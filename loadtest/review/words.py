@@ -33,31 +33,31 @@ def text(key: str, *values: object) -> BilingualText:
 
 
 def joined(parts: Iterable[BilingualText]) -> BilingualText:
-    """A comma-separated list."""
+    """Join bilingual texts into a comma-separated list."""
     parts = list(parts)
     return BilingualText(", ".join(p.en for p in parts), "、".join(p.ja for p in parts))
 
 
 def extent(spread: Spread, unit: float = 1, digits: int = 0) -> str:
-    """The range as a suffix for the median; empty if all runs round to the same value."""
+    """Format a min-max range to follow a median; empty if all runs round to one value."""
     low, high = (f"{each / unit:,.{digits}f}" for each in (spread.least, spread.greatest))
     return f" ({low}–{high})" if low != high else ""
 
 
 def downtime(outcome: Outcome) -> BilingualText:
-    """The median downtime. One that lasts until the repair or longer has no meaningful duration."""
+    """Format a failure's median downtime, or say that it lasted until the repair."""
     if outcome.ended_by in _OPEN_ENDED:
         return text(_OPEN_ENDED[outcome.ended_by])
     return same(seconds(outcome.downtime_ms.median))
 
 
 def downtime_extent(outcome: Outcome) -> str:
-    """The range that goes with `downtime`."""
+    """Format the min-max range of a failure's downtime over repeated runs."""
     return "" if outcome.ended_by in _OPEN_ENDED else extent(outcome.downtime_ms, 1000, 2)
 
 
 def consequences(outcome: Outcome) -> Iterator[BilingualText]:
-    """What a failure costs besides downtime."""
+    """Describe a failure's effects other than downtime, such as lost payments."""
     if (wait := outcome.longest_wait_ms) and outcome.ended_by not in _OPEN_ENDED:
         yield text("longest_wait", seconds(wait.median) + extent(wait, 1000, 2))
     if outcome.ledgers_checked or outcome.lost.greatest:
@@ -79,7 +79,7 @@ def consequences(outcome: Outcome) -> Iterator[BilingualText]:
 
 
 def describe(result: Observation | Outcome) -> BilingualText:
-    """A result in one line."""
+    """Describe one failure's outcome in a single line."""
     if isinstance(result, SteadyState):
         return same(f"p50 / p99: {result.latency}")
     if isinstance(result, Capacity):
@@ -90,14 +90,14 @@ def describe(result: Observation | Outcome) -> BilingualText:
 
 
 def headline(system: System) -> BilingualText:
-    """The review's answer for one topology."""
+    """State in one sentence how many failures a topology tolerated."""
     if not system.failures:
         return text("no_headline", system.name)
     return text("headline", system.name, system.tolerated, system.applicable)
 
 
 def worst_case(system: System) -> Iterator[BilingualText]:
-    """The bounds that go with the headline, from all runs, and the failures outside them."""
+    """Describe the longest downtime and wait, and each failure that was not tolerated."""
     for key, wait in (("worst_downtime", False), ("worst_wait", True)):
         if longest := system.longest_tolerated(wait=wait):
             yield text(key, seconds(longest[0]), SCENARIOS[longest[1]].title)
@@ -114,24 +114,24 @@ def provenance(review: Review) -> BilingualText:
     topologies = (review.systems[name].topology for name in review.columns)
     round_trips = sorted({each.rtt_ms for each in topologies if len(each.sites) > 1})
     counts = sorted(Counter((run.name, name) for run in runs for name in run.observations).values())
-    parts = [text("measured_on", _span(dates))] if dates else []
+    parts = [text("measured_on", _format_range(dates))] if dates else []
     parts += [same(f"Kessai {' / '.join(versions)}")] if versions else []
     if not all(run.date and run.version for run in runs):
         parts.append(text("undated"))
     if round_trips:
-        parts.append(text("round_trip", _span([f"{each:g}" for each in round_trips])))
+        parts.append(text("round_trip", _format_range([f"{each:g}" for each in round_trips])))
     if counts:
-        parts.append(text("one_run" if counts[-1] == 1 else "runs", _span(counts)))
+        parts.append(text("one_run" if counts[-1] == 1 else "runs", _format_range(counts)))
     return joined([*parts, text("requests_s", review.rate)])
 
 
-def _span(ordered: Sequence[object]) -> BilingualText:
+def _format_range(ordered: Sequence[object]) -> BilingualText:
     first, last = ordered[0], ordered[-1]
     return same(str(first)) if first == last else text("from_to", first, last)
 
 
 def warnings(review: Review) -> Iterator[BilingualText]:
-    """What qualifies the answer."""
+    """Return the warnings that limit the review's conclusion."""
     if review.missing:
         yield text("incomplete", review.missing)
     if review.crashes_only:
@@ -156,5 +156,5 @@ def warnings(review: Review) -> Iterator[BilingualText]:
 
 
 def conditions(review: Review) -> BilingualText:
-    """The load and the hardware."""
+    """Describe the load and hardware with which the review ran."""
     return text("method_load", review.rate, "; ".join(sorted({r.machine for r in review.runs})))

@@ -74,11 +74,11 @@ def model_recovers(rules: Rules, scenario: Scenario) -> bool:
     """Whether the model serves again, unaided, after the scenario's faults."""
     state = rules.healthy()
     for fault in scenario.faults:
-        state = rules.react(_without(fault.target, rules, state))
+        state = rules.react(_state_after_failure(fault.target, rules, state))
     return state.serving
 
 
-def _without(target: str, rules: Rules, state: State) -> State:
+def _state_after_failure(target: str, rules: Rules, state: State) -> State:
     """The model's state once a drill's target has failed."""
     components = {
         "switch-1": Fault("switch", state.active),

@@ -20,7 +20,7 @@ from itertools import islice, takewhile
 from multiprocessing import get_context
 from typing import Final
 
-from loadtest.checkers import Finding, Verdict, ask_all
+from loadtest.checkers import Finding, Verdict, run_checkers
 from loadtest.checkers.double_effect import reissued_references
 from loadtest.client.history import SETTLED, ResultRecord
 from loadtest.simulator import final_checks
@@ -94,7 +94,7 @@ def run_plan(plan: Plan, listeners: Sequence[Listener] = ()) -> RunResult:
         if words := final_checks.window_violation(world):
             raise Violation("service windows", words)
         evidence = final_checks.collect_evidence(world)
-        findings = ask_all(evidence)
+        findings = run_checkers(evidence)
         _raise_on_findings(findings, excused)
         # The evidence leaves out the responses that a forced failover discarded.
         is_all_lost = excused and not any(ledger.in_sync for ledger in evidence.ledgers)

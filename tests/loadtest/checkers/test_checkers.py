@@ -17,10 +17,10 @@ from loadtest.checkers import (
     CheckResult,
     Finding,
     Verdict,
-    ask,
-    ask_all,
     checkers,
-    compose,
+    combine_verdicts,
+    run_checker,
+    run_checkers,
 )
 from loadtest.client.request import Call, Dcc, Request, Type
 from loadtest.client.services import Service
@@ -47,7 +47,7 @@ def folder(generated: Path, tmp_path: Path) -> Path:
 
 
 def judged(given: Evidence) -> dict[str, Finding]:
-    return {finding.checker: finding for finding in ask_all(given)}
+    return {finding.checker: finding for finding in run_checkers(given)}
 
 
 def everywhere(folder: Path, change: Change) -> Evidence:
@@ -120,7 +120,7 @@ def test_correct_evidence_passes_all_checkers(generated: Path) -> None:
     )
     assert all(found.verdict is Verdict.PASS for found in findings.values())
     assert all(found.looked_at > 300 for found in findings.values())
-    assert compose(findings.values()) is Verdict.PASS
+    assert combine_verdicts(findings.values()) is Verdict.PASS
 
 
 # --- lost_approval --------------------------------------------------------------------------------
@@ -523,14 +523,14 @@ def test_checker_that_crashes_or_examines_nothing_returns_unknown(
         raise ZeroDivisionError("oops")
 
     given = bundle.read(generated)
-    found = ask(Checker("crash", ("?", "?"), ("", ""), crash), given)
+    found = run_checker(Checker("crash", ("?", "?"), ("", ""), crash), given)
     assert found.verdict is Verdict.UNKNOWN
     assert "ZeroDivisionError: oops" in found.problems[0]
     lazy = Checker("lazy", ("?", "?"), ("", ""), lambda _: CheckResult(0, (), 0))
-    assert ask(lazy, given).verdict is Verdict.UNKNOWN
-    assert compose([*ask_all(given), found]) is Verdict.UNKNOWN
-    assert compose([found, Finding("b", "?", Verdict.FAIL, 1, ("x",))]) is Verdict.FAIL
-    assert compose([]) is Verdict.UNKNOWN
+    assert run_checker(lazy, given).verdict is Verdict.UNKNOWN
+    assert combine_verdicts([*run_checkers(given), found]) is Verdict.UNKNOWN
+    assert combine_verdicts([found, Finding("b", "?", Verdict.FAIL, 1, ("x",))]) is Verdict.FAIL
+    assert combine_verdicts([]) is Verdict.UNKNOWN
 
 
 def test_ledger_checkers_return_unknown_without_an_in_sync_ledger(folder: Path) -> None:

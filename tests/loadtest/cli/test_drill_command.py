@@ -19,7 +19,7 @@ from rich.console import Console
 
 from deploy.clusters import ClusterError
 from kessai import main
-from loadtest.checkers import ask_all
+from loadtest.checkers import run_checkers
 from loadtest.cli import drill as command
 from loadtest.cli import drill_batch
 from loadtest.cli.drill import progress_display
@@ -92,7 +92,7 @@ class FakeDrillRunner:
         evidence = bundle.read(self.folder)
         ruling = self.rulings.pop(0)
         rows = (Row(self.row, "何", "3 ms"),)
-        verdict = DrillVerdict(ruling, rows, ask_all(evidence), measure(evidence.history))
+        verdict = DrillVerdict(ruling, rows, run_checkers(evidence), measure(evidence.history))
         return DrillResult(verdict, self.folder)
 
 

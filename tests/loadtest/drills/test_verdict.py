@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from loadtest.checkers import Finding, Verdict, ask_all
+from loadtest.checkers import Finding, Verdict, run_checkers
 from loadtest.client.history import (
     History,
     Intent,
@@ -312,5 +312,5 @@ def test_a_sale_that_was_refused_but_charged_is_a_duplicate_charge(tmp_path):
         else line
         for line in generated.history
     ]
-    verdict = ruling(Thresholds(), findings=ask_all(bundle.read(generated.write(tmp_path))))
+    verdict = ruling(Thresholds(), findings=run_checkers(bundle.read(generated.write(tmp_path))))
     assert (verdict.ruling, bad_rows(verdict)) == (Ruling.FAIL, ["double effects"])

@@ -2,7 +2,7 @@
 
 import pytest
 
-from loadtest.checkers import Verdict, ask_all, compose
+from loadtest.checkers import Verdict, combine_verdicts, run_checkers
 from loadtest.client.history import gathered
 from loadtest.evidence import bundle
 from loadtest.evidence.scope import RunScope
@@ -33,7 +33,7 @@ def folder(tmp_path):
 
 
 def test_export_filtered_to_one_run_passes_the_checkers(folder):
-    assert compose(ask_all(bundle.read(folder))) is Verdict.PASS
+    assert combine_verdicts(run_checkers(bundle.read(folder))) is Verdict.PASS
     text = (folder / "ledger-a1.ndjson").read_text()
     assert "TTOWN" not in text
     assert "TLATER" not in text
@@ -44,7 +44,7 @@ def test_lost_payment_is_detected_in_exports_taken_at_different_indexes(folder):
     evidence = sample_evidence.alter(
         folder, "ledger-a1.ndjson", lambda row: None if row.get("key") == key else row
     )
-    failed = {each.checker for each in ask_all(evidence) if each.verdict is Verdict.FAIL}
+    failed = {each.checker for each in run_checkers(evidence) if each.verdict is Verdict.FAIL}
     assert {"lost_approval", "divergence"} <= failed
 
 

@@ -19,4 +19,4 @@ def test_a_restarted_process_loses_no_event_to_a_torn_line():
     Journal("node", "a1", log).say("started", "起動")
     line = log.getvalue()
     for size in range(len(line)):
-        assert [each.event for each in events.journal(line[:size] + line)] == ["started"]
+        assert [each.event for each in events.parse_process_log(line[:size] + line)] == ["started"]

@@ -83,7 +83,7 @@ _FEW = 6
 )
 def test_simulator_detects_mutant_within_a_few_seeds(name: str, invariant: str) -> None:
     """Those that hardly a day hides: the others are in docs/simulator.md."""
-    assert seeds.seek(name, 2, _FEW).invariant == invariant
+    assert seeds.search_seeds(name, 2, _FEW).invariant == invariant
 
 
 # --- convicted by drills --------------------------------------------------------------------------
@@ -147,7 +147,7 @@ def run(*arguments: str) -> Result:
 def test_mutants_command_exits_with_1_if_a_mutant_survives(
     monkeypatch: pytest.MonkeyPatch, row: seeds.SearchResult, status: int
 ) -> None:
-    monkeypatch.setattr(seeds, "seek", lambda name, first, budget: row)
+    monkeypatch.setattr(seeds, "search_seeds", lambda name, first, budget: row)
     assert run("own-log-kept", "--jobs", "1").exit_code == status
 
 

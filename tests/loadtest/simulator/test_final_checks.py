@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from loadtest.checkers import Verdict, ask_all
+from loadtest.checkers import Verdict, run_checkers
 from loadtest.client.history import SETTLED, Result, ResultRecord
 from loadtest.simulator import final_checks
 from loadtest.simulator.plan import Setup
@@ -36,7 +36,7 @@ def world() -> Iterator[World]:
 def verdicts(world: World) -> dict[str, Verdict]:
     return {
         finding.checker: finding.verdict
-        for finding in ask_all(final_checks.collect_evidence(world))
+        for finding in run_checkers(final_checks.collect_evidence(world))
     }
 
 

@@ -70,7 +70,7 @@ def test_cluster_that_never_recovers_violates_liveness(
 
 def test_failed_checker_is_reported_as_the_runs_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     found = Finding("lost_approval", "?", Verdict.FAIL, 9, ("k1 is not there",))
-    monkeypatch.setattr(run, "ask_all", lambda evidence: (found,))
+    monkeypatch.setattr(run, "run_checkers", lambda evidence: (found,))
     violation = run_plan(generate_plan(0)).violation
     assert violation is not None
     assert (violation.invariant, violation.words) == ("lost_approval", "k1 is not there")

@@ -13,7 +13,7 @@ import pytest
 
 from kessai_client.wire import METHODS, encode
 from kessai_wire import settlement_pb2 as pb
-from loadtest.checkers import Verdict, ask_all
+from loadtest.checkers import Verdict, run_checkers
 from loadtest.client.history import Intent, Line, Result, ResultRecord, Unsent, gathered
 from loadtest.client.request import Request, Type
 from loadtest.client.services import Service
@@ -263,7 +263,7 @@ def test_timed_out_sale_is_reversed_when_the_customer_pays_cash(
     assert found is not None
     assert found.state == State.REVERSED
     assert found.receipt.outcome == (Outcome.APPROVED if settled else Outcome.DECLINED)
-    assert {each.verdict for each in ask_all(final_checks.collect_evidence(world))} == {
+    assert {each.verdict for each in run_checkers(final_checks.collect_evidence(world))} == {
         Verdict.PASS
     }
     (last,) = (line for line in world.history.final().values() if line.key == sale.key)
