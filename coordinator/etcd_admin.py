@@ -58,6 +58,10 @@ class EtcdAdmin:
         status = self._call(rpc.MaintenanceStub, "Status", rpc.StatusRequest())
         return int(status.raftTerm) if status.leader == status.header.member_id else 0
 
+    def version(self) -> str:
+        """The version of the responding member, such as "3.5.16"."""
+        return str(self._call(rpc.MaintenanceStub, "Status", rpc.StatusRequest()).version)
+
     def member(self, peers: str, *, stale: bool = False) -> MemberInfo | None:
         """The member with this peer address, if any. A `stale` read needs no quorum."""
         request = rpc.MemberListRequest(linearizable=not stale)

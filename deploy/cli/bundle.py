@@ -18,7 +18,9 @@ from deploy.clusters.cluster_status import fetch_status
 from deploy.hosts.bundle import read_bundle, write_bundle
 from deploy.hosts.package import OWN_PYTHON
 from deploy.hosts.upgrade import check_log_format, host_order
+from deploy.local import etcd
 from deploy.local.tools.wheels import PYTHON_VERSIONS
+from deploy.operations.etcd_advisories import access_control_warning
 from deploy.topology import Topology
 
 _EXISTING_FOLDER = click.Path(path_type=Path, exists=True, file_okay=False)
@@ -56,6 +58,8 @@ def bundle(
     """
     with cli_errors():
         built = write_bundle(topology, out, python, progress_printer(as_json), servers_from)
+        if topology.etcd and (warning := access_control_warning(etcd.version(etcd.find()))):
+            click.echo(warning, err=True)
     hosts = [host.name for host in topology.hosts]
     ansible = shutil.which("ansible-playbook", path=sysconfig.get_path("scripts"))
     install = [ansible or "ansible-playbook", "-i", f"{out}/inventory.json", f"{out}/install.yml"]

@@ -34,6 +34,7 @@ from deploy.cli.options import (
 from deploy.cli.processes import started_cluster
 from deploy.clusters import ClusterError
 from deploy.clusters.cluster_status import ClusterStatus, fetch_status, with_etcd
+from deploy.clusters.etcd_client import admin
 from deploy.clusters.etcd_health import describe_alarm
 from deploy.clusters.interface import Cluster
 from deploy.clusters.live import resolve_names
@@ -47,6 +48,7 @@ from deploy.local.ports import PortBusy
 from deploy.local.processes import ProcessCluster
 from deploy.operations import etcd_auth
 from deploy.operations.damage import require_undamaged
+from deploy.operations.etcd_advisories import access_control_warning
 from deploy.operations.initialisation import RecordedCluster, initialise_database, initialise_etcd
 from deploy.operations.service_windows import local
 from deploy.topology import Topology
@@ -91,6 +93,8 @@ def init(topology: Topology, auth: bool | None, new_ledger: bool, as_json: bool)
         if auth and etcd_auth.applies(topology):
             etcd_auth.enable(topology)
             text += "\netcd authentication is enabled, and its users are up to date"
+            if warning := access_control_warning(admin(topology).version()):
+                click.echo(warning, err=True)
     print_result(as_json, result, text)
 
 

@@ -27,11 +27,17 @@ LEAST: Final = (3, 5, 16)
 def check(etcd: Path) -> None:
     """Raises `ToolMissing` if `etcd` is too old or not an etcd at all."""
     need = f"Kessai needs {_REQUIRED} (leases, etcd#15247)"
-    found = re.search(r"etcd Version: (\d+)\.(\d+)\.(\d+)", version_of(etcd))
-    if found is None:
+    found = version(etcd)
+    if not found:
         raise ToolMissing(f"{etcd} does not report an etcd version. {need}")
-    if tuple(map(int, found.groups())) < LEAST:
-        raise ToolMissing(f"{etcd} is etcd {'.'.join(found.groups())}, which is too old. {need}")
+    if tuple(map(int, found.split("."))) < LEAST:
+        raise ToolMissing(f"{etcd} is etcd {found}, which is too old. {need}")
+
+
+def version(etcd: Path) -> str:
+    """The binary's version, such as "3.5.16"; empty if it reports none. Raises `ToolMissing`."""
+    found = re.search(r"etcd Version: (\d+\.\d+\.\d+)", version_of(etcd))
+    return found[1] if found else ""
 
 
 _OLD_SUITES: Final = frozenset({"bullseye", "bookworm", "focal", "jammy", "noble"})

@@ -15,6 +15,7 @@ from coordinator.keyvalue import Delete, Get, Put, Refused, Unavailable, Unchang
 from coordinator.records import Keys
 from coordinator.tls import CERTIFICATE, CLUSTER_CA, CertificateError, Role, credentials
 from deploy.backup import BackupError, install
+from deploy.cli import cluster as cluster_commands
 from deploy.clusters import ClusterError, etcd_health
 from deploy.clusters.cluster_status import with_etcd
 from deploy.clusters.etcd_client import admin
@@ -25,6 +26,7 @@ from deploy.local.processes import ProcessCluster
 from deploy.local.program import Program
 from deploy.operations import etcd_auth
 from deploy.operations.alarms import faults
+from deploy.operations.etcd_advisories import access_control_warning
 from deploy.tls import certificates
 from deploy.tls.certificates import Holder
 from tests.deploy import small
@@ -90,6 +92,14 @@ def test_each_role_reads_the_cluster_and_writes_only_its_keys(topology, holder, 
     assert allowed(topology, holder, Get(KEYS.configuration))
     assert {key for key in ALL if allowed(topology, holder, Put(key, b"x"))} == writable
     assert allowed(topology, holder, Delete(KEYS.leader)) == bool(writable)
+
+
+def test_init_warns_if_the_running_etcd_is_affected_by_an_advisory(topology, monkeypatch, capsys):
+    monkeypatch.setattr(cluster_commands, "cluster_with_record", lambda *_: None)
+    monkeypatch.setattr(cluster_commands, "_init_etcd", lambda _: ({}, ""))
+    cluster_commands.init.callback(topology, auth=True, new_ledger=False, as_json=False)
+    expected = access_control_warning(etcd.version(etcd.find()))
+    assert capsys.readouterr().err.strip() == (expected or "")
 
 
 def test_etcd_health_and_leader_can_be_queried_with_authentication_on(topology):
